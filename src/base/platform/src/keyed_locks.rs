@@ -1,4 +1,4 @@
-//! An async lock for each node or shard.
+//! An async lock for each key, node or shard.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,13 +6,24 @@ use std::sync::Arc;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 #[derive(Default)]
-pub struct KeyedLocks<K>(parking_lot::Mutex<BTreeMap<K, Arc<Mutex<()>>>>);
+pub struct KeyedLocks<K>(parking_lot::Mutex<LockTable<K>>);
+
+#[derive(Default)]
+struct LockTable<K> {
+    locks: BTreeMap<K, Arc<Mutex<()>>>,
+    /// Unused locks are removed when the table has this length.
+    sweep_at: usize,
+}
 
 impl<K: Ord> KeyedLocks<K> {
     pub fn of(&self, key: K) -> Arc<Mutex<()>> {
-        let mut locks = self.0.lock();
-        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
-        Arc::clone(locks.entry(key).or_default())
+        let mut table = self.0.lock();
+        // Sweep only when the table has doubled, so that a call costs little even if many locks are in use.
+        if table.locks.len() >= table.sweep_at {
+            table.locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+            table.sweep_at = 2 * table.locks.len();
+        }
+        Arc::clone(table.locks.entry(key).or_default())
     }
 
     pub fn try_lock(&self, key: K) -> Option<OwnedMutexGuard<()>> {
@@ -34,5 +45,16 @@ mod tests {
         }
         drop(first);
         assert!(locks.try_lock(1).is_some());
+    }
+
+    #[test]
+    fn unused_locks_are_removed() {
+        let locks = KeyedLocks::default();
+        let held: Vec<_> = (0..10).map(|key| locks.try_lock(key)).collect();
+        for key in 10..1000 {
+            assert!(locks.try_lock(key).is_some());
+            assert!(locks.0.lock().locks.len() <= 2 * held.len());
+        }
+        assert!((0..10).all(|key| locks.try_lock(key).is_none()));
     }
 }

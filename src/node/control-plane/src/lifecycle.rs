@@ -28,7 +28,7 @@ use kvorum_member::FeatureEntry;
 use kvorum_member::config::NodeConfig;
 use kvorum_member::member::Member;
 use kvorum_member::memory_budget::MemoryBudget;
-use kvorum_member::requests::gate::RequestGate;
+use kvorum_member::requests::admission::RequestAdmission;
 use kvorum_member::security::NodeSecurity;
 use kvorum_memory::MemoryLimit;
 use kvorum_multiraft::{self as raft};
@@ -151,13 +151,13 @@ impl NodeLifecycle {
         self.membership.get().copied()
     }
 
-    /// Returns the gate, which handles client requests.
+    /// Returns the entry point for client requests.
     ///
     /// # Errors
     ///
     /// The same as [`member`](Self::member).
-    pub fn gate(&self) -> Result<Arc<RequestGate>> {
-        Ok(self.running()?.gate.clone())
+    pub fn admission(&self) -> Result<Arc<RequestAdmission>> {
+        Ok(self.running()?.admission.clone())
     }
 
     /// Compacts files for an operator; see [`Compactor::compact_now`](crate::maintenance::compaction::Compactor::compact_now).
@@ -174,7 +174,7 @@ impl NodeLifecycle {
     /// Returns a client that calls this node without a network connection. If another node leads the
     /// requested shard, the client sends the request to that node.
     pub async fn client(&self) -> Result<Client> {
-        let client = self.running()?.gate.dispatcher.node.client.clone();
+        let client = self.running()?.admission.dispatcher.node.client.clone();
         client.get().await
     }
 

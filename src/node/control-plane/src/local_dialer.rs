@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::running_member::RunningMember;
 use kvorum_gateway::Caller;
 use kvorum_member::cluster_map;
-use kvorum_member::requests::gate;
+use kvorum_member::requests::admission;
 use kvorum_member::requests::reply_memory::{ReplyEstimate, ReplyMemory};
 use kvorum_memory::{CallMemory, MemoryLimit};
 use kvorum_protocol::v1::session_reply::Reply;
@@ -82,7 +82,7 @@ fn reply_memory(limit: &MemoryLimit, request: &Request, deadline: Instant) -> Re
     let memory_timeout = deadline.saturating_duration_since(Instant::now()) / 2;
     match (
         CallMemory::current().account(),
-        gate::delegated_user(&Caller::THIS_NODE, request),
+        admission::delegated_user(&Caller::THIS_NODE, request),
     ) {
         (Some(account), _) => ReplyMemory::new(account, memory_timeout),
         (None, Some(user)) => ReplyMemory::new(&limit.user_account(user), memory_timeout),
@@ -108,7 +108,9 @@ impl Link for InProcessLink {
             let running = running(&node).map_err(|error| LinkError::NotSent(error.message))?;
             let reply = timeout_at(
                 limit.soft,
-                running.gate.call(&Caller::THIS_NODE, request, &mut memory),
+                running
+                    .admission
+                    .call(&Caller::THIS_NODE, request, &mut memory),
             )
             .await;
             let mut reply =

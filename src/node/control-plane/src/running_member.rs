@@ -22,9 +22,9 @@ use kvorum_member::member::Member;
 use kvorum_member::memory_budget::MemoryBudget;
 use kvorum_member::oracle_client::OracleClient;
 use kvorum_member::reads::closed_timestamp_updates;
+use kvorum_member::requests::admission::RequestAdmission;
 use kvorum_member::requests::dispatch::Dispatcher;
 use kvorum_member::requests::feature::{FeatureContext, FeatureEntry, SharedValues};
-use kvorum_member::requests::gate::RequestGate;
 use kvorum_member::requests::in_flight::InFlightRequests;
 use kvorum_member::requests::{backup, history, protections};
 use kvorum_member::security::NodeSecurity;
@@ -58,7 +58,7 @@ pub struct RunningMember {
     replicas: Arc<ReplicaManager>,
     placement: Arc<Placement>,
     pub compactor: Arc<Compactor>,
-    pub gate: Arc<RequestGate>,
+    pub admission: Arc<RequestAdmission>,
     pub delegated_clients: DelegatedClients,
     stopping: CancellationToken,
 }
@@ -112,7 +112,7 @@ impl RunningMember {
         let member = Arc::new(Member::new(cluster, record, multiraft, timestamps));
         member.redundancy.lock().is_new_node = is_new_node;
         let stopping = CancellationToken::new();
-        let router = TxnRouter::new(Arc::downgrade(&member), stopping.clone());
+        let router = TxnRouter::new(&member.transactions, stopping.clone());
         let (blocking_locks, expediter) = txn_driver::expediter(router.clone());
         let node = Arc::new(FeatureContext {
             member: member.clone(),
@@ -124,7 +124,10 @@ impl RunningMember {
             config: config.clone(),
             shared: SharedValues::default(),
         });
-        let gate = Arc::new(RequestGate::new(Dispatcher::new(node.clone(), features)));
+        let admission = Arc::new(RequestAdmission::new(Dispatcher::new(
+            node.clone(),
+            features,
+        )));
         let context = replica_context(&member, gc_watermarks.clone(), blocking_locks, config);
         let replicas = ReplicaManager::new(&member, oracle.clone(), context);
         let placement = Placement::new(&node, replicas.clone());
@@ -137,7 +140,7 @@ impl RunningMember {
             replicas,
             placement,
             compactor,
-            gate,
+            admission,
             delegated_clients,
             stopping,
         };
@@ -146,7 +149,8 @@ impl RunningMember {
         let monitor = if config.in_memory {
             None
         } else {
-            Some(DiskMonitor::start(&running.member, config).await)
+            let disk = running.member.disk.clone();
+            Some(DiskMonitor::start(&running.member.context, disk, config).await)
         };
         let opened = running.replicas.open_all().await;
         if let Err(error) = opened.and_then(|()| rebuild::attach(config, engine, &running.member)) {
@@ -157,7 +161,7 @@ impl RunningMember {
             return Err(error);
         }
         if let Some(monitor) = monitor {
-            running.spawn(monitor.run(Arc::downgrade(&running.member)));
+            running.spawn(monitor.run());
         }
         running.start_elections().await;
         running.start_tasks(&node);
@@ -176,7 +180,9 @@ impl RunningMember {
         let stopping = &self.stopping;
         task::spawn(self.replicas.clone().run(stopping.clone()));
         self.spawn(self.member.clocks.clone().run());
-        self.spawn(history::prefetch(member.clone()));
+        self.spawn(history::prefetch(Arc::downgrade(
+            &self.admission.dispatcher.history,
+        )));
         self.spawn(backup::watch_records(member.clone()));
         task::spawn(own_record::run(member.clone(), stopping.clone()));
         if !config.in_memory {
@@ -195,11 +201,11 @@ impl RunningMember {
         ));
         self.spawn(stall_detector::run(self.member.health.clone()));
         task::spawn(closed_timestamp_updates::run(
-            member.clone(),
+            Arc::downgrade(&self.member.closed_timestamps),
             stopping.clone(),
         ));
         self.placement.start_tasks(stopping);
-        task::spawn(txn_driver::run_recovery(member, rows.router.clone()));
+        task::spawn(txn_driver::run_recovery(rows.router.clone()));
     }
 
     /// Starts a task that is aborted when the member stops.
@@ -209,7 +215,7 @@ impl RunningMember {
 
     /// Starts the background work of the features, which runs until `stopping` is cancelled.
     pub fn start_features(&self, stopping: &CancellationToken) {
-        for feature in self.gate.dispatcher.features.all() {
+        for feature in self.admission.dispatcher.features.all() {
             let feature = feature.clone();
             let stopping = stopping.clone();
             task::spawn(async move { feature.run(stopping).await });
@@ -247,30 +253,38 @@ impl RunningMember {
             &self.oracle,
             OracleClient::answer,
         );
-        handlers.add(calls::GET_MAP, member, cluster_map::answer);
+        handlers.add(calls::GET_MAP, &member.context, cluster_map::answer);
         handlers.add(
             calls::SYSTEM_OPERATION,
             member,
             |member, (id, operation)| async move { member.execute_here(id, operation).await },
         );
-        handlers.add(txn_driver::CALL, member, txn_driver::answer);
-        handlers.add(txn_driver::LIST_CALL, member, txn_driver::answer);
-        handlers.add(txn_driver::WAITING_CALL, member, txn_driver::answer);
+        handlers.add(txn_driver::CALL, &member.transactions, txn_driver::answer);
+        handlers.add(
+            txn_driver::LIST_CALL,
+            &member.transactions,
+            txn_driver::answer,
+        );
+        handlers.add(
+            txn_driver::WAITING_CALL,
+            &member.transactions,
+            txn_driver::answer,
+        );
         handlers.add(read_index::CALL, member.replicas(), read_index::answer);
         handlers.add(
             closed_timestamp_updates::CALL,
-            member,
+            &member.closed_timestamps,
             closed_timestamp_updates::answer,
         );
         handlers.add(access::GET_RULES, &self.rows, access::answer_get);
         handlers.add(access::CHANGE_RULES, &self.rows, access::answer_change);
-        handlers.add(disk_monitor::CALL, member, disk_monitor::answer);
+        handlers.add(disk_monitor::CALL, &member.disk, disk_monitor::answer);
         handlers.add(disk_reclaim::CALL, member, disk_reclaim::answer);
         handlers.add(clocks::CALL, &member.clocks, clocks::PeerClocks::answer);
         handlers.add(protections::CALL, &self.rows, protections::answer);
         handlers.add(history::CALL, &self.oracle, history::answer);
         self.placement.add_peer_calls(&mut handlers);
-        for feature in self.gate.dispatcher.features.all() {
+        for feature in self.admission.dispatcher.features.all() {
             feature.add_peer_calls(&mut handlers);
         }
         handlers.install(member.multiraft());
@@ -312,6 +326,6 @@ fn replica_context(
         blocking_locks,
         key_reads: Arc::default(),
         read_indexes: Arc::new(ReadIndexClient::new(member.multiraft())),
-        closed_timestamps: member.closed_timestamps.clone(),
+        closed_timestamps: member.closed_timestamps.known.clone(),
     }
 }

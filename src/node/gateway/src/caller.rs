@@ -1,6 +1,6 @@
 //! The sender of a request, and its rights.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, LazyLock};
 
 use kvorum_access::{AccessLevel, NODE_USER, Permissions, ROOT_USER, TokenKey, UserRecord};
@@ -100,4 +100,13 @@ pub fn lacks(user: &UserPermissions, level: AccessLevel, what: &str) -> Error {
         user.name,
         level.name()
     ))
+}
+
+/// Returns the part of an address that identifies a machine. A single machine can usually use all addresses of an IPv6
+/// network with a prefix of 64 bits.
+pub fn machine_of(addr: IpAddr) -> IpAddr {
+    match addr.to_canonical() {
+        IpAddr::V6(addr) => Ipv6Addr::from_bits(addr.to_bits() >> 64 << 64).into(),
+        addr => addr,
+    }
 }

@@ -33,7 +33,7 @@ mod grpc;
 mod service;
 
 pub use call::{AdmittedCall, CallHead, GatewayNode, admit};
-pub use caller::{Caller, Principal, UserPermissions, VerifiedToken, lacks};
+pub use caller::{Caller, Principal, UserPermissions, VerifiedToken, lacks, machine_of};
 pub use connections::{CONNECTION_BYTES, ConnectionLimiter, FileBudget};
 pub use grpc::{GrpcApi, GrpcMethod, GrpcReplies, MethodHandler};
 pub use json::{JsonScan, http_status};

@@ -99,7 +99,7 @@ impl GatewayNode for GatewayHost {
         token: &'a str,
         age: RulesFreshness,
     ) -> BoxFuture<'a, Result<Principal>> {
-        Box::pin(async move { self.core.gate()?.rules.authenticate(token, age).await })
+        Box::pin(async move { self.core.admission()?.rules.authenticate(token, age).await })
     }
 
     fn rights<'a>(
@@ -109,7 +109,7 @@ impl GatewayNode for GatewayHost {
     ) -> BoxFuture<'a, Result<Arc<UserPermissions>>> {
         Box::pin(async move {
             match principal {
-                Principal::User { .. } => self.core.gate()?.rules.rights(principal, age).await,
+                Principal::User { .. } => self.core.admission()?.rules.rights(principal, age).await,
                 Principal::Anonymous | Principal::Node | Principal::Root => {
                     Ok(UserPermissions::root())
                 }
@@ -118,11 +118,11 @@ impl GatewayNode for GatewayHost {
     }
 
     fn count_connection(&self, user: &UserPermissions) -> Result<QuotaPermit> {
-        self.core.gate()?.quotas.open_connection(user)
+        self.core.admission()?.quotas.open_connection(user)
     }
 
     fn count_request(&self, user: &UserPermissions) -> Result<()> {
-        self.core.gate()?.quotas.count_request(user)
+        self.core.admission()?.quotas.count_request(user)
     }
 
     fn client(&self) -> BoxFuture<'_, Result<Client>> {

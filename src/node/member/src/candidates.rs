@@ -60,8 +60,10 @@ impl Candidates {
             match send(node, timeout).await {
                 Ok(reply) => return Ok(reply),
                 Err(error) => {
-                    let leader = error.moved.as_ref().and_then(|moved| moved.leader.as_ref());
-                    if let Some(leader) = leader.filter(|_| self.follow_hints) {
+                    if self.follow_hints
+                        && let Some(moved) = &error.moved
+                        && let Some(leader) = &moved.leader
+                    {
                         nodes.push_front(leader.node);
                     }
                     last_error = Some(error);

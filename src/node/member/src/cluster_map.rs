@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 
 use crate::calls;
 use crate::candidates::{CallTimeout, Candidates};
-use crate::member::Member;
+use crate::node_context::NodeContext;
 use kvorum_multiraft::Group;
 use kvorum_protocol::{convert, v1};
 use kvorum_replica::peer_call::Protobuf;
@@ -30,67 +30,79 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(1000);
 /// # Errors
 ///
 /// `Corrupt` if the catalogue can't be decoded.
-pub fn placements(member: &Member) -> BoxFuture<'_, Result<Vec<(ShardDescriptor, NodeId)>>> {
+pub fn placements(context: &NodeContext) -> BoxFuture<'_, Result<Vec<(ShardDescriptor, NodeId)>>> {
     Box::pin(async move {
-        let mut shards: BTreeMap<ShardId, (ShardDescriptor, NodeId)> = BTreeMap::new();
-        if let Some(system) = readable_system(member) {
-            for descriptor in catalogue(&system)? {
-                shards.insert(descriptor.id, (descriptor, NodeId(0)));
-            }
-        } else {
-            for placement in from_another_node(member).await {
-                if let Some(shard) = placement.shard {
-                    let descriptor = convert::descriptor_from_proto(shard)?;
-                    shards.insert(descriptor.id, (descriptor, NodeId(placement.leader)));
-                }
-            }
-        }
-        for group in member.multiraft().groups() {
+        let mut by_id = stored_placements(context).await?;
+
+        // This node's own replicas are usually newer, and know their leaders.
+        for group in context.multiraft().groups() {
             let state = group.state();
-            let descriptor = &state.descriptor;
-            let newer = shards
-                .get(&descriptor.id)
-                .is_some_and(|(known, _)| known.epoch > descriptor.epoch);
+            let own = &state.descriptor;
+            let is_outdated = by_id
+                .get(&own.id)
+                .is_some_and(|(stored, _)| stored.epoch > own.epoch);
             // A frozen shard has an empty range. Keep its entry from the catalogue, in case it is not merged.
-            if !newer && state.frozen.is_none() {
-                shards.insert(
-                    descriptor.id,
-                    (descriptor.clone(), leader_of(&group).unwrap_or_default()),
-                );
+            if !is_outdated && state.frozen.is_none() {
+                let leader = leader_of(&group).unwrap_or_default();
+                by_id.insert(own.id, (own.clone(), leader));
             }
         }
-        let mut shards = without_merged(shards.into_values().collect(), |(shard, _)| shard);
+        let mut shards = without_merged(by_id.into_values().collect(), |(shard, _)| shard);
+
         // The entry of a shard that was just split may still contain the keys of the new shard.
-        let starts: Vec<Bytes> = shards
-            .iter()
-            .skip(1)
-            .map(|(next, _)| next.range.start.clone())
-            .collect();
-        for ((shard, _), next) in shards.iter_mut().zip(starts) {
-            let end = shard.range.end.take();
-            shard.range.end = Some(end.map_or(next.clone(), |end| end.min(next)));
+        let mut next_start: Option<Bytes> = None;
+        for (shard, _) in shards.iter_mut().rev() {
+            if let Some(next_start) = next_start
+                && shard.range.end.as_ref().is_none_or(|end| *end > next_start)
+            {
+                shard.range.end = Some(next_start);
+            }
+            next_start = Some(shard.range.start.clone());
         }
         Ok(shards)
     })
 }
 
+/// Returns the shards in the catalogue, from this node's replica of the system shard or from another node.
+async fn stored_placements(
+    context: &NodeContext,
+) -> Result<BTreeMap<ShardId, (ShardDescriptor, NodeId)>> {
+    let mut by_id = BTreeMap::new();
+    if let Some(system) = readable_system(context) {
+        for descriptor in catalogue(&system)? {
+            by_id.insert(descriptor.id, (descriptor, NodeId(0)));
+        }
+        return Ok(by_id);
+    }
+
+    for placement in from_another_node(context).await {
+        if let Some(shard) = placement.shard {
+            let descriptor = convert::descriptor_from_proto(shard)?;
+            by_id.insert(descriptor.id, (descriptor, NodeId(placement.leader)));
+        }
+    }
+    Ok(by_id)
+}
+
 /// Returns the leader that a replica knows, which may be the replica itself.
 pub fn leader_of(group: &Group) -> Option<NodeId> {
     let leadership = group.leadership();
-    leadership
-        .token()
-        .map(|_| group.node())
-        .or(leadership.other_leader())
+    if leadership.token().is_some() {
+        Some(group.node())
+    } else {
+        leadership.other_leader()
+    }
 }
 
 /// Returns this node's replica of the system shard, unless another node should provide the catalogue instead.
-fn readable_system(member: &Member) -> Option<Arc<Group>> {
-    let is_damaged =
-        |system: &Group| member.multiraft().damage().is_some() || system.replica().has_diverged();
-    member
-        .multiraft()
-        .group(ShardId::SYSTEM)
-        .filter(|system| !is_damaged(system) || catalogue(system).is_ok())
+fn readable_system(context: &NodeContext) -> Option<Arc<Group>> {
+    let multiraft = context.multiraft();
+    let system = multiraft.group(ShardId::SYSTEM)?;
+    let is_damaged = multiraft.damage().is_some() || system.replica().has_diverged();
+    if is_damaged && catalogue(&system).is_err() {
+        return None;
+    }
+    Some(system)
 }
 
 /// Sorts shards by key, and removes those that were absorbed by another one. An absorbed shard lies within the
@@ -115,10 +127,10 @@ pub fn without_merged<T>(
     for shard in shards {
         let own = descriptor(&shard);
         open.retain(|at| descriptor(&kept[*at]).range.contains(&own.range.start));
-        if open
+        let is_absorbed = open
             .iter()
-            .all(|at| descriptor(&kept[*at]).epoch <= own.epoch)
-        {
+            .any(|at| descriptor(&kept[*at]).epoch > own.epoch);
+        if !is_absorbed {
             open.push(kept.len());
             kept.push(shard);
         }
@@ -126,17 +138,18 @@ pub fn without_merged<T>(
     kept
 }
 
-pub async fn read(member: &Member) -> Result<v1::GetMapReply> {
-    let mut nodes = member.multiraft().peers().all();
-    nodes.push(member.record.clone());
+/// Returns the cluster map for a client.
+pub async fn read(context: &NodeContext) -> Result<v1::GetMapReply> {
+    let mut nodes = context.multiraft().peers().all();
+    nodes.push(context.record.clone());
     nodes.sort_by_key(|node| node.id);
     // A new client uses this timestamp in its request IDs. If the oracle is unreachable, it may be too old. The
     // client's first write is then rejected, and retried with a new timestamp.
-    let recent = member.timestamps.recent(Duration::from_secs(5)).await;
+    let recent = context.timestamps.recent(Duration::from_secs(5)).await;
     // The wait for a timestamp may have lasted until the end of an election.
-    let shards = placements(member).await?;
+    let shards = placements(context).await?;
     Ok(v1::GetMapReply {
-        cluster_id: member.cluster.to_string(),
+        cluster_id: context.cluster.to_string(),
         nodes: nodes.iter().map(convert::node_to_proto).collect(),
         shards: shards
             .iter()
@@ -145,7 +158,9 @@ pub async fn read(member: &Member) -> Result<v1::GetMapReply> {
                 leader: leader.0,
             })
             .collect(),
-        seen_ts: recent.unwrap_or_else(|_| member.timestamps.newest_seen()).0,
+        seen_ts: recent
+            .unwrap_or_else(|_| context.timestamps.newest_seen())
+            .0,
     })
 }
 
@@ -190,44 +205,55 @@ pub(crate) fn applied_rows(
 ) -> Result<Vec<(Bytes, Bytes)>> {
     let replica = group.replica();
     let view = replica.view()?;
-    let rows = mvcc::scan(&*view, range, Direction::Forward, Timestamp::MAX);
-    let existing = |mvcc::ScannedKey { key, row }| {
-        let version = row.map(|row| row.load(&*view, &key)).transpose()?;
-        Ok(version.and_then(|version| Some((key, version.value?))))
-    };
-    rows.filter_map(|row| row.and_then(existing).transpose())
-        .take(max_rows)
-        .collect()
+    let mut scan = mvcc::scan(&*view, range, Direction::Forward, Timestamp::MAX);
+    let mut rows = Vec::new();
+    while rows.len() < max_rows
+        && let Some(scanned) = scan.next()
+    {
+        let mvcc::ScannedKey { key, row } = scanned?;
+        // A deleted key has a version without a value.
+        if let Some(row) = row
+            && let Some(value) = row.load(&*view, &key)?.value
+        {
+            rows.push((key, value));
+        }
+    }
+    Ok(rows)
 }
 
 /// Answers [`calls::GET_MAP`]. Doesn't forward it: two nodes without a replica of the system shard would forward it to
 /// each other again and again.
-pub async fn answer(member: Arc<Member>, (): ()) -> Result<Protobuf<v1::GetMapReply>> {
-    if readable_system(&member).is_none() {
+pub async fn answer(context: Arc<NodeContext>, (): ()) -> Result<Protobuf<v1::GetMapReply>> {
+    if readable_system(&context).is_none() {
         return Err(Error::unavailable(
             "this node has no replica of the system shard",
         ));
     }
-    read(&member).await.map(Protobuf)
+    read(&context).await.map(Protobuf)
 }
 
-async fn from_another_node(member: &Member) -> Vec<v1::Placement> {
-    let nodes = member.multiraft().peers().ids();
-    let map = Candidates {
-        nodes,
+async fn from_another_node(context: &NodeContext) -> Vec<v1::Placement> {
+    let multiraft = context.multiraft();
+    let get_map = async |peer, timeout| {
+        let map = calls::GET_MAP.send(multiraft, peer, &(), timeout).await;
+        if let Err(error) = &map {
+            tracing::debug!(%peer, %error, "can't get the cluster map from this node");
+        }
+        map
+    };
+
+    let candidates = Candidates {
+        nodes: multiraft.peers().ids(),
         limit: CallTimeout::Each(CALL_TIMEOUT),
         follow_hints: false,
+    };
+    match candidates
+        .try_each("this node knows no other node", get_map)
+        .await
+    {
+        Ok(Protobuf(map)) => map.shards,
+        Err(_) => Vec::new(),
     }
-    .try_each("this node knows no other node", async |peer, timeout| {
-        let map = calls::GET_MAP
-            .send(member.multiraft(), peer, &(), timeout)
-            .await;
-        map.inspect_err(
-            |error| tracing::debug!(%peer, %error, "can't get the cluster map from this node"),
-        )
-    })
-    .await;
-    map.map(|map| map.0.shards).unwrap_or_default()
 }
 
 #[cfg(test)]

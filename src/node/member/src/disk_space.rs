@@ -4,11 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use bytes::Bytes;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
 
+use crate::cluster_map;
+use crate::node_context::NodeContext;
 use kvorum_health::disk_space::{DiskLevel, DiskUsage, START_RESERVE_BYTES, SpaceNeed};
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_multiraft::MultiRaft;
@@ -55,11 +58,8 @@ pub fn resize_reserve(data_dir: &Path, size_bytes: u64) -> std::io::Result<()> {
         if file.allocate(size_bytes)? {
             return Ok(());
         }
-        return occupy(
-            &file,
-            current_bytes,
-            (size_bytes - current_bytes).min(RESERVE_STEP_BYTES),
-        );
+        let step_bytes = (size_bytes - current_bytes).min(RESERVE_STEP_BYTES);
+        return occupy(&file, current_bytes, step_bytes);
     }
     file.set_len(size_bytes)?;
     // Some file systems reuse the space only after a sync.
@@ -84,19 +84,16 @@ pub fn check_writable(data_dir: &Path) -> Result<()> {
     let path = data_dir.join(PROBE_FILE);
     let probe = || {
         let size_bytes = kvorum_platform::tunable("disk_probe_bytes", PROBE_BYTES);
-        let written = occupy(
-            &file_system().open(&path, OpenMode::Truncate)?,
-            0,
-            size_bytes,
-        );
+        let file = file_system().open(&path, OpenMode::Truncate)?;
+        let written = occupy(&file, 0, size_bytes);
+        drop(file);
         written.and(file_system().remove_file(&path))
     };
     // The free space doesn't show a quota, so the reserve may still exist.
-    let probed = probe().or_else(|error| {
-        resize_reserve(data_dir, 0)
-            .map_err(|_| error)
-            .and_then(|()| probe())
-    });
+    let mut probed = probe();
+    if probed.is_err() && resize_reserve(data_dir, 0).is_ok() {
+        probed = probe();
+    }
     probed.map_err(|error| {
         Error::unavailable(format!(
             "can't write {} MiB to the data directory {}: {error}. The node has not started, and its data is \
@@ -109,20 +106,23 @@ pub fn check_writable(data_dir: &Path) -> Result<()> {
 
 /// Releases the reserve if the node can't start without it. Call this before the first write to the directory.
 pub fn free_space_for_start(data_dir: &Path) {
-    if let Some(usage) =
-        measure(data_dir, None).filter(|usage| usage.free_bytes < usage.reserve_bytes)
-    {
-        let kept_bytes = if usage.spare_bytes() >= 4 * START_RESERVE_BYTES {
-            START_RESERVE_BYTES
-        } else {
-            0
-        };
-        match resize_reserve(data_dir, kept_bytes) {
-            Ok(()) => tracing::warn!("the disk is full; starting with the space of the reserve"),
-            Err(error) => {
-                tracing::warn!(%error, "the disk is full, and the reserve can't be released")
-            }
-        }
+    let Some(usage) = measure(data_dir, None) else {
+        return;
+    };
+    if usage.free_bytes >= usage.reserve_bytes {
+        return;
+    }
+
+    // Keep a part for another start, unless this one needs all of it.
+    let can_keep_part = usage.spare_bytes() >= 4 * START_RESERVE_BYTES;
+    let kept_bytes = if can_keep_part {
+        START_RESERVE_BYTES
+    } else {
+        0
+    };
+    match resize_reserve(data_dir, kept_bytes) {
+        Ok(()) => tracing::warn!("the disk is full; starting with the space of the reserve"),
+        Err(error) => tracing::warn!(%error, "the disk is full, and the reserve can't be released"),
     }
 }
 
@@ -141,8 +141,9 @@ pub fn problem(usage: DiskUsage, level: DiskLevel) -> Option<Problem> {
             usage.resume_bytes(),
         ),
     };
-    let [spare, total, limit] =
-        [usage.spare_bytes(), usage.total_bytes, limit_bytes].map(|bytes| bytes >> 20);
+    let spare = usage.spare_bytes() >> 20;
+    let total = usage.total_bytes >> 20;
+    let limit = limit_bytes >> 20;
     let message = format!(
         "the disk has {spare} of {total} MiB left; writes that need its space {consequence} {limit} MiB"
     );
@@ -194,24 +195,29 @@ pub struct LocalDisk {
 
 impl LocalDisk {
     pub fn update(&mut self, usage: Option<DiskUsage>) {
+        self.usage = usage;
         self.level = usage
             .map(|usage| usage.level(self.level))
             .unwrap_or_default();
-        let spare_bytes = usage
-            .filter(|_| self.level == DiskLevel::Full)
-            .map(DiskUsage::spare_bytes);
-        (self.usage, self.baseline_bytes) = (
-            usage,
-            spare_bytes.map(|spare| self.baseline_bytes.unwrap_or(spare)),
-        );
+
+        if self.level != DiskLevel::Full {
+            self.baseline_bytes = None;
+        } else if self.baseline_bytes.is_none() {
+            self.baseline_bytes = usage.map(DiskUsage::spare_bytes);
+        }
     }
 
+    /// Returns the report for the other nodes, or `None` if the disk is not full.
     pub fn if_full(self) -> Option<FullDisk> {
-        let usage = self.usage.filter(|_| self.level == DiskLevel::Full)?;
-        let pauses_deletions = usage.available_bytes() < MIN_DELETION_BYTES
-            || self
-                .baseline_bytes
-                .is_some_and(|baseline| usage.spare_bytes() < baseline / 4 * 3);
+        if self.level != DiskLevel::Full {
+            return None;
+        }
+        let usage = self.usage?;
+
+        let has_used_quarter = self
+            .baseline_bytes
+            .is_some_and(|baseline| usage.spare_bytes() < baseline / 4 * 3);
+        let pauses_deletions = has_used_quarter || usage.available_bytes() < MIN_DELETION_BYTES;
         Some(FullDisk {
             spare_bytes: usage.spare_bytes(),
             resume_bytes: usage.resume_bytes(),
@@ -220,11 +226,22 @@ impl LocalDisk {
     }
 }
 
+struct DiskReport {
+    disk: FullDisk,
+    received: Instant,
+}
+
+impl DiskReport {
+    fn is_fresh(&self) -> bool {
+        self.received.elapsed() < REPORT_TTL
+    }
+}
+
 /// What a node knows about disk space. No method waits for a disk.
 #[derive(Default)]
 pub struct DiskSpace {
     pub own: watch::Sender<LocalDisk>,
-    reports: RwLock<BTreeMap<NodeId, (FullDisk, Instant)>>,
+    reports: RwLock<BTreeMap<NodeId, DiskReport>>,
 }
 
 impl DiskSpace {
@@ -235,18 +252,18 @@ impl DiskSpace {
     /// Records the report of a node, which may be this one. `None` means that its disk is not full.
     pub fn record(&self, node: NodeId, disk: Option<FullDisk>) {
         let mut reports = self.reports.write();
-        reports.retain(|other, (_, at)| *other != node && at.elapsed() < REPORT_TTL);
-        reports.extend(disk.map(|disk| (node, (disk, Instant::now()))));
+        reports.retain(|other, report| *other != node && report.is_fresh());
+        if let Some(disk) = disk {
+            let received = Instant::now();
+            reports.insert(node, DiskReport { disk, received });
+        }
     }
 
     /// Returns the running nodes whose disks are full.
     pub fn full_disks(&self) -> Vec<(NodeId, FullDisk)> {
         let reports = self.reports.read();
-        reports
-            .iter()
-            .filter(|(_, (_, at))| at.elapsed() < REPORT_TTL)
-            .map(|(node, (disk, _))| (*node, *disk))
-            .collect()
+        let fresh = reports.iter().filter(|(_, report)| report.is_fresh());
+        fresh.map(|(node, report)| (*node, report.disk)).collect()
     }
 
     /// Returns the nodes that can store entries, and whose disks are not full.
@@ -258,47 +275,93 @@ impl DiskSpace {
         nodes
     }
 
+    /// Checks that each shard of a write has a majority with enough space. `needs` is called only if a disk is full.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`FullDisk::admit`].
+    pub async fn admit<'k>(
+        &self,
+        context: &NodeContext,
+        needs: impl FnOnce() -> Vec<(&'k Bytes, SpaceNeed)>,
+    ) -> Result<()> {
+        let full_disks = self.full_disks();
+        if full_disks.is_empty() {
+            return Ok(());
+        }
+
+        // Don't let a write wait for its deletions if it will be refused anyway.
+        let mut needs = needs();
+        needs.sort_by_key(|(_, need)| *need == SpaceNeed::Temporary);
+
+        let shards = cluster_map::placements(context).await?;
+        let with_space = self.nodes_with_space(context.multiraft());
+        for (key, need) in needs {
+            let after = shards.partition_point(|(shard, _)| shard.range.start <= *key);
+            let Some((shard, _)) = shards[..after].last() else {
+                continue;
+            };
+            if is_majority(&with_space, shard) {
+                continue;
+            }
+
+            // The write depends on full disks, so each of them must accept it.
+            for (node, disk) in &full_disks {
+                if shard.replicas.contains(node) {
+                    disk.admit(*node, need)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the problem of this node's disk, and the other full disks that affect its shards.
     pub fn problems(&self, own_id: NodeId, multiraft: &MultiRaft) -> Vec<Problem> {
-        let others = self
-            .full_disks()
-            .into_iter()
-            .filter(|(node, _)| *node != own_id);
-        let others = others.filter_map(|(node, disk)| {
-            let mut shared = multiraft.groups();
-            shared.retain(|group| group.state().descriptor.replicas.contains(&node));
-            let with_space = self.nodes_with_space(multiraft);
-            if shared
-                .iter()
-                .any(|group| !is_majority(&with_space, &group.state().descriptor))
-            {
-                return Some(Problem::new(
-                    ProblemKind::DiskFull,
-                    disk.describe(node),
-                    FIX,
-                ));
-            }
-            let message = format!(
-                "{}. Writes continue without this node, but another failure may stop them",
-                disk.describe(node)
-            );
-            (!shared.is_empty()).then(|| Problem::new(ProblemKind::ReducedRedundancy, message, FIX))
-        });
+        let mut problems = Vec::new();
         let own = self.own();
-        own.usage
-            .and_then(|usage| problem(usage, own.level))
-            .into_iter()
-            .chain(others)
-            .collect()
+        if let Some(usage) = own.usage {
+            problems.extend(problem(usage, own.level));
+        }
+
+        for (node, disk) in self.full_disks() {
+            if node != own_id {
+                problems.extend(self.problem_of_peer(node, disk, multiraft));
+            }
+        }
+        problems
+    }
+
+    /// Describes the full disk of another node. Returns `None` if that node shares no shard with this one.
+    fn problem_of_peer(
+        &self,
+        node: NodeId,
+        disk: FullDisk,
+        multiraft: &MultiRaft,
+    ) -> Option<Problem> {
+        let mut shared = multiraft.groups();
+        shared.retain(|group| group.state().descriptor.replicas.contains(&node));
+        if shared.is_empty() {
+            return None;
+        }
+
+        let description = disk.describe(node);
+        let with_space = self.nodes_with_space(multiraft);
+        let writes_continue = shared
+            .iter()
+            .all(|group| is_majority(&with_space, &group.state().descriptor));
+        if !writes_continue {
+            return Some(Problem::new(ProblemKind::DiskFull, description, FIX));
+        }
+
+        let message = format!(
+            "{description}. Writes continue without this node, but another failure may stop them"
+        );
+        Some(Problem::new(ProblemKind::ReducedRedundancy, message, FIX))
     }
 }
 
 /// Whether `nodes` have a majority of a shard's replicas.
 pub fn is_majority(nodes: &BTreeSet<NodeId>, shard: &ShardDescriptor) -> bool {
-    2 * shard
-        .replicas
-        .iter()
-        .filter(|node| nodes.contains(node))
-        .count()
-        > shard.replicas.len()
+    let included = shard.replicas.iter().filter(|node| nodes.contains(node));
+    2 * included.count() > shard.replicas.len()
 }

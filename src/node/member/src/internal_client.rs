@@ -31,16 +31,19 @@ impl InternalClient {
     ///
     /// `Unavailable` if no node is reachable.
     pub async fn get(&self) -> Result<Client> {
-        let client = self.client.get_or_try_init(|| async {
-            let builder = Client::builder()
-                .dialer(self.dialer.clone())
-                .endpoints([self.own.grpc_addr.clone()]);
-            builder
-                .prefer_node(self.own.id)
-                .zone(self.own.zone.clone())
-                .connect()
-                .await
-        });
-        client.await.cloned()
+        self.client
+            .get_or_try_init(|| self.connect())
+            .await
+            .cloned()
+    }
+
+    async fn connect(&self) -> Result<Client> {
+        Client::builder()
+            .dialer(self.dialer.clone())
+            .endpoints([self.own.grpc_addr.clone()])
+            .prefer_node(self.own.id)
+            .zone(self.own.zone.clone())
+            .connect()
+            .await
     }
 }

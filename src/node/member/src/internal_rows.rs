@@ -1,14 +1,14 @@
 //! Access to the internal rows of features. These rows are read from the replicas of this node, and
 //! written by transactions.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::cluster_map::applied_rows;
-use crate::member::Member;
+use crate::member::{Member, upgrade};
 use crate::reads::ReplicaReader;
 use crate::system_records::SystemRecords;
 use crate::txn_driver::{self, TxnRouter};
@@ -35,15 +35,22 @@ pub struct InternalRows {
     replicas: Arc<LocalReplicas>,
     timestamps: TimestampBatcher,
     pub router: TxnRouter,
+    member: Weak<Member>,
 }
 
 impl InternalRows {
-    pub fn new(member: &Member, router: TxnRouter) -> Self {
+    pub fn new(member: &Arc<Member>, router: TxnRouter) -> Self {
         Self {
             replicas: member.replicas().clone(),
             timestamps: member.timestamps.clone(),
             router,
+            member: Arc::downgrade(member),
         }
+    }
+
+    /// Returns the whole member, or `Unavailable` if the node is stopping.
+    pub(crate) fn member(&self) -> Result<Arc<Member>> {
+        upgrade(&self.member)
     }
 
     /// Returns all replicas of this node.
@@ -136,11 +143,9 @@ impl InternalRows {
         let (read_ts, mut records) = self.read_first(keys, at, deadline).await?;
         while records.len() < keys.len() {
             let unread = &keys[records.len()..];
-            records.extend(
-                self.read_first(unread, ReadAt::Snapshot(read_ts), deadline)
-                    .await?
-                    .1,
-            );
+            let at = ReadAt::Snapshot(read_ts);
+            let (_, more) = self.read_first(unread, at, deadline).await?;
+            records.extend(more);
         }
         Ok((read_ts, records))
     }
@@ -163,10 +168,9 @@ impl InternalRows {
             .take(MAX_KEYS)
             .take_while(|key| range.contains(key))
             .count();
-        let response = self
-            .reads(&replica, deadline)
-            .get_many(&keys[..in_shard.max(1)], at)
-            .await?;
+        // If a split has just moved the first key, its read fails.
+        let keys = &keys[..in_shard.max(1)];
+        let response = self.reads(&replica, deadline).get_many(keys, at).await?;
         Ok((response.at, response.value))
     }
 
@@ -211,18 +215,19 @@ impl InternalRows {
                 None => self.containing(&range.start)?,
             },
         };
-        let here = first_part(&replica.group().state().descriptor.range, &range, direction);
-        let here = here.ok_or_else(|| replica.moved(None))?;
+        // Read only the part of the range that this shard contains.
+        let state = replica.group().state();
+        let part = first_part(&state.descriptor.range, &range, direction)
+            .ok_or_else(|| replica.moved(None))?;
+        drop(state);
         let request = PageRequest {
-            range: here.clone(),
+            range: part.clone(),
             ..request
         };
-        let mut page = self
-            .reads(&replica, deadline)
-            .page(request, at)
-            .await?
-            .value;
-        page.next = page.next.or_else(|| rest(&here, &range, direction));
+        let response = self.reads(&replica, deadline).page(request, at).await?;
+
+        let mut page = response.value;
+        page.next = page.next.or_else(|| rest(&part, &range, direction));
         Ok(page)
     }
 
@@ -243,14 +248,9 @@ impl InternalRows {
             return Ok(None);
         };
         let rest = KeyRange::new(start, range.end.clone());
+        let deadline = Instant::now() + within;
         let page = self
-            .page(
-                rest,
-                Direction::Forward,
-                at,
-                PAGE_ROWS,
-                Instant::now() + within,
-            )
+            .page(rest, Direction::Forward, at, PAGE_ROWS, deadline)
             .await?;
         *from = page.next.filter(|next| range.contains(next));
         Ok(Some(page.rows))
@@ -322,16 +322,12 @@ impl InternalRows {
         writes: Vec<TxnWrite>,
         deadline: Instant,
     ) -> Result<Timestamp> {
-        self.commit_part(
-            start,
-            TxnPart {
-                reads,
-                writes,
-                ..TxnPart::default()
-            },
-            deadline,
-        )
-        .await
+        let part = TxnPart {
+            reads,
+            writes,
+            ..TxnPart::default()
+        };
+        self.commit_part(start, part, deadline).await
     }
 
     /// Like [`commit`](Self::commit), for a transaction that may also have read ranges.
@@ -369,10 +365,12 @@ pub(crate) fn first_part(
     range: &KeyRange,
     direction: Direction,
 ) -> Option<KeyRange> {
-    shard.intersect(range).filter(|part| match direction {
+    let part = shard.intersect(range)?;
+    let is_first = match direction {
         Direction::Forward => part.start == range.start,
         Direction::Reverse => part.end == range.end,
-    })
+    };
+    is_first.then_some(part)
 }
 
 /// Returns the key from which a scan of `range` continues in the next shard, or `None` if the scan is

@@ -1,11 +1,12 @@
 //! A member of a cluster: executes requests and transactions on its replicas. A request passes through:
 //!
 //! ```text
-//! kvorum_gateway       admits the call
-//! kvorum_grpc          decodes the request, and forwards it if necessary
-//! requests::gate       checks the permissions and the quotas of the caller
-//! requests::dispatch   validates it, and finds the replica that contains the key, or the feature that handles it
-//! kvorum_replica       executes it
+//! kvorum_gateway        authenticates the call, and receives its messages
+//! kvorum_grpc           decodes the request, and forwards it if necessary
+//! requests::admission   checks the permissions and the quotas of the caller, and reserves memory for the reply
+//! requests::dispatch    validates it, and finds the replica that contains the key, or the feature that handles it
+//! reads, txn_driver     resolve the locks that a read finds; coordinate a commit
+//! kvorum_replica        executes it
 //! ```
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
@@ -27,6 +28,7 @@ pub mod stall_detector;
 pub mod internal_client;
 pub mod leader_tasks;
 pub mod member;
+pub mod node_context;
 pub mod oracle_client;
 
 // Transactions across shards, and the cluster map, which shows where each shard is.

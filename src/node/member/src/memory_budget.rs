@@ -53,26 +53,16 @@ impl MemoryBudget {
 
     /// Returns the name and the size of each part.
     pub fn parts(&self) -> [(&'static str, usize); 5] {
-        let Self {
-            limit_bytes,
-            calls_bytes,
-            block_cache_bytes,
-            write_buffer_bytes,
-            log_caches_bytes,
-        } = *self;
+        let named_bytes = self.calls_bytes
+            + self.block_cache_bytes
+            + self.write_buffer_bytes
+            + self.log_caches_bytes;
         [
-            ("calls", calls_bytes),
-            ("block_cache", block_cache_bytes),
-            ("write_buffers", write_buffer_bytes),
-            ("log_caches", log_caches_bytes),
-            (
-                "other",
-                limit_bytes
-                    - calls_bytes
-                    - block_cache_bytes
-                    - write_buffer_bytes
-                    - log_caches_bytes,
-            ),
+            ("calls", self.calls_bytes),
+            ("block_cache", self.block_cache_bytes),
+            ("write_buffers", self.write_buffer_bytes),
+            ("log_caches", self.log_caches_bytes),
+            ("other", self.limit_bytes - named_bytes),
         ]
     }
 }
@@ -98,42 +88,50 @@ pub fn default_memory_mib() -> u64 {
     default_mib(|path| fs::read_to_string(path).ok())
 }
 
+/// `read` returns the contents of a file.
 fn default_mib(read: impl Fn(&Path) -> Option<String>) -> u64 {
-    let machine_kib = read(Path::new("/proc/meminfo")).and_then(|info| {
-        info.lines().find_map(|line| {
-            line.strip_prefix("MemTotal:")?
-                .trim_end_matches("kB")
-                .trim()
-                .parse()
-                .ok()
-        })
-    });
-    let Some(machine_mib) = machine_kib.map(|kib: u64| kib >> 10) else {
+    let Some(machine_mib) = machine_mib(&read) else {
         return 1024;
     };
-    let mut cgroup_mib = u64::MAX;
-    for line in read(Path::new("/proc/self/cgroup"))
-        .unwrap_or_default()
+    let default_mib = match cgroup_mib(&read) {
+        Some(cgroup_mib) if cgroup_mib < machine_mib => cgroup_mib / 4 * 3,
+        _ => machine_mib / 4,
+    };
+    default_mib.max(MIN_DEFAULT_MIB)
+}
+
+fn machine_mib(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let info = read(Path::new("/proc/meminfo"))?;
+    let total = info
         .lines()
-    {
-        let (root, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+        .find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let kib: u64 = total.trim_end_matches("kB").trim().parse().ok()?;
+    Some(kib >> 10)
+}
+
+/// Returns the lowest memory limit of the process's cgroups.
+fn cgroup_mib(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let mut limits_mib = Vec::new();
+    for line in read(Path::new("/proc/self/cgroup"))?.lines() {
+        // A line has the form `ID:CONTROLLER:GROUP`. Version 2 of cgroups names no controller.
+        let fields: Vec<_> = line.splitn(3, ':').collect();
+        let (root, file, group) = match fields[..] {
             [_, "", group] => ("/sys/fs/cgroup", "memory.max", group),
             [_, "memory", group] => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
             _ => continue,
         };
+
         // The limits of all ancestors apply, too.
         for group in Path::new(group.trim_start_matches('/')).ancestors() {
-            let limit_bytes =
-                read(&Path::new(root).join(group).join(file)).and_then(|it| it.trim().parse().ok());
-            cgroup_mib = cgroup_mib.min(limit_bytes.unwrap_or(u64::MAX) >> 20);
+            let path = Path::new(root).join(group).join(file);
+            if let Some(text) = read(&path)
+                && let Ok(limit_bytes) = text.trim().parse::<u64>()
+            {
+                limits_mib.push(limit_bytes >> 20);
+            }
         }
     }
-    (if cgroup_mib < machine_mib {
-        cgroup_mib / 4 * 3
-    } else {
-        machine_mib / 4
-    })
-    .max(MIN_DEFAULT_MIB)
+    limits_mib.into_iter().min()
 }
 
 #[cfg(test)]

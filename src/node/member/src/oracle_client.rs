@@ -83,9 +83,8 @@ impl OracleClient {
     /// system shard.
     async fn try_allocate(&self, count: u64) -> Result<Allocation> {
         let multiraft = self.multiraft.upgrade().ok_or_else(node_stopping)?;
-        if let Some(local) = self
-            .local()
-            .filter(|_| running_system_group(&multiraft).is_some())
+        if let Some(local) = self.local()
+            && running_system_group(&multiraft).is_some()
         {
             match local.allocate(count).await {
                 Err(error) if error.kind == ErrorKind::Moved => {}
@@ -93,44 +92,52 @@ impl OracleClient {
             }
         }
         let nodes = self.candidates(&multiraft);
-        let limit = CallTimeout::Each(if nodes.len() == 1 {
+        let timeout = if nodes.len() == 1 {
             LEADER_TIMEOUT
         } else {
             CANDIDATE_TIMEOUT
-        });
-        let multiraft = &multiraft;
-        let allocate_from = |node: NodeId, timeout| async move {
-            // Reset `last_leader` before the call, so that a cancelled call counts as failed.
-            let was_leader = self
-                .last_leader
-                .lock()
-                .take_if(|leader| *leader == node)
-                .is_some();
-            let own_replica = running_system_group(multiraft);
-            let witness = own_replica.as_deref().map(Group::node);
-            let request = TimestampRequest { count, witness };
-            let call = calls::ALLOCATE_TIMESTAMPS.send(multiraft, node, &request, timeout);
-            let reply = unless_replaced(own_replica.as_deref(), node, call).await;
-            let reply = reply.and_then(|reply| reply.accept(own_replica.as_deref()));
-            match &reply {
-                Ok(_) => *self.last_leader.lock() = Some(node),
-                Err(error) => {
-                    tracing::debug!(%node, was_leader, %error, "can't get timestamps from this node")
-                }
-            }
-            reply
         };
         let candidates = Candidates {
             nodes,
-            limit,
+            limit: CallTimeout::Each(timeout),
             follow_hints: false,
         };
+        let allocate = |node, timeout| self.allocate_from(&multiraft, node, count, timeout);
         candidates
-            .try_each(
-                "the leader of the system shard is unknown: retry",
-                allocate_from,
-            )
+            .try_each("the leader of the system shard is unknown: retry", allocate)
             .await
+    }
+
+    /// Requests timestamps from another node.
+    async fn allocate_from(
+        &self,
+        multiraft: &MultiRaft,
+        node: NodeId,
+        count: u64,
+        timeout: Duration,
+    ) -> Result<Allocation> {
+        // Reset `last_leader` before the call, so that a cancelled call counts as failed.
+        let forgotten = self.last_leader.lock().take_if(|leader| *leader == node);
+        let was_leader = forgotten.is_some();
+
+        // This node's own replica counts towards the majority that confirms the leader.
+        let system = running_system_group(multiraft);
+        let own_replica = system.as_deref();
+        let request = TimestampRequest {
+            count,
+            witness: own_replica.map(Group::node),
+        };
+        let call = calls::ALLOCATE_TIMESTAMPS.send(multiraft, node, &request, timeout);
+        let reply = unless_replaced(own_replica, node, call).await;
+        let allocation = reply.and_then(|reply| reply.accept(own_replica));
+
+        match &allocation {
+            Ok(_) => *self.last_leader.lock() = Some(node),
+            Err(error) => {
+                tracing::debug!(%node, was_leader, %error, "can't get timestamps from this node")
+            }
+        }
+        allocation
     }
 
     /// Answers [`calls::ALLOCATE_TIMESTAMPS`].
@@ -148,6 +155,7 @@ impl OracleClient {
         })?
     }
 
+    /// Returns the other nodes that may lead the system shard, starting with the most likely one.
     fn candidates(&self, multiraft: &MultiRaft) -> Vec<NodeId> {
         if let Some(group) = running_system_group(multiraft) {
             return group.leadership().other_leader().into_iter().collect();
@@ -178,11 +186,9 @@ fn running_system_group(multiraft: &MultiRaft) -> Option<Arc<Group>> {
 impl TimestampSource for OracleClient {
     fn allocate(&self, count: u64) -> BoxFuture<'_, Result<Allocation>> {
         Box::pin(async move {
-            let stopping = self
-                .multiraft
-                .upgrade()
-                .ok_or_else(node_stopping)?
-                .stopping();
+            let multiraft = self.multiraft.upgrade().ok_or_else(node_stopping)?;
+            let stopping = multiraft.stopping();
+            drop(multiraft);
             // A stopping node can't reach the oracle any more. Fail now, so that clients retry on another node
             // without waiting for a timeout.
             tokio::select! {

@@ -45,12 +45,8 @@ impl NodeSecurity {
         let names = node_names(config, files, Some(advertised))?;
         let acceptor = Acceptor::new(files.clone(), names.clone())?;
         let node_names = names.common_names.clone();
-        let audit = AuditLog::open(
-            config
-                .audit_log
-                .clone()
-                .unwrap_or_else(|| config.data_dir.join("audit.log")),
-        )?;
+        let default_path = || config.data_dir.join("audit.log");
+        let audit = AuditLog::open(config.audit_log.clone().unwrap_or_else(default_path))?;
         Ok(Self {
             acceptor: Some(acceptor),
             connector: names.connector(files.clone())?,
@@ -158,12 +154,8 @@ pub fn node_names(
     files: &TlsFiles,
     advertised: Option<&str>,
 ) -> Result<NodeNames> {
-    let own_names = [
-        NODE_USER.to_owned(),
-        Acceptor::new(files.clone(), NodeNames::default())?
-            .certificate()
-            .name,
-    ];
+    let acceptor = Acceptor::new(files.clone(), NodeNames::default())?;
+    let own_names = [NODE_USER.to_owned(), acceptor.certificate().name];
     let common_names: Arc<[String]> = config.node_names.iter().cloned().chain(own_names).collect();
     if let Some(name) = common_names
         .iter()

@@ -43,6 +43,7 @@ const REPORT_TTL: Duration = Duration::from_secs(3);
 struct StallDetector {
     /// The time for which the next tick is planned.
     due: Option<Instant>,
+    /// When each recent stall ended, and how long it was.
     recent: VecDeque<(Instant, Duration)>,
 }
 
@@ -63,12 +64,12 @@ impl StallDetector {
         {
             self.recent.pop_front();
         }
-        let due = now
-            + if self.recent.is_empty() {
-                quiet_tick
-            } else {
-                TICK
-            };
+        let interval = if self.recent.is_empty() {
+            quiet_tick
+        } else {
+            TICK
+        };
+        let due = now + interval;
         self.due = Some(due);
         due
     }

@@ -56,10 +56,9 @@ impl SystemRecords<'_> {
     }
 
     pub async fn cluster_version(&self) -> Result<ClusterVersion> {
-        Ok(self
-            .find(&keyspace::CLUSTER_VERSION.into(), "the cluster version")
-            .await?
-            .unwrap_or_default())
+        let key = keyspace::CLUSTER_VERSION.into();
+        let version = self.find(&key, "the cluster version").await?;
+        Ok(version.unwrap_or_default())
     }
 
     /// Returns all records of a range, in key order and from one snapshot. The keys are returned without the
@@ -128,11 +127,14 @@ impl SystemRecords<'_> {
             let old: Option<T> = found
                 .map(|record| codec::decode(&record.value, what))
                 .transpose()?;
+
             let new = change(old.clone(), self.now().await?)?;
             let value = new.as_ref().map(codec::encode);
             if value == old.as_ref().map(codec::encode) {
                 return Ok((old, new));
             }
+
+            // Write the new record only if nobody has changed the old one.
             let swap = Operation::CompareAndSwap {
                 key: key.clone(),
                 expect,
@@ -151,12 +153,8 @@ impl SystemRecords<'_> {
             seen_ts: self.now().await?,
             unique: rand::random(),
         };
-        match self
-            .reads
-            .replica
-            .execute(id, swap, self.reads.deadline)
-            .await?
-        {
+        let replica = self.reads.replica;
+        match replica.execute(id, swap, self.reads.deadline).await? {
             Outcome::Put { .. } | Outcome::Deleted { .. } => Ok(true),
             Outcome::NotMatched { .. } if Instant::now() < self.reads.deadline => Ok(false),
             Outcome::NotMatched { .. } => Err(Error::new(

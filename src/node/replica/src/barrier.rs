@@ -101,12 +101,8 @@ impl ReadBarrier {
         let open = self.open.lock();
         let later = open.iter().filter(|batch| batch.first >= Some(ts));
         let first = later.min_by_key(|batch| batch.first);
-        BarrierWait(
-            first
-                .into_iter()
-                .map(|batch| batch.shared_outcome.clone())
-                .collect(),
-        )
+        let outcome = first.map(|batch| batch.shared_outcome.clone());
+        BarrierWait(outcome.into_iter().collect())
     }
 
     /// Returns the newest timestamp that was read or closed through this barrier. All later batches must be above it.
@@ -116,12 +112,8 @@ impl ReadBarrier {
 
     fn collect(&self, mut filter: impl FnMut(&OpenBatch) -> bool) -> BarrierWait {
         let open = self.open.lock();
-        BarrierWait(
-            open.iter()
-                .filter(|batch| filter(batch))
-                .map(|batch| batch.shared_outcome.clone())
-                .collect(),
-        )
+        let selected = open.iter().filter(|batch| filter(batch));
+        BarrierWait(selected.map(|batch| batch.shared_outcome.clone()).collect())
     }
 }
 
@@ -138,12 +130,13 @@ pub struct BarrierGuard {
 impl BarrierGuard {
     pub fn set_timestamp(&self, first: Timestamp) {
         let mut open = self.open.lock();
-        if let Some(batch) = open
-            .iter_mut()
-            .find(|batch| Arc::ptr_eq(&batch.shared_outcome, &self.shared_outcome))
-        {
+        if let Some(batch) = open.iter_mut().find(|batch| self.is_for(batch)) {
             batch.first = Some(first);
         }
+    }
+
+    fn is_for(&self, batch: &OpenBatch) -> bool {
+        Arc::ptr_eq(&batch.shared_outcome, &self.shared_outcome)
     }
 
     /// Records that the batch is being proposed to Raft. If the guard is then dropped without a call of
@@ -161,11 +154,10 @@ impl BarrierGuard {
 impl Drop for BarrierGuard {
     fn drop(&mut self) {
         let mut open = self.open.lock();
-        if let Some(at) = open
-            .iter()
-            .position(|batch| Arc::ptr_eq(&batch.shared_outcome, &self.shared_outcome))
-        {
-            open.swap_remove(at).shared_outcome.set(self.outcome).ok();
+        if let Some(position) = open.iter().position(|batch| self.is_for(batch)) {
+            let batch = open.swap_remove(position);
+            // Can't fail: only this guard sets the outcome.
+            let _ = batch.shared_outcome.set(self.outcome);
         }
     }
 }

@@ -7,11 +7,11 @@ use tokio::time::Instant;
 use crate::blocking_reads::{BlockingReads, consume_page_budget};
 use crate::reads::ReadSource;
 use crate::replica::Replica;
-use kvorum_memory::{CallMemory, Purpose};
+use kvorum_memory::{CallMemory, Purpose, Reservation};
 use kvorum_multiraft::Leadership;
 use kvorum_rows::engine::{ReadTier, View, is_not_cached};
 use kvorum_shard::{self as shard, ChangesPage, ChangesPagePlan, ChangesRequest, ShardState};
-use kvorum_types::{Error, KeyRange, Result, Timestamp, limits};
+use kvorum_types::{Error, KeyRange, Lock, Result, Timestamp, limits};
 
 /// The maximum number of changelog rows that are examined for one page, including rows outside the requested
 /// range.
@@ -45,6 +45,17 @@ pub struct ChangesWait {
     pub available: Option<Timestamp>,
 }
 
+/// What a waiting request has found in the changelog.
+struct NewChanges {
+    /// May be empty even if there are changes.
+    page: ChangesPage,
+    has_changes: bool,
+    /// The lock before which the page has ended.
+    blocked_by: Option<Lock>,
+    /// Covers the page while it waits for its caller's task.
+    memory: Option<Reservation>,
+}
+
 impl Replica {
     /// Returns a page of the changes in `range` with timestamps above `after`, up to `up_to`. If an
     /// unfinished transaction holds locks in `range`, the page ends before the changes that this transaction
@@ -58,31 +69,33 @@ impl Replica {
     pub async fn changes(
         &self,
         range: &KeyRange,
-        (after, up_to): (Timestamp, Timestamp),
+        after: Timestamp,
+        up_to: Timestamp,
         before_images: bool,
         deadline: Instant,
     ) -> Result<(ChangesPage, ReadSource)> {
+        // A timestamp that is not closed may be in the future.
         if up_to > self.closed_ts() {
             self.read_timestamp(up_to).await?;
         }
-        let ready = self.wait_readable_at(up_to, false, deadline).await?;
-        let request = request(
-            range,
-            (after, up_to),
-            WaitContent::Changes { before_images },
-        );
-        let range = range.clone();
+        let source = self.wait_readable_at(up_to, false, deadline).await?;
+
+        let request = request(range, after, up_to, WaitContent::Changes { before_images });
         let read = move |state: &ShardState, view: &dyn View| {
             let mut plan = ChangesPagePlan::new(view, state, &request)?;
             check_page_size(plan.max_page_bytes(&request), plan.through)?;
             Ok((plan.blocked_by.take(), plan.read_values(view, &request)?))
         };
+        let range = range.clone();
         let limit = &self.context.read_limits().pages;
         let (blocked_by, page) = self
             .read_changelog(limit, move |shard| shard.covers(&range), after, read)
             .await?;
-        blocked_by.inspect(|lock| self.report_blocking(lock));
-        Ok((page, ready))
+
+        if let Some(lock) = blocked_by {
+            self.report_blocking(&lock);
+        }
+        Ok((page, source))
     }
 
     /// Returns the approximate number of changes in this shard with timestamps above `after`. Changes that
@@ -125,6 +138,7 @@ impl Replica {
                 return Err(self.not_ready("has stopped"));
             }
             applied.borrow_and_update();
+
             // Read the closed timestamp both before and after the counters (see `ChangeDetector`).
             let closed_before = self.closed_ts();
             let state = self.group.state();
@@ -142,18 +156,23 @@ impl Replica {
             // The replica publishes its state before its closed timestamp, so the counters may already
             // include changes above the closed timestamp.
             let closed_after = self.closed_ts().max(state.closed);
+
+            // Read the changelog only if it may have changed.
             let at_end = Instant::now() >= until;
             if let Some(up_to) = detector.next_read(closed_before, counters, closed_after, at_end) {
                 checked_at = Instant::now();
-                let request = request(range, (detector.unchanged_through, up_to), content);
-                let (page, has_changes) = self.read_new_changes(request, content).await?;
+                let request = request(range, detector.unchanged_through, up_to, content);
+                let NewChanges {
+                    mut page,
+                    has_changes,
+                    ..
+                } = self.read_new_changes(request, content).await?;
                 if has_changes {
                     let available = Some(page.through);
-                    let page = if page.transactions.is_empty() {
-                        empty_page(detector.unchanged_through)
-                    } else {
-                        page
-                    };
+                    // If the changes were omitted, the caller's position must not move past them.
+                    if page.transactions.is_empty() {
+                        page = empty_page(detector.unchanged_through);
+                    }
                     return Ok(ChangesWait { page, available });
                 }
                 if detector.record_read(counters, up_to, page.through) && !at_end {
@@ -166,6 +185,7 @@ impl Replica {
                     available: None,
                 });
             }
+
             let next_apply = async {
                 if applied.changed().await.is_err() {
                     // The Raft group was restarted, so this channel reports no more progress. Wait for the
@@ -180,14 +200,14 @@ impl Replica {
         }
     }
 
-    /// Returns a page for a waiting request, and whether its time range has changes. One change can wake thousands of
+    /// Returns a page for a waiting request. One change can wake thousands of
     /// requests. So the page is empty if it is large, or if the caller has no memory for it. The caller then requests
     /// the changes separately, and waits for the memory.
     async fn read_new_changes(
         &self,
         request: ChangesRequest,
         content: WaitContent,
-    ) -> Result<(ChangesPage, bool)> {
+    ) -> Result<NewChanges> {
         consume_page_budget().await;
         let range = request.range.clone();
         let after = request.after;
@@ -202,31 +222,40 @@ impl Replica {
                 && content != WaitContent::Timestamp
                 && max_bytes <= MAX_WAKING_PAGE_BYTES;
             // Encoding copies the page.
-            match is_wanted.then(|| call.reserve(Purpose::Results, 2 * max_bytes)) {
-                // The page stays reserved while it waits for its caller's task, which then reserves the reply.
-                Some(Ok(memory)) => Ok((
-                    blocked_by,
-                    plan.read_values(view, &request)?,
-                    true,
-                    Some(memory),
-                )),
-                None | Some(Err(_)) => {
-                    Ok((blocked_by, empty_page(plan.through), has_changes, None))
-                }
+            let memory = if is_wanted {
+                call.reserve(Purpose::Results, 2 * max_bytes).ok()
+            } else {
+                None
+            };
+            let page = match memory {
+                Some(_) => plan.read_values(view, &request)?,
+                None => empty_page(plan.through),
+            };
+            Ok(NewChanges {
+                page,
+                has_changes,
+                blocked_by,
+                memory,
+            })
+        };
+
+        // Try this thread first, and the disk only if necessary.
+        let mut found = match self.read_few_changes(&range, after, &read) {
+            Ok(Some(found)) => found,
+            Err(error) if !is_not_cached(&error) => return Err(error),
+            Ok(None) | Err(_) => {
+                let limit = &self.context.read_limits().awaited_changes;
+                self.read_changelog(limit, move |shard| shard.covers(&range), after, read)
+                    .await?
             }
         };
-        let (blocked_by, page, has_changes, _memory) =
-            match self.read_few_changes(&range, after, &read) {
-                Ok(Some(found)) => Ok(found),
-                Err(error) if !is_not_cached(&error) => Err(error),
-                Ok(None) | Err(_) => {
-                    let limit = &self.context.read_limits().awaited_changes;
-                    self.read_changelog(limit, move |shard| shard.covers(&range), after, read)
-                        .await
-                }
-            }?;
-        blocked_by.inspect(|lock| self.report_blocking(lock));
-        Ok((page, has_changes))
+
+        if let Some(lock) = &found.blocked_by {
+            self.report_blocking(lock);
+        }
+        // The page has reached its caller's task, which reserves the reply itself.
+        drop(found.memory.take());
+        Ok(found)
     }
 
     /// Like [`read_changelog`](Self::read_changelog), but on this thread, and without the disk. Returns `None` if the shard
@@ -246,7 +275,10 @@ impl Replica {
         check_not_truncated(&replica.state(), after)?;
         let is_short = state.counts.locks == 0
             && shard::count_changes_after(&*view, &state, after)? <= MAX_INLINE_CHANGES;
-        is_short.then(|| read(&state, &*view)).transpose()
+        if !is_short {
+            return Ok(None);
+        }
+        read(&state, &*view).map(Some)
     }
 
     /// Runs `read` on the changelog, if no changes with timestamps above `after` have been truncated. The
@@ -261,12 +293,14 @@ impl Replica {
     ) -> Result<T> {
         let replica = self.group.replica();
         check_not_truncated(&replica.state(), after)?;
-        let hold = self.context.gc_watermarks.protect(self.group.id(), after);
-        let hold = hold.map_err(|error| {
-            check_not_truncated(&replica.state(), after)
-                .err()
-                .unwrap_or(error)
-        })?;
+        let hold = match self.context.gc_watermarks.protect(self.group.id(), after) {
+            Ok(hold) => hold,
+            Err(error) => {
+                // If the changelog has just been truncated, prefer the error that says where it now begins.
+                check_not_truncated(&replica.state(), after)?;
+                return Err(error);
+            }
+        };
         let read = limit.run(move || {
             let _hold = hold;
             let (state, view) = replica.state_and_view(contains_keys)?;
@@ -318,7 +352,9 @@ impl ChangeDetector {
         if is_same && counters.locks == 0 {
             self.unchanged_through = self.unchanged_through.max(closed_before);
         }
-        (closed_after > self.unchanged_through && (at_end || !is_same)).then_some(closed_after)
+        let has_new_time = closed_after > self.unchanged_through;
+        let is_due = at_end || !is_same;
+        (has_new_time && is_due).then_some(closed_after)
     }
 
     /// Records that the changelog was read up to `through`, and that no changes were found. Returns true if
@@ -344,7 +380,8 @@ impl ChangeDetector {
 /// the page is as small as possible, because it only shows whether there are any changes.
 fn request(
     range: &KeyRange,
-    (after, up_to): (Timestamp, Timestamp),
+    after: Timestamp,
+    up_to: Timestamp,
     content: WaitContent,
 ) -> ChangesRequest {
     let (before_images, max_bytes) = match content {

@@ -51,7 +51,9 @@ pub struct PeerClocks {
     /// be later than it is.
     samples: Mutex<HashMap<NodeId, (ClockSample, Instant)>>,
     round_trips: Arc<RoundTrips>,
+    /// The number of nodes in the cluster, including this one.
     nodes: AtomicUsize,
+    /// The earliest time for the next round of calls.
     next_round: Mutex<Instant>,
 }
 
@@ -135,21 +137,26 @@ impl PeerClocks {
     pub fn problems(&self) -> Vec<Problem> {
         let comparison = self.compare();
         let cluster_unix_ms = self.cluster_unix_ms();
-        let own = comparison
-            .offset_ms(cluster_unix_ms)
-            .filter(|ms| ms.unsigned_abs() > MAX_CLOCK_OFFSET_MS);
-        let is_current = self
-            .timestamps
-            .newest_age()
-            .is_some_and(|age| age <= MAX_TIMESTAMP_AGE);
-        let cluster = comparison
-            .median_unix_ms(cluster_unix_ms)
-            .map(|median| cluster_unix_ms.wrapping_sub(median).cast_signed())
-            .filter(|ms| is_current && ms.unsigned_abs() > MAX_TIMESTAMP_OFFSET_MS);
-        own.map(|ms| clock_skew(ms, comparison.clocks()))
-            .into_iter()
-            .chain(cluster.map(cluster_time))
-            .collect()
+        let mut problems = Vec::new();
+
+        // This node's clock differs from the others.
+        if let Some(offset_ms) = comparison.offset_ms(cluster_unix_ms)
+            && offset_ms.unsigned_abs() > MAX_CLOCK_OFFSET_MS
+        {
+            problems.push(clock_skew(offset_ms, comparison.clocks()));
+        }
+
+        // The timestamps differ from the clocks of most nodes.
+        let timestamp_age = self.timestamps.newest_age();
+        if timestamp_age.is_some_and(|age| age <= MAX_TIMESTAMP_AGE)
+            && let Some(median_unix_ms) = comparison.median_unix_ms(cluster_unix_ms)
+        {
+            let offset_ms = cluster_unix_ms.wrapping_sub(median_unix_ms).cast_signed();
+            if offset_ms.unsigned_abs() > MAX_TIMESTAMP_OFFSET_MS {
+                problems.push(cluster_time(offset_ms));
+            }
+        }
+        problems
     }
 
     /// Estimates the oracle's clock. Returns the earliest possible time if the node has received no timestamp.
@@ -177,11 +184,10 @@ impl PeerClocks {
 
     fn request_samples(self: &Arc<Self>) {
         let mut next_round = self.next_round.lock();
-        let Some(multiraft) = self
-            .multiraft
-            .upgrade()
-            .filter(|_| *next_round <= Instant::now())
-        else {
+        if Instant::now() < *next_round {
+            return;
+        }
+        let Some(multiraft) = self.multiraft.upgrade() else {
             return;
         };
         *next_round = Instant::now() + MIN_INTERVAL;
@@ -199,10 +205,8 @@ impl PeerClocks {
         while self.request_sample(&multiraft, peer).await
             && self.round_trips.of_peer(peer).is_none()
         {
-            if tokio::time::timeout(PROBE_PAUSE, multiraft.stopping())
-                .await
-                .is_ok()
-            {
+            let stopped = tokio::time::timeout(PROBE_PAUSE, multiraft.stopping()).await;
+            if stopped.is_ok() {
                 return;
             }
         }

@@ -73,17 +73,15 @@ impl ClosedTimestampTracker {
     /// Adds an update. Updates of different leaders may arrive in any order.
     pub fn receive(&mut self, update: ClosedTimestampUpdate) {
         // Ignore an update that was delayed and doesn't close a newer timestamp than the last pending update.
-        if self
-            .pending
-            .back()
-            .is_some_and(|last| last.closed >= update.closed)
+        if let Some(last) = self.pending.back()
+            && last.closed >= update.closed
         {
             return;
         }
-        while self
-            .pending
-            .back()
-            .is_some_and(|last| last.index >= update.index)
+
+        // The new update makes those useless that need at least as much of the log.
+        while let Some(last) = self.pending.back()
+            && last.index >= update.index
         {
             self.pending.pop_back();
         }
@@ -100,10 +98,8 @@ impl ClosedTimestampTracker {
 
     /// Returns the closed timestamp of the replica after it has applied the log up to `applied`.
     pub fn closed(&mut self, applied: ApplyProgress) -> Timestamp {
-        while let Some(update) = self
-            .pending
-            .front()
-            .filter(|update| update.index <= applied.index)
+        while let Some(update) = self.pending.front()
+            && update.index <= applied.index
         {
             self.closed = self.closed.max(update.closed);
             self.pending.pop_front();
@@ -124,20 +120,23 @@ impl TimestampAges {
             return;
         }
         self.requested.push_back((timestamp, requested));
-        if self.requested.len() <= MAX_RECORDED {
-            return;
+        if self.requested.len() > MAX_RECORDED {
+            self.thin_out(requested);
         }
-        // Keep the newer half, and delete some timestamps of the older half.
-        let mut kept: VecDeque<(Timestamp, Instant)> = VecDeque::with_capacity(MAX_RECORDED + 1);
-        for (index, entry) in self.requested.drain(..).enumerate().rev() {
-            let age = requested.saturating_duration_since(entry.1);
-            let distance = kept
-                .front()
-                .map_or(age, |newer| newer.1.saturating_duration_since(entry.1));
-            let is_new = index >= MAX_RECORDED / 2;
-            let max_age = Duration::from_millis(limits::MAX_STALENESS_MS);
-            if is_new || (distance >= age / SPACING_FACTOR && age <= max_age) {
-                kept.push_front(entry);
+    }
+
+    /// Keeps the newer half of the timestamps. Of the older half, keeps fewer the older they are.
+    fn thin_out(&mut self, now: Instant) {
+        let max_age = Duration::from_millis(limits::MAX_STALENESS_MS);
+        let mut kept = VecDeque::with_capacity(MAX_RECORDED + 1);
+        let mut last_kept_at = now;
+        for (position, (timestamp, requested)) in self.requested.drain(..).enumerate().rev() {
+            let age = now.saturating_duration_since(requested);
+            let gap = last_kept_at.saturating_duration_since(requested);
+            let is_new = position >= MAX_RECORDED / 2;
+            if is_new || (gap >= age / SPACING_FACTOR && age <= max_age) {
+                kept.push_front((timestamp, requested));
+                last_kept_at = requested;
             }
         }
         self.requested = kept;

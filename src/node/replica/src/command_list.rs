@@ -8,6 +8,8 @@
 //! commands    cleanup [decide 1, forget 2]   prepare 3   prepare 4
 //! reply       decided    forgotten  prepared    send alone: a key is locked by transaction 5
 //! ```
+//!
+//! The items that only carry out a decision are combined into one *cleanup* command.
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -17,8 +19,8 @@ use crate::replica::Replica;
 use crate::sequencer::{WritePermit, initial_budget};
 use kvorum_shard::ShardCommand;
 use kvorum_types::{
-    AbortReason, Decision, Lock, Operation, Outcome, Refusal, Result, Timestamp, TxnCommand, TxnId,
-    TxnListItem, TxnOutcome,
+    Decision, Lock, Operation, Outcome, Refusal, Result, Timestamp, TxnCommand, TxnId, TxnListItem,
+    TxnOutcome,
 };
 
 /// The result of one item.
@@ -101,6 +103,7 @@ impl Replica {
         let has_deletions = self.group.state().counts.deletion_locks > 0;
         let mut replies = vec![ItemReply::SendAlone { blocked_by: None }; items.len()];
 
+        // Sort the items into the cleanup and commands of their own. Items that are skipped keep the reply `SendAlone`.
         let mut cleanup = Vec::new();
         let mut cleanup_places = Vec::new();
         let mut commands = Vec::new();
@@ -112,25 +115,30 @@ impl Replica {
                     commands.push(command);
                     command_places.push(place);
                 }
-            } else if !(has_deletions && stores_commit(&item.command)) {
-                let committed = stores_commit(&item.command).then_some(item.txn);
-                cleanup_places.push(CleanupPlace {
-                    position,
-                    committed,
-                });
-                cleanup.push(item);
+                continue;
             }
+
+            let stores_commit = stores_commit(&item.command);
+            if stores_commit && has_deletions {
+                continue;
+            }
+            let committed = stores_commit.then_some(item.txn);
+            cleanup_places.push(CleanupPlace {
+                position,
+                committed,
+            });
+            cleanup.push(item);
         }
+
         // The cleanup comes first, because the other commands may need its keys.
         if let Some(first) = cleanup.first() {
             commands.insert(0, command_of(first.txn, Operation::Cleanup(cleanup)));
         }
 
-        let mut outcomes = self
-            .sequencer
-            .execute_list(commands, deadline)
-            .await?
-            .into_iter();
+        let outcomes = self.sequencer.execute_list(commands, deadline).await?;
+
+        // Put each outcome at the position of its item.
+        let mut outcomes = outcomes.into_iter();
         if !cleanup_places.is_empty()
             && let Some(Outcome::Cleanup(of_items)) = outcomes.next().flatten()
         {
@@ -169,11 +177,9 @@ impl Replica {
         }
         let mut admission = None;
         if has_waiters {
-            let permit = Box::pin(
-                self.unreplicated_locks
-                    .admit(*id, operation, Instant::now()),
-            )
-            .await?;
+            let without_waiting = Instant::now();
+            let locks = &self.unreplicated_locks;
+            let permit = Box::pin(locks.admit(*id, operation, without_waiting)).await?;
             admission = Some(Box::new(Admission {
                 permit,
                 operation: operation.clone(),
@@ -199,16 +205,9 @@ impl Replica {
         if let Some(admission) = admission {
             admission.permit.end(&admission.operation, &outcome);
         }
+        self.report_aborting_lock(&outcome);
         match outcome {
-            Outcome::Txn(outcome) => {
-                if let TxnOutcome::Aborted {
-                    reason: AbortReason::Locked(lock),
-                } = &outcome
-                {
-                    self.report_blocking(lock);
-                }
-                ItemReply::Outcome(outcome)
-            }
+            Outcome::Txn(outcome) => ItemReply::Outcome(outcome),
             Outcome::Refused(Refusal::Locked(lock)) => ItemReply::SendAlone {
                 blocked_by: Some(Box::new(lock)),
             },

@@ -15,7 +15,7 @@ use crate::replica::Replica;
 use crate::wait_times::{WaitCause, WaitTimer};
 use kvorum_multiraft::{LeaderToken, Leadership};
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{Error, NodeId, ReplicaRole, Result, ShardId, Timestamp};
+use kvorum_types::{Error, NodeId, Result, ShardId, Timestamp};
 
 /// A new timestamp at which a replica can be read.
 pub struct FreshRead {
@@ -46,6 +46,7 @@ impl Replica {
             }
         };
         drop(timer);
+
         match shortcut {
             Ok(Some(read)) => {
                 self.recent_reads.record(|| None);
@@ -83,13 +84,8 @@ impl Replica {
             ));
         }
         timestamp.confirm();
-        Ok(Some(FreshRead {
-            at,
-            source: ReadSource {
-                role: ReplicaRole::Leader,
-                asked_leader: false,
-            },
-        }))
+        let source = ReadSource::LEADER;
+        Ok(Some(FreshRead { at, source }))
     }
 
     /// Returns `None` if the oracle is on another node than `leader`.
@@ -107,10 +103,7 @@ impl Replica {
             .await?;
         self.context.timestamps.record(reply.allocation);
         self.catch_up(reply.index, deadline).await?;
-        let source = ReadSource {
-            role: ReplicaRole::Follower,
-            asked_leader: true,
-        };
+        let source = ReadSource::CAUGHT_UP_FOLLOWER;
         Ok(Some(FreshRead {
             at: reply.allocation.first,
             source,

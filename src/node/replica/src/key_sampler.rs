@@ -32,11 +32,8 @@ impl KeySampler {
     }
 
     fn record_span(&self, span: impl FnOnce() -> Option<KeyRange>) {
-        if !self
-            .requests
-            .fetch_add(1, Ordering::Relaxed)
-            .is_multiple_of(SAMPLED_SHARE)
-        {
+        let number = self.requests.fetch_add(1, Ordering::Relaxed);
+        if !number.is_multiple_of(SAMPLED_SHARE) {
             return;
         }
         let Some(span) = span() else { return };
@@ -59,7 +56,8 @@ impl KeySampler {
         // If keys are written in order, the newest requests and all later ones are on one side.
         let newest = &sample[sample.len() * 7 / 8..];
         let before = newest.iter().filter(|span| span.start < at).count();
-        (1..newest.len()).contains(&before).then_some(at)
+        let divides_newest = 0 < before && before < newest.len();
+        divides_newest.then_some(at)
     }
 }
 

@@ -1,9 +1,18 @@
 //! A replica of one shard: runs the state machine in [`kvorum_shard`] on a Raft group. A write passes through:
 //!
 //! ```text
-//! lock_waits    waits for locks, and retries
+//! replica       waits for unreplicated locks
+//! lock_waits    waits in the `lock_queue` for the locks of transactions, and retries
 //! sequencer     collects concurrent writes into a batch with timestamps from the oracle, and evaluates it
 //! multiraft     replicates and applies its rows
+//! ```
+//!
+//! A read passes through:
+//!
+//! ```text
+//! reads            on the leader, waits at the `barrier` for concurrent writes, and confirms the leadership
+//! read_index       on a follower, asks the leader how much of the log it must apply first
+//! blocking_reads   reads the rows, on another thread if they are not in memory
 //! ```
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]

@@ -13,21 +13,23 @@ use kvorum_types::{KeyRange, ShardId, Timestamp};
 
 /// The replicas on this node, in two maps: by the start key of their shard, and by the ID of their shard.
 #[derive(Default)]
-pub struct LocalReplicas(
-    RwLock<BTreeMap<Bytes, Arc<Replica>>>,
-    RwLock<HashMap<ShardId, Arc<Replica>>>,
-);
+pub struct LocalReplicas {
+    by_start: RwLock<BTreeMap<Bytes, Arc<Replica>>>,
+    by_shard: RwLock<HashMap<ShardId, Arc<Replica>>>,
+}
 
 impl LocalReplicas {
     pub fn add(&self, replica: Arc<Replica>) {
         let start = replica.group().state().descriptor.range.start.clone();
-        self.1.write().insert(replica.group().id(), replica.clone());
-        self.0.write().insert(start, replica);
+        self.by_shard
+            .write()
+            .insert(replica.group().id(), replica.clone());
+        self.by_start.write().insert(start, replica);
     }
 
     pub fn remove(&self, shard: ShardId) {
-        if let Some(removed) = self.1.write().remove(&shard) {
-            self.0
+        if let Some(removed) = self.by_shard.write().remove(&shard) {
+            self.by_start
                 .write()
                 .retain(|_, replica| !Arc::ptr_eq(replica, &removed));
         }
@@ -35,7 +37,7 @@ impl LocalReplicas {
 
     /// Returns all replicas in key order.
     pub fn all(&self) -> Vec<Arc<Replica>> {
-        self.0.read().values().cloned().collect()
+        self.by_start.read().values().cloned().collect()
     }
 
     /// Returns the replicas of `groups` for which `predicate` returns true.
@@ -50,39 +52,29 @@ impl LocalReplicas {
 
     /// Returns the replicas whose shards overlap a range, in key order.
     pub fn overlapping(&self, range: &KeyRange) -> Vec<Arc<Replica>> {
-        let replicas = self.0.read();
+        let replicas = self.by_start.read();
+        let mut found = Vec::new();
+
         // The replica with the last start key at or before the range may also overlap it. Skip frozen shards: if
         // they were merged, the replica before them contains their keys.
-        let mut before = replicas
-            .range::<[u8], _>((Unbounded, Included(range.start.as_ref())))
-            .rev();
-        let before = before.find(|(_, replica)| replica.group().state().frozen.is_none());
-        let end = range
-            .end
-            .as_ref()
-            .map_or(Unbounded, |end| Excluded(end.as_ref()));
-        let inside = match &range.end {
-            Some(end) if *end <= range.start => None,
-            _ => Some(replicas.range::<[u8], _>((Excluded(range.start.as_ref()), end))),
-        };
-        let overlaps = |replica: &&Arc<Replica>| {
-            replica
-                .group()
-                .state()
-                .descriptor
-                .range
-                .intersect(range)
-                .is_some()
-        };
-        let found = before
-            .into_iter()
-            .chain(inside.into_iter().flatten())
-            .map(|(_, replica)| replica);
-        found.filter(overlaps).cloned().collect()
+        let before = replicas.range::<[u8], _>((Unbounded, Included(range.start.as_ref())));
+        let mut before = before.rev().map(|(_, replica)| replica);
+        found.extend(before.find(|replica| !is_frozen(replica)));
+
+        // The other replicas start inside the range.
+        let later = replicas.range::<[u8], _>((Excluded(range.start.as_ref()), Unbounded));
+        let inside = later.take_while(|(start, _)| range.contains(start));
+        found.extend(inside.map(|(_, replica)| replica));
+
+        found.retain(|replica| {
+            let state = replica.group().state();
+            state.descriptor.range.intersect(range).is_some()
+        });
+        found.into_iter().cloned().collect()
     }
 
     pub fn of(&self, shard: ShardId) -> Option<Arc<Replica>> {
-        self.1.read().get(&shard).cloned()
+        self.by_shard.read().get(&shard).cloned()
     }
 
     /// Returns the timestamp of the last command that this node's replica of the system shard has applied, or
@@ -93,8 +85,9 @@ impl LocalReplicas {
             .map(|system| system.group().state().closed)
     }
 
+    /// Returns the replica of the shard that contains a key.
     pub fn containing(&self, key: &[u8]) -> Option<Arc<Replica>> {
-        let replicas = self.0.read();
+        let replicas = self.by_start.read();
         let before = replicas.range::<[u8], _>((Unbounded, Included(key)));
         for (_, replica) in before.rev() {
             let state = replica.group().state();
@@ -112,18 +105,23 @@ impl LocalReplicas {
     /// Returns the replica in which a reverse scan from `end` starts. Its shard contains the largest keys
     /// below `end`. If `end` is `None`, this is the last shard.
     pub fn containing_below(&self, end: Option<&Bytes>) -> Option<Arc<Replica>> {
-        let replicas = self.0.read();
+        let replicas = self.by_start.read();
         let upper = end.map_or(Unbounded, |end| Excluded(end.as_ref()));
         // Skip frozen shards, because their ranges are empty.
-        let mut before = replicas
-            .range::<[u8], _>((Unbounded, upper))
-            .rev()
-            .map(|(_, replica)| replica);
-        let replica = before.find(|replica| replica.group().state().frozen.is_none())?;
-        let range = replica.group().state().descriptor.range.clone();
-        let reaches = range
-            .end
-            .is_none_or(|own| end.is_some_and(|end| *end <= own));
-        reaches.then(|| replica.clone())
+        let before = replicas.range::<[u8], _>((Unbounded, upper));
+        let (_, replica) = before.rev().find(|(_, replica)| !is_frozen(replica))?;
+
+        // This node may lack the shards between that replica and `end`.
+        let state = replica.group().state();
+        let reaches_end = match (&state.descriptor.range.end, end) {
+            (None, _) => true,
+            (Some(_), None) => false,
+            (Some(shard_end), Some(end)) => end <= shard_end,
+        };
+        reaches_end.then(|| replica.clone())
     }
+}
+
+fn is_frozen(replica: &Replica) -> bool {
+    replica.group().state().frozen.is_some()
 }

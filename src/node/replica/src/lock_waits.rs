@@ -1,4 +1,12 @@
 //! Executes a command that must wait for the locks of transactions (rule R9 in docs/architecture/rules.md).
+//!
+//! ```text
+//! execute ── refused by a lock ── wait for its holder ── wait for earlier waiters ── execute again
+//! ```
+//!
+//! A command without locks of its own can wait for anyone. A transaction that holds locks in other shards could
+//! deadlock, so it waits only *briefly* for a younger transaction. After that, it tells the shard that it can't wait, and
+//! the shard aborts it if the lock is still there.
 
 use std::time::Duration;
 
@@ -38,6 +46,11 @@ impl LockDeadlines {
     }
 }
 
+/// Returns the middle between now and `deadline`, for a wait that must leave time for other work.
+pub fn halfway_to(deadline: Instant) -> Instant {
+    deadline - deadline.saturating_duration_since(Instant::now()) / 2
+}
+
 /// The lock that has refused a command in a list.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct BlockingLock {
@@ -54,6 +67,17 @@ struct FoundLock {
     attempt_time: Duration,
 }
 
+impl FoundLock {
+    fn new(lock: Lock, attempt_began: Instant) -> Self {
+        Self {
+            lock,
+            is_expedited: false,
+            attempt_time: attempt_began.elapsed(),
+        }
+    }
+}
+
+/// Whether the transaction of a command may already have locked keys in other shards.
 pub(crate) fn holds_locks_elsewhere(operation: &Operation) -> bool {
     matches!(
         operation,
@@ -79,43 +103,39 @@ impl Replica {
             operation,
             may_wait_for_younger: holds_locks_elsewhere(operation),
         };
-        let locks = &self.sequencer.locks;
+        let queue = &self.sequencer.locks;
+        // Few commands wait, so their future is boxed.
         let wait =
             |waiter, found| Box::pin(self.wait_and_execute(waiter, found, submission, deadlines));
+
+        // The command has already met a lock, so another attempt would be in vain.
         if let Some(BlockingLock { lock, is_expedited }) = blocked_by {
             let found = FoundLock {
                 lock,
                 is_expedited,
                 attempt_time: Duration::ZERO,
             };
-            return wait(locks.join(id, operation), Some(found)).await;
+            return wait(queue.join(id, operation), Some(found)).await;
         }
-        if let Some(waiting) = locks
-            .join_others(id, operation)
-            .map(|waiter| wait(waiter, None))
-        {
-            return waiting.await;
+
+        // The command must not overtake others that wait for the same keys.
+        if let Some(waiter) = queue.join_others(id, operation) {
+            return wait(waiter, None).await;
         }
+
         let began = Instant::now();
-        let waiting = match self
+        let found = match self
             .sequencer
             .execute(submission, deadlines.command)
             .await?
         {
-            Outcome::Refused(Refusal::Locked(lock)) => wait(
-                locks.join(id, operation),
-                Some(FoundLock {
-                    lock,
-                    is_expedited: false,
-                    attempt_time: began.elapsed(),
-                }),
-            ),
+            Outcome::Refused(Refusal::Locked(lock)) => FoundLock::new(lock, began),
             outcome => return Ok(outcome),
         };
-        waiting.await
+        wait(queue.join(id, operation), Some(found)).await
     }
 
-    /// `found` is `None` if the command has only joined other waiters.
+    /// Alternates between waiting and executing, until no lock refuses the command. `found` is `None` if the command has only joined other waiters.
     async fn wait_and_execute(
         &self,
         mut waiter: LockWaiter<'_>,
@@ -126,22 +146,16 @@ impl Replica {
         // Whether the command is ranked behind a younger transaction, which may be waiting for its locks.
         let mut risks_deadlock = false;
         loop {
+            // Hurry the holder, and decide how long to wait for it.
             let mut until = deadlines.lock;
-            if let Some(FoundLock {
-                lock,
-                is_expedited,
-                attempt_time,
-            }) = &found
-            {
-                if !is_expedited {
-                    self.report_blocking(lock);
+            if let Some(found) = &found {
+                if !found.is_expedited {
+                    self.report_blocking(&found.lock);
                 }
-                risks_deadlock |= submission.may_wait_for_younger && lock.txn > submission.id;
+                let is_holder_younger = found.lock.txn > submission.id;
+                risks_deadlock |= submission.may_wait_for_younger && is_holder_younger;
                 if risks_deadlock {
-                    let command_time = self.sequencer.last_entry_time().max(*attempt_time);
-                    let limit =
-                        (command_time * BRIEF_WAIT_COMMANDS).clamp(MIN_BRIEF_WAIT, MAX_BRIEF_WAIT);
-                    until = until.min(Instant::now() + limit);
+                    until = until.min(Instant::now() + self.brief_wait(found.attempt_time));
                 }
             }
 
@@ -149,37 +163,40 @@ impl Replica {
             let has_turn = self
                 .wait_for_turn(&mut waiter, lock.as_ref(), until)
                 .await?;
-            if !has_turn && risks_deadlock {
-                risks_deadlock = false;
-                submission.may_wait_for_younger = false;
-                waiter.reset_rank();
-            } else if !has_turn && let Some(lock) = lock {
-                return Ok(Outcome::Refused(Refusal::Locked(lock)));
+            if !has_turn {
+                if risks_deadlock {
+                    // This may be a deadlock. From now on, the command waits only for older transactions.
+                    risks_deadlock = false;
+                    submission.may_wait_for_younger = false;
+                    waiter.reset_rank();
+                } else if let Some(lock) = lock {
+                    return Ok(Outcome::Refused(Refusal::Locked(lock)));
+                }
             }
 
             let began = Instant::now();
-            match self
+            let outcome = self
                 .sequencer
                 .execute(submission, deadlines.command)
-                .await?
-            {
-                Outcome::Refused(Refusal::Locked(lock)) => {
-                    found = Some(FoundLock {
-                        lock,
-                        is_expedited: false,
-                        attempt_time: began.elapsed(),
-                    })
-                }
-                outcome => {
-                    if matches!(outcome, Outcome::Txn(TxnOutcome::Prepared(_)))
-                        && waiter.has_followers()
-                    {
-                        self.report_prepared(submission.id, submission.operation, &outcome);
-                    }
-                    return Ok(outcome);
-                }
+                .await?;
+            if let Outcome::Refused(Refusal::Locked(lock)) = outcome {
+                found = Some(FoundLock::new(lock, began));
+                continue;
             }
+
+            // The commands behind this one will now wait for its locks.
+            let has_prepared = matches!(outcome, Outcome::Txn(TxnOutcome::Prepared(_)));
+            if has_prepared && waiter.has_followers() {
+                self.report_prepared(submission.id, submission.operation, &outcome);
+            }
+            return Ok(outcome);
         }
+    }
+
+    /// Returns how long a transaction waits for a younger one.
+    fn brief_wait(&self, attempt_time: Duration) -> Duration {
+        let command_time = self.sequencer.last_entry_time().max(attempt_time);
+        (command_time * BRIEF_WAIT_COMMANDS).clamp(MIN_BRIEF_WAIT, MAX_BRIEF_WAIT)
     }
 
     /// Waits for the release of `lock`, and then for the commands before this one. Returns false at `deadline`.
@@ -196,16 +213,21 @@ impl Replica {
         if token.is_none() {
             return Ok(true);
         }
-        let mut release: Option<CancellationToken> = None;
+        // Register before checking the lock, so that a release in between isn't missed.
+        let mut released: Option<CancellationToken> = None;
         if let Some(lock) = lock {
             let wake = waiter.wait_for_holder(lock.txn);
             if self.is_still_locked(lock)? {
-                release = Some(wake);
+                released = Some(wake);
             }
         }
+
         let turn = async {
-            while let Some(wake) = release.take().or_else(|| waiter.wait_for_predecessor()) {
-                wake.cancelled().await;
+            if let Some(released) = released {
+                released.cancelled().await;
+            }
+            while let Some(predecessor_left) = waiter.wait_for_predecessor() {
+                predecessor_left.cancelled().await;
             }
         };
         tokio::select! {
@@ -218,11 +240,8 @@ impl Replica {
 
     /// Returns false if a split has moved the key to another shard: the command must then be executed there.
     fn is_still_locked(&self, lock: &Lock) -> Result<bool> {
-        match self
-            .group
-            .replica()
-            .state_and_view(|range| range.contains(&lock.key))
-        {
+        let data = self.group.replica();
+        match data.state_and_view(|range| range.contains(&lock.key)) {
             Ok((_, view)) => Ok(shard::locked_at(&*view, &lock.key, lock.txn)?.is_some()),
             Err(error) if error.kind == ErrorKind::Moved => Ok(false),
             Err(error) => Err(error),

@@ -96,6 +96,7 @@ impl OracleServer {
                     let confirmation = self.group.read_index(token, witness).await?;
                     return Ok(confirmation.map(|_| allocation_at(first, now)));
                 }
+                // The timestamps below the ceiling are used up.
                 Err(_) => self.raise(token).await?,
             }
         }
@@ -139,15 +140,15 @@ impl OracleServer {
     fn leader_token(&self) -> Result<LeaderToken> {
         match self.group.leadership() {
             Leadership::Leading(token) => Ok(token),
-            Leadership::Following { leader } => Err(self.group.moved(
-                match leader {
+            Leadership::Following { leader } => {
+                let message = match leader {
                     Some(node) => {
                         format!("the timestamp oracle is on node {node}: send the request there")
                     }
                     None => "the leader of the system shard is unknown: retry".to_string(),
-                },
-                None,
-            )),
+                };
+                Err(self.group.moved(message, None))
+            }
             Leadership::Stopped { fault } => Err(Error::unavailable(format!(
                 "this node's replica of the system shard has stopped: {fault}"
             ))),
@@ -219,11 +220,8 @@ impl OracleServer {
             ))
         };
         let body = ShardEntry::RaiseCeiling { ceiling }.encode();
-        self.group
-            .propose_in_background(token, body)
-            .await
-            .await
-            .map_err(failed)?;
+        let proposal = self.group.propose_in_background(token, body).await;
+        proposal.await.map_err(failed)?;
         if let Ok(mut term) = self.term_of(token) {
             term.oracle.raise_ceiling(ceiling);
             term.last_at_raise = term.oracle.last();

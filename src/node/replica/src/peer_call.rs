@@ -169,23 +169,16 @@ impl CallHandlers {
     {
         let state = Arc::downgrade(state);
         let encoded: EncodedHandler = Box::new(move |body| {
-            let state = state
-                .upgrade()
-                .ok_or_else(|| Error::unavailable("the node is stopping"));
+            let state = state.upgrade();
             Box::pin(async move {
-                let reply = handler(
-                    state?,
-                    codec::decode_message(&body, "the request of another node")?,
-                )
-                .await?;
+                let state = state.ok_or_else(|| Error::unavailable("the node is stopping"))?;
+                let request = codec::decode_message(&body, "the request of another node")?;
+                let reply = handler(state, request).await?;
                 Ok(codec::encode_message(&reply).into())
             })
         });
-        assert!(
-            self.0.insert(call.0 as u32, encoded).is_none(),
-            "the call {:?} has two handlers",
-            call.0
-        );
+        let replaced = self.0.insert(call.0 as u32, encoded);
+        assert!(replaced.is_none(), "the call {:?} has two handlers", call.0);
     }
 
     /// Makes `multiraft` answer calls with these handlers.

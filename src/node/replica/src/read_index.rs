@@ -161,11 +161,13 @@ struct PendingQuery {
     result: oneshot::Sender<Result<GrantedIndex>>,
 }
 
+type QueryQueue = mpsc::UnboundedSender<PendingQuery>;
+
 /// Requests read indexes from leaders. All replicas of a node share this client.
 pub struct ReadIndexClient {
     multiraft: Weak<MultiRaft>,
     /// For each leader, the queue for new queries.
-    queues: Mutex<HashMap<NodeId, mpsc::UnboundedSender<PendingQuery>>>,
+    queues: Mutex<HashMap<NodeId, QueryQueue>>,
 }
 
 impl ReadIndexClient {
@@ -191,10 +193,10 @@ impl ReadIndexClient {
         requirement: ReadRequirement,
         deadline: Instant,
     ) -> Result<u64> {
-        self.query(leader, group.id(), Some(requirement), deadline)
-            .await?
-            .index
-            .accept(Some(group))
+        let granted = self
+            .query(leader, group.id(), Some(requirement), deadline)
+            .await?;
+        granted.index.accept(Some(group))
     }
 
     /// Returns this node's replica of the system shard, if it follows the node `leader`.
@@ -252,26 +254,28 @@ impl ReadIndexClient {
 
     /// Returns the queue for queries to a leader. If the queue is new, also starts the tasks that send its
     /// queries.
-    fn queue(&self, leader: NodeId) -> mpsc::UnboundedSender<PendingQuery> {
+    fn queue(&self, leader: NodeId) -> QueryQueue {
         let mut queues = self.queues.lock();
         let queue = queues.entry(leader).or_insert_with(|| {
-            // Start with the slowest tier. Each tier needs the queue of the next slower tier, to which it
-            // passes its remaining queries.
-            let mut next = None;
-            for tier in TIERS.iter().rev() {
-                let (sender, queries) = mpsc::unbounded_channel();
-                task::spawn(run_tier(
-                    self.multiraft.clone(),
-                    leader,
-                    tier,
-                    queries,
-                    next.take(),
-                ));
-                next = Some(sender);
-            }
-            next.unwrap_or_else(|| mpsc::unbounded_channel().0)
+            // Each tier needs the queue of the next slower tier, to which it passes its remaining queries.
+            let [fast, medium, slow] = &TIERS;
+            let slow = self.start_tier(leader, slow, None);
+            let medium = self.start_tier(leader, medium, Some(slow));
+            self.start_tier(leader, fast, Some(medium))
         });
         queue.clone()
+    }
+
+    fn start_tier(
+        &self,
+        leader: NodeId,
+        tier: &'static RetryTier,
+        slower: Option<QueryQueue>,
+    ) -> QueryQueue {
+        let (queue, queries) = mpsc::unbounded_channel();
+        let multiraft = self.multiraft.clone();
+        task::spawn(run_tier(multiraft, leader, tier, queries, slower));
+        queue
     }
 }
 
@@ -281,7 +285,7 @@ async fn run_tier(
     leader: NodeId,
     tier: &'static RetryTier,
     mut queries: mpsc::UnboundedReceiver<PendingQuery>,
-    slower: Option<mpsc::UnboundedSender<PendingQuery>>,
+    slower: Option<QueryQueue>,
 ) {
     let permits = Arc::new(Semaphore::new(tier.max_messages));
     while let Some(first) = queries.recv().await {
@@ -290,33 +294,48 @@ async fn run_tier(
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else {
             return;
         };
-        let mut keys = first.query.key_count();
-        let mut message = vec![first];
-        while message.len() < MAX_QUERIES && keys < MAX_KEYS {
-            let Ok(next) = queries.try_recv() else { break };
-            keys += next.query.key_count();
-            message.push(next);
-        }
-        // Skip queries whose callers no longer wait.
-        message.retain(|pending| !pending.result.is_closed());
+        let message = collect_message(first, &mut queries);
         if message.is_empty() {
             continue;
         }
+
         let multiraft = multiraft.clone();
         let slower = slower.clone();
         task::spawn(async move {
             let replies = send(&multiraft, leader, tier, &message).await;
             for (position, pending) in message.into_iter().enumerate() {
-                match (replies.as_ref().map(|replies| &replies[position]), &slower) {
+                let reply = replies.as_ref().map(|replies| &replies[position]);
+                if let Ok(ReadIndexReply::Timeout) = reply
+                    && let Some(slower) = &slower
+                {
                     // Can't fail: the task of the slower tier runs as long as this one.
-                    (Ok(ReadIndexReply::Timeout), Some(slower)) => drop(slower.send(pending)),
+                    let _ = slower.send(pending);
+                } else {
                     // An error means that the read has been abandoned.
-                    (reply, _) => drop(pending.result.send(index_in(reply, leader))),
+                    let _ = pending.result.send(index_in(reply, leader));
                 }
             }
             drop(permit);
         });
     }
+}
+
+/// Returns `first` and the waiting queries that fit into the same message, except those whose callers no longer wait.
+fn collect_message(
+    first: PendingQuery,
+    queries: &mut mpsc::UnboundedReceiver<PendingQuery>,
+) -> Vec<PendingQuery> {
+    let mut keys = first.query.key_count();
+    let mut message = vec![first];
+    while message.len() < MAX_QUERIES
+        && keys < MAX_KEYS
+        && let Ok(next) = queries.try_recv()
+    {
+        keys += next.query.key_count();
+        message.push(next);
+    }
+    message.retain(|pending| !pending.result.is_closed());
+    message
 }
 
 /// Sends queries to a leader in one message. Returns one reply for each query.
@@ -340,14 +359,8 @@ async fn send(
         timeout_ms: tier.timeout.as_millis() as u64,
         queries,
     };
-    let replies = CALL
-        .send(
-            &multiraft,
-            leader,
-            &request,
-            tier.timeout + MAJORITY_TIMEOUT + NETWORK_TIMEOUT,
-        )
-        .await?;
+    let timeout = tier.timeout + MAJORITY_TIMEOUT + NETWORK_TIMEOUT;
+    let replies = CALL.send(&multiraft, leader, &request, timeout).await?;
     if replies.len() != pending.len() {
         let queries = pending.len();
         let replies = replies.len();
@@ -383,12 +396,8 @@ pub async fn answer(
         timeout_ms,
         queries,
     } = request;
-    let max_timeout = TIERS
-        .iter()
-        .map(|tier| tier.timeout)
-        .max()
-        .unwrap_or_default();
-    let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(max_timeout);
+    let [.., slowest] = &TIERS;
+    let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(slowest.timeout);
     // All reads of the message arrived before it was sent, so they can share a timestamp.
     let timestamp = OnceCell::new();
 
@@ -402,6 +411,8 @@ pub async fn answer(
                 timestamp: None,
             });
         }
+
+        // The query also asks for a new timestamp. Its index must include all writes up to that timestamp.
         let timestamp = timestamp
             .get_or_init(|| Box::pin(allocate(&replica, from, deadline)))
             .await

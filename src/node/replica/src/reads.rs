@@ -1,5 +1,12 @@
 //! Reads from one replica on this node, which may be the leader or a follower. A read first waits until the
 //! replica can serve it, and then reads the rows.
+//!
+//! ```text
+//! leader     waits at the barrier for concurrent writes ── confirms its leadership ── reads
+//! follower   asks the leader for a read index ──────────── applies its log up to it ── reads
+//! ```
+//!
+//! At a closed timestamp, neither has to wait. A *hold* keeps garbage collection from removing the versions that a read needs.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -39,6 +46,18 @@ pub struct ReadSource {
     pub asked_leader: bool,
 }
 
+impl ReadSource {
+    pub(crate) const LEADER: Self = Self {
+        role: ReplicaRole::Leader,
+        asked_leader: false,
+    };
+    /// A follower that has got a read index.
+    pub(crate) const CAUGHT_UP_FOLLOWER: Self = Self {
+        role: ReplicaRole::Follower,
+        asked_leader: true,
+    };
+}
+
 impl Replica {
     /// Applies a closed-timestamp update from the leader.
     pub fn apply_closed_timestamp_update(&self, update: ClosedTimestampUpdate) {
@@ -59,12 +78,8 @@ impl Replica {
         // `awake_for` detects this.
         let now = Instant::now();
         let awake = self.group.awake_for();
-        let age = self
-            .context
-            .closed_timestamps
-            .ages
-            .lock()
-            .age(at, now, awake)?;
+        let ages = self.context.closed_timestamps.ages.lock();
+        let age = ages.age(at, now, awake)?;
         // Round up, because this is an upper bound.
         Some(age.as_millis() as u64 + 1)
     }
@@ -89,16 +104,16 @@ impl Replica {
     pub fn closed_within(&self, max_staleness_ms: u64) -> Option<(Timestamp, u64)> {
         let node_wide = self.context.closed_timestamps.node_wide();
         let closed = self.closed_ts();
-        let fresh = |at: &Timestamp| *at > Timestamp::ZERO && *at <= closed;
-        [node_wide, closed]
-            .into_iter()
-            .filter(fresh)
-            .find_map(|at| {
-                let age_ms = self
-                    .age_ms(at)
-                    .filter(|age_ms| *age_ms <= max_staleness_ms)?;
-                Some((at, age_ms))
-            })
+        for at in [node_wide, closed] {
+            let is_closed = at > Timestamp::ZERO && at <= closed;
+            if is_closed
+                && let Some(age_ms) = self.age_ms(at)
+                && age_ms <= max_staleness_ms
+            {
+                return Some((at, age_ms));
+            }
+        }
+        None
     }
 
     /// Returns the read index for the requirement `need`: a replica that has applied its log up to this index
@@ -135,28 +150,20 @@ impl Replica {
         let Some(leader) = self.group.leadership().other_leader() else {
             return;
         };
-        if self
-            .group
-            .replica()
-            .needed_index
-            .begin_announcement(leader, applied_index)
-        {
-            let read_indexes = self.context.read_indexes.clone();
-            let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-            let group = self.group.clone();
-            // An error affects only latency: the leader may delay changes until the next announcement.
-            task::spawn(async move {
-                read_indexes
-                    .fetch(
-                        leader,
-                        &group,
-                        ReadRequirement::Latest(Vec::new()),
-                        deadline,
-                    )
-                    .await
-                    .ok()
-            });
+        let data = self.group.replica();
+        if !data.needed_index.begin_announcement(leader, applied_index) {
+            return;
         }
+
+        // A request for a read index serves as the announcement.
+        let read_indexes = self.context.read_indexes.clone();
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        let group = self.group.clone();
+        task::spawn(async move {
+            let need = ReadRequirement::Latest(Vec::new());
+            // An error affects only latency: the leader may delay changes until the next announcement.
+            let _ = read_indexes.fetch(leader, &group, need, deadline).await;
+        });
     }
 
     /// Like [`read_index`](Self::read_index), but keeps the shard awake only briefly.
@@ -171,7 +178,7 @@ impl Replica {
         deadline: Instant,
     ) -> Result<LeaderReply<u64>> {
         let token = self.leader_token()?;
-        self.wait_for(need).wait(deadline).await?;
+        self.batches_needed_by(need).wait(deadline).await?;
 
         // Determine the index after the wait, so that it includes the batches that were waited for. Limit the time,
         // because the reply shares a message with those of other shards.
@@ -183,7 +190,8 @@ impl Replica {
         Ok(reply.inspect(|index| self.group.replica().needed_index.raise(*index)))
     }
 
-    fn wait_for(&self, need: &ReadRequirement) -> BarrierWait {
+    /// Returns the concurrent batches of writes that a read must see.
+    fn batches_needed_by(&self, need: &ReadRequirement) -> BarrierWait {
         match need {
             ReadRequirement::Latest(keys) => self.barrier().before_latest(keys),
             ReadRequirement::Snapshot(at) => self.barrier().before_snapshot(*at),
@@ -212,10 +220,8 @@ impl Replica {
             }
             Leadership::Stopped { .. } => Err(self.not_ready("has stopped")),
         };
-        if let Ok(ReadSource {
-            asked_leader: true, ..
-        }) = ready
-        {
+
+        if ready.as_ref().is_ok_and(|source| source.asked_leader) {
             static WAITS: LazyLock<metrics::Histogram> =
                 LazyLock::new(|| metrics::histogram!("kvorum_read_index_wait_seconds"));
             WAITS.record(began.elapsed().as_secs_f64());
@@ -228,30 +234,18 @@ impl Replica {
     fn ready_now(&self, key: &Bytes) -> Option<ReadSource> {
         let token = self.group.leadership().token()?;
         self.group.mark_used();
-        if !self
-            .barrier()
-            .before_latest(std::slice::from_ref(key))
-            .is_empty()
-            || !self.group.can_read_now(token)
-        {
+        let writes = self.barrier().before_latest(std::slice::from_ref(key));
+        if !writes.is_empty() || !self.group.can_read_now(token) {
             return None;
         }
         self.recent_reads.record(|| Some(key));
-        Some(ReadSource {
-            role: ReplicaRole::Leader,
-            asked_leader: false,
-        })
+        Some(ReadSource::LEADER)
     }
 
     async fn wait_as_leader(&self, need: ReadRequirement, deadline: Instant) -> Result<ReadSource> {
-        match self
-            .confirm_leadership(self.wait_for(&need), deadline)
-            .await
-        {
-            Ok(()) => Ok(ReadSource {
-                role: ReplicaRole::Leader,
-                asked_leader: false,
-            }),
+        let writes = self.batches_needed_by(&need);
+        match self.confirm_leadership(writes, deadline).await {
+            Ok(()) => Ok(ReadSource::LEADER),
             // This replica is no longer the leader, so ask the new leader.
             Err(error) if error.kind == ErrorKind::Moved => {
                 let leader = self.group.leadership().other_leader();
@@ -267,23 +261,18 @@ impl Replica {
         need: ReadRequirement,
         deadline: Instant,
     ) -> Result<ReadSource> {
-        let ready = ReadSource {
-            role: ReplicaRole::Follower,
-            asked_leader: true,
-        };
         if bugs::on(Bug::FollowerReadWithoutReadIndex) {
-            return Ok(ready);
+            return Ok(ReadSource::CAUGHT_UP_FOLLOWER);
         }
+
         let leader = leader.ok_or_else(|| self.not_ready("has no known leader"))?;
-        let index = self
-            .context
-            .read_indexes
-            .fetch(leader, &self.group, need, deadline)
-            .await?;
+        let client = &self.context.read_indexes;
+        let index = client.fetch(leader, &self.group, need, deadline).await?;
         self.catch_up(index, deadline).await?;
-        Ok(ready)
+        Ok(ReadSource::CAUGHT_UP_FOLLOWER)
     }
 
+    /// Waits until this replica has applied its log up to `index`.
     pub(crate) async fn catch_up(&self, index: u64, deadline: Instant) -> Result<()> {
         if self.group.applied_index() < index {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -305,8 +294,7 @@ impl Replica {
     ) -> Result<ReadSource> {
         if !confirm && at <= self.closed_ts() {
             self.group.mark_used();
-            let leads = matches!(self.group.leadership(), Leadership::Leading(_));
-            let role = if leads {
+            let role = if self.is_leader() {
                 ReplicaRole::Leader
             } else {
                 ReplicaRole::Follower
@@ -316,6 +304,7 @@ impl Replica {
                 asked_leader: false,
             });
         }
+
         let is_issued = at <= self.context.timestamps.newest_seen();
         let source = self.ready(ReadRequirement::Snapshot(at), deadline).await?;
         if is_issued {
@@ -344,12 +333,15 @@ impl Replica {
         key: &Bytes,
         deadline: Instant,
     ) -> Result<(ReadAttempt<Option<Record>>, ReadSource)> {
-        let ready = match self.ready_now(key) {
-            Some(ready) => ready,
+        // A leader without a concurrent write of the key usually needn't wait at all.
+        let source = match self.ready_now(key) {
+            Some(source) => source,
             None => {
-                Box::pin(self.ready(ReadRequirement::Latest(vec![key.clone()]), deadline)).await?
+                let need = ReadRequirement::Latest(vec![key.clone()]);
+                Box::pin(self.ready(need, deadline)).await?
             }
         };
+
         let key = ReplicaKey {
             replica: self.group.replica(),
             key: key.clone(),
@@ -359,26 +351,19 @@ impl Replica {
             // Get the number of locks only after the wait. If the number is 0, the read does not search for
             // locks. With an outdated number, it could miss a lock.
             views.read(&target, |state, view| {
-                shard::read_key(
-                    view,
-                    state.counts,
-                    &target.key,
-                    Timestamp::MAX,
-                    &ResolvedTxns::new(),
-                )
+                let resolved = ResolvedTxns::new();
+                shard::read_key(view, state.counts, &target.key, Timestamp::MAX, &resolved)
             })
         };
         let size_bytes = |attempt: &ReadAttempt<Option<Record>>| match attempt {
             ReadAttempt::Read(record) => value_bytes(record),
             ReadAttempt::Locked(_) => 0,
         };
-        Ok((
-            self.context
-                .key_reads
-                .run(ReadKeys::Latest(&key), size_bytes, read)
-                .await?,
-            ready,
-        ))
+        let key_reads = &self.context.key_reads;
+        let attempt = key_reads
+            .run(ReadKeys::Latest(&key), size_bytes, read)
+            .await?;
+        Ok((attempt, source))
     }
 
     /// Reads several keys at a timestamp. Like a page of a scan, the result ends after the record with which
@@ -465,33 +450,32 @@ impl Replica {
         let watermarks = self.context.gc_watermarks.clone();
         let count = move || {
             let _hold = watermarks.protect(replica.group(), at)?;
+            // Spans that were counted earlier are brought up to date from the changelog, so its versions need a hold too.
             let known = spans.lock().within(&range);
-            let oldest = known
-                .iter()
-                .map(|span| span.at)
-                .fold(at, Timestamp::min)
-                .max(replica.state().truncated);
+            let oldest_count = known.iter().map(|span| span.at).fold(at, Timestamp::min);
+            let oldest = oldest_count.max(replica.state().truncated);
             let history_hold = watermarks.protect(replica.group(), oldest);
+
             let (state, view) = replica.state_and_view(|shard| shard.covers(&range))?;
             // A snapshot from the leader may have replaced the data before the view was created.
             let current = replica.state();
             shard::check_readable(&current, at)?;
+            // Without that hold, the changelog can't be used, and all spans are counted again.
             let complete_after = if history_hold.is_ok() {
                 current.truncated
             } else {
                 Timestamp::MAX
             };
-            let resolved = &resolved;
-            let span_keys = shard::SPAN_KEYS;
             let counter = KeyCounter {
                 view: &*view,
                 state: &state,
                 complete_after,
                 at,
-                resolved,
-                span_keys,
+                resolved: &resolved,
+                span_keys: shard::SPAN_KEYS,
             };
             let (page, counted) = counter.count(&range, known)?;
+
             let mut spans = spans.lock();
             for span in counted {
                 spans.insert(span);
@@ -536,6 +520,8 @@ fn read_keys(
     // Check the current state as well: a snapshot from the leader may have replaced the data before the view
     // was created.
     shard::check_readable(&replica.state(), at)?;
+
+    // Continue after a lock, so that the caller can resolve all locks of the page at once.
     let mut size_bytes = 0;
     let mut records = Vec::with_capacity(keys.len());
     let mut locks = Vec::new();

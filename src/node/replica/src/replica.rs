@@ -1,5 +1,8 @@
 //! A replica of a shard: executes commands, and returns the status of locks and transactions. The module
 //! `reads` adds the methods that read rows.
+//!
+//! A command can wait for two kinds of locks. [Unreplicated locks](UnreplicatedLocks) exist only in the leader's memory, and
+//! only prevent conflicts. The locks of prepared transactions are rows in the shard, and no command can pass them.
 
 use std::sync::Arc;
 
@@ -13,7 +16,7 @@ use crate::blocking_reads::ReadLimits;
 use crate::blocking_reads::key_reads::KeyReads;
 use crate::closed_timestamps::{ClosedTimestampTracker, ClosedTimestamps};
 use crate::key_sampler::KeySampler;
-use crate::lock_waits::{BlockingLock, LockDeadlines};
+use crate::lock_waits::{BlockingLock, LockDeadlines, halfway_to};
 use crate::read_index::ReadIndexClient;
 use crate::round_trips::RoundTrips;
 use crate::sequencer::{
@@ -98,6 +101,11 @@ impl Replica {
         &self.group
     }
 
+    /// Whether this replica considers itself the leader. It may have been replaced without knowing it.
+    pub fn is_leader(&self) -> bool {
+        self.group.leadership().token().is_some()
+    }
+
     /// Executes a command. If a key is locked by a transaction, waits until the lock is released, and then
     /// executes the command again (rule R9 in docs/architecture/rules.md).
     ///
@@ -116,8 +124,10 @@ impl Replica {
         } else {
             None
         };
+
+        let deadlines = LockDeadlines::until(deadline);
         match self
-            .execute_unlocked(id, operation, None, LockDeadlines::until(deadline))
+            .execute_unlocked(id, operation, None, deadlines)
             .await?
         {
             Outcome::Refused(Refusal::Locked(lock)) => Err(Error::new(
@@ -151,24 +161,19 @@ impl Replica {
         let operation = Operation::Txn(command);
         let mut permit = None;
         if self.has_unreplicated_locks() {
-            let waited =
-                Box::pin(self.wait_for_unreplicated_locks(txn, &operation, deadline)).await;
-            let Some(admitted) =
-                waited.or_else(|| self.unreplicated_locks.overtake(txn, &operation))
-            else {
+            permit = Box::pin(self.wait_for_unreplicated_locks(txn, &operation, deadline)).await;
+            if permit.is_none() {
+                permit = self.unreplicated_locks.overtake(txn, &operation);
+            }
+            if permit.is_none() {
                 return Ok(None);
-            };
-            permit = Some(admitted);
+            }
         }
+
         let outcome = self
             .execute_unlocked(txn, &operation, blocked_by, deadlines)
             .await?;
-        if let Outcome::Txn(TxnOutcome::Aborted {
-            reason: AbortReason::Locked(lock),
-        }) = &outcome
-        {
-            self.report_blocking(lock);
-        }
+        self.report_aborting_lock(&outcome);
         if let Some(permit) = permit {
             // Other transactions may be waiting for this one's unreplicated locks.
             self.report_prepared(txn, &operation, &outcome);
@@ -182,6 +187,16 @@ impl Replica {
         // If the channel is full, the lock is released when the delay is over.
         if let Ok(slot) = self.context.blocking_locks.try_reserve() {
             slot.send(lock.clone());
+        }
+    }
+
+    /// Like [`report_blocking`](Self::report_blocking), for the lock that has aborted a transaction, if any. Its retry will
+    /// need the same key.
+    pub(crate) fn report_aborting_lock(&self, outcome: &Outcome) {
+        if let Outcome::Txn(TxnOutcome::Aborted { reason }) = outcome
+            && let AbortReason::Locked(lock) = reason
+        {
+            self.report_blocking(lock);
         }
     }
 
@@ -202,7 +217,7 @@ impl Replica {
 
     /// A former leader ignores its unreplicated locks, so that it redirects commands immediately.
     pub(crate) fn has_unreplicated_locks(&self) -> bool {
-        self.unreplicated_locks.is_used() && self.group.leadership().token().is_some()
+        self.unreplicated_locks.is_used() && self.is_leader()
     }
 
     /// Waits for at most half of the time until `deadline`.
@@ -213,13 +228,8 @@ impl Replica {
         deadline: Instant,
     ) -> Option<WritePermit<'_>> {
         let _timer = WaitTimer::start(WaitCause::Lock);
-        self.unreplicated_locks
-            .admit(
-                id,
-                operation,
-                deadline - deadline.saturating_duration_since(Instant::now()) / 2,
-            )
-            .await
+        let until = halfway_to(deadline);
+        self.unreplicated_locks.admit(id, operation, until).await
     }
 
     /// Executes a command once, without waiting for locks. Does nothing, and returns `None`, if it could overtake a
@@ -234,17 +244,26 @@ impl Replica {
             return None;
         }
         let permit = if self.has_unreplicated_locks() {
-            Some(Box::pin(self.unreplicated_locks.admit(id, operation, Instant::now())).await?)
+            let without_waiting = Instant::now();
+            Some(
+                Box::pin(
+                    self.unreplicated_locks
+                        .admit(id, operation, without_waiting),
+                )
+                .await?,
+            )
         } else {
             None
         };
+
         self.recent_writes.record_write(operation);
         self.group.mark_used();
-        let result = self
-            .sequencer
-            .execute(Submission::new(id, operation), deadline)
-            .await;
-        if let (Some(permit), Ok(outcome)) = (permit, &result) {
+        let submission = Submission::new(id, operation);
+        let result = self.sequencer.execute(submission, deadline).await;
+
+        if let Some(permit) = permit
+            && let Ok(outcome) = &result
+        {
             permit.end(operation, outcome);
         }
         Some(result)
@@ -309,7 +328,7 @@ impl Replica {
     /// Whether this replica is the leader and may have locks or status records of transactions.
     pub fn may_hold_locks(&self) -> bool {
         let counts = self.group.state().counts;
-        self.group.leadership().token().is_some() && (counts.locks > 0 || counts.committed > 0)
+        self.is_leader() && (counts.locks > 0 || counts.committed > 0)
     }
 
     /// Returns the timestamp for a read; see [`read_timestamp`].
@@ -392,9 +411,11 @@ impl Replica {
 /// `Invalid` if `at` is in the future.
 pub async fn read_timestamp(timestamps: &TimestampBatcher, at: Timestamp) -> Result<Timestamp> {
     let _timer = WaitTimer::start(WaitCause::Timestamp);
+    // A timestamp that this node has already seen needs no check with the oracle.
     if at != Timestamp::ZERO && at <= timestamps.newest_seen() {
         return Ok(at);
     }
+
     let now = timestamps.take(1).await?;
     if at == Timestamp::ZERO {
         return Ok(now);

@@ -17,8 +17,10 @@ const PERIOD_SAMPLES: u64 = 600;
 
 struct PeerRoundTrips {
     samples: u64,
-    /// The minimum of the previous period, and of the current one.
-    shortest: [Duration; 2],
+    /// The shortest round trip of the previous period.
+    previous: Duration,
+    /// The shortest round trip of the current period.
+    current: Duration,
 }
 
 #[derive(Default)]
@@ -29,13 +31,17 @@ impl RoundTrips {
         let mut peers = self.0.lock();
         let peer = peers.entry(peer).or_insert(PeerRoundTrips {
             samples: 0,
-            shortest: [round_trip; 2],
+            previous: round_trip,
+            current: round_trip,
         });
-        let [previous, current] = peer.shortest;
-        peer.shortest = match peer.samples % PERIOD_SAMPLES {
-            0 => [current, round_trip],
-            _ => [previous, current.min(round_trip)],
-        };
+
+        let begins_period = peer.samples.is_multiple_of(PERIOD_SAMPLES);
+        if begins_period {
+            peer.previous = peer.current;
+            peer.current = round_trip;
+        } else {
+            peer.current = peer.current.min(round_trip);
+        }
         peer.samples += 1;
     }
 
@@ -47,12 +53,11 @@ impl RoundTrips {
     /// Returns the round trip to another node, if it is known.
     pub fn of_peer(&self, peer: NodeId) -> Option<Duration> {
         let peers = self.0.lock();
-        peers
-            .get(&peer)
-            .filter(|peer| peer.samples >= MIN_SAMPLES)?
-            .shortest
-            .into_iter()
-            .min()
+        let peer = peers.get(&peer)?;
+        if peer.samples < MIN_SAMPLES {
+            return None;
+        }
+        Some(peer.previous.min(peer.current))
     }
 
     /// Returns the round trip to the nearest majority of `replicas`, which include this node. Returns `None` if it is
@@ -63,7 +68,9 @@ impl RoundTrips {
             .filter_map(|node| self.of_peer(*node))
             .collect();
         known.sort_unstable();
-        known.get((replicas.len() / 2).checked_sub(1)?).copied()
+        // This node is part of the majority, so the farthest of the others determines the delay.
+        let others_needed = replicas.len() / 2;
+        known.get(others_needed.checked_sub(1)?).copied()
     }
 }
 

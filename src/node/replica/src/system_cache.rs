@@ -27,14 +27,10 @@ impl<T: Clone> SystemCache<T> {
     ) -> Result<T> {
         // Get the version before the read. If the value changes in between, it is read again the next time.
         let version = replicas.system_version();
-        let cached = self
-            .0
-            .lock()
-            .as_ref()
-            .filter(|(at, _)| Some(*at) == version)
-            .map(|(_, value)| value.clone());
-        if let Some(value) = cached {
-            return Ok(value);
+        if let Some((cached_version, value)) = &*self.0.lock()
+            && Some(*cached_version) == version
+        {
+            return Ok(value.clone());
         }
         let value = read.await?;
         *self.0.lock() = version.map(|version| (version, value.clone()));

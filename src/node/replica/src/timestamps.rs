@@ -86,8 +86,8 @@ struct ReceivedTime {
 
 impl NewestTimestamp {
     fn record(&self, allocation: Allocation, count: u64, at: Instant) {
-        self.timestamp
-            .fetch_max(allocation.first.plus(count).prev().0, Ordering::Relaxed);
+        let last = allocation.first.plus(count).prev();
+        self.timestamp.fetch_max(last.0, Ordering::Relaxed);
         let mut newest = self.received.lock();
         if newest.is_none_or(|newest| newest.at <= at) {
             *newest = Some(ReceivedTime {
@@ -259,6 +259,8 @@ async fn run(
         while let Ok(request) = queue.try_recv() {
             waiting.push_back(request);
         }
+
+        // One request to the oracle serves all calls that are waiting now.
         let (requests, total) = next_batch(&mut waiting);
         kvorum_platform::count_work("oracle_requests", 1);
         kvorum_platform::count_work("timestamps", total);
@@ -273,12 +275,12 @@ async fn run(
         if let Ok(allocation) = &reply {
             newest.record(*allocation, total, Instant::now());
         }
+        // Each call gets the next part of the allocation.
         let mut used = 0;
         for request in requests {
+            let first = reply.clone().map(|allocation| allocation.first.plus(used));
             // An error means that the caller was cancelled. Its timestamps remain unused.
-            let _ = request
-                .result
-                .send(reply.clone().map(|allocation| allocation.first.plus(used)));
+            let _ = request.result.send(first);
             used += request.count;
         }
     }
@@ -288,14 +290,14 @@ async fn run(
 /// timestamps that they need. The total is at most [`MAX_COUNT`], unless the first request alone exceeds this
 /// limit.
 fn next_batch(waiting: &mut VecDeque<QueuedRequest>) -> (Vec<QueuedRequest>, u64) {
+    let mut requests = Vec::new();
     let mut total = 0;
-    let fitting = waiting.iter().take_while(|request| {
-        total += request.count;
-        total <= MAX_COUNT
-    });
-    let count = fitting.count().max(1);
-    let requests: Vec<QueuedRequest> = waiting.drain(..count).collect();
-    let total = requests.iter().map(|request| request.count).sum();
+    while let Some(next) = waiting.front()
+        && (requests.is_empty() || total + next.count <= MAX_COUNT)
+    {
+        total += next.count;
+        requests.extend(waiting.pop_front());
+    }
     (requests, total)
 }
 

@@ -46,26 +46,38 @@ impl WaitTimes {
             Duration::from_micros(self.0[cause as usize].load(Ordering::Relaxed))
         };
         let waits = WaitCause::ALL.map(|cause| (cause.name(), waited(cause).min(total)));
-        let rest = total.saturating_sub(waits.iter().map(|(_, time)| *time).sum());
-        let rest = ("reading from disk, computing, or waiting for the CPU", rest);
-        waits
-            .into_iter()
-            .fold(rest, |main, wait| if wait.1 > main.1 { wait } else { main })
+        let measured: Duration = waits.iter().map(|(_, time)| *time).sum();
+
+        let mut main_reason = "reading from disk, computing, or waiting for the CPU";
+        let mut main_time = total.saturating_sub(measured);
+        for (reason, time) in waits {
+            if time > main_time {
+                main_reason = reason;
+                main_time = time;
+            }
+        }
+        (main_reason, main_time)
     }
 }
 
 /// Adds the time until it is dropped to the waits of the current request.
-pub struct WaitTimer(WaitCause, Instant);
+pub struct WaitTimer {
+    cause: WaitCause,
+    began: Instant,
+}
 
 impl WaitTimer {
     pub fn start(cause: WaitCause) -> Self {
-        Self(cause, Instant::now())
+        Self {
+            cause,
+            began: Instant::now(),
+        }
     }
 }
 
 impl Drop for WaitTimer {
     fn drop(&mut self) {
         // This fails in background tasks, which don't belong to a request.
-        let _ = CURRENT.try_with(|times| times.add(self.0, self.1.elapsed()));
+        let _ = CURRENT.try_with(|times| times.add(self.cause, self.began.elapsed()));
     }
 }

@@ -81,7 +81,7 @@ mod tests {
                 change_rules(&member, name, change).await?;
             }
         }
-        store.core.gate()?.rules.latest().await?;
+        store.core.admission()?.rules.latest().await?;
         let author = store.core.client_of("author").await?;
         let stranger = store.core.client_of("stranger").await?;
         let key = feature_key("probe", b"a");

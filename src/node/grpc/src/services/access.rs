@@ -110,7 +110,7 @@ impl AccessService {
         let denied = |error| audit.denied(&caller, "login", error);
         let user = self
             .core
-            .gate()?
+            .admission()?
             .rules
             .latest()
             .await?
@@ -142,7 +142,7 @@ impl AccessService {
     }
 
     pub async fn list(&self) -> Result<v1::ListAccessReply> {
-        let snapshot = self.core.gate()?.rules.latest().await?;
+        let snapshot = self.core.admission()?.rules.latest().await?;
         let users = snapshot.rules.users.iter().map(|(name, user)| v1::User {
             name: name.clone(),
             roles: user.roles.iter().cloned().collect(),

@@ -29,7 +29,7 @@ use kvorum_gateway::{
     Caller, KVORUM_DIALECT, MessageReader, STREAM_WINDOW_BYTES, decode_request,
     decode_request_into, status,
 };
-use kvorum_member::requests::gate::{self, RequestGate};
+use kvorum_member::requests::admission::{self, RequestAdmission};
 use kvorum_member::requests::reply_memory::{REQUEST_OVERHEAD_BYTES, ReplyMemory};
 use kvorum_member::requests::request_kind;
 use kvorum_memory::{CallMemory, MemoryAccount, Purpose, REQUEST_COPIES, Reservation};
@@ -69,7 +69,7 @@ struct ServedSession {
 }
 
 /// Allows a request to start.
-struct RequestAdmission {
+struct RequestTicket {
     /// Counts the request towards `MAX_IN_FLIGHT` or `MAX_WAITING` until its reply is sent.
     slot: OwnedSemaphorePermit,
     memory: Reservation,
@@ -267,7 +267,7 @@ impl ServedSession {
                 }
             };
             let quota = memory.check_quota().map_err(Box::new);
-            admissions.push(RequestAdmission {
+            admissions.push(RequestTicket {
                 slot,
                 memory: memory.split_off(size_bytes),
                 quota,
@@ -283,7 +283,7 @@ impl ServedSession {
     fn start(
         self: &Arc<Self>,
         requests: IntoIter<SessionRequest>,
-        admissions: Vec<RequestAdmission>,
+        admissions: Vec<RequestTicket>,
         memory: MessageMemory,
     ) {
         if admissions.is_empty() {
@@ -294,10 +294,10 @@ impl ServedSession {
         task::spawn(async move {
             let _running = running;
             let _memory = memory;
-            let gate = session.core.gate();
+            let admission = session.core.admission();
             let calls = requests
                 .zip(admissions)
-                .map(|(request, admission)| session.process(&gate, request, admission));
+                .map(|(request, admission)| session.process(&admission, request, admission));
             // If the caller has disconnected, stop the requests that are still in progress.
             tokio::select! {
                 biased;
@@ -352,18 +352,18 @@ impl ServedSession {
     /// This is not an `async fn`, so that its future doesn't contain the request.
     fn process(
         &self,
-        gate: &Result<Arc<RequestGate>>,
+        admission: &Result<Arc<RequestAdmission>>,
         SessionRequest { call, request }: SessionRequest,
-        RequestAdmission {
+        RequestTicket {
             slot,
             mut memory,
             quota,
-        }: RequestAdmission,
+        }: RequestTicket,
     ) -> impl Future<Output = (SessionReply, ReplyResources)> {
         let overhead = memory.split_off(REQUEST_OVERHEAD_BYTES);
         let delegated = request
             .as_ref()
-            .and_then(|request| gate::delegated_user(&self.caller, request));
+            .and_then(|request| admission::delegated_user(&self.caller, request));
         let account = delegated.map(|user| self.core.memory.user_account(user));
         let mut reply_memory = ReplyMemory::new(
             account.as_ref().unwrap_or(&self.account),
@@ -380,14 +380,14 @@ impl ServedSession {
             call.open(memory);
             Ok((
                 call,
-                gate.as_ref().map_err(Error::clone)?,
+                admission.as_ref().map_err(Error::clone)?,
                 request.map(Box::new).ok_or_else(unknown_request)?,
             ))
         });
         async move {
             let reply = match admitted {
-                Ok((call, gate, request)) => {
-                    call.scope(gate.call(&self.caller, request, &mut reply_memory))
+                Ok((call, admission, request)) => {
+                    call.scope(admission.call(&self.caller, request, &mut reply_memory))
                         .await
                 }
                 Err(error) => Reply::Error(convert::error_to_proto(&error)),

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::record::read_rules;
 use super::tokens::{RenewedTokens, unix_now_s, verify_token};
-use crate::member::Member;
+use crate::node_context::NodeContext;
 use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_access::{AccessRules, UserRecord};
 use kvorum_gateway::{Principal, RulesFreshness, UserPermissions};
@@ -65,20 +65,32 @@ impl RulesSnapshot {
     }
 }
 
+/// Rules, and the time at which the read that confirmed them began. There is no such time before the first read.
+#[derive(Clone, Default)]
+struct CurrentRules {
+    snapshot: Arc<RulesSnapshot>,
+    read_at: Option<Instant>,
+}
+
+/// The last known rules, and when a request fell back to them.
+struct FallbackRules {
+    snapshot: Arc<RulesSnapshot>,
+    since: Instant,
+}
+
 pub struct RulesCache {
-    member: Arc<Member>,
-    /// The copy, and the time at which the read that confirmed it began.
-    current: RwLock<(Arc<RulesSnapshot>, Option<Instant>)>,
+    context: Arc<NodeContext>,
+    current: RwLock<CurrentRules>,
+    /// Held during a read of the rules.
     refreshing: Arc<tokio::sync::Mutex<()>>,
-    /// The last known rules, and when a request fell back to them.
-    fallback: RwLock<Option<(Arc<RulesSnapshot>, Instant)>>,
+    fallback: RwLock<Option<FallbackRules>>,
     renewed: Mutex<RenewedTokens>,
 }
 
 impl RulesCache {
-    pub fn new(member: Arc<Member>) -> Arc<Self> {
+    pub fn new(context: Arc<NodeContext>) -> Arc<Self> {
         Arc::new(Self {
-            member,
+            context,
             current: RwLock::default(),
             refreshing: Arc::default(),
             fallback: RwLock::default(),
@@ -97,25 +109,23 @@ impl RulesCache {
         age: RulesFreshness,
     ) -> Result<Principal> {
         let verify = |snapshot: &RulesSnapshot| {
-            verify_token(token, |user| {
-                snapshot
-                    .users
-                    .get(user)
-                    .map(|rights| rights.record.token_key)
-            })
+            let key_of = |user: &str| Some(snapshot.users.get(user)?.record.token_key);
+            verify_token(token, key_of)
         };
         let mut claim = match verify(&*self.snapshot(age).await?) {
             Some(claim) => claim,
             // Another node may have issued the token after a change that this node doesn't know yet.
             None => verify(&*self.latest().await?).ok_or_else(invalid_token)?,
         };
+
         if let Some(lifetime_s) = claim.renewal_s {
             let signed_unix_s = claim.token.expires_unix_s;
+            let mut renewed = self.renewed.lock();
             claim.token.expires_unix_s =
-                self.renewed
-                    .lock()
-                    .renew(token, signed_unix_s, lifetime_s, unix_now_s());
+                renewed.renew(token, signed_unix_s, lifetime_s, unix_now_s());
         }
+
+        // `rights` also checks the expiry.
         let principal = Principal::User {
             name: claim.user.into(),
             token: Some(claim.token),
@@ -138,20 +148,17 @@ impl RulesCache {
         let Principal::User { name, token } = principal else {
             return Ok(UserPermissions::root());
         };
-        let rights = match self.snapshot(age).await?.users.get(&**name) {
-            Some(rights) => rights.clone(),
-            None => self
-                .latest()
-                .await?
-                .users
-                .get(&**name)
-                .cloned()
-                .ok_or_else(|| {
-                    Error::denied(format!(
-                        "there is no user {name:?}: create it with `kvorum user create`"
-                    ))
-                })?,
+        // The user may have been created after this node's copy was read.
+        let mut snapshot = self.snapshot(age).await?;
+        if !snapshot.users.contains_key(&**name) {
+            snapshot = self.latest().await?;
+        }
+        let Some(rights) = snapshot.users.get(&**name).cloned() else {
+            return Err(Error::denied(format!(
+                "there is no user {name:?}: create it with `kvorum user create`"
+            )));
         };
+
         match token {
             Some(token) if token.key != rights.record.token_key => Err(invalid_token()),
             Some(token) if token.expires_unix_s < unix_now_s() => Err(Error::denied(
@@ -170,26 +177,27 @@ impl RulesCache {
         if age == RulesFreshness::Current {
             return self.recent().await;
         }
-        if let Some((known, _)) = self
-            .fallback
-            .read()
-            .clone()
-            .filter(|(_, since)| since.elapsed() < FALLBACK_DELAY)
+        // If another request has just waited in vain, don't wait again.
+        if let Some(fallback) = &*self.fallback.read()
+            && fallback.since.elapsed() < FALLBACK_DELAY
         {
-            return Ok(known);
+            return Ok(fallback.snapshot.clone());
         }
         if let Ok(Ok(recent)) = Box::pin(timeout(FALLBACK_DELAY, self.recent())).await {
             return Ok(recent);
         }
         let known = Arc::new(self.last_known());
-        *self.fallback.write() = Some((known.clone(), Instant::now()));
+        *self.fallback.write() = Some(FallbackRules {
+            snapshot: known.clone(),
+            since: Instant::now(),
+        });
         Ok(known)
     }
 
     /// Returns the last known rules, with only the users who may read the status of the cluster.
     fn last_known(&self) -> RulesSnapshot {
-        let cached = self.current.read().0.clone();
-        let stored = super::record::read_local_rules(&self.member).unwrap_or_else(|error| {
+        let cached = self.current.read().snapshot.clone();
+        let stored = super::record::read_local_rules(&self.context).unwrap_or_else(|error| {
             tracing::debug!(%error, "can't read the users and roles from this node's replica");
             None
         });
@@ -203,13 +211,16 @@ impl RulesCache {
         known
     }
 
+    /// Returns rules that are at most [`MAX_AGE`] old.
     async fn recent(self: &Arc<Self>) -> Result<Arc<RulesSnapshot>> {
         let now = Instant::now();
-        let (snapshot, read_at) = self.current.read().clone();
+        let CurrentRules { snapshot, read_at } = self.current.read().clone();
         let age = read_at.map_or(Duration::MAX, |read_at| now.duration_since(read_at));
         if age > MAX_AGE {
             return Box::pin(self.read_after(now, MAX_AGE)).await;
         }
+
+        // Refresh the copy before it is too old, so that requests don't have to wait.
         if age > REFRESH_AGE
             && let Ok(refreshing) = self.refreshing.clone().try_lock_owned()
         {
@@ -233,7 +244,7 @@ impl RulesCache {
             let _refreshing = self.refreshing.lock().await;
             let mut backoff = Backoff::REQUEST;
             loop {
-                let (snapshot, read_at) = self.current.read().clone();
+                let CurrentRules { snapshot, read_at } = self.current.read().clone();
                 if read_at.is_some_and(|read_at| read_at + max_age >= now) {
                     return snapshot;
                 }
@@ -253,13 +264,18 @@ impl RulesCache {
 
     async fn refresh(&self) -> Result<()> {
         let began = Instant::now();
-        let old = self.current.read().0.clone();
-        let read = timeout(ATTEMPT_TIMEOUT, read_rules(&self.member, old.version)).await;
+        let old = self.current.read().snapshot.clone();
+        let read = timeout(ATTEMPT_TIMEOUT, read_rules(&self.context, old.version)).await;
         let changed = read.map_err(|_| Error::unavailable("no reply"))??;
-        let snapshot = changed.map_or(old, |(version, rules)| {
-            Arc::new(RulesSnapshot::new(version, rules))
-        });
-        *self.current.write() = (snapshot, Some(began));
+        let snapshot = match changed {
+            Some((version, rules)) => Arc::new(RulesSnapshot::new(version, rules)),
+            None => old,
+        };
+
+        *self.current.write() = CurrentRules {
+            snapshot,
+            read_at: Some(began),
+        };
         *self.fallback.write() = None;
         Ok(())
     }

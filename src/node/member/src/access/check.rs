@@ -94,19 +94,17 @@ impl RequestAuthorizer<'_> {
     }
 
     pub fn range(self, level: AccessLevel, range: &KeyRange) -> Result<()> {
-        self.require(
-            self.user.permissions.allows_range(level, range),
-            level,
-            || match &range.end {
-                None if range.start.is_empty() => "all keys".into(),
-                None => format!("all keys from {}", printable(&range.start)),
-                Some(end) => format!(
-                    "all keys from {} to {}",
-                    printable(&range.start),
-                    printable(end)
-                ),
-            },
-        )
+        let describe = || match &range.end {
+            None if range.start.is_empty() => "all keys".into(),
+            None => format!("all keys from {}", printable(&range.start)),
+            Some(end) => format!(
+                "all keys from {} to {}",
+                printable(&range.start),
+                printable(end)
+            ),
+        };
+        let is_allowed = self.user.permissions.allows_range(level, range);
+        self.require(is_allowed, level, describe)
     }
 
     fn read_range(self, range: Option<&v1::KeyRange>) -> Result<()> {
@@ -126,67 +124,57 @@ impl RequestAuthorizer<'_> {
             return self.unrestricted();
         };
         let bounds = KeyRange::new(scan.start.clone(), scan.end.clone());
-        match bounds.intersect(&KeyRange::prefix(scan.prefix.clone())) {
-            Some(range) => self.range(
-                if page.lock_owner.is_empty() {
-                    Read
-                } else {
-                    Write
-                },
-                &range,
-            ),
-            None => self.any_grant(),
-        }
+        let Some(range) = bounds.intersect(&KeyRange::prefix(scan.prefix.clone())) else {
+            return self.any_grant();
+        };
+
+        // A locking scan delays the writes of others.
+        let is_locking = !page.lock_owner.is_empty();
+        self.range(if is_locking { Write } else { Read }, &range)
     }
 
     fn batch(self, batch: &v1::BatchRequest) -> Result<()> {
         use v1::step::Step;
         self.any_in(Read, GrantScope::Keys)?;
-        batch
-            .conditions
-            .iter()
-            .try_for_each(|condition| self.key(Read, &condition.key))?;
-        batch
-            .then
-            .iter()
-            .chain(&batch.otherwise)
-            .try_for_each(|step| match &step.step {
-                Some(Step::Get(key)) => self.key(Read, key),
-                Some(
-                    Step::Put(v1::PutStep { key, .. })
-                    | Step::Add(v1::AddStep { key, .. })
-                    | Step::Delete(key),
-                ) => self.key(Write, key),
-                None => self.unrestricted(),
-            })
+        for condition in &batch.conditions {
+            self.key(Read, &condition.key)?;
+        }
+
+        for step in batch.then.iter().chain(&batch.otherwise) {
+            match &step.step {
+                Some(Step::Get(key)) => self.key(Read, key)?,
+                Some(Step::Put(put)) => self.key(Write, &put.key)?,
+                Some(Step::Add(add)) => self.key(Write, &add.key)?,
+                Some(Step::Delete(key)) => self.key(Write, key)?,
+                None => self.unrestricted()?,
+            }
+        }
+        Ok(())
     }
 
     /// Checks the reads and writes of a commit, but not its operations for features.
     fn commit_keys(self, commit: &v1::CommitRequest) -> Result<()> {
-        use v1::write::Write;
-        commit
-            .read_keys
-            .iter()
-            .try_for_each(|key| self.key(Read, key))?;
-        commit
-            .read_ranges
-            .iter()
-            .try_for_each(|range| self.read_range(Some(range)))?;
-        for range in &commit.delete_ranges {
-            self.range(AccessLevel::Write, &unvalidated_range(range))?;
+        use v1::write::Write as Kind;
+        for key in &commit.read_keys {
+            self.key(Read, key)?;
         }
-        commit
-            .writes
-            .iter()
-            .try_for_each(|write| match &write.write {
-                Some(
-                    Write::Put(v1::PutStep { key, .. })
-                    | Write::Add(v1::AddStep { key, .. })
-                    | Write::LeasedPut(v1::LeasedPut { key, .. })
-                    | Write::Delete(key),
-                ) => self.key(AccessLevel::Write, key),
-                None => self.unrestricted(),
-            })
+        for range in &commit.read_ranges {
+            self.read_range(Some(range))?;
+        }
+        for range in &commit.delete_ranges {
+            self.range(Write, &unvalidated_range(range))?;
+        }
+
+        for write in &commit.writes {
+            match &write.write {
+                Some(Kind::Put(put)) => self.key(Write, &put.key)?,
+                Some(Kind::Add(add)) => self.key(Write, &add.key)?,
+                Some(Kind::LeasedPut(put)) => self.key(Write, &put.key)?,
+                Some(Kind::Delete(key)) => self.key(Write, key)?,
+                None => self.unrestricted()?,
+            }
+        }
+        Ok(())
     }
 
     fn consumer(self, what: Option<&v1::consumer_request::What>) -> Result<()> {

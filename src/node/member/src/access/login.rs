@@ -4,7 +4,7 @@
 //! Failures from other addresses don't count, so an attacker can't lock a user out.
 
 use std::collections::HashMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
@@ -14,6 +14,7 @@ use argon2::password_hash::{PasswordHasher, PasswordVerifier};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use kvorum_gateway::machine_of;
 use kvorum_pacing::Backoff;
 use kvorum_platform::task;
 use kvorum_types::{Error, Result};
@@ -33,62 +34,78 @@ const MAX_PAUSE: Duration = Duration::from_secs(60);
 const FORGET_AFTER: Duration = Duration::from_secs(600);
 const MAX_TRACKED: usize = 100_000;
 
-/// The number of recent failures and the time of the last one, by address and user. The entry without a user counts
-/// the users whose logins from the address have failed.
+/// Whose failed logins are counted together.
+#[derive(PartialEq, Eq, Hash)]
+enum FailureScope {
+    /// The failures of one user from one address.
+    User(IpAddr, String),
+    /// The users whose logins from one address have failed.
+    Address(IpAddr),
+}
+
+struct RecentFailures {
+    count: u32,
+    last: Instant,
+}
+
 #[derive(Default)]
-struct LoginFailures(HashMap<(IpAddr, Option<String>), (u32, Instant)>);
+struct LoginFailures(HashMap<FailureScope, RecentFailures>);
 
 impl LoginFailures {
-    fn counters(addr: IpAddr, user: &str) -> [((IpAddr, Option<String>), u32); 2] {
-        let addr = match addr.to_canonical() {
-            // A single machine can usually use all addresses of a /64 network.
-            IpAddr::V6(addr) => Ipv6Addr::from_bits(addr.to_bits() >> 64 << 64).into(),
-            addr => addr,
-        };
-        [
-            ((addr, Some(user.to_owned())), FREE_FAILURES_PER_USER),
-            ((addr, None), FREE_FAILURES_PER_ADDRESS),
-        ]
-    }
-
     /// Returns how long the next attempt must still wait.
     fn pause(&self, addr: IpAddr, user: &str, now: Instant) -> Duration {
-        let pauses = Self::counters(addr, user)
-            .into_iter()
-            .filter_map(|(key, free)| {
-                let (failures, last) = self.0.get(&key)?;
-                let pause =
-                    Backoff::new(FIRST_PAUSE, MAX_PAUSE).ceiling(failures.checked_sub(free)?);
-                Some((*last + pause).saturating_duration_since(now))
-            });
-        pauses.max().unwrap_or_default()
+        let addr = machine_of(addr);
+        let user = FailureScope::User(addr, user.to_owned());
+        let of_user = self.pause_in(&user, FREE_FAILURES_PER_USER, now);
+        let of_address =
+            self.pause_in(&FailureScope::Address(addr), FREE_FAILURES_PER_ADDRESS, now);
+        of_user.max(of_address)
+    }
+
+    fn pause_in(&self, scope: &FailureScope, free_failures: u32, now: Instant) -> Duration {
+        match self.0.get(scope) {
+            Some(failures) if failures.count >= free_failures => {
+                let doublings = failures.count - free_failures;
+                let pause = Backoff::new(FIRST_PAUSE, MAX_PAUSE).ceiling(doublings);
+                (failures.last + pause).saturating_duration_since(now)
+            }
+            _ => Duration::ZERO,
+        }
     }
 
     fn record(&mut self, addr: IpAddr, user: &str, is_correct: bool, now: Instant) {
-        let [(of_user, _), (of_address, _)] = Self::counters(addr, user);
+        let addr = machine_of(addr);
+        let user = FailureScope::User(addr, user.to_owned());
         if is_correct {
             // Keep the count of the address. Otherwise, an attacker could reset it with an account of their own.
-            self.0.remove(&of_user);
+            self.0.remove(&user);
             return;
         }
+
         if self.0.len() >= MAX_TRACKED {
             self.0
-                .retain(|_, (_, last)| now.duration_since(*last) < MAX_PAUSE);
+                .retain(|_, failures| now.duration_since(failures.last) < MAX_PAUSE);
         }
-        let mut count = |key| {
-            let (failures, last) = self.0.entry(key).or_insert((0, now));
-            *failures = if now.duration_since(*last) < FORGET_AFTER {
-                failures.saturating_add(1)
-            } else {
-                1
-            };
-            *last = now;
-            *failures
-        };
+
         // Count each user only once, so that a client with an old password doesn't block the others on its machine.
-        if count(of_user) == 1 {
-            count(of_address);
+        if self.add_failure(user, now) == 1 {
+            self.add_failure(FailureScope::Address(addr), now);
         }
+    }
+
+    /// Returns the new number of recent failures.
+    fn add_failure(&mut self, scope: FailureScope, now: Instant) -> u32 {
+        let none = RecentFailures {
+            count: 0,
+            last: now,
+        };
+        let failures = self.0.entry(scope).or_insert(none);
+        if now.duration_since(failures.last) >= FORGET_AFTER {
+            failures.count = 0;
+        }
+        failures.count = failures.count.saturating_add(1);
+        failures.last = now;
+        failures.count
     }
 }
 
@@ -122,11 +139,9 @@ impl PasswordAuthenticator {
                 password.len()
             )));
         }
-        run_blocking(self.acquire_permit().await?, move || {
-            hash_password(&password)
-        })
-        .await?
-        .map(Some)
+        let permit = self.acquire_permit().await?;
+        let hash = run_blocking(permit, move || hash_password(&password)).await??;
+        Ok(Some(hash))
     }
 
     /// Checks the password of a user. `hash` is `None` if the user doesn't exist or has no password. The caller can't
@@ -149,6 +164,7 @@ impl PasswordAuthenticator {
         let failures = self.failures.clone();
         // Record the failure in the blocking task, which completes even if the caller disconnects.
         let verify = move || {
+            // Without a hash, do the same work, so that the time doesn't show whether the user exists.
             static UNKNOWN_USER: LazyLock<String> =
                 LazyLock::new(|| hash_password("").unwrap_or_default());
             let is_correct =

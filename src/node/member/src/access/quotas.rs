@@ -1,5 +1,5 @@
 //! Enforces the quotas of users. Each node counts separately. The quota for memory is enforced by the user's
-//! [`MemoryAccount`](kvorum_memory::MemoryAccount).
+//! memory account.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,9 +27,11 @@ pub struct Quotas(Mutex<HashMap<String, Arc<UserUsage>>>);
 impl Quotas {
     fn usage(&self, user: &UserPermissions) -> Arc<UserUsage> {
         let mut all = self.0.lock();
-        all.get(&user.name)
-            .cloned()
-            .unwrap_or_else(|| all.entry(user.name.clone()).or_default().clone())
+        // Copy the name only for a new user.
+        if let Some(usage) = all.get(&user.name) {
+            return usage.clone();
+        }
+        all.entry(user.name.clone()).or_default().clone()
     }
 
     /// Counts a connection. Connections are counted even without a limit, so that a new limit includes them.
@@ -48,9 +50,10 @@ impl Quotas {
 
     /// Counts a request towards the user's rate.
     pub fn count_request(&self, user: &UserPermissions) -> Result<()> {
-        let limit @ 1.. = user.record.quota.requests_per_s else {
+        let limit = user.record.quota.requests_per_s;
+        if limit == 0 {
             return Ok(());
-        };
+        }
         let usage = self.usage(user);
         let mut rate = usage.rate.lock();
         let now = Instant::now();

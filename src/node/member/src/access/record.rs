@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::internal_rows::InternalRows;
-use crate::member::Member;
+use crate::node_context::NodeContext;
 use kvorum_access::{AccessChange, AccessRules};
 use kvorum_pacing::Backoff;
 use kvorum_replica::peer_call::{CallKind, PeerCall};
@@ -30,18 +30,19 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Returns the current rules and their version, or `None` if the version is still `known`. Without a record, the
 /// version is zero.
 pub async fn read_rules(
-    member: &Member,
+    context: &NodeContext,
     known: Timestamp,
 ) -> Result<Option<(Timestamp, AccessRules)>> {
-    let changed = member.call_system_leader(GET_RULES, &known).await?;
-    changed
-        .map(|(version, record)| Ok((version, codec::decode(&record, RECORD)?)))
-        .transpose()
+    let changed = context.call_system_leader(GET_RULES, &known).await?;
+    let Some((version, record)) = changed else {
+        return Ok(None);
+    };
+    Ok(Some((version, codec::decode(&record, RECORD)?)))
 }
 
 /// Returns the rules and their version as this node's replica has applied them, or `None` if it has none.
-pub fn read_local_rules(member: &Member) -> Result<Option<(Timestamp, AccessRules)>> {
-    let Some(system) = member.multiraft().group(kvorum_types::ShardId::SYSTEM) else {
+pub fn read_local_rules(context: &NodeContext) -> Result<Option<(Timestamp, AccessRules)>> {
+    let Some(system) = context.multiraft().group(kvorum_types::ShardId::SYSTEM) else {
         return Ok(None);
     };
     let replica = system.replica();
@@ -51,10 +52,10 @@ pub fn read_local_rules(member: &Member) -> Result<Option<(Timestamp, AccessRule
         return Ok(None);
     };
     let version = row.load(&*view, &key)?;
-    version
-        .value
-        .map(|record| Ok((version.commit_ts, codec::decode(&record, RECORD)?)))
-        .transpose()
+    let Some(record) = version.value else {
+        return Ok(None);
+    };
+    Ok(Some((version.commit_ts, codec::decode(&record, RECORD)?)))
 }
 
 /// Changes the user or role `name`.
@@ -62,18 +63,14 @@ pub fn read_local_rules(member: &Member) -> Result<Option<(Timestamp, AccessRule
 /// # Errors
 ///
 /// `Invalid` if the change is not possible. `Undetermined` if the leader of the system shard didn't reply in time.
-pub async fn change_rules(member: &Member, name: &str, change: AccessChange) -> Result<()> {
+pub async fn change_rules(context: &NodeContext, name: &str, change: AccessChange) -> Result<()> {
     let request = (rand::random::<u128>(), name.to_owned(), change);
     let deadline = Instant::now() + CHANGE_TIMEOUT;
     let is_final = |error: &Error| matches!(error.kind, ErrorKind::Invalid | ErrorKind::Corrupt);
     let may_retry = |error: &Error| !is_final(error) && Instant::now() < deadline;
-    match Backoff::REQUEST
-        .retry(
-            || member.call_system_leader(CHANGE_RULES, &request),
-            may_retry,
-        )
-        .await
-    {
+    let call = || context.call_system_leader(CHANGE_RULES, &request);
+
+    match Backoff::REQUEST.retry(call, may_retry).await {
         Err(error) if !is_final(&error) => Err(Error::undetermined(format!(
             "the change may or may not have been stored ({error}): see `kvorum user list` and `kvorum role list`"
         ))),
@@ -88,14 +85,11 @@ pub async fn answer_get(
 ) -> Result<Option<(Timestamp, Bytes)>> {
     let system = rows.system()?;
     let key = Bytes::from_static(keyspace::ACCESS_RULES);
-    let record = rows
-        .reads(&system, Instant::now() + ANSWER_TIMEOUT)
-        .get(&key, ReadAt::Latest)
-        .await?
-        .value;
-    Ok(record
-        .map(|record| (record.commit_ts, record.value))
-        .filter(|(version, _)| *version != known))
+    let reader = rows.reads(&system, Instant::now() + ANSWER_TIMEOUT);
+    match reader.get(&key, ReadAt::Latest).await?.value {
+        Some(record) if record.commit_ts != known => Ok(Some((record.commit_ts, record.value))),
+        _ => Ok(None),
+    }
 }
 
 /// Handles [`CHANGE_RULES`].

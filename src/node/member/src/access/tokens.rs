@@ -55,12 +55,10 @@ pub fn verify_token(
     let (claim, signature) = token.rsplit_once('.')?;
     let (user, times) = claim.rsplit_once('.')?;
     let key = key_of(user)?;
-    hmac::verify(
-        &hmac::Key::new(hmac::HMAC_SHA256, &key.0),
-        claim.as_bytes(),
-        &hex::decode(signature).ok()?,
-    )
-    .ok()?;
+    let signing_key = hmac::Key::new(hmac::HMAC_SHA256, &key.0);
+    let signature = hex::decode(signature).ok()?;
+    hmac::verify(&signing_key, claim.as_bytes(), &signature).ok()?;
+
     let (expiry, renewal_s) = match times.split_once('r') {
         Some((expiry, renewal)) => (expiry, Some(renewal.parse().ok()?)),
         None => (times, None),

@@ -68,17 +68,15 @@ impl TrafficInterval {
 
     /// Estimates a quantile of the latency. Returns `None` if there were no requests.
     pub fn quantile_ms(&self, quantile: f64) -> Option<f64> {
-        let mut rank = quantile * self.latencies.values().copied().map(f64::from).sum::<f64>();
-        for (bucket, count) in self
-            .latencies
-            .iter()
-            .map(|(bucket, count)| (*bucket, f64::from(*count)))
-        {
+        let total: f64 = self.latencies.values().copied().map(f64::from).sum();
+        let mut rank = quantile * total;
+        for (&bucket, &count) in &self.latencies {
+            let count = f64::from(count);
             if rank <= count {
+                // Assume that the latencies are spread evenly over their bucket.
                 let width_us = 2f64.powi(i32::from(bucket / 4));
-                return Some(
-                    (width_us * (f64::from(4 + bucket % 4) + rank / count)).round() / 1000.0,
-                );
+                let position = f64::from(4 + bucket % 4) + rank / count;
+                return Some((width_us * position).round() / 1000.0);
             }
             rank -= count;
         }
@@ -86,12 +84,14 @@ impl TrafficInterval {
     }
 }
 
+/// Returns the bucket of a latency. The buckets begin at 4, 5, 6, 7, 8, 10, 12, 14, 16, 20 µs, and so on.
 fn bucket_of(latency: Duration) -> usize {
     let micros = u64::try_from(latency.as_micros())
         .unwrap_or(u64::MAX)
         .max(4);
-    let octave = micros.ilog2() - 2;
-    (octave as usize * 4 + (micros >> octave) as usize % 4).min(BUCKETS - 1)
+    let doublings = micros.ilog2() - 2;
+    let quarter = (micros >> doublings) as usize % 4;
+    (doublings as usize * 4 + quarter).min(BUCKETS - 1)
 }
 
 /// Counts the requests of a node.
@@ -154,6 +154,8 @@ impl TrafficRecorder {
         if is_current() {
             return;
         }
+
+        // Check again with the lock, so that only one thread closes the interval.
         let mut closed = self.closed.lock();
         if is_current() {
             return;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::ReplicaReader;
+use super::{ReplicaReader, value_bytes};
 use kvorum_types::batch::BatchExecutor;
 use kvorum_types::{
     BatchStep, BudgetExceeded, BudgetKind, Condition, Error, Outcome, ReadAt, Record, Refusal,
@@ -25,34 +25,34 @@ impl ReplicaReader<'_> {
     ) -> Result<Outcome> {
         let commit_ts = self.replica.read_timestamp(Timestamp::ZERO).await?;
         let mut records = BTreeMap::new();
+
+        // The conditions select a branch.
         let keys = conditions.iter().map(|condition| &condition.key).collect();
         if let Some(refusal) = self.read_missing(keys, commit_ts, &mut records).await? {
             return Ok(Outcome::Refused(refusal));
         }
         let succeeded = BatchExecutor::new(commit_ts, records.clone()).matches(conditions);
         let steps = if succeeded { then } else { otherwise };
-        if let Some(refusal) = self
-            .read_missing(
-                steps.iter().map(BatchStep::key).collect(),
-                commit_ts,
-                &mut records,
-            )
-            .await?
-        {
+
+        // Only the keys of that branch are read.
+        let keys = steps.iter().map(BatchStep::key).collect();
+        if let Some(refusal) = self.read_missing(keys, commit_ts, &mut records).await? {
             return Ok(Outcome::Refused(refusal));
         }
+
         let mut executor = BatchExecutor::new(commit_ts, records);
-        let results = steps
-            .iter()
-            .map(|step| executor.execute(step))
-            .collect::<Result<_, Refusal>>();
-        Ok(
-            results.map_or_else(Outcome::Refused, |results| Outcome::Batch {
-                commit_ts,
-                succeeded,
-                results,
-            }),
-        )
+        let mut results = Vec::with_capacity(steps.len());
+        for step in steps {
+            match executor.execute(step) {
+                Ok(result) => results.push(result),
+                Err(refusal) => return Ok(Outcome::Refused(refusal)),
+            }
+        }
+        Ok(Outcome::Batch {
+            commit_ts,
+            succeeded,
+            results,
+        })
     }
 
     /// Adds the keys that `records` doesn't have yet. Stops with a refusal if their records are too large.
@@ -71,14 +71,15 @@ impl ReplicaReader<'_> {
         let mut size_bytes = 0;
         while !rest.is_empty() {
             let page = self.get_many(rest, ReadAt::Snapshot(at)).await?.value;
-            let read = rest.split_off(..page.len()).filter(|read| !read.is_empty());
-            let read = read
-                .ok_or_else(|| Error::corrupt("a read has returned the wrong number of records"))?;
-            size_bytes += page
-                .iter()
-                .flatten()
-                .map(|record| record.value.len())
-                .sum::<usize>();
+            if page.is_empty() || page.len() > rest.len() {
+                return Err(Error::corrupt(
+                    "a read has returned the wrong number of records",
+                ));
+            }
+            let (read, unread) = rest.split_at(page.len());
+            rest = unread;
+
+            size_bytes += value_bytes(&page);
             let kind = BudgetKind::ReturnedBytes;
             if size_bytes > kind.limit() {
                 return Ok(Some(Refusal::OverBudget(BudgetExceeded {

@@ -25,11 +25,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster_map::leader_of;
 use crate::leader_tasks::next_tick;
-use crate::member::Member;
-use crate::stall_detector::StallReports;
+use crate::node_context::NodeContext;
+use crate::stall_detector::{NodeHealth, StallReports};
 use kvorum_multiraft::LeaderReply;
 use kvorum_platform::{AlignedTimer, task};
-use kvorum_replica::closed_timestamps::ClosedTimestampUpdate;
+use kvorum_replica::closed_timestamps::{ClosedTimestampUpdate, ClosedTimestamps};
 use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_replica::read_index::{MAJORITY_TIMEOUT, ReadRequirement};
 use kvorum_replica::replica::Replica;
@@ -77,52 +77,40 @@ pub struct ClosedTimestampReply {
     health: StallReports,
 }
 
+/// Keeps the closed timestamps of this node's replicas up to date, and answers the requests of other nodes.
+pub struct ClosedTimestampUpdater {
+    context: Arc<NodeContext>,
+    health: Arc<NodeHealth>,
+    /// The state that the replicas use.
+    pub known: Arc<ClosedTimestamps>,
+}
+
 /// Requests closed-timestamp updates for all replicas of this node until the node stops.
-pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
-    let mut every = AlignedTimer::new(REQUEST_INTERVAL);
+pub async fn run(updater: Weak<ClosedTimestampUpdater>, stopping: CancellationToken) {
+    let mut timer = AlignedTimer::new(REQUEST_INTERVAL);
     let requests = task::SharedTask::default();
-    while let Some(member) = next_tick(&mut every, &member, &stopping).await {
-        // Nothing is read from frozen shards.
-        let serves =
-            |replica: &Replica| is_active(replica) && replica.group().state().frozen.is_none();
-        let replicas: Vec<_> = member
-            .replicas()
-            .matching(&member.multiraft().active_groups(), serves);
-        every.set_period(if replicas.is_empty() {
+    while let Some(updater) = next_tick(&mut timer, &updater, &stopping).await {
+        let context = &updater.context;
+        let groups = context.multiraft().active_groups();
+        let replicas = context.replicas().matching(&groups, needs_updates);
+        timer.set_period(if replicas.is_empty() {
             IDLE_INTERVAL
         } else {
             REQUEST_INTERVAL
         });
-        // A search for locks also steps over all that were released since the last compaction.
-        let is_unlocked = |replica: &Arc<Replica>| replica.group().state().counts.locks == 0;
-        if member.closed_timestamps.begin_update() || replicas.iter().all(is_unlocked) {
-            let resolved_ts: Result<Vec<_>> = replicas
-                .iter()
-                .map(|replica| replica.resolved_ts())
-                .collect();
-            match resolved_ts {
-                Ok(resolved_ts) => member
-                    .closed_timestamps
-                    .update_node_wide(resolved_ts.into_iter()),
-                Err(error) => tracing::debug!(%error, "can't read a replica's locks now; retrying"),
-            }
-        }
-        member.health.refresh();
-        let mut shards_by_leader: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
-        for group in replicas.iter().map(|replica| replica.group()) {
-            if let Some(leader) = leader_of(group) {
-                shards_by_leader.entry(leader).or_default().push(group.id());
-            }
-        }
+
+        updater.update_node_wide(&replicas);
+        updater.health.refresh();
+
         // Send the requests in parallel, so that a slow leader doesn't delay the others. Each leader has at
         // most one pending request.
-        for (leader, shards) in shards_by_leader {
-            let Some(guard) = member.closed_timestamps.requests.try_lock(leader) else {
+        for (leader, shards) in shards_by_leader(&replicas) {
+            let Some(guard) = updater.known.requests.try_lock(leader) else {
                 continue;
             };
-            let member = Arc::clone(&member);
+            let updater = Arc::clone(&updater);
             requests.run(async move {
-                if let Err(error) = request_update(&member, leader, shards).await {
+                if let Err(error) = updater.request_update(leader, shards).await {
                     tracing::debug!(%leader, %error, "can't get closed timestamps from a leader; retrying");
                 }
                 drop(guard);
@@ -131,58 +119,21 @@ pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
     }
 }
 
-/// Whether the shard is awake, or must be woken because this replica has served reads.
-fn is_active(replica: &Replica) -> bool {
-    !replica.group().is_hibernating() || replica.group().is_in_use()
+/// Whether the shard is awake, or must be woken because this replica has served reads. Nothing is read from frozen shards.
+fn needs_updates(replica: &Replica) -> bool {
+    let group = replica.group();
+    let is_active = !group.is_hibernating() || group.is_in_use();
+    is_active && group.state().frozen.is_none()
 }
 
-async fn request_update(member: &Arc<Member>, leader: NodeId, shards: Vec<ShardId>) -> Result<()> {
-    let requested_at = Instant::now();
-    let reply = if leader == member.record.id {
-        create_reply(member, leader, shards).await?
-    } else {
-        let is_used = |shard: &ShardId| {
-            member
-                .replicas()
-                .of(*shard)
-                .is_some_and(|replica| replica.group().is_in_use())
-        };
-        let used = shards.iter().copied().filter(is_used).collect();
-        let from = member.record.id;
-        let health = member.health.reports();
-        let request = ClosedTimestampRequest {
-            from,
-            shards,
-            used,
-            health,
-        };
-        let timeout = ORACLE_TIMEOUT + BARRIER_TIMEOUT + MAJORITY_TIMEOUT + NETWORK_TIMEOUT;
-        let reply = CALL
-            .send(member.multiraft(), leader, &request, timeout)
-            .await?;
-        member.health.receive(leader, &reply.health);
-        reply
-    };
-    if reply.closed == Timestamp::ZERO {
-        return Ok(());
-    }
-    member
-        .closed_timestamps
-        .ages
-        .lock()
-        .record(reply.closed, requested_at);
-    for (shard, index) in reply.indexes {
-        // If the leader was replaced, the next request goes to the new one.
-        if let Some(replica) = member.replicas().of(shard)
-            && let Ok(index) = index.accept(Some(replica.group()))
-        {
-            replica.apply_closed_timestamp_update(ClosedTimestampUpdate {
-                closed: reply.closed,
-                index,
-            });
+fn shards_by_leader(replicas: &[Arc<Replica>]) -> BTreeMap<NodeId, Vec<ShardId>> {
+    let mut shards: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
+    for replica in replicas {
+        if let Some(leader) = leader_of(replica.group()) {
+            shards.entry(leader).or_default().push(replica.group().id());
         }
     }
-    Ok(())
+    shards
 }
 
 /// Handles a request of another node for closed-timestamp updates.
@@ -191,76 +142,134 @@ async fn request_update(member: &Arc<Member>, leader: NodeId, shards: Vec<ShardI
 ///
 /// `Unavailable` if the oracle doesn't return a timestamp in time.
 pub async fn answer(
-    member: Arc<Member>,
-    ClosedTimestampRequest {
-        from,
-        shards,
-        used,
-        health,
-    }: ClosedTimestampRequest,
+    updater: Arc<ClosedTimestampUpdater>,
+    request: ClosedTimestampRequest,
 ) -> Result<ClosedTimestampReply> {
-    member.health.receive(from, &health);
-    for replica in used
-        .into_iter()
-        .filter_map(|shard| member.replicas().of(shard))
-    {
-        replica.group().mark_used();
+    updater.health.receive(request.from, &request.health);
+    for shard in request.used {
+        if let Some(replica) = updater.context.replicas().of(shard) {
+            replica.group().mark_used();
+        }
     }
-    create_reply(&member, from, shards).await
+    updater.create_reply(request.from, &request.shards).await
 }
 
-/// Creates an update for the node `from`, of the shards that this node leads.
-///
-/// This first takes a timestamp, then waits for all batches of writes that may have smaller timestamps, and
-/// then confirms that this node is still the leader. In this order, every later batch gets a larger timestamp,
-/// even if another node becomes the leader.
-async fn create_reply(
-    member: &Arc<Member>,
-    from: NodeId,
-    shards: Vec<ShardId>,
-) -> Result<ClosedTimestampReply> {
-    let replicas: Vec<_> = shards
-        .into_iter()
-        .filter_map(|shard| member.replicas().of(shard))
-        .collect();
-    let used: Vec<_> = replicas
-        .into_iter()
-        .filter(|replica| replica.group().is_in_use())
-        .collect();
-    if used.is_empty() {
-        let closed = Timestamp::ZERO;
-        let indexes = Vec::new();
-        return Ok(ClosedTimestampReply {
-            closed,
-            indexes,
-            health: member.health.reports(),
-        });
+impl ClosedTimestampUpdater {
+    pub fn new(context: Arc<NodeContext>, health: Arc<NodeHealth>) -> Self {
+        Self {
+            context,
+            health,
+            known: Arc::default(),
+        }
     }
-    let closed = tokio::time::timeout(ORACLE_TIMEOUT, member.timestamps.take(1))
-        .await
-        .map_err(|_| {
+
+    /// Updates the timestamp at which all `replicas` can be read without finding locks.
+    fn update_node_wide(&self, replicas: &[Arc<Replica>]) {
+        // A search for locks also steps over all that were released since the last compaction, so it must be worthwhile.
+        let is_wanted = self.known.begin_update();
+        let has_locks = |replica: &Arc<Replica>| replica.group().state().counts.locks > 0;
+        if !is_wanted && replicas.iter().any(has_locks) {
+            return;
+        }
+
+        let resolved = replicas.iter().map(|replica| replica.resolved_ts());
+        match resolved.collect::<Result<Vec<_>>>() {
+            Ok(resolved) => self.known.update_node_wide(resolved.into_iter()),
+            Err(error) => tracing::debug!(%error, "can't read a replica's locks now; retrying"),
+        }
+    }
+
+    /// Gets an update from a leader, which may be this node, and passes it to the replicas.
+    async fn request_update(&self, leader: NodeId, shards: Vec<ShardId>) -> Result<()> {
+        let requested_at = Instant::now();
+        let reply = if leader == self.context.record.id {
+            self.create_reply(leader, &shards).await?
+        } else {
+            self.ask(leader, shards).await?
+        };
+        let closed = reply.closed;
+        if closed == Timestamp::ZERO {
+            return Ok(());
+        }
+
+        self.known.ages.lock().record(closed, requested_at);
+        for (shard, index) in reply.indexes {
+            // If the leader was replaced, the next request goes to the new one.
+            if let Some(replica) = self.context.replicas().of(shard)
+                && let Ok(index) = index.accept(Some(replica.group()))
+            {
+                replica.apply_closed_timestamp_update(ClosedTimestampUpdate { closed, index });
+            }
+        }
+        Ok(())
+    }
+
+    async fn ask(&self, leader: NodeId, shards: Vec<ShardId>) -> Result<ClosedTimestampReply> {
+        let used = self.replicas_in_use(&shards);
+        let request = ClosedTimestampRequest {
+            from: self.context.record.id,
+            used: used
+                .into_iter()
+                .map(|replica| replica.group().id())
+                .collect(),
+            shards,
+            health: self.health.reports(),
+        };
+
+        let timeout = ORACLE_TIMEOUT + BARRIER_TIMEOUT + MAJORITY_TIMEOUT + NETWORK_TIMEOUT;
+        let multiraft = self.context.multiraft();
+        let reply = CALL.send(multiraft, leader, &request, timeout).await?;
+        self.health.receive(leader, &reply.health);
+        Ok(reply)
+    }
+
+    /// Creates an update for the node `from`, of the shards that this node leads.
+    ///
+    /// This first takes a timestamp, then waits for all batches of writes that may have smaller timestamps, and
+    /// then confirms that this node is still the leader. In this order, every later batch gets a larger timestamp,
+    /// even if another node becomes the leader.
+    async fn create_reply(&self, from: NodeId, shards: &[ShardId]) -> Result<ClosedTimestampReply> {
+        let used = self.replicas_in_use(shards);
+        if used.is_empty() {
+            return Ok(ClosedTimestampReply {
+                closed: Timestamp::ZERO,
+                indexes: Vec::new(),
+                health: self.health.reports(),
+            });
+        }
+
+        let timestamp = tokio::time::timeout(ORACLE_TIMEOUT, self.context.timestamps.take(1));
+        let Ok(closed) = timestamp.await else {
             let timeout_ms = ORACLE_TIMEOUT.as_millis();
-            Error::unavailable(format!(
+            return Err(Error::unavailable(format!(
                 "the timestamp oracle didn't answer within {timeout_ms} ms"
-            ))
-        })??;
-    let deadline = Instant::now() + BARRIER_TIMEOUT;
-    let need = ReadRequirement::Snapshot(closed);
-    let index_of = async |replica: Arc<Replica>| {
-        let index = replica
-            .read_index_in_background(from, &need, deadline)
-            .await
-            .ok()?;
-        Some((replica.group().id(), index))
-    };
-    let indexes = join_all(used.into_iter().map(index_of))
-        .await
-        .into_iter()
-        .flatten()
-        .collect();
-    Ok(ClosedTimestampReply {
-        closed,
-        indexes,
-        health: member.health.reports(),
-    })
+            )));
+        };
+        let closed = closed?;
+
+        // A shard is omitted if this node doesn't lead it, or if its writes take too long.
+        let deadline = Instant::now() + BARRIER_TIMEOUT;
+        let need = ReadRequirement::Snapshot(closed);
+        let index_of = async |replica: Arc<Replica>| {
+            let index = replica
+                .read_index_in_background(from, &need, deadline)
+                .await;
+            Some((replica.group().id(), index.ok()?))
+        };
+        let indexes = join_all(used.into_iter().map(index_of)).await;
+
+        Ok(ClosedTimestampReply {
+            closed,
+            indexes: indexes.into_iter().flatten().collect(),
+            health: self.health.reports(),
+        })
+    }
+
+    fn replicas_in_use(&self, shards: &[ShardId]) -> Vec<Arc<Replica>> {
+        let local = self.context.replicas();
+        let replicas = shards.iter().filter_map(|shard| local.of(*shard));
+        replicas
+            .filter(|replica| replica.group().is_in_use())
+            .collect()
+    }
 }

@@ -51,18 +51,18 @@ pub struct ReadResponse<T> {
     /// The timestamp at which the value was read. If the newest version of a single key was read without a
     /// timestamp, this is the closed timestamp of the replica.
     pub at: Timestamp,
-    ready: ReadSource,
+    source: ReadSource,
     level: ReadLevel,
     staleness_ms: u64,
 }
 
 impl<T> ReadResponse<T> {
     /// Creates the response for data that was read at the timestamp `at` without a [`ReplicaReader`].
-    pub fn from_snapshot(value: T, at: Timestamp, ready: ReadSource) -> Self {
+    pub fn from_snapshot(value: T, at: Timestamp, source: ReadSource) -> Self {
         Self {
             value,
             at,
-            ready,
+            source,
             level: ReadLevel::Snapshot,
             staleness_ms: 0,
         }
@@ -71,14 +71,14 @@ impl<T> ReadResponse<T> {
     /// Returns information for the client about how the read was served, and counts the read in the metrics.
     /// `load` is the number of reads in progress on this node.
     pub fn read_info(&self, node: NodeId, load: u32) -> ReadInfo {
-        count_read(self.level, self.ready.role);
+        count_read(self.level, self.source.role);
         ReadInfo {
             node,
-            role: self.ready.role,
+            role: self.source.role,
             level: self.level,
             at_ts: self.at,
             staleness_ms: self.staleness_ms,
-            asked_leader: self.ready.asked_leader,
+            asked_leader: self.source.asked_leader,
             load,
         }
     }
@@ -106,11 +106,18 @@ struct ReadPlan {
     /// Whether the next attempt needs a read index from the leader, even if the timestamp is closed.
     confirm: bool,
     level: ReadLevel,
-    /// The maximum and the actual staleness of a bounded-staleness read, in milliseconds. `None` for other
-    /// reads.
-    bound: Option<(u64, u64)>,
+    /// Set only for a bounded-staleness read.
+    staleness: Option<Staleness>,
     /// The outcomes of the transactions whose locks were found. They are valid only for the current timestamp.
     resolved: ResolvedTxns,
+}
+
+#[derive(Clone, Copy)]
+struct Staleness {
+    /// The age that the client permits.
+    max_ms: u64,
+    /// The age of the data at the read's timestamp.
+    age_ms: u64,
 }
 
 /// Reads one replica, and resolves the locks that it finds.
@@ -129,31 +136,28 @@ impl ReplicaReader<'_> {
     /// The errors of [`Replica::get_latest`]; `Unavailable` if the outcome of a transaction that has locked
     /// the key can't be determined before the deadline.
     pub async fn get(&self, key: &Bytes, at: ReadAt) -> Result<ReadResponse<Option<Record>>> {
+        // Usually, the newest value needs no timestamp from the oracle.
         if at == ReadAt::Latest {
             // Determine the timestamp before the read, so that the result includes all writes up to it.
-            let at = self.replica.closed_ts();
-            if let (ReadAttempt::Read(value), ready) =
-                self.replica.get_latest(key, self.deadline).await?
+            let closed = self.replica.closed_ts();
+            let (attempt, source) = self.replica.get_latest(key, self.deadline).await?;
+            if let ReadAttempt::Read(value) = attempt
                 && !self.may_have_expired(value.as_ref()).await?
             {
-                return Ok(ReadPlan::new(at, ReadLevel::Linearizable, None).response(value, ready));
+                let plan = ReadPlan::new(closed, ReadLevel::Linearizable);
+                return Ok(plan.response(value, source));
             }
             // Read again at a new timestamp. If the transaction that holds the lock commits after this
             // timestamp, the read can ignore its writes (rule R3). An expired key may have been written again.
         }
-        let ReadResponse {
-            value: mut records,
-            at,
-            ready,
-            level,
-            staleness_ms,
-        } = Box::pin(self.get_many(std::slice::from_ref(key), at)).await?;
+
+        let mut response = Box::pin(self.get_many(std::slice::from_ref(key), at)).await?;
         Ok(ReadResponse {
-            value: records.pop().flatten(),
-            at,
-            ready,
-            level,
-            staleness_ms,
+            value: response.value.pop().flatten(),
+            at: response.at,
+            source: response.source,
+            level: response.level,
+            staleness_ms: response.staleness_ms,
         })
     }
 
@@ -177,9 +181,10 @@ impl ReplicaReader<'_> {
         plan: ReadPlan,
         keys: &[Bytes],
     ) -> Result<ReadResponse<Vec<Option<Record>>>> {
-        let mut response = self
-            .read_as_planned(plan, |at, resolved| self.replica.get_at(keys, at, resolved))
-            .await?;
+        let get = |at, resolved| self.replica.get_at(keys, at, resolved);
+        let mut response = self.read_as_planned(plan, get).await?;
+
+        // Expired records count as absent.
         let mut last_expiry = None;
         for record in &mut response.value {
             if let Some(expired) = record.take_if(|record| record.expiry.has_passed(response.at)) {
@@ -228,13 +233,11 @@ impl ReplicaReader<'_> {
     /// The errors of [`get_many`](Self::get_many).
     pub async fn page(&self, request: PageRequest, at: ReadAt) -> Result<ReadResponse<ScanPage>> {
         let scan = |at, resolved| {
-            self.replica.scan_page(
-                PageRequest {
-                    at,
-                    ..request.clone()
-                },
-                resolved,
-            )
+            let request = PageRequest {
+                at,
+                ..request.clone()
+            };
+            self.replica.scan_page(request, resolved)
         };
         let response = self.read(at, scan).await?;
         self.wait_for_expiry(response.value.last_expiry, response.at)
@@ -278,8 +281,8 @@ impl ReplicaReader<'_> {
         attempt: impl Fn(Timestamp, ResolvedTxns) -> F,
     ) -> Result<ReadResponse<T>> {
         loop {
-            let ready = match plan.ready.take() {
-                Some(ready) => ready,
+            let source = match plan.ready.take() {
+                Some(source) => source,
                 None => {
                     self.replica
                         .wait_readable_at(plan.at, plan.confirm, self.deadline)
@@ -287,7 +290,7 @@ impl ReplicaReader<'_> {
                 }
             };
             match attempt(plan.at, plan.resolved.clone()).await? {
-                ReadAttempt::Read(value) => return Ok(plan.response(value, ready)),
+                ReadAttempt::Read(value) => return Ok(plan.response(value, source)),
                 // Locks are rare. Box the future that resolves them, so that the future of every read stays
                 // small.
                 ReadAttempt::Locked(locks) => {
@@ -297,37 +300,34 @@ impl ReplicaReader<'_> {
         }
     }
 
+    /// Chooses the timestamp of a read.
     async fn plan(&self, at: ReadAt) -> Result<ReadPlan> {
-        let plan = ReadPlan::new;
         match at {
             ReadAt::Latest => {
                 let fresh = self.replica.wait_readable_now(self.deadline).await?;
                 Ok(ReadPlan::linearizable(fresh.at, fresh.source))
             }
-            // A closed timestamp is never in the future, so it needs no check with the oracle.
-            ReadAt::Snapshot(at) if at <= self.replica.closed_ts() => {
-                Ok(plan(at, ReadLevel::Snapshot, None))
-            }
-            ReadAt::Snapshot(at) => Ok(plan(
-                self.replica.read_timestamp(at).await?,
-                ReadLevel::Snapshot,
-                None,
-            )),
-            ReadAt::Bounded { max_staleness_ms } => {
-                if let Some((at, age_ms)) = self.replica.closed_within(max_staleness_ms) {
-                    return Ok(plan(
-                        at,
-                        ReadLevel::Bounded,
-                        Some((max_staleness_ms, age_ms)),
-                    ));
+            ReadAt::Snapshot(mut at) => {
+                // A closed timestamp is never in the future, so it needs no check with the oracle.
+                if at > self.replica.closed_ts() {
+                    at = self.replica.read_timestamp(at).await?;
                 }
-                // No closed timestamp of this replica is recent enough, so read at a new timestamp.
-                let fresh = self.replica.read_timestamp(Timestamp::ZERO);
-                match tokio::time::timeout(FRESH_TIMEOUT, fresh).await {
-                    Ok(Ok(now)) => Ok(plan(now, ReadLevel::Bounded, Some((max_staleness_ms, 0)))),
-                    Ok(Err(_)) | Err(_) => Err(self.too_stale(max_staleness_ms)),
-                }
+                Ok(ReadPlan::new(at, ReadLevel::Snapshot))
             }
+            ReadAt::Bounded { max_staleness_ms } => self.plan_bounded(max_staleness_ms).await,
+        }
+    }
+
+    async fn plan_bounded(&self, max_ms: u64) -> Result<ReadPlan> {
+        if let Some((at, age_ms)) = self.replica.closed_within(max_ms) {
+            return Ok(ReadPlan::bounded(at, Staleness { max_ms, age_ms }));
+        }
+
+        // No closed timestamp of this replica is recent enough, so read at a new timestamp.
+        let fresh = self.replica.read_timestamp(Timestamp::ZERO);
+        match tokio::time::timeout(FRESH_TIMEOUT, fresh).await {
+            Ok(Ok(now)) => Ok(ReadPlan::bounded(now, Staleness { max_ms, age_ms: 0 })),
+            Ok(Err(_)) | Err(_) => Err(self.too_stale(max_ms)),
         }
     }
 
@@ -350,25 +350,18 @@ impl ReplicaReader<'_> {
     /// determines the outcomes of the transactions that hold the locks, and adds them to the plan.
     async fn resolve_locks(&self, plan: &mut ReadPlan, locks: Vec<Lock>) -> Result<()> {
         let _timer = WaitTimer::start(WaitCause::Lock);
-        if let Some((max_staleness_ms, _)) = plan.bound
-            && let Some(first) = locks.iter().map(|lock| lock.prepare_ts).min()
-            && first <= plan.at
-        {
-            let before = first.prev();
-            if let Some(age_ms) = self
-                .replica
-                .age_ms(before)
-                .filter(|age_ms| *age_ms <= max_staleness_ms)
-            {
-                *plan = ReadPlan::new(before, plan.level, Some((max_staleness_ms, age_ms)));
-                return Ok(());
-            }
+        if let Some(earlier) = self.plan_before_locks(plan, &locks) {
+            *plan = earlier;
+            return Ok(());
         }
+
+        // Ask once for each transaction.
         let holders: Vec<Lock> = locks.into_iter().unique_by(|lock| lock.txn).collect();
         let requests = holders
             .iter()
             .map(|lock| resolve(self.router, lock, plan.at, self.deadline));
         let resolutions = futures::future::try_join_all(requests).await?;
+
         // A follower may still have locks that the leader released long ago. In this case, the next attempt
         // needs a read index from the leader (rule R6).
         plan.confirm |= resolutions.iter().any(|resolution| resolution.confirm);
@@ -377,36 +370,62 @@ impl ReplicaReader<'_> {
             .extend(holders.iter().map(|lock| lock.txn).zip(visibilities));
         Ok(())
     }
+
+    /// Returns a plan that avoids all `locks`, if the read permits data of that age.
+    fn plan_before_locks(&self, plan: &ReadPlan, locks: &[Lock]) -> Option<ReadPlan> {
+        let max_ms = plan.staleness?.max_ms;
+        let first_lock = locks.iter().map(|lock| lock.prepare_ts).min()?;
+        if first_lock > plan.at {
+            return None;
+        }
+
+        let at = first_lock.prev();
+        let age_ms = self.replica.age_ms(at)?;
+        (age_ms <= max_ms).then(|| ReadPlan::bounded(at, Staleness { max_ms, age_ms }))
+    }
 }
 
 impl ReadPlan {
-    fn new(at: Timestamp, level: ReadLevel, bound: Option<(u64, u64)>) -> Self {
+    fn new(at: Timestamp, level: ReadLevel) -> Self {
         Self {
             at,
             ready: None,
             confirm: false,
             level,
-            bound,
+            staleness: None,
             resolved: ResolvedTxns::default(),
         }
     }
 
     /// Returns the plan for a replica that is readable at the new timestamp `at`.
-    fn linearizable(at: Timestamp, ready: ReadSource) -> Self {
+    fn linearizable(at: Timestamp, source: ReadSource) -> Self {
         Self {
-            ready: Some(ready),
-            ..Self::new(at, ReadLevel::Linearizable, None)
+            ready: Some(source),
+            ..Self::new(at, ReadLevel::Linearizable)
         }
     }
 
-    fn response<T>(&self, value: T, ready: ReadSource) -> ReadResponse<T> {
-        let staleness_ms = self.bound.map_or(0, |(_, age_ms)| age_ms);
+    fn bounded(at: Timestamp, staleness: Staleness) -> Self {
+        Self {
+            staleness: Some(staleness),
+            ..Self::new(at, ReadLevel::Bounded)
+        }
+    }
+
+    fn response<T>(&self, value: T, source: ReadSource) -> ReadResponse<T> {
+        let staleness_ms = self.staleness.map_or(0, |staleness| staleness.age_ms);
         ReadResponse {
             value,
             at: self.at,
-            ready,
+            source,
             level: self.level,
             staleness_ms,
         }
     }
+}
+
+/// Returns the total size of the values in a page of records.
+fn value_bytes(records: &[Option<Record>]) -> usize {
+    let existing = records.iter().flatten();
+    existing.map(|record| record.value.len()).sum()
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::stream::{FuturesOrdered, StreamExt};
 use tokio::time::{Duration, Instant, timeout_at};
 
-use super::{ReadPlan, ReadResponse, ReplicaReader};
+use super::{ReadPlan, ReadResponse, ReplicaReader, value_bytes};
 use crate::txn_driver::TxnRouter;
 use kvorum_replica::local_replicas::LocalReplicas;
 use kvorum_replica::reads::ReadSource;
@@ -33,20 +33,24 @@ pub fn divide<'k>(replicas: &LocalReplicas, mut keys: &'k [Bytes]) -> Vec<ShardK
     while shards.len() < MAX_SHARDS
         && let Some(replica) = keys.first().and_then(|key| replicas.containing(key))
     {
-        let state = replica.group().state();
-        // If a split has just moved the first key, its read fails.
-        let count = 1 + keys[1..]
-            .iter()
-            .take_while(|key| state.descriptor.range.contains(key))
-            .count();
-        let (here, rest) = keys.split_at(count);
+        let in_shard = first_keys_in_shard(&replica, keys);
+        keys = &keys[in_shard.len()..];
         shards.push(ShardKeys {
             replica,
-            keys: here,
+            keys: in_shard,
         });
-        keys = rest;
     }
     shards
+}
+
+/// Returns the first key, and the keys after it until one is outside the replica's shard. `keys` must not be empty.
+pub fn first_keys_in_shard<'k>(replica: &Replica, keys: &'k [Bytes]) -> &'k [Bytes] {
+    let state = replica.group().state();
+    // If a split has just moved the first key, its read fails.
+    let further = keys[1..]
+        .iter()
+        .take_while(|key| state.descriptor.range.contains(key));
+    &keys[..1 + further.count()]
 }
 
 /// Reads the first keys at one new timestamp, and returns a response for each shard that was read. The result ends
@@ -84,13 +88,9 @@ pub async fn get_latest(
             // The client asks for the remaining keys again, and then gets the error or another replica.
             Err(_) => break,
         };
+
         let is_complete = response.value.len() == keys.len();
-        size_bytes += response
-            .value
-            .iter()
-            .flatten()
-            .map(|record| record.value.len())
-            .sum::<usize>();
+        size_bytes += value_bytes(&response.value);
         responses.push(response);
         if !is_complete || size_bytes >= limits::MAX_PAGE_BYTES {
             break;
@@ -110,6 +110,8 @@ async fn wait_readable(
     for shard in shards {
         waits.push_back(shard.replica.wait_readable_at(at, false, deadline));
     }
+
+    // The first replica may take until the deadline. Its time determines the limit for the others.
     let mut readiness = Vec::from_iter(waits.next().await);
     let until = Instant::now() + began.elapsed().max(MIN_EXTRA_WAIT);
     while let Ok(Some(ready)) = timeout_at(until, waits.next()).await {

@@ -7,19 +7,21 @@
 //! transaction (31, !u) committed
 //! ```
 //!
+//! A key is *constrained* if a feature must check its new values, for example for a unique index.
 //! Each id follows from a recorded outcome, so a retry on any node follows the same chain to the same result.
 
-use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Weak};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use tokio::sync::Mutex;
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
 
 use crate::internal_rows::InternalRows;
 use crate::txn_driver::{self, TxnLocks};
 use kvorum_pacing::Backoff;
+use kvorum_platform::KeyedLocks;
 use kvorum_protocol::convert;
+use kvorum_replica::lock_waits::halfway_to;
 use kvorum_replica::replica::Replica;
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::batch::{BatchAsTxn, set_commit_ts};
@@ -31,35 +33,42 @@ use kvorum_types::{
 pub struct ConstrainedWrites {
     rows: InternalRows,
     /// Commands with the same first key wait for each other, because their transactions would conflict.
-    queues: parking_lot::Mutex<HashMap<Vec<u8>, Weak<Mutex<()>>>>,
+    queues: KeyedLocks<Vec<u8>>,
 }
 
 impl ConstrainedWrites {
     pub fn new(rows: InternalRows) -> Self {
         Self {
             rows,
-            queues: parking_lot::Mutex::default(),
+            queues: KeyedLocks::default(),
         }
     }
 
-    fn queue(&self, key: &[u8]) -> Arc<Mutex<()>> {
-        let mut queues = self.queues.lock();
-        if queues.len() == queues.capacity() {
-            queues.retain(|_, queue| queue.strong_count() > 0);
-        }
-        let queue = queues.get(key).and_then(Weak::upgrade).unwrap_or_default();
-        queues.insert(key.to_vec(), Arc::downgrade(&queue));
-        queue
+    /// Waits for the earlier commands with the same first constrained key, if there is such a key.
+    async fn wait_for_turn(
+        &self,
+        replica: &Replica,
+        operation: &Operation,
+        deadline: Instant,
+    ) -> Result<Option<OwnedMutexGuard<()>>> {
+        let is_constrained = |key: &&Bytes| replica.group().state().constraints.covers(key);
+        let Some(key) = operation.keys().into_iter().find(is_constrained) else {
+            return Ok(None);
+        };
+
+        let queue = self.queues.of(key.to_vec());
+        let turn = timeout_at(deadline, queue.lock_owned()).await;
+        turn.map(Some).map_err(|_| contended())
     }
 
     /// Returns whether a command may need [`execute`](Self::execute).
     pub fn applies(replica: &Replica, operation: &Operation) -> bool {
         let state = replica.group().state();
-        !state.constraints.is_empty()
-            && operation
-                .keys()
-                .iter()
-                .any(|key| state.constraints.has_covered(key))
+        if state.constraints.is_empty() {
+            return false;
+        }
+        let keys = operation.keys();
+        keys.iter().any(|key| state.constraints.has_covered(key))
     }
 
     /// Like [`Replica::execute`].
@@ -70,18 +79,8 @@ impl ConstrainedWrites {
         operation: &Operation,
         deadline: Instant,
     ) -> Result<Outcome> {
-        let first = operation
-            .keys()
-            .into_iter()
-            .find(|key| replica.group().state().constraints.covers(key));
-        let _permit = match first.map(|key| self.queue(key)) {
-            Some(queue) => Some(
-                timeout_at(deadline, queue.lock_owned())
-                    .await
-                    .map_err(|_| contended())?,
-            ),
-            None => None,
-        };
+        let _turn = self.wait_for_turn(replica, operation, deadline).await?;
+
         let mut backoff = Backoff::from_millis(1, 25);
         let mut has_lost = false;
         while Instant::now() < deadline {
@@ -91,19 +90,20 @@ impl ConstrainedWrites {
             } else {
                 None
             };
-            let (at, succeeded) = match replica.execute(id, operation, deadline).await? {
-                Outcome::Refused(Refusal::Constrained { at, succeeded }) => (at, succeeded),
-                outcome => return Ok(outcome),
+
+            // The command writes nothing if a constraint applies. It only fixes the snapshot and the branch of a batch.
+            let outcome = replica.execute(id, operation, deadline).await?;
+            let Outcome::Refused(Refusal::Constrained { at, succeeded }) = outcome else {
+                return Ok(outcome);
             };
+
             id.seen_ts = at;
-            match self.commit(id, operation, succeeded, deadline).await {
-                Err(Error {
-                    kind: ErrorKind::Conflict,
-                    conflict: Some(conflict),
-                    ..
-                }) if conflict.is_final => {}
-                result => return result,
+            let result = self.commit(id, operation, succeeded, deadline).await;
+            if !result.as_ref().is_err_and(is_final_conflict) {
+                return result;
             }
+
+            // The transaction was aborted for good, so the next command needs another id.
             has_lost = true;
             id.unique = !id.unique;
             backoff.wait().await;
@@ -126,11 +126,13 @@ impl ConstrainedWrites {
             .map(KeyRange::single)
             .collect();
         let mut locks = TxnLocks::new(self.rows.router.clone(), id.unique, ranges);
-        let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
-        timeout_at(until, locks.acquire()).await.unwrap_or(Ok(()))?;
+        if let Ok(acquired) = timeout_at(halfway_to(deadline), locks.acquire()).await {
+            acquired?;
+        }
         Ok(locks)
     }
 
+    /// Executes a command as a transaction on the snapshot at `id.seen_ts`.
     async fn commit(
         &self,
         id: RequestId,
@@ -154,12 +156,14 @@ impl ConstrainedWrites {
             part.reads
                 .extend(conditions.iter().map(|condition| condition.key.clone()));
         }
-        let commit_ts =
-            txn_driver::commit_command(&self.rows.router, TxnCommit { id, part }, deadline).await?;
+
+        let commit = TxnCommit { id, part };
+        let commit_ts = txn_driver::commit_command(&self.rows.router, commit, deadline).await?;
         set_commit_ts(&mut results, commit_ts);
-        let single = results
-            .first()
-            .filter(|_| !matches!(operation, Operation::Batch { .. }));
+
+        // Return the outcome that the command itself would have had.
+        let is_batch = matches!(operation, Operation::Batch { .. });
+        let single = if is_batch { None } else { results.first() };
         Ok(match single {
             Some(&BatchResult::Put { version, create_ts }) => Outcome::Put {
                 commit_ts,
@@ -182,13 +186,13 @@ impl ConstrainedWrites {
         at: Timestamp,
         deadline: Instant,
     ) -> Result<BTreeMap<Bytes, Option<Record>>> {
+        // Only the first step with a key can see its stored value.
         let mut uses_value = BTreeMap::new();
         for step in steps {
-            uses_value.entry(step.key().clone()).or_insert(matches!(
-                step,
-                BatchStep::Get { .. } | BatchStep::Add { .. }
-            ));
+            let reads_value = matches!(step, BatchStep::Get { .. } | BatchStep::Add { .. });
+            uses_value.entry(step.key().clone()).or_insert(reads_value);
         }
+
         let keys = uses_value.keys().cloned().collect::<Vec<_>>();
         let mut records = BTreeMap::new();
         while records.len() < keys.len() {
@@ -198,7 +202,9 @@ impl ConstrainedWrites {
                 .read_first(rest, ReadAt::Snapshot(at), deadline)
                 .await?;
             for (key, mut record) in rest.iter().zip(found) {
-                if let Some(record) = record.as_mut().filter(|_| !uses_value[key]) {
+                if !uses_value[key]
+                    && let Some(record) = &mut record
+                {
                     record.value = Bytes::new();
                 }
                 records.insert(key.clone(), record);
@@ -226,6 +232,15 @@ fn steps(operation: &Operation, succeeded: bool) -> Vec<BatchStep> {
         // The client has reused the id of another command. A transaction without writes is rejected.
         _ => Vec::new(),
     }
+}
+
+/// Whether a transaction has had a conflict, and no attempt with the same id can commit.
+fn is_final_conflict(error: &Error) -> bool {
+    let is_final = error
+        .conflict
+        .as_ref()
+        .is_some_and(|conflict| conflict.is_final);
+    error.kind == ErrorKind::Conflict && is_final
 }
 
 fn contended() -> Error {

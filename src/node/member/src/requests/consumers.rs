@@ -79,7 +79,8 @@ impl ConsumerState {
         mut self,
         name: &str,
         epoch: u64,
-        (cursor, bytes): (&Cursor, Bytes),
+        cursor: &Cursor,
+        bytes: Bytes,
         now: Timestamp,
     ) -> Result<Self> {
         self.check_epoch(name, epoch)?;
@@ -198,24 +199,28 @@ impl Consumers<'_> {
             )));
         }
         let key_ranges = validate::subscribed_ranges(&ranges)?;
+
+        // The start cursor must belong to this cluster and to these ranges.
         if !start.is_empty() {
             let start = Cursor::decode(start)?;
             start.check(self.cluster, &key_ranges)?;
             check_not_future(&start, self.records.now().await?)?;
         }
-        let old = self
-            .records
-            .find::<ConsumerState>(&keyspace::consumer(name), &record_of(name))
-            .await?;
+
+        // Only a new consumer counts towards the limit.
+        let key = keyspace::consumer(name);
+        let old: Option<ConsumerState> = self.records.find(&key, &record_of(name)).await?;
         if old.is_none() && self.list().await?.len() >= MAX_CONSUMERS {
             return Err(Error::invalid(format!(
                 "the cluster already has {MAX_CONSUMERS} consumers, which is the limit: delete one with \
                  `kvorum consumer drop`"
             )));
         }
+
         let change = |old: Option<ConsumerState>, now| {
-            old.iter()
-                .try_for_each(|old| old.check_kind(name, open.sink.is_some()))?;
+            if let Some(old) = &old {
+                old.check_kind(name, open.sink.is_some())?;
+            }
             // The client library checks this too, but another process may have created the consumer since
             // then.
             if let Some(old) = &old
@@ -228,14 +233,10 @@ impl Consumers<'_> {
                 )));
             }
             match &open.sink {
-                Some(report) => ConsumerState::open_sink(
-                    old,
-                    &open,
-                    report,
-                    &ranges,
-                    now,
-                    self.records.reached(now),
-                ),
+                Some(report) => {
+                    let reached = self.records.reached(now);
+                    ConsumerState::open_sink(old, &open, report, &ranges, now, reached)
+                }
                 None => Ok(ConsumerState::open(old, &open, &ranges, now)),
             }
         };
@@ -267,7 +268,7 @@ impl Consumers<'_> {
                 &validate::subscribed_ranges(&consumer.ranges)?,
             )?;
             check_not_future(&cursor, now)?;
-            consumer.acknowledge(&name, epoch, (&cursor, bytes.clone()), now)
+            consumer.acknowledge(&name, epoch, &cursor, bytes.clone(), now)
         };
         self.change(&name, change).await
     }
@@ -310,10 +311,8 @@ impl Consumers<'_> {
             .map(to_proto)
             .collect::<Result<Vec<_>>>()?;
         if records.iter().any(|record| record.sink.is_some()) {
-            sinks::mark_unreachable(
-                &mut records,
-                self.records.reached(self.records.now().await?),
-            );
+            let now = self.records.now().await?;
+            sinks::mark_unreachable(&mut records, self.records.reached(now));
         }
         Ok(records)
     }

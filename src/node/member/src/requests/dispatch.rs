@@ -1,4 +1,15 @@
-//! Handles client requests. Sessions, unary gRPC calls and internal clients all use the [`Dispatcher`].
+//! Validates a request, and passes it to the part of the node that executes it. Sessions, unary gRPC calls and internal
+//! clients all use the [`Dispatcher`].
+//!
+//! | Request | Executed by |
+//! | --- | --- |
+//! | a write within one shard | [`Replica::execute`] |
+//! | a get or a scan | [`ReplicaReader`] |
+//! | a commit | [`txn_driver::commit`] |
+//! | a page of changes | [`Replica::changes`] |
+//! | a request for an index, a saga or a lease | its [`Feature`](super::feature::Feature) |
+//!
+//! Nothing is forwarded from here. If this node can't serve a key, the client gets `Moved`, and tries another node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +21,12 @@ use tokio::time::Instant;
 use super::constrained_writes::ConstrainedWrites;
 use super::consumers::Consumers;
 use super::feature::{CommitBuilder, FeatureContext, FeatureEntry, Features, missing};
+use super::history::{self, HistoryStart};
 use super::in_flight::InFlightGuard;
-use super::{backup, history, locks, protections};
+use super::{backup, locks, protections};
 use crate::internal_rows::{self, first_part, rest};
-use crate::reads::{ReadResponse, several_shards};
+use crate::node_context::NodeContext;
+use crate::reads::{ReadResponse, ReplicaReader, several_shards};
 use crate::txn_driver;
 use kvorum_health::disk_space::needs_of_command;
 use kvorum_protocol::convert::{self, ChangesQuery, ScanQuery, ValidatedRequest};
@@ -23,11 +36,11 @@ use kvorum_protocol::v1::session_request::Request;
 use kvorum_replica::changes::WaitContent;
 use kvorum_replica::replica::{Replica, read_timestamp};
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
-use kvorum_shard::{ChangesPage, PageRequest, check_in_history};
+use kvorum_shard::{ChangesPage, PageRequest, ScanPage, check_in_history};
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::{
-    Direction, Error, Moved, Operation, ReadAt, RequestId, Result, ShardDescriptor, Timestamp,
-    limits,
+    Direction, Error, KeyRange, Moved, Operation, ReadAt, RequestId, Result, ShardDescriptor,
+    Timestamp, limits,
 };
 
 /// The maximum age of the timestamp in a request ID that this node creates. The node creates a request ID for
@@ -40,6 +53,7 @@ const MAX_REPLY_TIME: Duration = Duration::from_millis(250);
 pub struct Dispatcher {
     pub node: Arc<FeatureContext>,
     pub features: Features,
+    pub history: Arc<HistoryStart>,
     constrained: ConstrainedWrites,
 }
 
@@ -52,6 +66,7 @@ impl Dispatcher {
             .filter_map(|feature| Some((feature.keyspace(), feature.write_check()?)));
         node.rows.router.set_write_checks(checks.collect());
         Self {
+            history: Arc::new(HistoryStart::new(node.member.context.clone())),
             constrained: ConstrainedWrites::new(node.rows.clone()),
             node,
             features,
@@ -60,21 +75,27 @@ impl Dispatcher {
 
     /// Handles a request, without checking permissions.
     pub fn call(&self, request: Box<Request>) -> BoxFuture<'_, Result<Reply>> {
-        self.validate(request)
-            .unwrap_or_else(|error| Box::pin(std::future::ready(Err(error))))
+        match self.validate(request) {
+            Ok(handling) => handling,
+            Err(error) => Box::pin(std::future::ready(Err(error))),
+        }
     }
 
+    /// Returns the future that handles a request, if the request is valid.
     fn validate(&self, request: Box<Request>) -> Result<BoxFuture<'_, Result<Reply>>> {
         let header = convert::header_of(&request)?;
-        header.check_cluster(self.node.member.cluster)?;
-        self.node.member.check_no_foreign_cluster()?;
+        header.check_cluster(self.context().cluster)?;
+        self.context().check_no_foreign_cluster()?;
         let deadline = Instant::now() + header.deadline;
         let request = convert::validate_request(*request)?;
+
         let Some(at) = history::chosen_timestamp(&request) else {
             return Ok(self.handle(request, header.id, deadline));
         };
+
+        // The client's timestamp may come from an earlier cluster.
         Ok(Box::pin(async move {
-            history::check(&self.node.member, at, deadline).await?;
+            self.history.check(at, deadline).await?;
             self.handle(request, header.id, deadline).await
         }))
     }
@@ -94,17 +115,9 @@ impl Dispatcher {
             }
             ValidatedRequest::Get { key, at } => Box::pin(self.get(key, at, deadline)),
             ValidatedRequest::GetMany { keys, at } => Box::pin(self.get_many(keys, at, deadline)),
-            ValidatedRequest::Lock { owner, request } => Box::pin(async move {
-                // Waiters must not keep a holder from releasing its lock.
-                let waits = request.action() == v1::lock_request::Action::Acquire;
-                let _guard = waits
-                    .then(|| self.node.in_flight.begin_wait())
-                    .transpose()?;
-                let replica = self.containing(request.keys.first().ok_or_else(no_keys)?)?;
-                locks::handle(self.node.rows.reads(&replica, deadline), owner, *request)
-                    .await
-                    .map(Reply::Lock)
-            }),
+            ValidatedRequest::Lock { owner, request } => {
+                Box::pin(self.lock(owner, request, deadline))
+            }
             ValidatedRequest::ScanPage(scan) => Box::pin(self.scan_page(scan, deadline)),
             ValidatedRequest::Commit {
                 id,
@@ -154,20 +167,21 @@ impl Dispatcher {
                 Box::pin(self.restore(id, write, deadline))
             }
             ValidatedRequest::Backup(What::AdvancePastTs(ts)) => {
-                Box::pin(history::advance(&self.node.member, ts, deadline))
+                Box::pin(history::advance(self.context(), ts, deadline))
             }
             ValidatedRequest::Backup(What::DiscardHistoryAt(key)) => {
                 Box::pin(history::discard(&self.node.rows, key, id, deadline))
             }
             ValidatedRequest::Timestamp => Box::pin(async {
                 let _timer = WaitTimer::start(WaitCause::Timestamp);
-                let ts = self.node.member.timestamps.take(1).await?;
+                let ts = self.context().timestamps.take(1).await?;
                 Ok(Reply::Timestamp(v1::TimestampReply { ts: ts.0 }))
             }),
             ValidatedRequest::Empty => Box::pin(async { Ok(Reply::Empty(v1::EmptyReply {})) }),
         }
     }
 
+    /// Executes a put, a delete, a compare-and-swap, an addition or a batch. All its keys must be in one shard.
     async fn write(
         &self,
         operation: &Operation,
@@ -175,9 +189,11 @@ impl Dispatcher {
         deadline: Instant,
     ) -> Result<Reply> {
         // A write that has only waited must say so before its client stops listening.
-        let deadline =
-            deadline - MAX_REPLY_TIME.min(deadline.saturating_duration_since(Instant::now()) / 8);
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        let deadline = deadline - MAX_REPLY_TIME.min(time_left / 8);
         let replica = self.replica_for(&operation.keys())?;
+
+        // A batch without writes is a read, and needs no log entry.
         if let Operation::Batch {
             conditions,
             then,
@@ -186,31 +202,50 @@ impl Dispatcher {
             && operation.is_read_only()
         {
             let _guard = self.node.in_flight.begin_read()?;
-            let reads = self.node.rows.reads(&replica, deadline);
-            let outcome = Box::pin(reads.batch(conditions, then, otherwise)).await?;
+            let reader = self.reader(&replica, deadline);
+            let outcome = Box::pin(reader.batch(conditions, then, otherwise)).await?;
             return convert::write_reply(operation, outcome);
         }
-        self.node
-            .rows
-            .router
-            .check_space(|| needs_of_command(operation))
+
+        let disk = &self.node.member.disk;
+        disk.admit(self.context(), || needs_of_command(operation))
             .await?;
+
+        // The shard recognises a repeated command by its id.
         let id = match id {
             Some(id) => id,
-            None => {
-                let seen = self.node.member.timestamps.recent(MAX_SEEN_AGE).await?;
-                RequestId {
-                    seen_ts: seen,
-                    unique: rand::random(),
-                }
-            }
+            None => RequestId {
+                seen_ts: self.context().timestamps.recent(MAX_SEEN_AGE).await?,
+                unique: rand::random(),
+            },
         };
+
         let outcome = if ConstrainedWrites::applies(&replica, operation) {
             Box::pin(self.constrained.execute(&replica, id, operation, deadline)).await?
         } else {
             replica.execute(id, operation, deadline).await?
         };
         convert::write_reply(operation, outcome)
+    }
+
+    /// Acquires, renews or releases the locks of a locking read.
+    async fn lock(
+        &self,
+        owner: u128,
+        request: Box<v1::LockRequest>,
+        deadline: Instant,
+    ) -> Result<Reply> {
+        // Only waiters are limited. They must not keep a holder from releasing its lock.
+        let may_wait = request.action() == v1::lock_request::Action::Acquire;
+        let _guard = if may_wait {
+            Some(self.node.in_flight.begin_wait()?)
+        } else {
+            None
+        };
+
+        let replica = self.containing(request.keys.first().ok_or_else(no_keys)?)?;
+        let reply = locks::handle(self.reader(&replica, deadline), owner, *request).await?;
+        Ok(Reply::Lock(reply))
     }
 
     /// Commits a transaction. This node must lead the shard of the smallest key that the transaction writes.
@@ -227,18 +262,14 @@ impl Dispatcher {
         }
         let mut commit = normalise(commit)?;
         self.check_coordinates(&commit).await?;
-        if let Some(name) = commit
-            .part
-            .writes
-            .iter()
-            .find_map(kvorum_protocol::feature::of_write)
-        {
-            commit = self
-                .features
-                .get(name)?
-                .before_commit(commit, deadline)
-                .await?;
+
+        // Some writes need rows of a feature too, such as a put with a lease.
+        let mut writes = commit.part.writes.iter();
+        if let Some(name) = writes.find_map(kvorum_protocol::feature::of_write) {
+            let feature = self.features.get(name)?;
+            commit = feature.before_commit(commit, deadline).await?;
         }
+
         self.coordinate(commit, deadline).await
     }
 
@@ -270,9 +301,8 @@ impl Dispatcher {
                 check_in_history(commit.id.seen_ts, replica.group().state().history_start)?;
             }
         }
-        read_timestamp(&self.node.member.timestamps, commit.id.seen_ts)
-            .await
-            .map(drop)
+        read_timestamp(&self.context().timestamps, commit.id.seen_ts).await?;
+        Ok(())
     }
 
     async fn coordinate(&self, commit: TxnCommit, deadline: Instant) -> Result<Reply> {
@@ -289,13 +319,15 @@ impl Dispatcher {
         deadline: Instant,
     ) -> Result<Reply> {
         // Check that the transaction's start timestamp is not in the future.
-        read_timestamp(&self.node.member.timestamps, builder.commit.id.seen_ts).await?;
+        read_timestamp(&self.context().timestamps, builder.commit.id.seen_ts).await?;
+
         for feature in self.features.all() {
             feature.add_to_commit(&mut builder, deadline).await?;
         }
         if !builder.operations.is_empty() {
             return Err(missing("a feature that the transaction uses"));
         }
+
         let normalise = if builder.has_internal_limits {
             TxnCommit::normalise_internal
         } else {
@@ -310,9 +342,10 @@ impl Dispatcher {
         id: Option<RequestId>,
         deadline: Instant,
     ) -> Result<Reply> {
-        let feature = self
-            .features
-            .get(kvorum_protocol::feature::of_request(&request).unwrap_or_default())?;
+        let name = kvorum_protocol::feature::of_request(&request).unwrap_or_default();
+        let feature = self.features.get(name)?;
+
+        // A feature validates its own kinds of requests. A generic call is validated and routed here.
         let Request::Feature(v1::FeatureRequest { key, body, .. }) = *request else {
             return feature.handle(*request, id, deadline).await;
         };
@@ -331,12 +364,8 @@ impl Dispatcher {
     async fn get(&self, key: Bytes, at: ReadAt, deadline: Instant) -> Result<Reply> {
         let replica = self.containing(&key)?;
         let guard = self.node.in_flight.begin_read()?;
-        let response = self
-            .node
-            .rows
-            .reads(&replica, deadline)
-            .get(&key, at)
-            .await?;
+        let response = self.reader(&replica, deadline).get(&key, at).await?;
+
         let read_info = self.read_info(&response, &guard);
         Ok(Reply::Get(convert::get_reply(response.value, read_info)))
     }
@@ -349,25 +378,18 @@ impl Dispatcher {
                 return Box::pin(self.get_latest_in_shards(&keys, deadline)).await;
             }
             // All keys of this request must be in one shard. The client's cluster map is probably outdated.
-            return Err(Error::moved(
-                format!(
-                    "shard {} does not contain {}",
-                    descriptor.id,
-                    convert::printable_internal(other)
-                ),
-                Moved {
-                    shard: Some(descriptor),
-                    leader: None,
-                },
-            ));
+            let key = convert::printable_internal(other);
+            let message = format!("shard {} does not contain {key}", descriptor.id);
+            let moved = Moved {
+                shard: Some(descriptor),
+                leader: None,
+            };
+            return Err(Error::moved(message, moved));
         }
+
         let guard = self.node.in_flight.begin_read()?;
-        let response = self
-            .node
-            .rows
-            .reads(&replica, deadline)
-            .get_many(&keys, at)
-            .await?;
+        let response = self.reader(&replica, deadline).get_many(&keys, at).await?;
+
         let read_info = self.read_info(&response, &guard);
         Ok(Reply::GetMany(convert::get_many_reply(
             response.value,
@@ -378,9 +400,11 @@ impl Dispatcher {
 
     async fn get_latest_in_shards(&self, keys: &[Bytes], deadline: Instant) -> Result<Reply> {
         let guard = self.node.in_flight.begin_read()?;
-        let shards = several_shards::divide(self.node.member.replicas(), keys);
-        let responses =
-            several_shards::get_latest(&shards, &self.node.rows.router, deadline).await?;
+        let shards = several_shards::divide(self.context().replicas(), keys);
+        let router = &self.node.rows.router;
+        let responses = several_shards::get_latest(&shards, router, deadline).await?;
+
+        // All shards were read at the same timestamp.
         let at = responses.first().ok_or_else(|| not_here(&keys[0]))?.at;
         let read_info = responses
             .iter()
@@ -395,99 +419,55 @@ impl Dispatcher {
         )))
     }
 
+    /// Reads or counts the first page of a scan. A page never crosses the end of a shard.
     async fn scan_page(&self, scan: ScanQuery, deadline: Instant) -> Result<Reply> {
+        let mut reply = v1::ScanPageReply::default();
         if scan.range.is_empty() {
-            let at_ts = match scan.at {
-                ReadAt::Snapshot(at) => at.0,
-                ReadAt::Latest | ReadAt::Bounded { .. } => 0,
-            };
-            return Ok(Reply::ScanPage(v1::ScanPageReply {
-                at_ts,
-                ..Default::default()
-            }));
-        }
-        let replica = match scan.direction {
-            Direction::Forward => self.node.member.replicas().containing(&scan.range.start),
-            Direction::Reverse => self
-                .node
-                .member
-                .replicas()
-                .containing_below(scan.range.end.as_ref()),
-        };
-        let replica = replica.ok_or_else(|| not_here(&scan.range.start))?;
-        let here = first_part(
-            &replica.group().state().descriptor.range,
-            &scan.range,
-            scan.direction,
-        );
-        let here = here.ok_or_else(|| not_here(&scan.range.start))?;
-        let guard = self.node.in_flight.begin_read()?;
-        let reads = self.node.rows.reads(&replica, deadline);
-        let next_bound = |next: Option<Bytes>| {
-            Some(user_bound(
-                &next.or_else(|| rest(&here, &scan.range, scan.direction))?,
-            ))
-        };
-        if scan.count_only {
-            let response = reads.count(&here, scan.at).await?;
-            let at_ts = response.at.0;
-            let read_info = Some(self.read_info(&response, &guard));
-            let next = next_bound(response.value.next);
-            let count = response.value.keys;
-            let reply = v1::ScanPageReply {
-                at_ts,
-                next,
-                read_info,
-                count,
-                ..Default::default()
-            };
+            if let ReadAt::Snapshot(at) = scan.at {
+                reply.at_ts = at.0;
+            }
             return Ok(Reply::ScanPage(reply));
         }
-        let limit = |limit: Option<u64>, max: usize| {
-            limit.map_or(max, |limit| usize::try_from(limit).unwrap_or(max).min(max))
+
+        // Find the shard in which the scan begins, and its part of the range.
+        let replicas = self.context().replicas();
+        let replica = match scan.direction {
+            Direction::Forward => replicas.containing(&scan.range.start),
+            Direction::Reverse => replicas.containing_below(scan.range.end.as_ref()),
         };
-        let request = PageRequest {
-            range: here.clone(),
-            direction: scan.direction,
-            keys_only: scan.keys_only,
-            with_expired: scan.with_expired,
-            at: Timestamp::ZERO,
-            max_rows: limit(scan.limit_rows, limits::MAX_PAGE_ROWS),
-            max_bytes: limit(scan.limit_bytes, limits::MAX_PAGE_BYTES),
+        let replica = replica.ok_or_else(|| not_here(&scan.range.start))?;
+        let shard_range = replica.group().state().descriptor.range.clone();
+        let part = first_part(&shard_range, &scan.range, scan.direction)
+            .ok_or_else(|| not_here(&scan.range.start))?;
+
+        let guard = self.node.in_flight.begin_read()?;
+        let reader = self.reader(&replica, deadline);
+        let next_in_shard = if scan.count_only {
+            let response = reader.count(&part, scan.at).await?;
+            reply.at_ts = response.at.0;
+            reply.read_info = Some(self.read_info(&response, &guard));
+            reply.count = response.value.keys;
+            response.value.next
+        } else {
+            let request = page_request(&scan, part.clone());
+            let response = match scan.lock_owner {
+                Some(owner) => Box::pin(locks::scan(&reader, owner, request, scan.at)).await?,
+                None => reader.page(request, scan.at).await?,
+            };
+            reply.at_ts = response.at.0;
+            reply.read_info = Some(self.read_info(&response, &guard));
+            reply.limited = has_reached_limit(&scan, &response.value);
+            let rows = response.value.rows.into_iter();
+            reply.rows = rows
+                .map(|(key, record)| convert::row_to_proto(key, record))
+                .collect::<Result<_>>()?;
+            response.value.next
         };
-        let response = match scan.lock_owner {
-            Some(owner) => Box::pin(locks::scan(&reads, owner, request, scan.at)).await?,
-            None => reads.page(request, scan.at).await?,
-        };
-        let at = response.at;
-        let read_info = Some(self.read_info(&response, &guard));
-        let page = response.value;
-        let size_bytes: usize = page
-            .rows
-            .iter()
-            .map(|(key, record)| key.len() - 1 + record.value.len())
-            .sum();
-        let limited = scan
-            .limit_rows
-            .is_some_and(|limit| page.rows.len() as u64 >= limit)
-            || (page.next.is_some()
-                && scan.limit_bytes.is_some_and(|limit| {
-                    limit <= limits::MAX_PAGE_BYTES as u64 || size_bytes as u64 >= limit
-                }));
-        let rows = page
-            .rows
-            .into_iter()
-            .map(|(key, record)| convert::row_to_proto(key, record));
-        let rows = rows.collect::<Result<_>>()?;
-        let next = next_bound(page.next);
-        Ok(Reply::ScanPage(v1::ScanPageReply {
-            rows,
-            at_ts: at.0,
-            next,
-            limited,
-            read_info,
-            count: 0,
-        }))
+
+        // The scan continues in this shard, in the next one, or not at all.
+        let next = next_in_shard.or_else(|| rest(&part, &scan.range, scan.direction));
+        reply.next = next.as_ref().map(user_bound);
+        Ok(Reply::ScanPage(reply))
     }
 
     /// Counts changes, waits for new changes, or returns a page of changes, depending on `query`. Considers
@@ -505,11 +485,14 @@ impl Dispatcher {
             through_ts: query.after.0,
             ..v1::ChangesPageReply::default()
         };
+
         if query.count_only {
             let _guard = self.node.in_flight.begin_read()?;
             reply.behind = replica.count_changes(query.after).await?;
             return Ok(Reply::ChangesPage(Box::new(reply)));
         }
+
+        // Without an end, the request waits for new changes.
         let Some(up_to) = query.up_to else {
             let _guard = self.node.in_flight.begin_wait()?;
             let remaining = deadline.saturating_duration_since(Instant::now());
@@ -529,17 +512,21 @@ impl Dispatcher {
             reply.transactions = transactions_to_proto(waited.page)?;
             return Ok(Reply::ChangesPage(Box::new(reply)));
         };
+
         let guard = self.node.in_flight.begin_read()?;
-        let (page, ready) = replica
-            .changes(&range, (query.after, up_to), query.before_images, deadline)
+        let (page, source) = replica
+            .changes(&range, query.after, up_to, query.before_images, deadline)
             .await?;
         reply.through_ts = page.through.0;
-        if let (Some(covered), Some(rest)) = (&mut reply.range, &page.rest) {
+        // The page may cover only the first part of the range.
+        if let Some(rest) = &page.rest
+            && let Some(covered) = &mut reply.range
+        {
             covered.end = Some(user_bound(rest));
         }
         reply.transactions = transactions_to_proto(page)?;
-        reply.read_info =
-            Some(self.read_info(&ReadResponse::from_snapshot((), up_to, ready), &guard));
+        let response = ReadResponse::from_snapshot((), up_to, source);
+        reply.read_info = Some(self.read_info(&response, &guard));
         Ok(Reply::ChangesPage(Box::new(reply)))
     }
 
@@ -550,33 +537,35 @@ impl Dispatcher {
         }
         let system = self.node.rows.system()?;
         let records = self.node.rows.records(&system, deadline);
-        Consumers {
-            cluster: self.node.member.cluster,
+        let consumers = Consumers {
+            cluster: self.context().cluster,
             records,
-        }
-        .handle(what)
-        .await
-        .map(Reply::Consumer)
+        };
+        consumers.handle(what).await.map(Reply::Consumer)
     }
 
     /// Returns information about how a read was served, including the load of this node and the slow nodes
     /// that clients should avoid.
     fn read_info<T>(&self, response: &ReadResponse<T>, guard: &InFlightGuard<'_>) -> v1::ReadInfo {
-        let info = convert::read_info_to_proto(
-            response.read_info(self.node.member.record.id, guard.load()),
-        );
+        let info = response.read_info(self.context().record.id, guard.load());
         v1::ReadInfo {
             slow_nodes: self.node.member.health.slow_nodes().to_vec(),
-            ..info
+            ..convert::read_info_to_proto(info)
         }
     }
 
+    fn context(&self) -> &NodeContext {
+        &self.node.member.context
+    }
+
+    fn reader<'a>(&'a self, replica: &'a Arc<Replica>, deadline: Instant) -> ReplicaReader<'a> {
+        self.node.rows.reads(replica, deadline)
+    }
+
+    /// Returns this node's replica of a key's shard, or `Moved`.
     fn containing(&self, key: &Bytes) -> Result<Arc<Replica>> {
-        self.node
-            .member
-            .replicas()
-            .containing(key)
-            .ok_or_else(|| not_here(key))
+        let replica = self.context().replicas().containing(key);
+        replica.ok_or_else(|| not_here(key))
     }
 
     /// Returns the replica of the shard that contains `keys`, or an error if they are in different shards.
@@ -616,6 +605,45 @@ fn check_one_shard(shard: &ShardDescriptor, keys: &[&Bytes]) -> Result<()> {
     })
 }
 
+/// Returns the request for the first page of `range`, within the limits of the scan and of any page.
+fn page_request(scan: &ScanQuery, range: KeyRange) -> PageRequest {
+    let at_most = |limit: Option<u64>, max: usize| match limit {
+        Some(limit) if limit < max as u64 => limit as usize,
+        _ => max,
+    };
+    PageRequest {
+        range,
+        direction: scan.direction,
+        keys_only: scan.keys_only,
+        with_expired: scan.with_expired,
+        at: Timestamp::ZERO,
+        max_rows: at_most(scan.limit_rows, limits::MAX_PAGE_ROWS),
+        max_bytes: at_most(scan.limit_bytes, limits::MAX_PAGE_BYTES),
+    }
+}
+
+/// Whether a page has ended because of a limit that the client has set.
+fn has_reached_limit(scan: &ScanQuery, page: &ScanPage) -> bool {
+    if scan
+        .limit_rows
+        .is_some_and(|limit| page.rows.len() as u64 >= limit)
+    {
+        return true;
+    }
+    let Some(limit_bytes) = scan.limit_bytes else {
+        return false;
+    };
+
+    // The keyspace byte of each key doesn't count.
+    let sizes = page
+        .rows
+        .iter()
+        .map(|(key, record)| key.len() - 1 + record.value.len());
+    let size_bytes = sizes.sum::<usize>() as u64;
+    let is_limit_of_page = limit_bytes <= limits::MAX_PAGE_BYTES as u64;
+    page.next.is_some() && (is_limit_of_page || size_bytes >= limit_bytes)
+}
+
 fn transactions_to_proto(page: ChangesPage) -> Result<Vec<v1::Changes>> {
     let transactions = page.transactions.into_iter();
     transactions
@@ -623,6 +651,7 @@ fn transactions_to_proto(page: ChangesPage) -> Result<Vec<v1::Changes>> {
         .collect()
 }
 
+/// Removes the keyspace byte from the bound of a range.
 fn user_bound(internal: &Bytes) -> Bytes {
     internal.slice(internal.len().min(1)..)
 }
@@ -637,7 +666,7 @@ fn not_here(key: &Bytes) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_types::{Epoch, ErrorKind, KeyRange, ShardId};
+    use kvorum_types::{Epoch, ErrorKind, ShardId};
 
     #[test]
     fn a_write_is_redirected_if_its_shard_has_just_lost_the_key() {

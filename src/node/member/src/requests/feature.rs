@@ -177,11 +177,8 @@ pub struct FeatureContext {
 impl FeatureContext {
     /// Returns the node's internal client with a deadline.
     pub async fn client_until(&self, deadline: Instant) -> Result<Client> {
-        Ok(self
-            .client
-            .get()
-            .await?
-            .with_deadline_at(deadline.into_std()))
+        let client = self.client.get().await?;
+        Ok(client.with_deadline_at(deadline.into_std()))
     }
 }
 
@@ -192,14 +189,13 @@ pub struct SharedValues(Mutex<Vec<Box<dyn Any + Send>>>);
 impl SharedValues {
     pub fn get_or_create<T: Any + Clone + Send>(&self, create: impl FnOnce() -> T) -> T {
         let mut values = self.0.lock();
-        values
-            .iter()
-            .find_map(|value| value.downcast_ref::<T>().cloned())
-            .unwrap_or_else(|| {
-                let value = create();
-                values.push(Box::new(value.clone()));
-                value
-            })
+        if let Some(existing) = values.iter().find_map(|value| value.downcast_ref::<T>()) {
+            return existing.clone();
+        }
+
+        let value = create();
+        values.push(Box::new(value.clone()));
+        value
     }
 }
 

@@ -8,14 +8,14 @@
 //! before the end of a restore             each shard rejects them, after `discard`
 //! ```
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::internal_rows::InternalRows;
-use crate::member::Member;
+use crate::node_context::NodeContext;
 use crate::oracle_client::OracleClient;
 use kvorum_pacing::Backoff;
 use kvorum_protocol::convert::{self, ValidatedRequest};
@@ -53,38 +53,52 @@ pub fn chosen_timestamp(request: &ValidatedRequest) -> Option<Timestamp> {
     }
 }
 
-/// Checks that `at` is not before the start of the cluster.
-///
-/// # Errors
-///
-/// `TooOld` if it is. `Unavailable` if this node can't find out.
-pub async fn check(member: &Member, at: Timestamp, deadline: Instant) -> Result<()> {
-    match member.history_start.get() {
-        Some(start) => check_in_history(at, *start),
-        None => check_in_history(at, Box::pin(find_start(member, deadline)).await?),
+/// The start of the cluster's history, which a node looks up once. Shards may have a later one.
+pub struct HistoryStart {
+    context: Arc<NodeContext>,
+    start: OnceLock<Timestamp>,
+}
+
+impl HistoryStart {
+    pub fn new(context: Arc<NodeContext>) -> Self {
+        Self {
+            context,
+            start: OnceLock::new(),
+        }
+    }
+
+    /// Checks that `at` is not before the start of the cluster.
+    ///
+    /// # Errors
+    ///
+    /// `TooOld` if it is. `Unavailable` if this node can't find out.
+    pub async fn check(&self, at: Timestamp, deadline: Instant) -> Result<()> {
+        let start = match self.start.get() {
+            Some(start) => *start,
+            None => Box::pin(self.find(deadline)).await?,
+        };
+        check_in_history(at, start)
+    }
+
+    async fn find(&self, deadline: Instant) -> Result<Timestamp> {
+        let system = self.context.multiraft().group(ShardId::SYSTEM);
+        // The system shard knows the start once its oracle has stored a ceiling.
+        let start = match system.map(|group| group.state()) {
+            Some(state) if state.ceiling != Timestamp::ZERO => state.history_start,
+            _ => advance_past(&self.context, Timestamp::ZERO, deadline).await?,
+        };
+        Ok(*self.start.get_or_init(|| start))
     }
 }
 
-async fn find_start(member: &Member, deadline: Instant) -> Result<Timestamp> {
-    let local = member
-        .multiraft()
-        .group(ShardId::SYSTEM)
-        .map(|group| group.state());
-    let start = match local.filter(|state| state.ceiling != Timestamp::ZERO) {
-        Some(state) => state.history_start,
-        None => advance_past(member, Timestamp::ZERO, deadline).await?,
-    };
-    Ok(*member.history_start.get_or_init(|| start))
-}
-
 /// Finds the start of the history in advance, so that the node can still serve snapshots if it is cut off later.
-pub async fn prefetch(member: Weak<Member>) {
+pub async fn prefetch(history: Weak<HistoryStart>) {
     loop {
         sleep(Backoff::BACKGROUND.steady_delay()).await;
-        let Some(member) = member.upgrade() else {
+        let Some(history) = history.upgrade() else {
             return;
         };
-        match find_start(&member, Instant::now() + CALL_TIMEOUT).await {
+        match history.find(Instant::now() + CALL_TIMEOUT).await {
             Ok(_) => return,
             Err(error) => tracing::debug!(%error, "can't find the start of the history; retrying"),
         }
@@ -92,19 +106,19 @@ pub async fn prefetch(member: Weak<Member>) {
 }
 
 /// Handles a restore's request to move the time past `ts`.
-pub async fn advance(member: &Member, ts: u64, deadline: Instant) -> Result<Reply> {
-    advance_past(
-        member,
-        validate::timestamp("advance_past_ts", ts)?,
-        deadline,
-    )
-    .await?;
+pub async fn advance(context: &NodeContext, ts: u64, deadline: Instant) -> Result<Reply> {
+    let ts = validate::timestamp("advance_past_ts", ts)?;
+    advance_past(context, ts, deadline).await?;
     Ok(Reply::Backup(v1::BackupReply::default()))
 }
 
 /// Makes sure that all new timestamps are above `ts`. Returns the start of the history.
-async fn advance_past(member: &Member, ts: Timestamp, deadline: Instant) -> Result<Timestamp> {
-    timeout_at(deadline, member.call_system_leader(CALL, &ts))
+async fn advance_past(
+    context: &NodeContext,
+    ts: Timestamp,
+    deadline: Instant,
+) -> Result<Timestamp> {
+    timeout_at(deadline, context.call_system_leader(CALL, &ts))
         .await
         .map_err(|_| no_oracle())?
 }
@@ -145,11 +159,12 @@ pub async fn discard(
             ..Default::default()
         })
     };
-    if id.is_some_and(|id| id.seen_ts < state.history_start)
-        && state.descriptor.range.contains(&key)
-    {
+
+    let is_retry = id.is_some_and(|id| id.seen_ts < state.history_start);
+    if is_retry && state.descriptor.range.contains(&key) {
         return Ok(reply(state.descriptor.range.end.clone()));
     }
+
     let id = RequestId {
         seen_ts: rows.now().await?,
         unique: rand::random(),

@@ -1,17 +1,21 @@
 //! Serves the locking reads and scans of clients. They take [unreplicated
 //! locks](kvorum_replica::sequencer::UnreplicatedLocks) on single keys or ranges.
+//!
+//! The *owner* of a lock is the unique part of its transaction's id. The *holder* is the owner for which a request waits.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
+use crate::reads::several_shards::first_keys_in_shard;
 use crate::reads::{ReadResponse, ReplicaReader};
 use crate::txn_driver::is_deadlock;
 use kvorum_pacing::Backoff;
 use kvorum_protocol::v1::lock_reply::State;
 use kvorum_protocol::v1::lock_request::Action;
 use kvorum_protocol::{convert, v1};
+use kvorum_replica::lock_waits::halfway_to;
 use kvorum_replica::sequencer::{AcquireResult, LockOptions};
 use kvorum_shard::{PageRequest, ScanPage};
 use kvorum_types::{Direction, Error, KeyRange, ReadAt, Result, Timestamp, key_after};
@@ -75,15 +79,8 @@ async fn acquire(
     owner: u128,
     request: &v1::LockRequest,
 ) -> Result<v1::LockReply> {
-    let state = reader.replica.group().state();
-    // If a split has just moved the first key, its read fails.
-    let count = 1 + request.keys[1..]
-        .iter()
-        .take_while(|key| state.descriptor.range.contains(key))
-        .count();
-    let keys = &request.keys[..count];
-    let now = Instant::now();
-    let until = now + MAX_WAIT.min(reader.deadline.saturating_duration_since(now) / 2);
+    let keys = first_keys_in_shard(reader.replica, &request.keys);
+    let until = halfway_to(reader.deadline).min(Instant::now() + MAX_WAIT);
     let mut acquirer = LockAcquirer {
         reader,
         owner,
@@ -92,6 +89,7 @@ async fn acquire(
         last_blocked: None,
     };
 
+    // Stop at the first lock that is not granted.
     let mut reply = v1::LockReply::default();
     for (key, position) in keys.iter().zip(0..) {
         let wait = acquirer.lock(key, position).await;
@@ -113,17 +111,18 @@ async fn acquire(
     }
 
     let latest = reader.get_many(keys, ReadAt::Latest).await?;
+
+    // Tell the client whether a key has changed since the snapshot of its transaction.
     if request.read_ts != 0 {
         // The new timestamp is closed now, so this read asks no other node.
         let at = ReadAt::Snapshot(Timestamp(request.read_ts));
-        let earlier = Box::pin(reader.get_many(&keys[..latest.value.len()], at))
-            .await?
-            .value;
-        let differs = |position: &usize| earlier.get(*position) != latest.value.get(*position);
-        reply.first_changed = (0..latest.value.len())
-            .find(differs)
-            .map(|position| position as u32);
+        let count = latest.value.len();
+        let earlier = Box::pin(reader.get_many(&keys[..count], at)).await?;
+        let differs =
+            |position: &usize| earlier.value.get(*position) != latest.value.get(*position);
+        reply.first_changed = (0..count).find(differs).map(|position| position as u32);
     }
+
     reply.at_ts = latest.at.0;
     let records = latest
         .value
@@ -135,6 +134,7 @@ async fn acquire(
 }
 
 impl LockAcquirer<'_> {
+    /// Waits for the lock on the key at `position` in the request.
     async fn lock(&mut self, key: &Bytes, position: u32) -> LockWait {
         let Self {
             reader,
@@ -147,24 +147,23 @@ impl LockAcquirer<'_> {
             Some(range) => KeyRange::new(range.start, range.end),
             None => KeyRange::single(key.clone()),
         };
-        let holds_others = request.holds_others || position > 0;
+        let locks = &reader.replica.unreplicated_locks;
+        let takes_provisional =
+            request.allow_provisional && request.range.is_none() && request.keys.len() == 1;
+        // Only a transaction that holds other locks can be part of a deadlock.
+        let may_deadlock = request.holds_others || position > 0;
+
+        // The first attempt doesn't wait, so that a deadlock is found at once.
         let mut wake_at = Instant::now();
-        let mut reported = None;
+        let mut reported_holder = None;
         let mut searches = 0;
         loop {
             let options = LockOptions {
-                takes_provisional: request.allow_provisional
-                    && request.range.is_none()
-                    && request.keys.len() == 1,
+                takes_provisional,
                 round: request.round,
                 has_queued: self.last_blocked == Some(position),
             };
-            let lock = reader.replica.unreplicated_locks.lock_for_read(
-                owner,
-                range.clone(),
-                options,
-                wake_at,
-            );
+            let lock = locks.lock_for_read(owner, range.clone(), options, wake_at);
             let holder = match lock.await {
                 // Without room for its lock, the transaction continues optimistically.
                 AcquireResult::Granted | AcquireResult::TableFull => return LockWait::Granted,
@@ -176,20 +175,23 @@ impl LockAcquirer<'_> {
             if wake_at >= until {
                 return LockWait::Unfinished;
             }
-            wake_at = until;
-            if holds_others {
-                if reported.replace(holder) != Some(holder) {
-                    if timeout_at(until, is_deadlock(reader.router, owner, holder)).await
-                        == Ok(true)
-                    {
-                        metrics::counter!("kvorum_deadlocks_total").increment(1);
-                        return LockWait::Deadlock;
-                    }
-                    searches = 0;
-                }
-                wake_at = until.min(Instant::now() + DEADLOCK_SEARCHES.ceiling(searches));
-                searches += 1;
+            if !may_deadlock {
+                wake_at = until;
+                continue;
             }
+
+            // Report each new holder, and look again soon, because the holder can change.
+            if reported_holder != Some(holder) {
+                reported_holder = Some(holder);
+                let search = is_deadlock(reader.router, owner, holder);
+                if timeout_at(until, search).await == Ok(true) {
+                    metrics::counter!("kvorum_deadlocks_total").increment(1);
+                    return LockWait::Deadlock;
+                }
+                searches = 0;
+            }
+            wake_at = until.min(Instant::now() + DEADLOCK_SEARCHES.ceiling(searches));
+            searches += 1;
         }
     }
 }
@@ -203,15 +205,19 @@ pub async fn scan(
 ) -> Result<ReadResponse<ScanPage>> {
     reader.replica.group().mark_used();
     reader.replica.check_leads()?;
+    // Read so many rows that enough of them are free.
     let locks = &reader.replica.unreplicated_locks;
     let max_keys = request.max_rows;
     let direction = request.direction;
     request.max_rows += locks.count() + SPARE_KEYS;
     let mut response = reader.page(request, at).await?;
     let page = &mut response.value;
+
     // A repeated request finds the locks of its first attempt.
     locks.renew(owner);
     let owned = locks.lock_free_keys(owner, page.rows.iter().map(|(key, _)| key), max_keys);
+
+    // The next page begins after the last key that was examined.
     if owned.len() < page.rows.len() {
         let (last, _) = page.rows[..owned.len()].last().ok_or_else(|| {
             Error::overloaded(
@@ -224,6 +230,7 @@ pub async fn scan(
             last.clone()
         });
     }
+
     let mut owned = owned.into_iter();
     page.rows.retain(|_| owned.next() == Some(true));
     Ok(response)

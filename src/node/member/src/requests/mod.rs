@@ -1,4 +1,5 @@
-//! Admits and executes the requests of clients.
+//! Admits and executes the requests of clients. Each request passes through [`admission`], and then through [`dispatch`].
+//! The other modules handle particular kinds of requests.
 
 pub mod backup;
 pub mod constrained_writes;
@@ -13,5 +14,5 @@ mod locks;
 
 pub mod feature;
 
+pub mod admission;
 pub mod dispatch;
-pub mod gate;

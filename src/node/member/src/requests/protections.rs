@@ -161,7 +161,7 @@ async fn change(
     let system = rows.system()?;
     let records = rows.records(&system, deadline);
     records.check_leads()?;
-    let member = rows.router.member()?;
+    let member = rows.member()?;
     let _changing = timeout_at(deadline, member.protections.changing.lock())
         .await
         .map_err(|_| {

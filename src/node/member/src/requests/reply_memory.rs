@@ -124,13 +124,16 @@ impl ReplyMemory {
 
     /// Waits for the memory that the request needs in advance.
     pub async fn reserve(&mut self, estimate: ReplyEstimate) -> Result<()> {
-        if estimate.reserved_bytes > 0 {
-            let call = CallMemory::current();
-            let reserved =
-                Box::pin(call.reserve_for_read(estimate.reserved_bytes, self.timeout)).await?;
-            if call.account().is_some() {
-                self.reserved.merge(reserved);
-            }
+        if estimate.reserved_bytes == 0 {
+            return Ok(());
+        }
+
+        let call = CallMemory::current();
+        let reserved =
+            Box::pin(call.reserve_for_read(estimate.reserved_bytes, self.timeout)).await?;
+        // Outside of a call, nothing was reserved.
+        if call.account().is_some() {
+            self.reserved.merge(reserved);
         }
         Ok(())
     }
@@ -146,43 +149,41 @@ impl ReplyMemory {
             self.release();
             return Ok(reply);
         }
-        let mut size_bytes = REPLY_COPIES * encoded_bytes;
-        visit_items(&mut reply, &mut |_| size_bytes += ITEM_OVERHEAD_BYTES);
-        if let Reply::Consumer(list) = &reply {
-            // The bounds of a range are often much shorter than their structs.
-            size_bytes += list
-                .consumers
-                .iter()
-                .map(|it| 2 * ITEM_OVERHEAD_BYTES * it.ranges.len())
-                .sum::<usize>();
-        }
-        let has_no_effect = matches!(&reply, Reply::CompareAndSwap(it) if !it.swapped);
+        let size_bytes = memory_of(&mut reply, encoded_bytes);
         let reserved = if estimate.is_read {
             self.reserved.keep_result(size_bytes)
         } else {
-            self.reserved.shrink_to(size_bytes);
-            let added = self
-                .reserved
-                .overdraw(size_bytes - self.reserved.size_bytes());
-            added.map_err(|error| {
-                if has_no_effect {
-                    error
-                } else {
-                    dropped(encoded_bytes)
-                }
-            })
+            self.keep_reply_of_change(&reply, size_bytes, encoded_bytes)
         };
         let Err(error) = reserved else {
             return Ok(reply);
         };
         self.release();
-        match (estimate.awaited_after_ts, reply) {
-            // The client sees that there are changes, and asks for them with a request that waits for the memory.
-            (Some(through_ts), Reply::ChangesPage(mut page)) => {
-                (page.transactions, page.through_ts) = (Vec::new(), through_ts);
-                Ok(Reply::ChangesPage(page))
-            }
-            _ => Err(error),
+
+        // The client sees that there are changes, and asks for them with a request that waits for the memory.
+        if let Some(after_ts) = estimate.awaited_after_ts
+            && let Reply::ChangesPage(mut page) = reply
+        {
+            page.transactions = Vec::new();
+            page.through_ts = after_ts;
+            return Ok(Reply::ChangesPage(page));
+        }
+        Err(error)
+    }
+
+    fn keep_reply_of_change(
+        &mut self,
+        reply: &Reply,
+        size_bytes: usize,
+        encoded_bytes: usize,
+    ) -> Result<()> {
+        self.reserved.shrink_to(size_bytes);
+        let missing_bytes = size_bytes - self.reserved.size_bytes();
+        let has_no_effect = matches!(reply, Reply::CompareAndSwap(swap) if !swap.swapped);
+        match self.reserved.overdraw(missing_bytes) {
+            Ok(()) => Ok(()),
+            Err(error) if has_no_effect => Err(error),
+            Err(_) => Err(dropped(encoded_bytes)),
         }
     }
 
@@ -209,11 +210,36 @@ impl ReplyMemory {
 /// Whether the current caller has no memory for a reply with the largest value.
 pub fn lacks_memory_for_a_value() -> bool {
     let call = CallMemory::current();
-    call.account()
-        .is_some_and(|account| !account.is_idle() && account.is_memory_short())
-        && call
-            .reserve(Purpose::Results, REPLY_COPIES * limits::MAX_VALUE_BYTES)
-            .is_err()
+    let Some(account) = call.account() else {
+        return false;
+    };
+    // These checks are cheaper than trying a reservation.
+    if account.is_idle() || !account.is_memory_short() {
+        return false;
+    }
+    let size_bytes = REPLY_COPIES * limits::MAX_VALUE_BYTES;
+    call.reserve(Purpose::Results, size_bytes).is_err()
+}
+
+/// Sets the memory quota of the current caller. 0 means that there is none.
+pub fn set_quota(quota_bytes: usize) {
+    if let Some(account) = CallMemory::current().account() {
+        account.set_quota(quota_bytes);
+    }
+}
+
+/// Returns the memory for a reply, its structs and its encoded copy.
+fn memory_of(reply: &mut Reply, encoded_bytes: usize) -> usize {
+    let mut size_bytes = REPLY_COPIES * encoded_bytes;
+    visit_items(reply, &mut |_| size_bytes += ITEM_OVERHEAD_BYTES);
+
+    // The bounds of a range are often much shorter than their structs.
+    if let Reply::Consumer(list) = reply {
+        for consumer in &list.consumers {
+            size_bytes += 2 * ITEM_OVERHEAD_BYTES * consumer.ranges.len();
+        }
+    }
+    size_bytes
 }
 
 fn dropped(size_bytes: usize) -> Error {
@@ -229,21 +255,21 @@ fn visit_items(reply: &mut Reply, visit: &mut dyn FnMut(&mut Bytes)) {
         record.as_mut().map(|record| &mut record.value)
     }
     let mut visit = |item: Option<&mut Bytes>| {
-        item.filter(|item| !item.is_empty())
-            .into_iter()
-            .for_each(&mut *visit)
+        if let Some(item) = item
+            && !item.is_empty()
+        {
+            visit(item);
+        }
     };
     match reply {
         Reply::Get(get) => visit(value(&mut get.record)),
         Reply::CompareAndSwap(swap) => visit(value(&mut swap.current)),
-        Reply::Lock(lock) => lock
-            .records
-            .iter_mut()
-            .for_each(|it| visit(value(&mut it.record))),
-        Reply::GetMany(many) => many
-            .records
-            .iter_mut()
-            .for_each(|it| visit(value(&mut it.record))),
+        Reply::Lock(v1::LockReply { records, .. })
+        | Reply::GetMany(v1::GetManyReply { records, .. }) => {
+            for found in records {
+                visit(value(&mut found.record));
+            }
+        }
         Reply::Batch(batch) => {
             for result in &mut batch.results {
                 if let Some(step_result::Result::Got(got)) = &mut result.result {
@@ -260,17 +286,14 @@ fn visit_items(reply: &mut Reply, visit: &mut dyn FnMut(&mut Bytes)) {
         Reply::IndexVersion(reply) => {
             // A stream keeps the rest of such a page while it waits for its client.
             if let Some(v1::index_version_reply::What::DeadLetters(page)) = &mut reply.what {
-                page.letters
-                    .iter_mut()
-                    .for_each(|letter| visit(Some(&mut letter.key)));
+                for letter in &mut page.letters {
+                    visit(Some(&mut letter.key));
+                }
             }
         }
         Reply::ChangesPage(page) => {
-            for change in page
-                .transactions
-                .iter_mut()
-                .flat_map(|transaction| &mut transaction.changes)
-            {
+            let transactions = page.transactions.iter_mut();
+            for change in transactions.flat_map(|transaction| &mut transaction.changes) {
                 visit(Some(&mut change.key));
                 visit(change.value.as_mut());
                 visit(value(&mut change.replaced));

@@ -36,8 +36,13 @@ kvorum_types::named_enum! {
     }
 }
 
-/// For each kind, the number of successful requests, and their durations.
-static METRICS: [OnceLock<(metrics::Counter, metrics::Histogram)>; RequestKind::ALL.len()] =
+struct KindMetrics {
+    successes: metrics::Counter,
+    durations: metrics::Histogram,
+}
+
+/// The metrics of each kind. Looking them up for each request would be too slow.
+static METRICS: [OnceLock<KindMetrics>; RequestKind::ALL.len()] =
     [const { OnceLock::new() }; RequestKind::ALL.len()];
 
 impl RequestKind {
@@ -78,12 +83,11 @@ impl RequestKind {
     /// Counts a finished request. Redirects and rejections because of overload are not part of the durations.
     pub fn record(self, took: Duration, error: Option<&Error>) {
         let requests = |outcome| metrics::counter!("kvorum_requests_total", "kind" => self.name(), "outcome" => outcome);
-        let (successes, durations) = METRICS[self as usize].get_or_init(|| {
-            (
-                requests("ok"),
-                metrics::histogram!("kvorum_request_duration_seconds", "kind" => self.name()),
-            )
-        });
+        let KindMetrics { successes, durations } = METRICS[self as usize].get_or_init(|| KindMetrics {
+successes: requests("ok"),
+durations: metrics::histogram!("kvorum_request_duration_seconds", "kind" => self.name()),
+});
+
         match error {
             None => successes.increment(1),
             Some(error) if error.overloaded => return requests("overloaded").increment(1),
@@ -157,8 +161,6 @@ fn backup_action(what: &backup_request::What) -> Option<(&'static str, String)> 
             write.rows.iter().map(|row| &row.key).min()?,
         ),
     };
-    Some((
-        action,
-        String::from_utf8_lossy(key.strip_prefix(&[keyspace::SYSTEM])?).into_owned(),
-    ))
+    let system_key = key.strip_prefix(&[keyspace::SYSTEM])?;
+    Some((action, String::from_utf8_lossy(system_key).into_owned()))
 }

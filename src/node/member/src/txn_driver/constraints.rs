@@ -1,4 +1,7 @@
-//! Lets features check the new values in constrained ranges. [`WriteConstraints`] is the state of a shard's constraints.
+//! Lets features check the new values in constrained ranges, for example for a unique index.
+//!
+//! A *rule* is the key of a feature's record that describes such a check. Each shard knows the rules for its keys
+//! ([`WriteConstraints`]). Before a commit begins, the feature of each rule adds reads and writes to it, or rejects it.
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
@@ -26,17 +29,20 @@ pub(super) async fn rules_for(
     let Some(key) = writes.iter().find(is_user_value).map(TxnWrite::key) else {
         return Ok(Vec::new());
     };
-    // A constraint that is announced after the start has no rule at the start timestamp.
-    if let Some(state) = router.state_including(key, commit.start_ts()) {
-        return Ok(state.constraints.rules_for(commit.start_ts(), writes));
+    // A constraint that is announced after the start has no rule at the start timestamp. So any state of the shard
+    // that includes the start will do.
+    let start_ts = commit.start_ts();
+    let mut state = router.state_including(key, start_ts);
+    if state.is_none() {
+        state = Box::pin(router.next_state_including(key, start_ts, deadline)).await;
     }
-    if let Some(state) =
-        Box::pin(router.next_state_including(key, commit.start_ts(), deadline)).await
-    {
-        return Ok(state.constraints.rules_for(commit.start_ts(), writes));
+    if let Some(state) = state {
+        return Ok(state.constraints.rules_for(start_ts, writes));
     }
+
+    // This node has no such state.
     match timeout_at(deadline, Box::pin(ask_leader(router, commit.id, key))).await {
-        Ok(constraints) => Ok(constraints.rules_for(commit.start_ts(), writes)),
+        Ok(constraints) => Ok(constraints.rules_for(start_ts, writes)),
         Err(_) => Err(Error::unavailable(format!(
             "the shard of the key {} had no leader with a majority before the deadline. Nothing was written: retry",
             convert::printable_internal(key)
@@ -47,9 +53,8 @@ pub(super) async fn rules_for(
 async fn ask_leader(router: &TxnRouter, id: TxnId, key: &Bytes) -> WriteConstraints {
     let mut backoff = Backoff::REQUEST;
     loop {
-        if let Ok(TxnReply::Constraints(constraints)) =
-            router.attempt(id, key, TxnRequest::Constraints).await
-        {
+        let reply = router.attempt(id, key, TxnRequest::Constraints).await;
+        if let Ok(TxnReply::Constraints(constraints)) = reply {
             return constraints;
         }
         backoff.wait().await;
@@ -64,10 +69,8 @@ pub(super) async fn check(
     deadline: Instant,
 ) -> Result<TxnCommit> {
     for rule in rules {
-        let added = router
-            .write_check(rule)?
-            .check(rule, &commit, deadline)
-            .await?;
+        let feature = router.write_check(rule)?;
+        let added = feature.check(rule, &commit, deadline).await?;
         commit.part.reads.extend(added.reads);
         commit.part.writes.extend(added.writes);
     }
@@ -90,7 +93,8 @@ pub(super) async fn check_and_confirm(
 ) -> Result<TxnCommit> {
     match check(router, commit.clone(), rules, deadline).await {
         Err(error) if error.conflict.is_some() => {
-            commit.id.seen_ts = router.member()?.timestamps.take(1).await?;
+            // Only a rejection that also holds at a new timestamp is reported as such.
+            commit.id.seen_ts = router.host()?.context.timestamps.take(1).await?;
             check(router, commit, rules, deadline).await?;
             Err(convert::abort_to_error(&AbortReason::ConstraintChanged))
         }
@@ -101,33 +105,33 @@ pub(super) async fn check_and_confirm(
 /// Advances a constraint to its stage in all shards that need it, and waits until they have no earlier write locks.
 /// Retries until it succeeds.
 pub async fn set_constraint(router: &TxnRouter, constraint: &WriteConstraint) {
-    let mut next = Some(keyspace::user_key(b""));
+    let end = constraint.range.end.as_ref();
+    let mut next_key = Some(keyspace::user_key(b""));
     let mut backoff = Backoff::BACKGROUND;
-    while let Some(key) = next
-        .clone()
-        .filter(|key| constraint.range.end.as_ref().is_none_or(|end| key < end))
+
+    // Go from shard to shard, from the first user key to the end of the constraint.
+    while let Some(key) = next_key.clone()
+        && end.is_none_or(|end| key < end)
     {
         // The command is idempotent, so its id is irrelevant.
         let id = TxnId {
             seen_ts: Timestamp::ZERO,
             unique: rand::random(),
         };
-        match router
-            .attempt(
-                id,
-                &key,
-                TxnRequest::SetConstraint(Box::new(constraint.clone())),
-            )
-            .await
+        let request = TxnRequest::SetConstraint(Box::new(constraint.clone()));
+        let reply = router.attempt(id, &key, request).await;
+
+        if let Ok(TxnReply::Outcome(Outcome::ConstraintSet {
+            range,
+            has_earlier_locks,
+        })) = reply
+            && !has_earlier_locks
+            && range.contains(&key)
         {
-            Ok(TxnReply::Outcome(Outcome::ConstraintSet {
-                range,
-                has_earlier_locks: false,
-            })) if range.contains(&key) => {
-                next = range.end;
-                backoff.reset();
-            }
-            _ => backoff.wait().await,
+            next_key = range.end;
+            backoff.reset();
+        } else {
+            backoff.wait().await;
         }
     }
 }

@@ -7,12 +7,13 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 use tokio_util::task::task_tracker::TaskTrackerToken;
-use tracing::Instrument;
+use tracing::{Instrument, Span};
 
 use super::constraints;
-use super::router::TxnRouter;
+use super::host::TxnHost;
+use super::router::{TxnRouter, transfer_time};
 use super::running_txn::{TxnJob, TxnMachine};
-use crate::member::Member;
+use crate::node_context::NodeContext;
 use kvorum_health::disk_space::{SpaceNeed, needs_of_writes};
 use kvorum_memory::CallMemory;
 use kvorum_protocol::convert;
@@ -42,15 +43,16 @@ pub async fn commit(
     mut commit: TxnCommit,
     deadline: Instant,
 ) -> Result<Timestamp> {
-    let give_up = give_up_time(deadline);
-    let rules = constraints::rules_for(router, &commit, give_up).await?;
+    let deadlines = CommitDeadlines::until(deadline);
+
+    // Features add reads and writes for constrained keys, such as those with a unique index.
+    let rules = constraints::rules_for(router, &commit, deadlines.give_up).await?;
     if !rules.is_empty() {
-        commit = Box::pin(constraints::check_and_confirm(
-            router, commit, &rules, give_up,
-        ))
-        .await?;
+        let checked = constraints::check_and_confirm(router, commit, &rules, deadlines.give_up);
+        commit = Box::pin(checked).await?;
     }
-    commit_checked(router, commit, (give_up, deadline)).await
+
+    commit_checked(router, commit, deadlines).await
 }
 
 /// Like [`commit`], for the transaction that replaces a command on constrained keys. Only its writes must be sorted. All
@@ -60,59 +62,47 @@ pub async fn commit_command(
     commit: TxnCommit,
     deadline: Instant,
 ) -> Result<Timestamp> {
-    let give_up = give_up_time(deadline);
-    let rules = constraints::rules_for(router, &commit, give_up).await?;
-    commit_checked(
-        router,
-        constraints::check(router, commit, &rules, give_up).await?,
-        (give_up, deadline),
-    )
-    .await
+    let deadlines = CommitDeadlines::until(deadline);
+    let rules = constraints::rules_for(router, &commit, deadlines.give_up).await?;
+    let commit = constraints::check(router, commit, &rules, deadlines.give_up).await?;
+    commit_checked(router, commit, deadlines).await
 }
 
-fn give_up_time(deadline: Instant) -> Instant {
-    deadline - ROLLBACK_MARGIN.min(deadline.saturating_duration_since(Instant::now()) / 4)
+#[derive(Clone, Copy)]
+struct CommitDeadlines {
+    /// An undecided transaction is rolled back at this time.
+    give_up: Instant,
+    /// The client waits for its reply until this time.
+    reply: Instant,
 }
 
+impl CommitDeadlines {
+    fn until(reply: Instant) -> Self {
+        let time_left = reply.saturating_duration_since(Instant::now());
+        let margin = ROLLBACK_MARGIN.min(time_left / 4);
+        Self {
+            give_up: reply - margin,
+            reply,
+        }
+    }
+}
+
+/// Commits a transaction that satisfies its constraints.
 async fn commit_checked(
     router: &TxnRouter,
     commit: TxnCommit,
-    (give_up, deadline): (Instant, Instant),
+    deadlines: CommitDeadlines,
 ) -> Result<Timestamp> {
-    router
-        .check_space(|| needs_of_writes(&commit.part.writes))
-        .await?;
-    if !commit.part.deletions.is_empty() {
-        let shards = router.shard_ranges(&commit.part.deletions).await?;
-        let first_key = |shard: &KeyRange| {
-            Some(
-                shard
-                    .overlapping(&commit.part.deletions)
-                    .first()?
-                    .intersect(shard)?
-                    .start,
-            )
-        };
-        let keys: Vec<_> = shards.iter().filter_map(first_key).collect();
-        router
-            .check_space(|| keys.iter().map(|key| (key, SpaceNeed::Temporary)).collect())
-            .await?;
-    }
+    check_disk_space(router, &commit).await?;
+    let memory = CommitMemory::hold(router, &commit)?;
     let txn = commit.id;
-    // The memory of the request stays reserved until the coordinator has ended. Work outside of calls has none.
-    let call = CallMemory::current();
-    let permit = call
-        .account()
-        .is_none()
-        .then(|| router.reserve_memory(commit.part.size_bytes()))
-        .transpose()?;
     let span = trace::child(|| tracing::info_span!(target: TRACE_TARGET, "coordinator", %txn));
-    // A single command leaves nothing to clean up, so it needs no coordinator.
+
+    // Try a single command first. It leaves nothing to clean up, so it needs no coordinator.
     let attempt = router
-        .commit_here(&commit, give_up)
-        .instrument(span.clone())
-        .await;
-    let was_sent = match attempt {
+        .commit_here(&commit, deadlines.give_up)
+        .instrument(span.clone());
+    let was_sent = match attempt.await {
         Some(Ok(Outcome::Txn(TxnOutcome::Committed { commit_ts }))) => return Ok(commit_ts),
         Some(Ok(Outcome::Txn(TxnOutcome::Aborted { reason }))) => {
             return to_reply(TxnResult::Aborted { reason });
@@ -121,48 +111,99 @@ async fn commit_checked(
         Some(_) => true,
         None => false,
     };
-    let shards = router.shard_ranges(&spans(&commit)).await.map_err(|error| if was_sent {
-        Error::undetermined(format!(
-            "the transaction may have been committed, and a retry has failed ({error}); send the same commit again"
-        ))
-    } else {
-        error
-    })?;
 
-    let member = router.member().map_err(|_| unknown_outcome())?;
-    let is_large = !super::router::transfer_time(&commit.part).is_zero();
-    // A large commit should free its memory soon.
-    let defers_cleanup = commit.may_defer_cleanup() && !is_large && leads_primary(&member, &commit);
-    let resources = CoordinatorResources {
-        _call: call,
-        _permit: permit,
-        _running: router.coordinators.token(),
-        _large_commit: if is_large {
-            LargeCommit::register(&member, txn)
-        } else {
-            None
-        },
+    // The coordinator divides the keys by shard.
+    let shards = match router.shard_ranges(&spans(&commit)).await {
+        Ok(shards) => shards,
+        Err(error) if was_sent => return Err(failed_retry(&error)),
+        Err(error) => return Err(error),
     };
-    let (coordinator, actions) = Coordinator::start(commit, &shards);
+
+    // The coordinator runs in the driver, so it continues if this future is dropped.
+    let result = start_coordinator(router, commit, &shards, deadlines, memory, span)?;
+    match tokio::time::timeout_at(deadlines.reply, result).await {
+        Ok(Ok(result)) => to_reply(result),
+        Ok(Err(_)) | Err(_) => Err(unknown_outcome()),
+    }
+}
+
+/// Refuses a commit for which a shard has no space, before any other shard has locked keys.
+async fn check_disk_space(router: &TxnRouter, commit: &TxnCommit) -> Result<()> {
+    router
+        .check_space(|| needs_of_writes(&commit.part.writes))
+        .await?;
+
+    let deletions = &commit.part.deletions;
+    if deletions.is_empty() {
+        return Ok(());
+    }
+
+    // A deleted range needs space for tombstones in each of its shards.
+    let mut first_keys = Vec::new();
+    for shard in router.shard_ranges(deletions).await? {
+        if let Some(deletion) = shard.overlapping(deletions).first()
+            && let Some(in_shard) = deletion.intersect(&shard)
+        {
+            first_keys.push(in_shard.start);
+        }
+    }
+    let needs = || {
+        first_keys
+            .iter()
+            .map(|key| (key, SpaceNeed::Temporary))
+            .collect()
+    };
+    router.check_space(needs).await
+}
+
+/// Hands a commit to the driver. Returns the channel that receives its result.
+fn start_coordinator(
+    router: &TxnRouter,
+    commit: TxnCommit,
+    shards: &[KeyRange],
+    deadlines: CommitDeadlines,
+    memory: CommitMemory,
+    span: Span,
+) -> Result<oneshot::Receiver<TxnResult>> {
+    let host = router.host().map_err(|_| unknown_outcome())?;
+    let txn = commit.id;
+
+    // A large commit should free its memory soon, so it doesn't defer its cleanup.
+    let is_large = !transfer_time(&commit.part).is_zero();
+    let defers_cleanup =
+        commit.may_defer_cleanup() && !is_large && leads_primary(&host.context, &commit);
+    let large_commit = if is_large {
+        LargeCommit::register(&host, txn)
+    } else {
+        None
+    };
+    let resources = CoordinatorResources {
+        _memory: memory,
+        _running: router.coordinators.token(),
+        _large_commit: large_commit,
+    };
+
+    let (coordinator, first_actions) = Coordinator::start(commit, shards);
     let (sender, receiver) = oneshot::channel();
     let job = TxnJob {
         txn,
         machine: TxnMachine::Coordinator(coordinator),
-        give_up,
-        end: deadline + COMPLETION_TIMEOUT,
+        give_up: deadlines.give_up,
+        end: deadlines.reply + COMPLETION_TIMEOUT,
         defers_cleanup,
         result: Some(sender),
         span,
         wait_times: WaitTimes::current(),
         _resources: Box::new(resources),
     };
-    member.txn_driver.start(job, actions);
-    drop(member);
+    host.driver.start(job, first_actions);
+    Ok(receiver)
+}
 
-    match tokio::time::timeout_at(deadline, receiver).await {
-        Ok(Ok(result)) => to_reply(result),
-        Ok(Err(_)) | Err(_) => Err(unknown_outcome()),
-    }
+fn failed_retry(error: &Error) -> Error {
+    Error::undetermined(format!(
+        "the transaction may have been committed, and a retry has failed ({error}); send the same commit again"
+    ))
 }
 
 fn unknown_outcome() -> Error {
@@ -174,33 +215,54 @@ fn unknown_outcome() -> Error {
 }
 
 /// Requests that find a lock expedite its transaction at the leader of the primary key.
-fn leads_primary(member: &Member, commit: &TxnCommit) -> bool {
-    let replica = commit
-        .primary()
-        .and_then(|primary| member.replicas().containing(primary));
-    replica.is_some_and(|replica| replica.group().leadership().token().is_some())
+fn leads_primary(context: &NodeContext, commit: &TxnCommit) -> bool {
+    let Some(primary) = commit.primary() else {
+        return false;
+    };
+    let replica = context.replicas().containing(primary);
+    replica.is_some_and(|replica| replica.is_leader())
+}
+
+/// Keeps the memory of a commit reserved until its coordinator has ended, which can be after its call.
+struct CommitMemory {
+    _call: CallMemory,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+impl CommitMemory {
+    fn hold(router: &TxnRouter, commit: &TxnCommit) -> Result<Self> {
+        let call = CallMemory::current();
+        let permit = match call.account() {
+            Some(_) => None,
+            // Background work belongs to no call, so it has a limit of its own.
+            None => Some(router.reserve_memory(commit.part.size_bytes())?),
+        };
+        Ok(Self {
+            _call: call,
+            _permit: permit,
+        })
+    }
 }
 
 /// What a coordinator holds until it has ended.
 struct CoordinatorResources {
-    _call: CallMemory,
-    _permit: Option<OwnedSemaphorePermit>,
+    _memory: CommitMemory,
     _running: TaskTrackerToken,
     _large_commit: Option<LargeCommit>,
 }
 
-/// An entry in [`Member::large_commits`], which is removed when this value is dropped.
+/// An entry in [`TxnHost::large_commits`], which is removed when this value is dropped.
 struct LargeCommit {
-    member: Weak<Member>,
+    host: Weak<TxnHost>,
     txn: TxnId,
 }
 
 impl LargeCommit {
     /// Returns `None` if another coordinator of the transaction has the entry.
-    fn register(member: &Arc<Member>, txn: TxnId) -> Option<Self> {
-        let is_new = member.large_commits.lock().insert(txn);
+    fn register(host: &Arc<TxnHost>, txn: TxnId) -> Option<Self> {
+        let is_new = host.large_commits.lock().insert(txn);
         is_new.then(|| Self {
-            member: Arc::downgrade(member),
+            host: Arc::downgrade(host),
             txn,
         })
     }
@@ -208,20 +270,16 @@ impl LargeCommit {
 
 impl Drop for LargeCommit {
     fn drop(&mut self) {
-        if let Some(member) = self.member.upgrade() {
-            member.large_commits.lock().remove(&self.txn);
+        if let Some(host) = self.host.upgrade() {
+            host.large_commits.lock().remove(&self.txn);
         }
     }
 }
 
+/// Returns all keys and ranges that a commit reads or writes.
 fn spans(commit: &TxnCommit) -> Vec<KeyRange> {
-    commit
-        .part
-        .keys()
-        .into_iter()
-        .map(KeyRange::single)
-        .chain(commit.part.all_ranges().cloned())
-        .collect()
+    let keys = commit.part.keys().into_iter().map(KeyRange::single);
+    keys.chain(commit.part.all_ranges().cloned()).collect()
 }
 
 fn to_reply(result: TxnResult) -> Result<Timestamp> {

@@ -9,6 +9,8 @@
 //! the timer ────┘                                └─ a single call, if a command must wait or is large
 //! ```
 //!
+//! A *job* is one coordinator or recovery. A *list* is one call with the commands of many jobs.
+//!
 //! TigerBeetle and FoundationDB's commit proxies work on batches in the same way. The loop itself never waits for a
 //! shard, so a slow shard or a blocked transaction delays no others.
 
@@ -31,7 +33,7 @@ use super::router::{ShardRoute, TxnRouter};
 use super::running_txn::{RunningTxn, TxnJob};
 use super::single_call;
 use super::wire::TxnList;
-use crate::member::Member;
+use crate::node_context::NodeContext;
 use kvorum_platform::task;
 use kvorum_protocol::trace;
 use kvorum_replica::command_list::{ItemReply, ListReply};
@@ -40,7 +42,7 @@ use kvorum_replica::lock_waits::BlockingLock;
 use kvorum_replica::sequencer::BatchPacing;
 use kvorum_replica::wait_times::WaitCause;
 use kvorum_two_phase_commit::{CallId, TxnAction, TxnEvent};
-use kvorum_types::{Error, Outcome, Result, ShardId, TxnCommand, TxnId, TxnListItem};
+use kvorum_types::{Error, Lock, Outcome, Result, ShardId, TxnCommand, TxnId, TxnListItem};
 
 /// A round takes at most this many messages, so that its lists are sent in time.
 const MAX_MESSAGES_PER_ROUND: usize = 1024;
@@ -94,6 +96,10 @@ impl TxnDriverHandle {
         // A stopping node sends no more commands anyway.
         let _ = self.sender.send(DriverMessage::Expedite(txn));
     }
+
+    fn take_receiver(&self) -> mpsc::UnboundedReceiver<DriverMessage> {
+        self.receiver.lock().take().expect("a node has one driver")
+    }
 }
 
 /// A command in an outbox.
@@ -103,6 +109,15 @@ struct OutgoingCommand {
     /// A key of the shard.
     to: Bytes,
     command: TxnCommand,
+}
+
+/// A list that is about to be sent.
+struct OutgoingList {
+    /// A key of the shard.
+    to: Bytes,
+    list: TxnList,
+    /// The sender of each item of `list`.
+    items: Vec<SentItem>,
 }
 
 /// An item of a list in flight.
@@ -139,39 +154,41 @@ struct TxnDriver {
 
 /// Runs the driver of a node. The unfinished transactions are left to recovery when this future is dropped.
 pub async fn run(router: TxnRouter) {
-    let Ok(member) = router.member() else { return };
-    let mut messages = member
-        .txn_driver
-        .receiver
-        .lock()
-        .take()
-        .expect("a node has one driver");
-    let mut driver = TxnDriver::new(router);
-    drop(member);
+    let Ok(host) = router.host() else { return };
+    let mut messages = host.driver.take_receiver();
+    // The driver must not keep the node alive while it waits.
+    drop(host);
 
+    let mut driver = TxnDriver::new(router);
     let mut timer = pin!(sleep_until(driver.now));
     let mut is_timer_set = false;
     let mut received = Vec::new();
     loop {
+        // Wait for a reply, a message or the timer.
         let mut ended = None;
         tokio::select! {
             biased;
             Some(call) = driver.calls.next() => ended = Some(call),
-            count = messages.recv_many(&mut received, MAX_MESSAGES_PER_ROUND) => if count == 0 {
-                return;
-            },
+            count = messages.recv_many(&mut received, MAX_MESSAGES_PER_ROUND) => {
+                if count == 0 {
+                    return;
+                }
+            }
             () = &mut timer, if is_timer_set => is_timer_set = false,
         }
+
+        // Take the other messages too, so that their commands share lists.
         while received.len() < MAX_MESSAGES_PER_ROUND
             && let Ok(message) = messages.try_recv()
         {
             received.push(message);
         }
 
-        let Ok(member) = driver.router.member() else {
+        let Ok(host) = driver.router.host() else {
             return;
         };
-        let wake_at = driver.run_round(&member, ended, &mut received);
+        let wake_at = driver.run_round(&host.context, ended, &mut received);
+
         // A timer that is too early only causes an empty round, which is cheaper than moving it each time.
         if let Some(wake_at) = wake_at
             && (!is_timer_set || wake_at < timer.deadline())
@@ -198,41 +215,51 @@ impl TxnDriver {
     /// Handles everything that is ready, and sends the lists that are due. Returns the time of the next timer.
     fn run_round(
         &mut self,
-        member: &Member,
-        mut ended: Option<EndedCall>,
+        context: &NodeContext,
+        ended: Option<EndedCall>,
         received: &mut Vec<DriverMessage>,
     ) -> Option<Instant> {
         self.now = Instant::now();
-        while let Some(call) = ended
-            .take()
-            .or_else(|| self.calls.next().now_or_never().flatten())
-        {
-            match call {
-                EndedCall::List(list) => self.on_list(member, list),
-                EndedCall::Single { job, event } => self.handle(member, job, event),
-            }
+
+        // Replies.
+        if let Some(call) = ended {
+            self.on_ended_call(context, call);
         }
+        while let Some(Some(call)) = self.calls.next().now_or_never() {
+            self.on_ended_call(context, call);
+        }
+
+        // New jobs, and requests to expedite running ones.
         for message in received.drain(..) {
             match message {
-                DriverMessage::Start { job, actions } => self.start(member, job, actions),
+                DriverMessage::Start { job, actions } => self.start(context, job, actions),
                 DriverMessage::Expedite(txn) => _ = self.expedite(txn),
             }
         }
+
+        // Timers. A job whose time is over is left to recovery.
         while let Some(&(due, job)) = self.timers.first()
             && due <= self.now
         {
             match self.table[&job].timer_event() {
-                Some(event) => self.handle(member, job, event),
+                Some(event) => self.handle(context, job, event),
                 None => self.remove(job),
             }
         }
 
         let next_list = self.send_lists();
         let next_timer = self.timers.first().map(|(due, _)| *due);
-        next_list.into_iter().chain(next_timer).min()
+        earliest(next_list, next_timer)
     }
 
-    fn start(&mut self, member: &Member, job: Box<TxnJob>, actions: Vec<TxnAction>) {
+    fn on_ended_call(&mut self, context: &NodeContext, call: EndedCall) {
+        match call {
+            EndedCall::List(list) => self.on_list(context, list),
+            EndedCall::Single { job, event } => self.handle(context, job, event),
+        }
+    }
+
+    fn start(&mut self, context: &NodeContext, job: Box<TxnJob>, actions: Vec<TxnAction>) {
         self.started_jobs += 1;
         let id = JobId {
             txn: job.txn,
@@ -241,7 +268,7 @@ impl TxnDriver {
         let running = RunningTxn::new(job);
         self.timers.insert((running.scheduled, id));
         self.table.insert(id, running);
-        self.execute(member, id, actions);
+        self.execute(context, id, actions);
     }
 
     fn remove(&mut self, job: JobId) {
@@ -251,49 +278,43 @@ impl TxnDriver {
     }
 
     /// Passes an event to a state machine, unless that has ended.
-    fn handle(&mut self, member: &Member, job: JobId, event: TxnEvent) {
+    fn handle(&mut self, context: &NodeContext, job: JobId, event: TxnEvent) {
         let Some(running) = self.table.get_mut(&job) else {
             return;
         };
         let mut actions = Vec::new();
         running.handle(event, self.now, &mut actions);
+
+        // The event may have changed when the job needs its timer.
         if running.wake_at() != running.scheduled {
             self.timers.remove(&(running.scheduled, job));
             running.scheduled = running.wake_at();
             self.timers.insert((running.scheduled, job));
         }
-        self.execute(member, job, actions);
+
+        self.execute(context, job, actions);
     }
 
-    fn execute(&mut self, member: &Member, job: JobId, actions: Vec<TxnAction>) {
+    fn execute(&mut self, context: &NodeContext, job: JobId, actions: Vec<TxnAction>) {
         for action in actions {
             failpoint::before(&action);
             let Some(running) = self.table.get_mut(&job) else {
                 return;
             };
-            let route = list_route(&self.router, member, &action);
+
+            let route = list_route(&self.router, context, &action);
             match (action, route) {
                 (TxnAction::Acknowledge(result), _) => running.acknowledge(result),
                 (TxnAction::Done, _) => self.remove(job),
                 (TxnAction::Send { call, to, command }, Some(route)) => {
-                    let urgency = if !command.is_cleanup() {
-                        Urgency::Commit
-                    } else if running.can_defer() {
-                        Urgency::Deferrable
-                    } else {
-                        Urgency::Cleanup
+                    let urgency = urgency_of(&command, running);
+                    let outgoing = OutgoingCommand {
+                        job,
+                        call,
+                        to,
+                        command,
                     };
-                    self.enqueue(
-                        member,
-                        route,
-                        OutgoingCommand {
-                            job,
-                            call,
-                            to,
-                            command,
-                        },
-                        urgency,
-                    );
+                    self.enqueue(context, route, outgoing, urgency);
                 }
                 (request, _) => self.send_alone(job, request, None),
             }
@@ -302,7 +323,7 @@ impl TxnDriver {
 
     fn enqueue(
         &mut self,
-        member: &Member,
+        context: &NodeContext,
         route: ShardRoute,
         outgoing: OutgoingCommand,
         urgency: Urgency,
@@ -312,16 +333,19 @@ impl TxnDriver {
             .entry(route.shard)
             .or_insert_with(|| Outbox::new(self.now));
         if outbox.is_empty() {
-            outbox.pacing = pacing_for(member, route);
+            outbox.pacing = pacing_for(context, route);
         }
         let size_bytes = outgoing.command.size_bytes();
         outbox.push(outgoing, size_bytes, urgency, self.now);
     }
 
+    /// Sends a request in a call of its own. `blocked_by` is the lock that has refused it in a list.
     fn send_alone(&mut self, job: JobId, action: TxnAction, blocked_by: Option<Box<BlockingLock>>) {
-        let (Some(running), Some(call)) = (self.table.get_mut(&job), action.call()) else {
+        let Some(running) = self.table.get_mut(&job) else {
             return;
         };
+        let Some(call) = action.call() else { return };
+
         let router = self.router.clone();
         let is_large = is_large(&action);
         let request = async move {
@@ -330,49 +354,50 @@ impl TxnDriver {
             }
             Some(single_call::execute(&router, job.txn, action, blocked_by)?.await)
         };
-        let request = running
-            .job
-            .wait_times
-            .clone()
+        let wait_times = running.job.wait_times.clone();
+        let request = wait_times
             .scope(request)
             .instrument(running.job.span.clone());
+
+        // In both cases, a panic ends the request without an event.
         let request = if is_large {
             // Copying and encoding the command would delay the other transactions.
-            AbortOnDropHandle::new(task::spawn(request))
-                .map(Result::ok)
-                .boxed()
+            let task = AbortOnDropHandle::new(task::spawn(request));
+            task.map(Result::unwrap_or_default).boxed()
         } else {
-            AssertUnwindSafe(request)
-                .catch_unwind()
-                .map(Result::ok)
-                .boxed()
+            let caught = AssertUnwindSafe(request).catch_unwind();
+            caught.map(Result::unwrap_or_default).boxed()
         };
+
+        // The request is aborted when its job ends.
         let (request, abort) = futures::future::abortable(request);
         running.add_single_call(call, abort);
-        self.calls.push(Box::pin(request.map(move |result| {
-            // A call that has panicked or was aborted has failed.
-            let event = result
-                .ok()
-                .flatten()
-                .flatten()
-                .unwrap_or(TxnEvent::Failed { call });
+        let ended = request.map(move |result| {
+            let event = match result {
+                Ok(Some(event)) => event,
+                Ok(None) | Err(_) => TxnEvent::Failed { call },
+            };
             EndedCall::Single { job, event }
-        })));
+        });
+        self.calls.push(Box::pin(ended));
     }
 
     /// Ends the delay of a transaction's cleanup. Returns whether the transaction is in the table.
     fn expedite(&mut self, txn: TxnId) -> bool {
-        let jobs = JobId { txn, number: 0 }..=JobId {
+        let first = JobId { txn, number: 0 };
+        let last = JobId {
             txn,
             number: u64::MAX,
         };
         let mut is_here = false;
         let mut has_deferred = false;
-        for (_, running) in self.table.range_mut(jobs) {
+        for (_, running) in self.table.range_mut(first..=last) {
             is_here = true;
             has_deferred |= running.can_defer();
             running.job.defers_cleanup = false;
         }
+
+        // Commands that are already in an outbox must leave it too.
         if has_deferred {
             for outbox in self.outboxes.values_mut() {
                 outbox.expedite(|outgoing| outgoing.job.txn == txn);
@@ -385,23 +410,26 @@ impl TxnDriver {
     fn send_lists(&mut self) -> Option<Instant> {
         let now = self.now;
         self.outboxes.retain(|_, outbox| !outbox.is_unused(now));
+
         let mut next_list = None;
-        for (shard, outbox) in &mut self.outboxes {
+        for (&shard, outbox) in &mut self.outboxes {
             while outbox.next_list_at(now).is_some_and(|due| due <= now) {
-                let wait_cause = if outbox.pacing.is_some() {
+                let is_remote = outbox.pacing.is_some();
+                let wait_cause = if is_remote {
                     WaitCause::OtherNode
                 } else {
                     WaitCause::Replication
                 };
-                let (to, list, items) = build_list(&self.table, outbox.take_list(now));
+                let OutgoingList { to, list, items } =
+                    build_list(&self.table, outbox.take_list(now));
+
                 let router = self.router.clone();
-                let shard = *shard;
                 self.calls.push(Box::pin(async move {
-                    let reply = AssertUnwindSafe(router.send_list(&to, list))
-                        .catch_unwind()
-                        .await;
-                    let reply = reply
-                        .unwrap_or_else(|_| Err(Error::corrupt("sending the list has panicked")));
+                    let sent = AssertUnwindSafe(router.send_list(&to, list)).catch_unwind();
+                    let reply = match sent.await {
+                        Ok(reply) => reply,
+                        Err(_) => Err(Error::corrupt("sending the list has panicked")),
+                    };
                     EndedCall::List(EndedList {
                         shard,
                         items,
@@ -411,78 +439,84 @@ impl TxnDriver {
                     })
                 }));
             }
-            next_list = next_list.into_iter().chain(outbox.next_list_at(now)).min();
+            next_list = earliest(next_list, outbox.next_list_at(now));
         }
         next_list
     }
 
-    fn on_list(
-        &mut self,
-        member: &Member,
-        EndedList {
-            shard,
-            items,
-            sent,
-            wait_cause,
-            reply,
-        }: EndedList,
-    ) {
-        let duration = self.now - sent;
+    /// Passes the result of each item of a list to its job.
+    fn on_list(&mut self, context: &NodeContext, list: EndedList) {
+        // The duration paces the next list, and explains slow commits in the log.
+        let duration = self.now - list.sent;
         let outbox = self
             .outboxes
-            .get_mut(&shard)
+            .get_mut(&list.shard)
             .expect("an outbox is kept while its lists are in flight");
-        outbox.list_ended(reply.is_ok().then_some(duration));
-        for SentItem { job, .. } in &items {
-            if let Some(running) = self.table.get(job) {
-                running.job.wait_times.add(wait_cause, duration);
+        outbox.list_ended(list.reply.is_ok().then_some(duration));
+        for item in &list.items {
+            if let Some(running) = self.table.get(&item.job) {
+                running.job.wait_times.add(list.wait_cause, duration);
             }
         }
 
-        let reply = match reply {
+        let reply = match list.reply {
             Ok(reply) => reply,
             Err(error) => {
-                tracing::debug!(%shard, count = items.len(), %error, "a list of transactions failed; retrying");
-                for SentItem { job, call } in items {
-                    self.handle(member, job, TxnEvent::Failed { call });
+                tracing::debug!(shard = %list.shard, count = list.items.len(), %error, "a list of transactions failed; retrying");
+                for SentItem { job, call } in list.items {
+                    self.handle(context, job, TxnEvent::Failed { call });
                 }
                 return;
             }
         };
-        for (SentItem { job, call }, item) in items.into_iter().zip(reply.items) {
+
+        for (SentItem { job, call }, item) in list.items.into_iter().zip(reply.items) {
             if reply.has_waiters {
                 self.expedite(job.txn);
             }
             match item {
                 ItemReply::Outcome(outcome) => {
-                    self.handle(
-                        member,
-                        job,
-                        TxnEvent::Outcome {
-                            call,
-                            outcome: Outcome::Txn(outcome),
-                        },
-                    );
+                    let outcome = Outcome::Txn(outcome);
+                    self.handle(context, job, TxnEvent::Outcome { call, outcome });
                 }
-                ItemReply::SendAlone { blocked_by } => {
-                    kvorum_platform::reached("list_item_returned");
-                    let pending = self
-                        .table
-                        .get(&job)
-                        .and_then(|running| running.job.machine.pending_call(call));
-                    if let Some(action) = pending.cloned() {
-                        let blocked_by = blocked_by.map(|lock| {
-                            let is_expedited = self.expedite(lock.txn);
-                            Box::new(BlockingLock {
-                                lock: *lock,
-                                is_expedited,
-                            })
-                        });
-                        self.send_alone(job, action, blocked_by);
-                    }
-                }
+                ItemReply::SendAlone { blocked_by } => self.resend_alone(job, call, blocked_by),
             }
         }
+    }
+
+    /// Repeats a command that a shard has returned from a list, unless its job no longer needs it.
+    fn resend_alone(&mut self, job: JobId, call: CallId, blocked_by: Option<Box<Lock>>) {
+        kvorum_platform::reached("list_item_returned");
+        let Some(running) = self.table.get(&job) else {
+            return;
+        };
+        let Some(action) = running.job.machine.pending_call(call).cloned() else {
+            return;
+        };
+
+        // If this node also coordinates the holder of the lock, expediting it needs no message.
+        let blocked_by = blocked_by.map(|lock| {
+            let is_expedited = self.expedite(lock.txn);
+            Box::new(BlockingLock {
+                lock: *lock,
+                is_expedited,
+            })
+        });
+        self.send_alone(job, action, blocked_by);
+    }
+}
+
+fn earliest(a: Option<Instant>, b: Option<Instant>) -> Option<Instant> {
+    a.into_iter().chain(b).min()
+}
+
+fn urgency_of(command: &TxnCommand, running: &RunningTxn) -> Urgency {
+    if !command.is_cleanup() {
+        Urgency::Commit
+    } else if running.can_defer() {
+        Urgency::Deferrable
+    } else {
+        Urgency::Cleanup
     }
 }
 
@@ -491,47 +525,43 @@ fn is_large(action: &TxnAction) -> bool {
 }
 
 /// Returns the shard in whose list an action can be sent, or `None` if it needs a call of its own.
-fn list_route(router: &TxnRouter, member: &Member, action: &TxnAction) -> Option<ShardRoute> {
+fn list_route(router: &TxnRouter, context: &NodeContext, action: &TxnAction) -> Option<ShardRoute> {
     let TxnAction::Send { to, .. } = action else {
         return None;
     };
     if is_large(action) || failpoint::may_delay(action) {
         return None;
     }
-    router.known_route(member, to)
+    router.known_route(context, to)
 }
 
-fn pacing_for(member: &Member, route: ShardRoute) -> Option<BatchPacing> {
-    if route.leader == Some(member.record.id) {
+/// Returns the pacing of the lists to a shard, or `None` if this node leads it.
+fn pacing_for(context: &NodeContext, route: ShardRoute) -> Option<BatchPacing> {
+    if route.leader == Some(context.record.id) {
         return None;
     }
     let round_trip = route
         .leader
-        .and_then(|leader| member.clocks.round_trips().of_peer(leader));
+        .and_then(|leader| context.clocks.round_trips().of_peer(leader));
     Some(BatchPacing::with_round_trips(
         round_trip,
         ROUND_TRIPS_PER_LIST,
     ))
 }
 
-/// Returns a key of the shard, the list, and the senders of its items. `commands` must not be empty.
-fn build_list(
-    table: &BTreeMap<JobId, RunningTxn>,
-    commands: Vec<OutgoingCommand>,
-) -> (Bytes, TxnList, Vec<SentItem>) {
+/// Combines commands for one shard. `commands` must not be empty.
+fn build_list(table: &BTreeMap<JobId, RunningTxn>, commands: Vec<OutgoingCommand>) -> OutgoingList {
     let to = commands[0].to.clone();
     let mut list = TxnList {
         items: Vec::with_capacity(commands.len()),
         trace_parents: Vec::new(),
     };
-    let mut senders = Vec::with_capacity(commands.len());
-    for (
-        OutgoingCommand {
+    let mut items = Vec::with_capacity(commands.len());
+
+    for (outgoing, position) in commands.into_iter().zip(0..) {
+        let OutgoingCommand {
             job, call, command, ..
-        },
-        position,
-    ) in commands.into_iter().zip(0..)
-    {
+        } = outgoing;
         if trace::is_enabled()
             && let Some(running) = table.get(&job)
             && !running.job.span.is_none()
@@ -543,7 +573,7 @@ fn build_list(
             txn: job.txn,
             command,
         });
-        senders.push(SentItem { job, call });
+        items.push(SentItem { job, call });
     }
-    (to, list, senders)
+    OutgoingList { to, list, items }
 }

@@ -1,4 +1,7 @@
 //! Tells coordinators which transactions should release their locks without delay.
+//!
+//! A busy coordinator defers the cleanup of a committed transaction (see `outbox`). If a request waits for one of its
+//! locks, the replica reports the lock here, and the transaction is *expedited*: its cleanup is sent at once.
 
 use std::collections::VecDeque;
 
@@ -7,7 +10,7 @@ use tokio::sync::mpsc;
 
 use super::router::TxnRouter;
 use super::wire::TxnRequest;
-use kvorum_types::Lock;
+use kvorum_types::{Lock, TxnId};
 
 /// The number of locks that are handled at the same time. As many can wait in the channel.
 const MAX_LOCKS: usize = 256;
@@ -17,22 +20,31 @@ const RECENT_TXNS: usize = 64;
 /// Returns a channel for the locks for which requests wait, and the task that expedites their transactions.
 pub fn expediter(router: TxnRouter) -> (mpsc::Sender<Lock>, impl Future<Output = ()> + Send) {
     let (sender, mut receiver) = mpsc::channel(MAX_LOCKS);
-    let mut recent = VecDeque::with_capacity(RECENT_TXNS);
-    let locks = futures::stream::poll_fn(move |context| receiver.poll_recv(context)).filter(
-        move |lock: &Lock| {
-            let is_new = !recent.contains(&lock.txn);
-            if is_new {
-                recent.truncate(RECENT_TXNS - 1);
-                recent.push_front(lock.txn);
-            }
-            std::future::ready(is_new)
-        },
-    );
-    (sender, async move {
-        locks
+    let task = async move {
+        let mut recent = RecentTxns::default();
+        let locks = futures::stream::poll_fn(|context| receiver.poll_recv(context));
+        let new_locks = locks.filter(|lock: &Lock| std::future::ready(recent.insert(lock.txn)));
+        new_locks
             .for_each_concurrent(MAX_LOCKS, |lock| expedite(&router, lock))
-            .await
-    })
+            .await;
+    };
+    (sender, task)
+}
+
+/// The last transactions that were expedited, newest first.
+#[derive(Default)]
+struct RecentTxns(VecDeque<TxnId>);
+
+impl RecentTxns {
+    /// Adds a transaction, and returns whether it is new.
+    fn insert(&mut self, txn: TxnId) -> bool {
+        if self.0.contains(&txn) {
+            return false;
+        }
+        self.0.truncate(RECENT_TXNS - 1);
+        self.0.push_front(txn);
+        true
+    }
 }
 
 /// Only a coordinator on the leader of the primary key's shard defers its cleanup.

@@ -9,11 +9,42 @@
 //! ```
 //!
 //! The leader is on this node, or is reached through `wire`.
+//!
+//! # A commit over two shards
+//!
+//! The leader of the shard with the smallest written key coordinates the commit. That key is usually also the *primary
+//! key*, at which the outcome of the transaction is stored.
+//!
+//! 1. [`commit`] starts a [`Coordinator`](kvorum_two_phase_commit::Coordinator) in the driver.
+//! 2. *Prepare*: each shard checks the reads, locks the keys, and stores the new values with the locks. The primary's shard
+//!    also stores a STAGING record, which lists the keys of the other shards.
+//! 3. Once both shards have prepared, the transaction is committed, and the client gets its reply.
+//! 4. *Cleanup*: `Decide` marks the record as COMMITTED, `ResolveLocks` turns the other shard's locks into versions, and
+//!    `Forget` deletes the record.
+//!
+//! [`CommitPath`](kvorum_two_phase_commit::CommitPath) describes the other ways to commit.
+//!
+//! # If the coordinator's node dies
+//!
+//! A coordinator has no durable state: the locks and the record are in the shards' Raft logs. Its client gets no reply,
+//! and may send the same commit to the next leader. Otherwise, `recover` finds the locks on the leaders of their shards,
+//! and continues from what the primary's shard has stored:
+//!
+//! | The node died | Recovery finds | Result |
+//! | --- | --- | --- |
+//! | before the primary's shard had prepared | no record | aborted |
+//! | before the other shard had prepared | STAGING, but a listed key has no lock | aborted; a marker refuses a late prepare |
+//! | after both prepares | STAGING, and all listed keys are locked | committed, at the largest prepare timestamp |
+//! | during the cleanup | COMMITTED | the cleanup continues |
+//!
+//! Until then, writes to the locked keys wait. Reads don't: `resolve` looks at the same record and locks, and writes
+//! nothing.
 
 mod constraints;
 mod coordinate;
 mod driver;
 mod expedite;
+mod host;
 mod outbox;
 mod recover;
 mod resolve;
@@ -26,8 +57,9 @@ mod wire;
 
 pub use constraints::set_constraint;
 pub use coordinate::{commit, commit_command};
-pub use driver::{TxnDriverHandle, run as run_driver};
+pub use driver::run as run_driver;
 pub use expedite::expediter;
+pub use host::TxnHost;
 pub use recover::run as run_recovery;
 pub use resolve::resolve;
 pub use router::{TxnRouter, WriteCheck};

@@ -83,6 +83,7 @@ impl<T> Outbox<T> {
     }
 
     pub fn push(&mut self, item: T, size_bytes: usize, mut urgency: Urgency, now: Instant) {
+        // In a quiet outbox, no list would come soon that the item could join.
         if urgency == Urgency::Deferrable && !self.is_busy(now) {
             urgency = Urgency::Cleanup;
         }
@@ -120,20 +121,19 @@ impl<T> Outbox<T> {
         if self.waiting.is_empty() {
             return None;
         }
-        let mut allowed_at = now;
-        if let Some(pacing) = &self.pacing
-            && self.in_flight.batches > 0
-        {
-            allowed_at = pacing.start_time(
-                &self.in_flight,
-                self.urgent_items,
-                Some(self.last_sent),
-                now,
-            )?;
-        }
+        // The lists in flight to another node determine when the next one may be sent.
+        let allowed_at = match &self.pacing {
+            Some(pacing) if self.in_flight.batches > 0 => {
+                let previous = Some(self.last_sent);
+                pacing.start_time(&self.in_flight, self.urgent_items, previous, now)?
+            }
+            _ => now,
+        };
         if self.urgent_items > 0 || self.waiting.len() >= MAX_LIST_ITEMS {
             return Some(allowed_at);
         }
+
+        // Only deferred cleanup is waiting.
         Some(allowed_at.max(self.waiting_since + MAX_DELAY))
     }
 
@@ -148,10 +148,13 @@ impl<T> Outbox<T> {
         {
             size_bytes += waiting.size_bytes;
             has_commits |= waiting.urgency == Urgency::Commit;
-            self.urgent_items -= usize::from(waiting.urgency != Urgency::Deferrable);
+            if waiting.urgency != Urgency::Deferrable {
+                self.urgent_items -= 1;
+            }
             items.push(waiting.item);
         }
 
+        // Only lists with commits make the outbox busy.
         if has_commits {
             if self.recent_lists.len() == RECENT_LISTS {
                 self.recent_lists.pop_front();

@@ -6,11 +6,18 @@
 //!
 //! When a node fails, all earlier locks count as expired, because it may have been their coordinator. Recovery is safe at
 //! any time: at worst, it aborts a transaction whose coordinator is still running.
+//!
+//! ```text
+//! run -> scan (each led shard) -> find_unfinished -> start_recovery -> a `Recovery` in the driver
+//! ```
+//!
+//! The [parent module](super) shows what a recovery decides, for each moment at which a coordinator can die.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
@@ -19,14 +26,14 @@ use tracing::Span;
 use super::router::TxnRouter;
 use super::running_txn::{TxnJob, TxnMachine};
 use super::wire::{TxnReply, TxnRequest};
-use crate::member::Member;
+use crate::node_context::NodeContext;
 use kvorum_multiraft::{AppliedRecord, GroupScan, LeaderToken};
 use kvorum_platform::task::run_blocking;
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_replica::replica::Replica;
 use kvorum_replica::wait_times::WaitTimes;
 use kvorum_shard as shard;
-use kvorum_two_phase_commit::Recovery;
+use kvorum_two_phase_commit::{Recovery, TxnAction};
 use kvorum_types::{Epoch, KeyRange, Lock, Result, ShardId, Timestamp, TxnId, limits};
 
 /// How often leaders scan their shards for expired locks.
@@ -41,42 +48,34 @@ const RECORD_SCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of expired locks, and also of COMMITTED records, that one scan of a shard returns.
 /// Transactions that are already being recovered are skipped.
 const MAX_PER_SCAN: usize = 256;
+/// The maximum number of recoveries that run at the same time.
 const MAX_RECOVERIES: usize = 64;
 /// The time limit for one recovery. An unfinished transaction is found again by a later scan.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Recovers transactions in the shards that this node leads, until the node stops.
-pub async fn run(member: Weak<Member>, router: TxnRouter) {
+pub async fn run(router: TxnRouter) {
+    let Ok(host) = router.host() else { return };
+    let mut node_failures = host.context.multiraft().watch_failures();
+    // This task must not keep the node alive while it waits.
+    drop(host);
+
     let stopping = router.stopping.clone();
-    let mut recoveries = Recoveries {
-        router,
-        running: HashMap::new(),
-        permits: Arc::new(Semaphore::new(MAX_RECOVERIES)),
-        last_record_scans: HashMap::new(),
-        replicas: GroupScan::default(),
-        failure: None,
-    };
-    let mut every = AlignedTimer::new(SCAN_INTERVAL);
-    let Some(mut failures) = member
-        .upgrade()
-        .map(|member| member.multiraft().watch_failures())
-    else {
-        return;
-    };
+    let mut recoveries = Recoveries::new(router);
+    let mut timer = AlignedTimer::new(SCAN_INTERVAL);
     loop {
-        recoveries.failure.take_if(|failure| {
-            failure.detected.elapsed() > Duration::from_millis(limits::LOCK_TTL_MS)
-        });
+        recoveries.failure.take_if(|failure| failure.is_over());
         tokio::select! {
-            () = every.tick() => {}
+            () = timer.tick() => {}
             () = sleep(FAILOVER_SCAN_INTERVAL), if recoveries.failure.is_some() => {}
-            Ok(()) = failures.changed() => recoveries.failure = Some(NodeFailure { detected: Instant::now(), timestamp: None }),
+            Ok(()) = node_failures.changed() => recoveries.failure = Some(NodeFailure::new()),
             () = stopping.cancelled() => return,
         }
-        let Some(member) = member.upgrade() else {
+
+        let Ok(host) = recoveries.router.host() else {
             return;
         };
-        if let Err(error) = recoveries.scan(&member).await {
+        if let Err(error) = recoveries.scan(&host.context).await {
             tracing::debug!(%error, "can't scan for transactions to recover; retrying");
         }
     }
@@ -99,6 +98,21 @@ struct NodeFailure {
     timestamp: Option<Timestamp>,
 }
 
+impl NodeFailure {
+    fn new() -> Self {
+        Self {
+            detected: Instant::now(),
+            timestamp: None,
+        }
+    }
+
+    /// Whether all locks from before the failure have expired.
+    fn is_over(&self) -> bool {
+        self.detected.elapsed() > Duration::from_millis(limits::LOCK_TTL_MS)
+    }
+}
+
+/// A scan of the COMMITTED records of a shard.
 struct RecordScan {
     leadership: Option<LeaderToken>,
     at: Instant,
@@ -111,33 +125,42 @@ struct RecordScan {
 /// The next scan of a shard.
 struct PlannedScan {
     /// Whether the next scan of the COMMITTED records is due.
-    due: bool,
+    is_record_scan_due: bool,
     /// Whether to scan the COMMITTED records: the scan is due, and there may be such records.
-    records: bool,
+    reads_records: bool,
     /// Replaces the last scan of the COMMITTED records if the scan is due.
     next: RecordScan,
 }
 
 impl Recoveries {
-    async fn scan(&mut self, member: &Member) -> Result<()> {
+    fn new(router: TxnRouter) -> Self {
+        Self {
+            router,
+            running: HashMap::new(),
+            permits: Arc::new(Semaphore::new(MAX_RECOVERIES)),
+            last_record_scans: HashMap::new(),
+            replicas: GroupScan::default(),
+            failure: None,
+        }
+    }
+
+    /// Starts a recovery for each abandoned transaction in the shards that this node leads.
+    async fn scan(&mut self, context: &NodeContext) -> Result<()> {
         self.running.retain(|_, task| !task.is_finished());
-        let groups = self.replicas.next(member.multiraft());
-        let is_due =
+
+        // Without a shard to scan, don't ask for a timestamp, so that the system shard can hibernate.
+        let groups = self.replicas.next(context.multiraft());
+        let needs_scan =
             |replica: &Replica| replica.may_hold_locks() && self.next_scan(replica).is_some();
-        let led = member.replicas().matching(&groups, is_due);
+        let led = context.replicas().matching(&groups, needs_scan);
         if led.is_empty() {
             return Ok(());
         }
-        let newest = member.timestamps.take(1).await?;
-        let now = member.timestamps.reached(newest);
-        let mut before = Timestamp::from_ms(now.ms().saturating_sub(limits::LOCK_TTL_MS));
-        if let Some(failure) = &mut self.failure {
-            before = before.max(failure.timestamp.unwrap_or_default());
-            failure.timestamp.get_or_insert(newest);
-        }
+
+        let expired_before = self.expiry_limit(context).await?;
         for replica in led {
             // Don't let one unavailable replica block the other shards.
-            if let Err(error) = self.scan_shard(&replica, before).await {
+            if let Err(error) = self.scan_shard(&replica, expired_before).await {
                 let shard = replica.group().id();
                 tracing::debug!(%shard, %error, "can't scan a shard for transactions to recover; retrying");
             }
@@ -145,76 +168,117 @@ impl Recoveries {
         Ok(())
     }
 
+    /// Returns the timestamp before which locks count as expired.
+    async fn expiry_limit(&mut self, context: &NodeContext) -> Result<Timestamp> {
+        let newest = context.timestamps.take(1).await?;
+        let now = context.timestamps.reached(newest);
+        let by_age = Timestamp::from_ms(now.ms().saturating_sub(limits::LOCK_TTL_MS));
+
+        let Some(failure) = &mut self.failure else {
+            return Ok(by_age);
+        };
+        match failure.timestamp {
+            // The failed node may have coordinated any earlier lock.
+            Some(failed_at) => Ok(by_age.max(failed_at)),
+            // Running coordinators have time to finish until the next scan.
+            None => {
+                failure.timestamp = Some(newest);
+                Ok(by_age)
+            }
+        }
+    }
+
     /// Returns what to scan in a shard now, or `None` if there is nothing to scan.
     fn next_scan(&self, replica: &Replica) -> Option<PlannedScan> {
         let group = replica.group();
         let leadership = group.leadership().token();
         let state = group.state();
+        let epoch = state.descriptor.epoch;
+
         let last = self.last_record_scans.get(&group.id());
-        let overcount = last
-            .filter(|last| last.epoch == state.descriptor.epoch)
-            .map_or(0, |last| last.overcount);
-        let due = last.is_none_or(|last| {
+        let is_record_scan_due = last.is_none_or(|last| {
             last.leadership != leadership || last.at.elapsed() >= RECORD_SCAN_INTERVAL
         });
-        let records = due && state.counts.committed > overcount;
+        let overcount = match last {
+            Some(last) if last.epoch == epoch => last.overcount,
+            _ => 0,
+        };
+        let reads_records = is_record_scan_due && state.counts.committed > overcount;
+        if !reads_records && state.counts.locks == 0 {
+            return None;
+        }
+
         let next = RecordScan {
             leadership,
             at: Instant::now(),
-            epoch: state.descriptor.epoch,
+            epoch,
             overcount,
         };
-        (records || state.counts.locks > 0).then_some(PlannedScan { due, records, next })
+        Some(PlannedScan {
+            is_record_scan_due,
+            reads_records,
+            next,
+        })
     }
 
-    async fn scan_shard(&mut self, replica: &Arc<Replica>, before: Timestamp) -> Result<()> {
-        let Some(PlannedScan { due, records, next }) = self.next_scan(replica) else {
+    async fn scan_shard(
+        &mut self,
+        replica: &Arc<Replica>,
+        expired_before: Timestamp,
+    ) -> Result<()> {
+        let Some(plan) = self.next_scan(replica) else {
             return Ok(());
         };
+        let shard = replica.group().id();
         let running = self.running.keys().copied().collect();
-        let found = find_unfinished(replica, before, records, running).await?;
-        let last = self.last_record_scans.get(&replica.group().id());
-        let is_same_leader = last.is_some_and(|last| last.leadership == next.leadership);
-        for (txn, found) in found.txns {
+        let found = find_unfinished(replica, expired_before, plan.reads_records, running).await?;
+
+        let last = self.last_record_scans.get(&shard);
+        let is_same_leader = last.is_some_and(|last| last.leadership == plan.next.leadership);
+        for (txn, target) in found.txns {
             // The coordinator of a recent commit is usually on this node, and still running.
-            let is_recent =
-                matches!(&found, RecoveryTarget::Committed(record) if record.commit_ts >= before);
-            if !(is_recent && is_same_leader) {
-                self.start_recovery(txn, found).await?;
+            if let RecoveryTarget::Committed(record) = &target
+                && record.commit_ts >= expired_before
+                && is_same_leader
+            {
+                continue;
             }
+            self.start_recovery(txn, target).await?;
         }
-        if due {
-            let (epoch, overcount) = found.overcount.unwrap_or((next.epoch, next.overcount));
-            let scan = RecordScan {
-                at: Instant::now(),
-                epoch,
-                overcount,
-                ..next
-            };
-            self.last_record_scans.insert(replica.group().id(), scan);
+
+        if plan.is_record_scan_due {
+            let mut scan = plan.next;
+            scan.at = Instant::now();
+            if let Some(overcount) = found.overcount {
+                scan.epoch = overcount.epoch;
+                scan.overcount = overcount.records;
+            }
+            self.last_record_scans.insert(shard, scan);
         }
         Ok(())
     }
 
-    async fn start_recovery(&mut self, txn: TxnId, found: RecoveryTarget) -> Result<()> {
+    async fn start_recovery(&mut self, txn: TxnId, target: RecoveryTarget) -> Result<()> {
         if self.running.contains_key(&txn) {
             return Ok(());
         }
+
         let shards = self.router.shard_ranges(&[KeyRange::all()]).await?;
-        let primary = match &found {
-            RecoveryTarget::Lock(lock) => Some(lock.primary.clone()),
-            RecoveryTarget::Committed(_) => None,
-        };
-        let (recovery, first) = match found {
+        let mut undecided_primary = None;
+        let (recovery, first_actions) = match target {
+            // The outcome is unknown, so the recovery begins by asking the primary's shard.
             RecoveryTarget::Lock(lock) => {
                 kvorum_platform::reached("recovery_from_lock");
+                undecided_primary = Some(lock.primary.clone());
                 Recovery::start(&lock, &shards)
             }
+            // The transaction is committed, and only its cleanup is left.
             RecoveryTarget::Committed(record) => {
                 kvorum_platform::reached("recovery_from_record");
                 Recovery::resume(record.primary, record.commit_ts, record.spans, &shards)
             }
         };
+
         let router = self.router.clone();
         let permits = self.permits.clone();
         let task = task::spawn(async move {
@@ -222,39 +286,56 @@ impl Recoveries {
             let Ok(_permit) = permits.acquire().await else {
                 return;
             };
-            if let Some(primary) = primary
-                && let Ok(TxnReply::Coordinating(true)) = router
-                    .attempt(txn, &primary, TxnRequest::IsCoordinating)
-                    .await
+            if let Some(primary) = undecided_primary
+                && is_large_commit_running(&router, txn, &primary).await
             {
                 return;
             }
-            tracing::info!(%txn, "recovering an abandoned transaction");
-            metrics::counter!("kvorum_txn_recoveries_total").increment(1);
-            let end = Instant::now() + RECOVERY_TIMEOUT;
-            // The driver drops the sender when the recovery has ended.
-            let (running, ended) = oneshot::channel::<()>();
-            let job = TxnJob {
-                txn,
-                machine: TxnMachine::Recovery(recovery),
-                give_up: end,
-                end,
-                defers_cleanup: false,
-                result: None,
-                span: Span::none(),
-                wait_times: WaitTimes::default(),
-                _resources: Box::new(running),
-            };
-            if let Ok(member) = router.member() {
-                member.txn_driver.start(job, first);
-            } else {
-                return;
-            }
-            let _ = ended.await;
+            run_in_driver(&router, txn, recovery, first_actions).await;
         });
         self.running.insert(txn, task);
         Ok(())
     }
+}
+
+/// Whether the coordinator is still sending a large commit, whose first locks can expire meanwhile. Without a reply, the
+/// coordinator counts as dead.
+async fn is_large_commit_running(router: &TxnRouter, txn: TxnId, primary: &Bytes) -> bool {
+    let reply = router
+        .attempt(txn, primary, TxnRequest::IsCoordinating)
+        .await;
+    matches!(reply, Ok(TxnReply::Coordinating(true)))
+}
+
+/// Hands a recovery to the driver, and waits until it has ended.
+async fn run_in_driver(
+    router: &TxnRouter,
+    txn: TxnId,
+    recovery: Recovery,
+    first_actions: Vec<TxnAction>,
+) {
+    tracing::info!(%txn, "recovering an abandoned transaction");
+    metrics::counter!("kvorum_txn_recoveries_total").increment(1);
+
+    // The driver drops the sender when the recovery has ended.
+    let (running, ended) = oneshot::channel::<()>();
+    let end = Instant::now() + RECOVERY_TIMEOUT;
+    let job = TxnJob {
+        txn,
+        machine: TxnMachine::Recovery(recovery),
+        give_up: end,
+        end,
+        defers_cleanup: false,
+        result: None,
+        span: Span::none(),
+        wait_times: WaitTimes::default(),
+        _resources: Box::new(running),
+    };
+    match router.host() {
+        Ok(host) => host.driver.start(job, first_actions),
+        Err(_) => return,
+    }
+    let _ = ended.await;
 }
 
 /// The lock or record by which a scan has found an abandoned transaction.
@@ -266,17 +347,22 @@ enum RecoveryTarget {
 #[derive(Default)]
 struct FoundTxns {
     txns: HashMap<TxnId, RecoveryTarget>,
-    /// The epoch of the shard, and the new value of [`RecordScan::overcount`]. `None` if not all COMMITTED
-    /// records were read.
-    overcount: Option<(Epoch, u64)>,
+    /// `None` if not all COMMITTED records were read.
+    overcount: Option<Overcount>,
 }
 
-/// Returns the transactions that may need recovery: those with a lock from before the timestamp `before` and,
-/// if `records` is true, those with a COMMITTED record. Transactions in `running` are omitted.
+/// A new value of [`RecordScan::overcount`], and the epoch of the shard in which it is valid.
+struct Overcount {
+    epoch: Epoch,
+    records: u64,
+}
+
+/// Returns the transactions that may need recovery: those with a lock from before `expired_before` and, if
+/// `reads_records` is true, those with a COMMITTED record. Transactions in `running` are omitted.
 async fn find_unfinished(
     replica: &Arc<Replica>,
-    before: Timestamp,
-    records: bool,
+    expired_before: Timestamp,
+    reads_records: bool,
     running: HashSet<TxnId>,
 ) -> Result<FoundTxns> {
     let group = replica.group().clone();
@@ -287,22 +373,26 @@ async fn find_unfinished(
         let Some(applied) = AppliedRecord::read(&*view, group.id())? else {
             return Ok(FoundTxns::default());
         };
-        let descriptor = &applied.state.descriptor;
-        let counts = applied.state.counts;
-        let range = &descriptor.range;
+        let state = &applied.state;
+        let range = &state.descriptor.range;
+        let is_running = |txn: TxnId| running.contains(&txn);
         let mut found = FoundTxns::default();
-        let known = |txn: TxnId| running.contains(&txn);
-        for lock in shard::expired_locks(&*view, range, before, MAX_PER_SCAN, known)? {
+
+        let locks = shard::expired_locks(&*view, range, expired_before, MAX_PER_SCAN, is_running)?;
+        for lock in locks {
             found
                 .txns
                 .entry(lock.txn)
                 .or_insert(RecoveryTarget::Lock(lock));
         }
-        if records {
-            let committed = shard::unfinished_txns(&*view, range, MAX_PER_SCAN, known)?;
-            found.overcount = committed
-                .total
-                .map(|total| (descriptor.epoch, counts.committed.saturating_sub(total)));
+
+        // A record replaces a lock of the same transaction, because it already shows the outcome.
+        if reads_records {
+            let committed = shard::unfinished_txns(&*view, range, MAX_PER_SCAN, is_running)?;
+            found.overcount = committed.total.map(|total| Overcount {
+                epoch: state.descriptor.epoch,
+                records: state.counts.committed.saturating_sub(total),
+            });
             for record in committed.unfinished {
                 found
                     .txns

@@ -24,15 +24,11 @@ pub async fn resolve(
     at: Timestamp,
     deadline: Instant,
 ) -> Result<LockResolution> {
-    run_resolver(
-        |action| execute(router, lock.txn, action, None),
-        lock,
-        at,
-        deadline,
-    )
-    .await
+    let send = |action| execute(router, lock.txn, action, None);
+    run_resolver(send, lock, at, deadline).await
 }
 
+/// Runs a [`LockResolver`] in the reader's task. `send` starts the request of an action.
 async fn run_resolver<'a>(
     mut send: impl FnMut(TxnAction) -> Option<BoxFuture<'a, TxnEvent>>,
     lock: &Lock,
@@ -43,25 +39,32 @@ async fn run_resolver<'a>(
     let mut in_flight: FuturesUnordered<BoxFuture<'a, TxnEvent>> = FuturesUnordered::new();
     let mut resend_at = None;
     loop {
+        // Send the new queries, and wait for a reply or for the time to repeat a failed one.
         in_flight.extend(actions.drain(..).filter_map(&mut send));
         let event = tokio::select! {
             Some(event) = in_flight.next() => event,
             () = sleep_until(resend_at.unwrap_or(deadline)), if resend_at.is_some() => TxnEvent::Resend,
-            () = sleep_until(deadline) => return Err(Error::unavailable(format!(
-                "the read found a lock from timestamp {}, whose transaction's outcome can't be determined before \
-                 the deadline; try again",
-                lock.prepare_ts
-            ))),
+            () = sleep_until(deadline) => return Err(unresolved(lock)),
         };
+
         if let Some(resolution) = resolver.handle(event, &mut actions) {
             return Ok(resolution);
         }
+
         if resolver.needs_resend() {
             resend_at.get_or_insert_with(|| Instant::now() + Backoff::URGENT.steady_delay());
         } else {
             resend_at = None;
         }
     }
+}
+
+fn unresolved(lock: &Lock) -> Error {
+    Error::unavailable(format!(
+        "the read found a lock from timestamp {}, whose transaction's outcome can't be determined before \
+         the deadline; try again",
+        lock.prepare_ts
+    ))
 }
 
 #[cfg(test)]

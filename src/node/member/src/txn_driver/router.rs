@@ -12,15 +12,17 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
+use super::host::TxnHost;
 use super::shard_cache::ShardCache;
 use super::wire::{self, TxnList, TxnMessage, TxnReply, TxnRequest};
 use crate::candidates::{CallTimeout, Candidates, unless_replaced};
 use crate::cluster_map;
-use crate::disk_monitor;
-use crate::member::{Member, upgrade};
+use crate::member::upgrade;
+use crate::node_context::NodeContext;
 use kvorum_health::disk_space::SpaceNeed;
 use kvorum_protocol::trace;
 use kvorum_replica::command_list::ListReply;
+use kvorum_replica::replica::Replica;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_shard::ShardState;
 use kvorum_two_phase_commit::TxnCommit;
@@ -35,6 +37,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// A command is repeated only if it should have arrived even at this rate. A second copy would slow the first one down.
 const MIN_BYTES_PER_S: usize = 128 * 1024;
+/// The maximum memory of all commits that this node coordinates for its own background work.
+const MAX_COMMIT_MEMORY_KIB: usize = 256 * 1024;
 
 /// Returns how many whole seconds the keys and values of a transaction may need on a narrow link.
 pub(super) fn transfer_time(part: &TxnPart) -> Duration {
@@ -66,7 +70,7 @@ pub(super) struct ShardRoute {
 /// Sends requests to the leaders of shards. Cheap to clone.
 #[derive(Clone)]
 pub struct TxnRouter {
-    member: Weak<Member>,
+    host: Weak<TxnHost>,
     /// Limits the total memory of the commits that this node coordinates for its own background work.
     commit_memory_kib: Arc<Semaphore>,
     /// Cancelled when the node stops. Pending transactions are then left to other nodes, which recover them.
@@ -76,15 +80,11 @@ pub struct TxnRouter {
     pub(super) coordinators: TaskTracker,
 }
 
-/// The maximum memory of these commits together.
-const MAX_COMMIT_MEMORY_KIB: usize = 256 * 1024;
-
 impl TxnRouter {
-    /// Creates a router. The router has only a weak reference to the member, so that it doesn't keep the
-    /// member alive.
-    pub fn new(member: Weak<Member>, stopping: CancellationToken) -> Self {
+    /// Creates a router, which doesn't keep `host` alive.
+    pub fn new(host: &Arc<TxnHost>, stopping: CancellationToken) -> Self {
         Self {
-            member,
+            host: Arc::downgrade(host),
             commit_memory_kib: Arc::new(Semaphore::new(MAX_COMMIT_MEMORY_KIB)),
             stopping,
             checks: Arc::default(),
@@ -97,10 +97,8 @@ impl TxnRouter {
     /// they expire.
     pub async fn drain(&self) {
         self.coordinators.close();
-        if tokio::time::timeout(DRAIN_TIMEOUT, self.coordinators.wait())
-            .await
-            .is_err()
-        {
+        let drained = tokio::time::timeout(DRAIN_TIMEOUT, self.coordinators.wait()).await;
+        if drained.is_err() {
             tracing::info!(
                 count = self.coordinators.len(),
                 "leaving unfinished transactions to recovery"
@@ -108,8 +106,14 @@ impl TxnRouter {
         }
     }
 
-    pub(crate) fn member(&self) -> Result<Arc<Member>> {
-        upgrade(&self.member)
+    /// Returns the host, or `Unavailable` if the node is stopping.
+    pub(super) fn host(&self) -> Result<Arc<TxnHost>> {
+        upgrade(&self.host)
+    }
+
+    /// Returns this node's replica of a key's shard.
+    fn local_replica(&self, key: &[u8]) -> Option<Arc<Replica>> {
+        self.host.upgrade()?.context.replicas().containing(key)
     }
 
     /// Registers the checks of the node's features. Only the first call has an effect.
@@ -118,12 +122,8 @@ impl TxnRouter {
     }
 
     pub(super) fn write_check(&self, rule: &Bytes) -> Result<Arc<dyn WriteCheck>> {
-        let found = self
-            .checks
-            .get()
-            .into_iter()
-            .flatten()
-            .find(|(keyspace, _)| keyspace.contains(rule));
+        let mut checks = self.checks.get().into_iter().flatten();
+        let found = checks.find(|(keyspace, _)| keyspace.contains(rule));
         found.and_then(|(_, check)| check.upgrade()).ok_or_else(|| {
             Error::unavailable(
                 "this node doesn't run the feature that checks these keys. Nothing was written: retry",
@@ -134,7 +134,7 @@ impl TxnRouter {
     /// Returns a state of a key's shard that includes all commands that were acknowledged before `ts` was issued, if
     /// this node has one without asking others.
     pub(super) fn state_including(&self, key: &Bytes, ts: Timestamp) -> Option<Arc<ShardState>> {
-        let replica = self.member.upgrade()?.replicas().containing(key)?;
+        let replica = self.local_replica(key)?;
         let group = replica.group();
         let state = if ts <= replica.closed_ts() {
             group.state()
@@ -159,28 +159,20 @@ impl TxnRouter {
         ts: Timestamp,
         deadline: Instant,
     ) -> Option<Arc<ShardState>> {
-        let batch = self
-            .member
-            .upgrade()?
-            .replicas()
-            .containing(key)?
-            .barrier()
-            .closing(ts);
+        let batch = self.local_replica(key)?.barrier().closing(ts);
+        let deadline = deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
         // After a failure, the timestamp is not closed, and the caller asks the leader.
-        batch
-            .wait(deadline.min(Instant::now() + ATTEMPT_TIMEOUT))
-            .await
-            .ok()?;
+        batch.wait(deadline).await.ok()?;
         self.state_including(key, ts)
     }
 
-    /// Checks that the shards have the disk space for a write; see [`disk_monitor::admit`].
+    /// Checks that the shards have the disk space for a write; see [`DiskSpace::admit`](crate::disk_space::DiskSpace::admit).
     pub async fn check_space<'k>(
         &self,
         needs: impl FnOnce() -> Vec<(&'k Bytes, SpaceNeed)>,
     ) -> Result<()> {
-        let member = self.member()?;
-        disk_monitor::admit(&member, needs).await
+        let host = self.host()?;
+        host.disk.admit(&host.context, needs).await
     }
 
     /// Reserves memory for a commit until the permit is dropped.
@@ -206,32 +198,30 @@ impl TxnRouter {
         commit: &TxnCommit,
         deadline: Instant,
     ) -> Option<Result<Outcome>> {
-        let primary = commit
-            .primary()
-            .filter(|_| commit.part.deletions.is_empty())?;
-        let replica = self.member.upgrade()?.replicas().containing(primary)?;
+        if !commit.part.deletions.is_empty() {
+            return None;
+        }
+        let primary = commit.primary()?;
+        let replica = self.local_replica(primary)?;
+
         let state = replica.group().state();
         let range = &state.descriptor.range;
         let is_inside = commit.part.named_keys().all(|key| range.contains(key))
             && commit.part.ranges.iter().all(|read| range.covers(read));
-        if !is_inside || state.counts.locks > 0 || replica.group().leadership().token().is_none() {
+        if !is_inside || state.counts.locks > 0 || !replica.is_leader() {
             return None;
         }
+
         let command = TxnCommand::Commit {
             primary: primary.clone(),
             part: commit.part.clone(),
         };
-        let span = trace::child(|| {
-            wire::shard_span(wire::command_name(&command), Some(replica.group().id()))
-        });
+        let shard = replica.group().id();
+        let span = trace::child(|| wire::shard_span(wire::command_name(&command), Some(shard)));
         let operation = Operation::Txn(command);
-        let timeout = ATTEMPT_TIMEOUT + transfer_time(&commit.part);
+        let deadline = deadline.min(Instant::now() + ATTEMPT_TIMEOUT + transfer_time(&commit.part));
         replica
-            .execute_once(
-                commit.id,
-                &operation,
-                deadline.min(Instant::now() + timeout),
-            )
+            .execute_once(commit.id, &operation, deadline)
             .instrument(span)
             .await
     }
@@ -242,40 +232,39 @@ impl TxnRouter {
     /// After an error, the request may or may not have taken effect. The error describes only the last node's attempt, so
     /// it must not be passed to a client, which would take `overloaded` or `disk_full` to mean that nothing was done.
     pub async fn attempt(&self, txn: TxnId, to: &Bytes, request: TxnRequest) -> Result<TxnReply> {
-        let member = self.member()?;
+        let host = self.host()?;
         let timeout = ATTEMPT_TIMEOUT + request.part().map(transfer_time).unwrap_or_default();
-        let nodes = self.candidates(&member, to).await?;
-        let limit = CallTimeout::Total(timeout);
-        let mut last = None;
-        // Trying another node is safe, because a repeated request is recognised.
-        let result = Candidates {
-            nodes,
-            limit,
+        let candidates = Candidates {
+            nodes: self.possible_leaders(&host.context, to).await?,
+            limit: CallTimeout::Total(timeout),
             follow_hints: true,
-        }
-        .try_each(
-            "the leader of the shard is unknown; try again",
-            |node, timeout| {
-                last = Some(node);
-                let timeout_ms = timeout.as_millis() as u64;
-                let call = TxnMessage {
-                    txn,
-                    to: to.clone(),
-                    timeout_ms,
-                    request: request.clone(),
-                };
-                send(&member, node, call, timeout)
-            },
-        )
-        .await;
-        self.other_shards
-            .record_leader(to, last.filter(|_| result.is_ok()));
+        };
+
+        // Trying another node is safe, because a repeated request is recognised.
+        let mut last_tried = None;
+        let send_to = |node, timeout: Duration| {
+            last_tried = Some(node);
+            let message = TxnMessage {
+                txn,
+                to: to.clone(),
+                timeout_ms: timeout.as_millis() as u64,
+                request: request.clone(),
+            };
+            send(&host, node, message, timeout)
+        };
+        let result = candidates
+            .try_each("the leader of the shard is unknown; try again", send_to)
+            .await;
+
+        // The next request begins with the node that has answered.
+        let leader = if result.is_ok() { last_tried } else { None };
+        self.other_shards.record_leader(to, leader);
         result
     }
 
     /// Returns the shard of a key, or `None` if the catalogue would have to be read. The result may be outdated.
-    pub(super) fn known_route(&self, member: &Member, key: &[u8]) -> Option<ShardRoute> {
-        match member.replicas().containing(key) {
+    pub(super) fn known_route(&self, context: &NodeContext, key: &[u8]) -> Option<ShardRoute> {
+        match context.replicas().containing(key) {
             Some(replica) => Some(ShardRoute {
                 shard: replica.group().id(),
                 leader: cluster_map::leader_of(replica.group()),
@@ -286,18 +275,16 @@ impl TxnRouter {
 
     /// Like [`attempt`](Self::attempt), for a list that is not empty. Returns one reply for each item.
     pub(super) async fn send_list(&self, to: &Bytes, list: TxnList) -> Result<ListReply> {
-        let replica = self.member()?.replicas().containing(to);
         // This saves a copy of the list, which `attempt` keeps for other nodes.
-        if let Some(replica) =
-            replica.filter(|replica| replica.group().leadership().token().is_some())
+        if let Some(replica) = self.local_replica(to)
+            && replica.is_leader()
         {
             return wire::serve_list(&replica, list, Instant::now() + ATTEMPT_TIMEOUT).await;
         }
+
         let count = list.items.len();
-        match self
-            .attempt(list.items[0].txn, to, TxnRequest::List(list))
-            .await?
-        {
+        let first_txn = list.items[0].txn;
+        match self.attempt(first_txn, to, TxnRequest::List(list)).await? {
             TxnReply::List(reply) if reply.items.len() == count => Ok(reply),
             _ => Err(Error::corrupt(format!(
                 "a list of {count} commands did not get one reply for each"
@@ -307,20 +294,16 @@ impl TxnRouter {
 
     /// Returns the nodes that may lead the shard of `key`, starting with the most likely one. The information
     /// comes from this node's replica or from the catalogue, and may be outdated.
-    async fn candidates(&self, member: &Member, key: &[u8]) -> Result<Vec<NodeId>> {
-        if let Some(replica) = member.replicas().containing(key) {
-            let leader = cluster_map::leader_of(replica.group());
-            let state = replica.group().state();
-            return Ok(leader
-                .iter()
-                .chain(&state.descriptor.replicas)
-                .copied()
-                .collect());
+    async fn possible_leaders(&self, context: &NodeContext, key: &[u8]) -> Result<Vec<NodeId>> {
+        let mut nodes = Vec::new();
+        if let Some(replica) = context.replicas().containing(key) {
+            nodes.extend(cluster_map::leader_of(replica.group()));
+            nodes.extend(&replica.group().state().descriptor.replicas);
+        } else if let Some(cached) = self.other_shards.get(context, key).await? {
+            nodes.extend(cached.leader);
+            nodes.extend(cached.shard.replicas);
         }
-        let found = self.other_shards.get(member, key).await?;
-        Ok(found.map_or_else(Vec::new, |(shard, leader)| {
-            leader.into_iter().chain(shard.replicas).collect()
-        }))
+        Ok(nodes)
     }
 
     /// Returns the ranges of the shards that contain `spans`, in key order. The result may be outdated, and may
@@ -330,33 +313,39 @@ impl TxnRouter {
     ///
     /// `Unavailable` if the node is stopping, or if the catalogue can't be read.
     pub async fn shard_ranges(&self, spans: &[KeyRange]) -> Result<Vec<KeyRange>> {
-        let member = self.member()?;
+        let host = self.host()?;
         let mut shard_ranges = Vec::new();
         for span in spans {
-            let mut at = span.start.clone();
-            loop {
-                let local = member.replicas().containing(&at);
-                let range =
-                    match local.map(|replica| replica.group().state().descriptor.range.clone()) {
-                        Some(range) => range,
-                        None => match self.other_shards.get(&member, &at).await? {
-                            Some((shard, _)) => shard.range,
-                            None => return self.newest_ranges().await,
-                        },
-                    };
-                let end = range.end.clone();
+            // Go from shard to shard, until the span ends.
+            let mut next_key = Some(span.start.clone());
+            while let Some(key) = next_key {
+                let Some(range) = self.range_containing(&host.context, &key).await? else {
+                    return self.newest_ranges().await;
+                };
+                let is_before_end = |key: &Bytes| span.end.as_ref().is_none_or(|end| key < end);
+                next_key = range.end.clone().filter(is_before_end);
                 if shard_ranges.last() != Some(&range) {
                     shard_ranges.push(range);
                 }
-                match end {
-                    Some(end) if span.end.as_ref().is_none_or(|wanted| end < *wanted) => at = end,
-                    _ => break,
-                }
             }
         }
+
         shard_ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start));
         shard_ranges.dedup();
         Ok(shard_ranges)
+    }
+
+    /// Returns the range of a key's shard, from this node's replica or from the cached catalogue.
+    async fn range_containing(
+        &self,
+        context: &NodeContext,
+        key: &[u8],
+    ) -> Result<Option<KeyRange>> {
+        if let Some(replica) = context.replicas().containing(key) {
+            return Ok(Some(replica.group().state().descriptor.range.clone()));
+        }
+        let cached = self.other_shards.get(context, key).await?;
+        Ok(cached.map(|cached| cached.shard.range))
     }
 
     /// Returns the ranges of all shards. Call this after a shard has refused a key. Unlike
@@ -367,33 +356,35 @@ impl TxnRouter {
     ///
     /// The errors of [`shard_ranges`](Self::shard_ranges).
     pub async fn newest_ranges(&self) -> Result<Vec<KeyRange>> {
-        let member = self.member()?;
-        self.other_shards.refresh(&member).await
+        let host = self.host()?;
+        self.other_shards.refresh(&host.context).await
     }
 }
 
+/// Sends a message to one node, which may be this one.
 async fn send(
-    member: &Member,
+    host: &TxnHost,
     node: NodeId,
-    call: TxnMessage,
+    message: TxnMessage,
     timeout: Duration,
 ) -> Result<TxnReply> {
-    if node == member.record.id {
-        let span = trace::child(|| wire::span(member.replicas(), &call));
-        return wire::serve(member, call, Instant::now() + timeout)
+    let context = &host.context;
+    if node == context.record.id {
+        let span = trace::child(|| wire::span(context.replicas(), &message));
+        return wire::serve(host, message, Instant::now() + timeout)
             .instrument(span)
             .await;
     }
+
     let _timer = WaitTimer::start(WaitCause::OtherNode);
-    let replica = member.replicas().containing(&call.to);
-    let reply =
-        call.request
-            .call()
-            .send(member.multiraft(), node, &(trace::current(), call), timeout);
-    unless_replaced(
-        replica.as_ref().map(|replica| &**replica.group()),
+    let replica = context.replicas().containing(&message.to);
+    let own_group = replica.as_ref().map(|replica| &**replica.group());
+    let call = message.request.call();
+    let reply = call.send(
+        context.multiraft(),
         node,
-        reply,
-    )
-    .await
+        &(trace::current(), message),
+        timeout,
+    );
+    unless_replaced(own_group, node, reply).await
 }

@@ -82,6 +82,7 @@ pub struct RunningTxn {
     pub scheduled: Instant,
     is_committed: bool,
     has_given_up: bool,
+    /// The number of resends since the last progress. It determines the next pause.
     resends: u32,
     resend_at: Option<Instant>,
     /// The requests that are not in a list. They end with the transaction, so that they leave the queues of locks.
@@ -120,6 +121,7 @@ impl RunningTxn {
         self.is_committed && self.job.defers_cleanup
     }
 
+    /// Returns when the job must give up, or when it is stopped if it has already given up.
     fn time_limit(&self) -> Instant {
         if self.has_given_up {
             self.job.end
@@ -130,9 +132,10 @@ impl RunningTxn {
 
     /// Returns the time at which [`timer_event`](Self::timer_event) is due.
     pub fn wake_at(&self) -> Instant {
-        self.resend_at.map_or(self.time_limit(), |resend_at| {
-            resend_at.min(self.time_limit())
-        })
+        match self.resend_at {
+            Some(resend_at) => resend_at.min(self.time_limit()),
+            None => self.time_limit(),
+        }
     }
 
     /// Returns the event that is due, or `None` if the state machine's time is over.
@@ -148,40 +151,44 @@ impl RunningTxn {
 
     /// Passes an event to the state machine, and appends its actions.
     pub fn handle(&mut self, event: TxnEvent, now: Instant, actions: &mut Vec<TxnAction>) {
-        match &event {
+        self.record(&event);
+
+        // A failed assertion must not stop the other transactions. Recovery completes this one.
+        let handle = AssertUnwindSafe(|| self.job.machine.handle(event, actions));
+        let Ok(needs_resend) = catch_unwind(handle) else {
+            metrics::counter!("kvorum_command_panics_total").increment(1);
+            *actions = vec![TxnAction::Done];
+            return;
+        };
+
+        if !needs_resend {
+            self.resend_at = None;
+        } else if self.resend_at.is_none() {
+            self.resend_at = Some(now + RESEND_BACKOFF.ceiling(self.resends));
+        }
+    }
+
+    /// Updates the time limit and the backoff for an event.
+    fn record(&mut self, event: &TxnEvent) {
+        match event {
             TxnEvent::Resend => {
                 self.resend_at = None;
                 self.resends += 1;
             }
             TxnEvent::GiveUp => self.has_given_up = true,
-            // The command has already waited for the lock. Send it again soon, so that newer commands don't
-            // overtake it.
             TxnEvent::Outcome {
-                outcome: Outcome::Refused(Refusal::Locked(_)),
+                outcome: Outcome::Refused(refusal),
                 ..
-            } => self.resends = 0,
-            TxnEvent::Failed { .. }
-            | TxnEvent::Moved { .. }
-            | TxnEvent::Outcome {
-                outcome: Outcome::Refused(_),
-                ..
-            } => {}
+            } => {
+                // The command has already waited for the lock. Send it again soon, so that newer commands don't
+                // overtake it.
+                if matches!(refusal, Refusal::Locked(_)) {
+                    self.resends = 0;
+                }
+            }
+            TxnEvent::Failed { .. } | TxnEvent::Moved { .. } => {}
+            // Any other reply is progress.
             _ => self.resends = 0,
-        }
-
-        // A failed assertion must not stop the other transactions. Recovery completes this one.
-        let Ok(needs_resend) =
-            catch_unwind(AssertUnwindSafe(|| self.job.machine.handle(event, actions)))
-        else {
-            metrics::counter!("kvorum_command_panics_total").increment(1);
-            *actions = vec![TxnAction::Done];
-            return;
-        };
-        if needs_resend {
-            self.resend_at
-                .get_or_insert(now + RESEND_BACKOFF.ceiling(self.resends));
-        } else {
-            self.resend_at = None;
         }
     }
 }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::router::ShardRoute;
 use crate::cluster_map;
-use crate::member::Member;
+use crate::node_context::NodeContext;
 use kvorum_types::{KeyRange, NodeId, Result, ShardDescriptor};
 
 /// Requests still succeed after a merge, so only this limit makes the cache notice one.
@@ -18,21 +18,26 @@ const MAX_AGE: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub struct ShardCache(Mutex<CachedShards>);
 
+#[derive(Clone)]
+pub struct CachedShard {
+    pub shard: ShardDescriptor,
+    pub leader: Option<NodeId>,
+}
+
 #[derive(Default)]
 struct CachedShards {
-    /// In key order, each with its leader, or with the id 0 if the leader is unknown.
-    shards: Vec<(ShardDescriptor, NodeId)>,
+    /// In key order.
+    shards: Vec<CachedShard>,
     expires: Option<Instant>,
 }
 
 impl CachedShards {
-    fn find(&mut self, key: &[u8]) -> Option<&mut (ShardDescriptor, NodeId)> {
+    fn find(&mut self, key: &[u8]) -> Option<&mut CachedShard> {
         let after = self
             .shards
-            .partition_point(|(shard, _)| shard.range.start <= *key);
-        self.shards[..after]
-            .last_mut()
-            .filter(|(shard, _)| shard.range.contains(key))
+            .partition_point(|cached| cached.shard.range.start <= *key);
+        let last = self.shards[..after].last_mut()?;
+        last.shard.range.contains(key).then_some(last)
     }
 
     /// Returns whether the caller must refresh the cache. Meanwhile, other callers use the old entries.
@@ -47,54 +52,56 @@ impl CachedShards {
 
 impl ShardCache {
     /// Returns the shard of a key and its leader, if they are known. Both may be outdated.
-    pub async fn get(
-        &self,
-        member: &Member,
-        key: &[u8],
-    ) -> Result<Option<(ShardDescriptor, Option<NodeId>)>> {
-        if self.0.lock().begin_refresh(key, Instant::now()) {
-            self.refresh(member).await?;
+    pub async fn get(&self, context: &NodeContext, key: &[u8]) -> Result<Option<CachedShard>> {
+        let must_refresh = self.0.lock().begin_refresh(key, Instant::now());
+        if must_refresh {
+            self.refresh(context).await?;
         }
-        let found = self.0.lock().find(key).cloned();
-        Ok(found.map(|(shard, leader)| (shard, (leader != NodeId(0)).then_some(leader))))
+        Ok(self.0.lock().find(key).cloned())
     }
 
     /// Like [`get`](Self::get), but never reads the catalogue.
     pub fn known_route(&self, key: &[u8]) -> Option<ShardRoute> {
-        let mut cached = self.0.lock();
-        let (shard, leader) = cached.find(key)?;
+        let mut cache = self.0.lock();
+        let cached = cache.find(key)?;
         Some(ShardRoute {
-            shard: shard.id,
-            leader: (*leader != NodeId(0)).then_some(*leader),
+            shard: cached.shard.id,
+            leader: cached.leader,
         })
     }
 
     /// Reads the catalogue, and returns the ranges of all shards.
-    pub async fn refresh(&self, member: &Member) -> Result<Vec<KeyRange>> {
-        let mut shards = cluster_map::placements(member).await?;
-        let ranges = shards
-            .iter()
-            .map(|(shard, _)| shard.range.clone())
-            .collect();
-        let mut cached = self.0.lock();
-        let leaders: BTreeMap<_, _> = cached
+    pub async fn refresh(&self, context: &NodeContext) -> Result<Vec<KeyRange>> {
+        let placements = cluster_map::placements(context).await?;
+
+        let mut cache = self.0.lock();
+        let old_leaders: BTreeMap<_, _> = cache
             .shards
-            .iter()
-            .map(|(shard, leader)| (shard.id, *leader))
+            .drain(..)
+            .map(|cached| (cached.shard.id, cached.leader))
             .collect();
-        for (shard, leader) in shards.iter_mut().filter(|(_, leader)| *leader == NodeId(0)) {
-            *leader = leaders.get(&shard.id).copied().unwrap_or_default();
+        for (shard, leader) in placements {
+            // If the map names no leader, keep the node that has answered last.
+            let leader = match leader {
+                NodeId(0) => old_leaders.get(&shard.id).copied().flatten(),
+                leader => Some(leader),
+            };
+            cache.shards.push(CachedShard { shard, leader });
         }
-        cached.shards = shards;
-        Ok(ranges)
+
+        let ranges = cache.shards.iter().map(|cached| cached.shard.range.clone());
+        Ok(ranges.collect())
     }
 
     /// Records the node that has answered a request for a key, or `None` if no node has.
     pub fn record_leader(&self, key: &[u8], node: Option<NodeId>) {
-        let mut cached = self.0.lock();
-        if let Some((_, leader)) = cached.find(key) {
-            *leader = node.unwrap_or_default();
+        let mut cache = self.0.lock();
+        if let Some(cached) = cache.find(key) {
+            cached.leader = node;
         }
-        cached.expires = cached.expires.filter(|_| node.is_some());
+        // The shard may have moved, so the next request reads the catalogue.
+        if node.is_none() {
+            cache.expires = None;
+        }
     }
 }

@@ -53,28 +53,35 @@ impl TxnLocks {
     /// cycle. The caller must limit the time.
     pub async fn acquire(&mut self) -> Result<()> {
         for shard in self.router.shard_ranges(&self.ranges).await? {
-            let here: Vec<_> = shard
-                .overlapping(&self.ranges)
-                .iter()
+            let overlapping = shard.overlapping(&self.ranges).iter();
+            let in_shard: Vec<_> = overlapping
                 .filter_map(|range| range.intersect(&shard))
                 .collect();
-            let Some(to) = here.first().map(|range| range.start.clone()) else {
+            let Some(first) = in_shard.first() else {
                 continue;
             };
-            self.locked.insert(to.clone());
-            // After a failure, or if the shard has no room, continue without this lock.
-            while let Ok(TxnReply::LockedByOther(Some(holder))) = self
-                .router
-                .attempt(self.owner, &to, TxnRequest::Lock(here.clone()))
-                .await
-            {
-                if is_deadlock(&self.router, self.owner.unique, holder).await {
-                    break;
-                }
-                tokio::time::sleep(Backoff::URGENT.steady_delay()).await;
-            }
+
+            // Record the shard before the request, so that a cancelled request is released too.
+            self.locked.insert(first.start.clone());
+            self.acquire_in_shard(&first.start, &in_shard).await;
         }
         Ok(())
+    }
+
+    /// Waits for the locks in the shard of the key `to`. Continues without them after a failure or a deadlock, or if the
+    /// shard has no room.
+    async fn acquire_in_shard(&self, to: &Bytes, ranges: &[KeyRange]) {
+        loop {
+            let request = TxnRequest::Lock(ranges.to_vec());
+            let reply = self.router.attempt(self.owner, to, request).await;
+            let Ok(TxnReply::LockedByOther(Some(holder))) = reply else {
+                return;
+            };
+            if is_deadlock(&self.router, self.owner.unique, holder).await {
+                return;
+            }
+            tokio::time::sleep(Backoff::URGENT.steady_delay()).await;
+        }
     }
 }
 

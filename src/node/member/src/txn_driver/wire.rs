@@ -9,14 +9,13 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
-use crate::disk_monitor;
-use crate::member::Member;
+use super::host::TxnHost;
 use kvorum_health::disk_space::SpaceNeed;
 use kvorum_protocol::trace::{self, TRACE_TARGET};
 use kvorum_replica::barrier::BarrierWait;
 use kvorum_replica::command_list::ListReply;
 use kvorum_replica::local_replicas::LocalReplicas;
-use kvorum_replica::lock_waits::BlockingLock;
+use kvorum_replica::lock_waits::{BlockingLock, halfway_to};
 use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_replica::replica::Replica;
 use kvorum_replica::sequencer::AcquireResult;
@@ -130,18 +129,17 @@ impl TxnRequest {
 
     /// Returns the call that sends this request.
     pub const fn call(&self) -> PeerCall<TracedMessage, TxnReply> {
+        use TxnCommand::{Commit, CommitPrimary, Prepare};
         match self {
-            Self::Constraints | Self::SetConstraint(_) | Self::Expedite => CALL,
             Self::List(_) => LIST_CALL,
-            Self::Command {
-                command:
-                    TxnCommand::Commit { .. }
-                    | TxnCommand::Prepare { .. }
-                    | TxnCommand::CommitPrimary { .. },
-                ..
-            }
-            | Self::Lock(_) => WAITING_CALL,
-            Self::Command { .. }
+            Self::Lock(_) => WAITING_CALL,
+            Self::Command { command, .. } => match command {
+                Commit { .. } | Prepare { .. } | CommitPrimary { .. } => WAITING_CALL,
+                _ => CALL,
+            },
+            Self::Constraints
+            | Self::SetConstraint(_)
+            | Self::Expedite
             | Self::Status { .. }
             | Self::LockStatus { .. }
             | Self::Unlock
@@ -152,15 +150,19 @@ impl TxnRequest {
 }
 
 /// Answers a request from another node. After an error, the request may or may not have taken effect.
-pub async fn answer(member: Arc<Member>, (trace_parent, call): TracedMessage) -> Result<TxnReply> {
-    let span = trace_parent.map_or_else(Span::none, |parent| {
-        let span = span(member.replicas(), &call);
-        trace::set_parent(&span, &parent);
-        span
-    });
-    let deadline =
-        Instant::now() + Duration::from_millis(call.timeout_ms.min(limits::MAX_DEADLINE_MS));
-    serve(&member, call, deadline).instrument(span).await
+pub async fn answer(
+    host: Arc<TxnHost>,
+    (trace_parent, message): TracedMessage,
+) -> Result<TxnReply> {
+    let mut traced = Span::none();
+    if let Some(parent) = trace_parent {
+        traced = span(host.context.replicas(), &message);
+        trace::set_parent(&traced, &parent);
+    }
+
+    let timeout_ms = message.timeout_ms.min(limits::MAX_DEADLINE_MS);
+    let deadline = Instant::now() + Duration::from_millis(timeout_ms);
+    serve(&host, message, deadline).instrument(traced).await
 }
 
 /// Returns the span in which a shard executes a request.
@@ -177,12 +179,8 @@ pub fn span(replicas: &LocalReplicas, call: &TxnMessage) -> Span {
         | TxnRequest::WaitFor(_)
         | TxnRequest::Expedite => "shard lock",
     };
-    shard_span(
-        name,
-        replicas
-            .containing(&call.to)
-            .map(|replica| replica.group().id()),
-    )
+    let replica = replicas.containing(&call.to);
+    shard_span(name, replica.map(|replica| replica.group().id()))
 }
 
 pub fn shard_span(name: &str, shard: Option<ShardId>) -> Span {
@@ -204,106 +202,123 @@ pub fn command_name(command: &TxnCommand) -> &'static str {
 }
 
 /// Executes a request at this node's replica of the shard.
-pub async fn serve(member: &Member, call: TxnMessage, deadline: Instant) -> Result<TxnReply> {
-    let replica = member.replicas().containing(&call.to).ok_or_else(|| {
-        Error::moved(
+pub async fn serve(host: &TxnHost, message: TxnMessage, deadline: Instant) -> Result<TxnReply> {
+    let TxnMessage {
+        txn, to, request, ..
+    } = message;
+    let Some(replica) = host.context.replicas().containing(&to) else {
+        return Err(Error::moved(
             "this node has no replica of the key's shard; refresh the shard map",
             Moved::default(),
-        )
-    })?;
-    // The tombstones of a deleted range can need far more space than the disk had when the deletion was accepted.
-    if let TxnRequest::Command {
-        command:
-            TxnCommand::ResolveLocks {
-                decision: Decision::Committed { .. },
-                ..
-            },
-        ..
-    } = &call.request
-        && replica.group().state().counts.deletion_locks > 0
-    {
-        disk_monitor::admit(member, || vec![(&call.to, SpaceNeed::Temporary)]).await?;
-    }
-    match call.request {
-        TxnRequest::IsCoordinating => Ok(TxnReply::Coordinating(
-            member.large_commits.lock().contains(&call.txn),
-        )),
+        ));
+    };
+
+    match request {
+        // The commands of coordinators and recoveries.
+        TxnRequest::Command {
+            command,
+            blocked_by,
+        } => {
+            // The tombstones of a deleted range can need far more space than the disk had when the deletion was accepted.
+            if may_delete_range(&replica, &command) {
+                let needs = || vec![(&to, SpaceNeed::Temporary)];
+                host.disk.admit(&host.context, needs).await?;
+            }
+            let blocked_by = blocked_by.map(|lock| *lock);
+            match replica
+                .execute_txn(txn, command, blocked_by, deadline)
+                .await?
+            {
+                Some(outcome) => Ok(TxnReply::Outcome(outcome)),
+                None => Ok(TxnReply::LockedByOther(None)),
+            }
+        }
+        TxnRequest::List(list) => {
+            let reply = serve_list(&replica, list, deadline).await?;
+            Ok(TxnReply::List(reply))
+        }
+
+        // The questions of readers and recoveries that have found one of the transaction's locks.
+        TxnRequest::Status { primary, at } => {
+            host.driver.expedite(txn);
+            let status = replica.txn_status(&primary, txn, at, deadline).await?;
+            Ok(TxnReply::Status(status))
+        }
+        TxnRequest::LockStatus { key, at } => {
+            let window = replica.locked_at(&key, txn, at, deadline).await?;
+            Ok(TxnReply::LockStatus(window))
+        }
+        TxnRequest::IsCoordinating => {
+            let is_coordinating = host.large_commits.lock().contains(&txn);
+            Ok(TxnReply::Coordinating(is_coordinating))
+        }
+        TxnRequest::Expedite => {
+            replica.check_leads()?;
+            host.driver.expedite(txn);
+            Ok(TxnReply::Done)
+        }
+
+        // Unreplicated locks.
+        TxnRequest::Lock(ranges) => lock_ranges(&replica, txn, ranges, deadline).await,
+        TxnRequest::Unlock => {
+            replica.unreplicated_locks.release(txn.unique);
+            replica.check_leads()?;
+            Ok(TxnReply::Done)
+        }
+        TxnRequest::WaitFor(holder) => {
+            replica.check_leads()?;
+            let mut waits = replica.waits.lock();
+            if waits.try_wait(txn.unique, holder, Instant::now()) {
+                Ok(TxnReply::Done)
+            } else {
+                Ok(TxnReply::Deadlock)
+            }
+        }
+
+        // Write constraints.
         TxnRequest::Constraints => {
             replica
                 .confirm_leadership(BarrierWait::default(), deadline)
                 .await?;
-            let (state, _) = replica
-                .group()
-                .replica()
-                .state_and_view(|range| range.contains(&call.to))?;
+            let data = replica.group().replica();
+            let (state, _) = data.state_and_view(|range| range.contains(&to))?;
             Ok(TxnReply::Constraints(state.constraints.clone()))
         }
         TxnRequest::SetConstraint(constraint) => {
-            Box::pin(replica.execute(call.txn, &Operation::SetConstraint(constraint), deadline))
-                .await
-                .map(TxnReply::Outcome)
+            let operation = Operation::SetConstraint(constraint);
+            let outcome = Box::pin(replica.execute(txn, &operation, deadline)).await?;
+            Ok(TxnReply::Outcome(outcome))
         }
-        TxnRequest::Command {
-            command,
-            blocked_by,
-        } => Ok(replica
-            .execute_txn(call.txn, command, blocked_by.map(|lock| *lock), deadline)
-            .await?
-            .map_or(TxnReply::LockedByOther(None), TxnReply::Outcome)),
-        TxnRequest::List(list) => serve_list(&replica, list, deadline)
-            .await
-            .map(TxnReply::List),
-        TxnRequest::Expedite => {
-            replica.check_leads()?;
-            member.txn_driver.expedite(call.txn);
-            Ok(TxnReply::Done)
-        }
-        TxnRequest::Lock(ranges) => {
-            replica.check_leads()?;
-            let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
-            Ok(
-                match replica
-                    .unreplicated_locks
-                    .lock_ranges(call.txn.unique, ranges, until)
-                    .await
-                {
-                    AcquireResult::Granted | AcquireResult::Provisional(_) => TxnReply::Done,
-                    AcquireResult::BlockedBy(holder) => TxnReply::LockedByOther(Some(holder)),
-                    AcquireResult::TableFull | AcquireResult::Released => {
-                        TxnReply::LockedByOther(None)
-                    }
-                },
-            )
-        }
-        TxnRequest::WaitFor(holder) => {
-            replica.check_leads()?;
-            let may_wait = replica
-                .waits
-                .lock()
-                .try_wait(call.txn.unique, holder, Instant::now());
-            Ok(if may_wait {
-                TxnReply::Done
-            } else {
-                TxnReply::Deadlock
-            })
-        }
-        TxnRequest::Unlock => {
-            replica.unreplicated_locks.release(call.txn.unique);
-            replica.check_leads().map(|()| TxnReply::Done)
-        }
-        TxnRequest::Status { primary, at } => {
-            // A reader has found one of the transaction's locks.
-            member.txn_driver.expedite(call.txn);
-            replica
-                .txn_status(&primary, call.txn, at, deadline)
-                .await
-                .map(TxnReply::Status)
-        }
-        TxnRequest::LockStatus { key, at } => replica
-            .locked_at(&key, call.txn, at, deadline)
-            .await
-            .map(TxnReply::LockStatus),
     }
+}
+
+/// Whether a command may turn the lock on a deleted range into tombstones.
+fn may_delete_range(replica: &Replica, command: &TxnCommand) -> bool {
+    let TxnCommand::ResolveLocks { decision, .. } = command else {
+        return false;
+    };
+    matches!(decision, Decision::Committed { .. })
+        && replica.group().state().counts.deletion_locks > 0
+}
+
+/// Waits for unreplicated locks for half of the time, so that the reply arrives before the deadline.
+async fn lock_ranges(
+    replica: &Replica,
+    txn: TxnId,
+    ranges: Vec<KeyRange>,
+    deadline: Instant,
+) -> Result<TxnReply> {
+    replica.check_leads()?;
+    let locks = &replica.unreplicated_locks;
+    let reply = match locks
+        .lock_ranges(txn.unique, ranges, halfway_to(deadline))
+        .await
+    {
+        AcquireResult::Granted | AcquireResult::Provisional(_) => TxnReply::Done,
+        AcquireResult::BlockedBy(holder) => TxnReply::LockedByOther(Some(holder)),
+        AcquireResult::TableFull | AcquireResult::Released => TxnReply::LockedByOther(None),
+    };
+    Ok(reply)
 }
 
 /// Executes a list at a replica. Each item that is part of a trace gets a span for the time of the whole list.

@@ -46,7 +46,11 @@ pub(crate) enum ReadKeys<'k> {
 
 /// Reads a key, and returns the function that passes the result to the caller.
 type ColdRead = Box<dyn FnOnce(&ReadViews<'_>) -> Box<dyn FnOnce() + Send> + Send>;
-type ColdGet = (Option<ReplicaKey>, ColdRead);
+struct ColdGet {
+    /// Set if the get reads the newest version, and can therefore share a view with others.
+    latest: Option<ReplicaKey>,
+    read: ColdRead,
+}
 
 pub struct KeyReads {
     /// The node's runtime. A caller of an embedded store may use another one, which can stop before the queue is emptied.
@@ -64,19 +68,15 @@ pub struct KeyReads {
 
 impl Default for KeyReads {
     fn default() -> Self {
-        let (queue, misses, skipped) = Default::default();
-        let slots = Arc::new(Semaphore::new(SLOTS));
-        let cache_hits = metrics::counter!("kvorum_cache_hits_total");
-        let cache_misses = metrics::counter!("kvorum_cache_misses_total");
         Self {
             runtime: Handle::current(),
             limits: ReadLimits::default(),
-            queue,
-            slots,
-            misses,
-            skipped,
-            cache_hits,
-            cache_misses,
+            queue: Mutex::default(),
+            slots: Arc::new(Semaphore::new(SLOTS)),
+            misses: AtomicUsize::default(),
+            skipped: AtomicUsize::default(),
+            cache_hits: metrics::counter!("kvorum_cache_hits_total"),
+            cache_misses: metrics::counter!("kvorum_cache_misses_total"),
         }
     }
 }
@@ -116,28 +116,25 @@ impl KeyReads {
         }
     }
 
+    /// Reads one key from memory. Returns `None` after a miss, and for most gets while misses are frequent.
     fn try_memory<T>(&self, read: impl FnOnce(&ReadViews<'_>) -> Result<T>) -> Option<Result<T>> {
         let misses = self.misses.load(Ordering::Relaxed);
-        if misses == MAX_MISSES
-            && !self
-                .skipped
-                .fetch_add(1, Ordering::Relaxed)
-                .is_multiple_of(GETS_PER_TRY)
-        {
-            return None;
+        if misses == MAX_MISSES {
+            let skipped = self.skipped.fetch_add(1, Ordering::Relaxed);
+            if !skipped.is_multiple_of(GETS_PER_TRY) {
+                return None;
+            }
         }
+
         let result = read_cached(read);
-        let counter = if result.is_some() {
-            &self.cache_hits
-        } else {
-            &self.cache_misses
-        };
-        counter.increment(1);
         let updated = if result.is_some() {
+            self.cache_hits.increment(1);
             misses.saturating_sub(MISSES_PER_HIT)
         } else {
+            self.cache_misses.increment(1);
             MAX_MISSES.min(misses + 1)
         };
+
         // Gets on several cores would slow each other down if each of them wrote the counter.
         if updated != misses {
             self.misses.store(updated, Ordering::Relaxed);
@@ -160,19 +157,29 @@ impl KeyReads {
         let (reply, replied) = oneshot::channel();
         let cold_read: ColdRead = Box::new(move |views| {
             let result = read(views);
-            let further = (result.as_ref().map_or(0, value_bytes) / SLOT_BYTES) as u32;
-            let kept = slot
+
+            // The value waits for its caller only if there are slots for its size. Otherwise, it is dropped.
+            let further_slots = (result.as_ref().map_or(0, value_bytes) / SLOT_BYTES) as u32;
+            let slots = slot
                 .semaphore()
                 .clone()
-                .try_acquire_many_owned(further)
-                .map(|slots| (result, slots));
+                .try_acquire_many_owned(further_slots);
+            let kept = slots.ok().map(|slots| (result, slots));
+
             // Sending fails only if the caller has been cancelled.
             Box::new(move || drop(reply.send((kept, read, slot))))
         });
-        self.enqueue((latest, cold_read));
+        self.enqueue(ColdGet {
+            latest,
+            read: cold_read,
+        });
+
         let aborted = |_| Error::unavailable("the read was aborted; try again");
         let (kept, read, _slot) = replied.await.map_err(aborted)?;
-        kept.map_or_else(|_| read(&own_view()), |(result, _slots)| result)
+        match kept {
+            Some((result, _slots)) => result,
+            None => read(&own_view()),
+        }
     }
 
     fn enqueue(self: &Arc<Self>, get: ColdGet) {
@@ -187,18 +194,20 @@ impl KeyReads {
 
     async fn run_queued(self: Arc<Self>) {
         let mut gets = std::mem::take(&mut *self.queue.lock()).into_iter();
-        let count = gets.len();
-        let per_thread = MAX_GROUP_GETS.min(count.div_ceil(THREADS_PER_BURST));
-        let groups = (0..count)
-            .step_by(per_thread)
-            .map(|_| gets.by_ref().take(per_thread).collect());
-        join_all(groups.map(|gets| self.run_group(gets))).await;
+        let per_thread = MAX_GROUP_GETS.min(gets.len().div_ceil(THREADS_PER_BURST));
+        let mut groups = Vec::new();
+        while gets.len() > 0 {
+            let group = gets.by_ref().take(per_thread).collect();
+            groups.push(self.run_group(group));
+        }
+        join_all(groups).await;
     }
 
     /// Wakes the callers together, so that their replies can share a message.
     async fn run_group(&self, gets: Vec<ColdGet>) {
         let read = || {
-            let (keys, reads): (Vec<_>, Vec<_>) = gets.into_iter().unzip();
+            let (keys, reads): (Vec<_>, Vec<_>) =
+                gets.into_iter().map(|get| (get.latest, get.read)).unzip();
             let views = ReadViews::shared(keys.iter().flatten());
             let replies: Vec<_> = reads.into_iter().map(|read| read(&views)).collect();
             Ok(replies)
@@ -213,9 +222,12 @@ impl KeyReads {
     }
 }
 
+/// Returns `None` if the read needs a row that is not in memory.
 fn read_cached<T>(read: impl FnOnce(&ReadViews<'_>) -> Result<T>) -> Option<Result<T>> {
-    Some(read(&ReadViews::separate(ReadTier::Memory)))
-        .filter(|result| !result.as_ref().is_err_and(is_not_cached))
+    match read(&ReadViews::separate(ReadTier::Memory)) {
+        Err(error) if is_not_cached(&error) => None,
+        result => Some(result),
+    }
 }
 
 #[cfg(test)]

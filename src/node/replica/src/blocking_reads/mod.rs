@@ -64,7 +64,12 @@ impl BlockingReads {
         &self,
         read: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let start = |permit| task::spawn_blocking(move || (timed(read), permit).0);
+        let start = |permit| {
+            task::spawn_blocking(move || {
+                let _permit = permit;
+                timed(read)
+            })
+        };
         let done = match self.0.clone().try_acquire_owned() {
             Ok(permit) => start(Ok(permit)).await,
             // Wait in another task. The caller may belong to a stream that nobody reads, and would keep the permit.

@@ -1,4 +1,4 @@
-//! The keys and ranges for which a command can wait.
+//! The keys and ranges that a command reads and writes. They determine which waiting commands it must not overtake.
 
 use bytes::Bytes;
 
@@ -13,6 +13,7 @@ pub struct AccessKind {
 }
 
 impl AccessKind {
+    /// The smallest value, at which the entries of a key begin in a sorted map.
     pub const FIRST: Self = Self {
         writes: false,
         locks: false,
@@ -44,77 +45,91 @@ impl AccessedKeys {
     }
 
     fn overlaps(&self, range: &KeyRange) -> bool {
-        let first = self
+        let first_at_start = self.keys.partition_point(|key| *key < range.start);
+        let has_key = self
             .keys
-            .get(self.keys.partition_point(|key| *key < range.start));
-        first.is_some_and(|key| range.contains(key)) || !range.overlapping(&self.ranges).is_empty()
+            .get(first_at_start)
+            .is_some_and(|key| range.contains(key));
+        has_key || !range.overlapping(&self.ranges).is_empty()
     }
 }
 
 /// The reads and the writes of a command. Both are empty for commands that end transactions or maintain the shard.
-pub struct AccessSet(pub [AccessedKeys; 2]);
+pub struct AccessSet {
+    reads: AccessedKeys,
+    writes: AccessedKeys,
+}
 
 impl AccessSet {
     pub fn of(operation: &Operation) -> Self {
-        let (read, written) = match operation {
-            Operation::Batch {
-                then, otherwise, ..
-            } => {
-                let writes = then.iter().chain(otherwise).filter(|step| !step.is_get());
-                (operation.keys(), writes.map(BatchStep::key).collect())
-            }
-            Operation::Expire { keys, .. } => (Vec::new(), keys.iter().collect()),
-            _ => (
-                operation
-                    .txn_part()
-                    .iter()
-                    .flat_map(|part| &part.reads)
-                    .collect(),
-                operation.written_keys(),
-            ),
-        };
-        let deletions = operation.txn_part().map_or(&[][..], |part| &part.deletions);
         let locks = matches!(operation, Operation::Txn(TxnCommand::Prepare { .. }));
-        Self([
-            AccessedKeys::new(
-                AccessKind {
-                    writes: false,
-                    locks,
-                },
-                read,
-                operation.read_ranges(),
-            ),
-            AccessedKeys::new(
-                AccessKind {
-                    writes: true,
-                    locks,
-                },
-                written,
-                deletions,
-            ),
-        ])
+        let read = AccessKind {
+            writes: false,
+            locks,
+        };
+        let write = AccessKind {
+            writes: true,
+            locks,
+        };
+        let deletions: &[KeyRange] = match operation.txn_part() {
+            Some(part) => &part.deletions,
+            None => &[],
+        };
+        Self {
+            reads: AccessedKeys::new(read, read_keys(operation), operation.read_ranges()),
+            writes: AccessedKeys::new(write, written_keys(operation), deletions),
+        }
+    }
+
+    /// Returns the reads and the writes.
+    pub fn parts(&self) -> [&AccessedKeys; 2] {
+        [&self.reads, &self.writes]
     }
 
     /// Returns each key with its kind of access.
     pub fn keys(&self) -> impl Iterator<Item = (Bytes, AccessKind)> {
-        self.0
-            .iter()
-            .flat_map(|accessed| accessed.keys.iter().map(|key| (key.clone(), accessed.kind)))
+        let parts = self.parts().into_iter();
+        parts.flat_map(|part| part.keys.iter().map(|key| (key.clone(), part.kind)))
     }
 
     pub fn has_ranges(&self) -> bool {
-        self.0.iter().any(|accessed| !accessed.ranges.is_empty())
+        !self.reads.ranges.is_empty() || !self.writes.ranges.is_empty()
     }
 
     pub fn conflicts_with_ranges_of(&self, other: &Self) -> bool {
-        self.0.iter().any(|own| {
-            let conflicting = other
-                .0
-                .iter()
-                .filter(|theirs| own.kind.conflicts_with(theirs.kind));
-            conflicting
-                .flat_map(|theirs| &theirs.ranges)
-                .any(|range| own.overlaps(range))
-        })
+        for own in self.parts() {
+            for theirs in other.parts() {
+                if own.kind.conflicts_with(theirs.kind)
+                    && theirs.ranges.iter().any(|range| own.overlaps(range))
+                {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+}
+
+fn read_keys(operation: &Operation) -> Vec<&Bytes> {
+    if let Operation::Batch { .. } = operation {
+        return operation.keys();
+    }
+    match operation.txn_part() {
+        Some(part) => part.reads.iter().collect(),
+        None => Vec::new(),
+    }
+}
+
+fn written_keys(operation: &Operation) -> Vec<&Bytes> {
+    match operation {
+        // Either branch may be executed.
+        Operation::Batch {
+            then, otherwise, ..
+        } => {
+            let writes = then.iter().chain(otherwise).filter(|step| !step.is_get());
+            writes.map(BatchStep::key).collect()
+        }
+        Operation::Expire { keys, .. } => keys.iter().collect(),
+        _ => operation.written_keys(),
     }
 }

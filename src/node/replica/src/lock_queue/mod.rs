@@ -26,7 +26,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use access::{AccessKind, AccessSet};
+use access::{AccessKind, AccessSet, AccessedKeys};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Operation, RequestId, TxnId};
 
@@ -59,8 +59,11 @@ struct Place {
 #[derive(Default)]
 struct Queue {
     places: BTreeMap<Rank, Place>,
+    /// The commands that use each key in each way.
     by_key: BTreeMap<(Bytes, AccessKind), BTreeSet<Rank>>,
+    /// The commands that use ranges. They have no index by key, so a search checks each of them.
     with_ranges: BTreeSet<Rank>,
+    /// The commands that wait for each transaction.
     by_holder: BTreeMap<TxnId, BTreeSet<Rank>>,
     arrivals: u64,
 }
@@ -93,6 +96,7 @@ impl LockQueue {
         let access = AccessSet::of(operation);
         let mut queue = self.0.lock();
         let rank = queue.next_rank(id);
+        // Without a conflicting command before it, the new one doesn't join.
         queue.predecessor(rank, id, &access)?;
         queue.insert(rank, Place::new(id, access));
         Some(LockWaiter { queue: self, rank })
@@ -110,22 +114,19 @@ impl LockQueue {
     /// Wakes the commands of a transaction that was aborted in this shard. Must be called after the shard has
     /// applied the abort. The commands are then refused because of the abort, and don't delay the others.
     pub fn wake_aborted(&self, aborted: TxnId) {
-        self.0
-            .lock()
-            .places
-            .values_mut()
-            .filter(|place| place.id == aborted)
-            .for_each(Place::skip_queue);
+        for place in self.0.lock().places.values_mut() {
+            if place.id == aborted {
+                place.skip_queue();
+            }
+        }
     }
 
     /// Wakes all commands. Must be called after a split, because the new shard may contain the locks for
     /// which they wait.
     pub fn wake_all(&self) {
-        self.0
-            .lock()
-            .places
-            .values_mut()
-            .for_each(Place::skip_queue);
+        for place in self.0.lock().places.values_mut() {
+            place.skip_queue();
+        }
     }
 }
 
@@ -146,12 +147,15 @@ impl Place {
         self.wake.cancel();
     }
 
+    /// Ends the previous wait, and returns the token for a new one.
     fn begin_wait(&mut self) -> CancellationToken {
-        std::mem::take(&mut self.wake).cancel();
+        self.wake.cancel();
+        self.wake = CancellationToken::new();
         self.wake.clone()
     }
 
     fn add_follower(&mut self, wake: CancellationToken) {
+        // Remove the waits that have ended before the vector would grow.
         if self.followers.len() == self.followers.capacity() {
             self.followers.retain(|follower| !follower.is_cancelled());
         }
@@ -206,10 +210,9 @@ impl Queue {
         }
         self.with_ranges.remove(&rank);
         place.wake.cancel();
-        place
-            .followers
-            .drain(..)
-            .for_each(|follower| follower.cancel());
+        for follower in place.followers.drain(..) {
+            follower.cancel();
+        }
         place
     }
 
@@ -225,28 +228,43 @@ impl Queue {
     /// Returns the last conflicting command before `rank`. Commands with the same id belong to the same transaction, so
     /// they must not wait for each other.
     fn predecessor(&self, rank: Rank, id: RequestId, access: &AccessSet) -> Option<Rank> {
-        let is_other = |other: &&Rank| self.places[*other].id != id;
-        let from = |key: &Bytes| self.by_key.range((key.clone(), AccessKind::FIRST)..);
-        let by_key = access.0.iter().flat_map(|own| {
-            let at_keys = own
-                .keys
-                .iter()
-                .flat_map(|key| from(key).take_while(move |((other, _), _)| other == key));
-            let in_ranges = own.ranges.iter().flat_map(|range| {
-                from(&range.start).take_while(|((key, _), _)| range.contains(key))
-            });
-            let conflicting = at_keys
-                .chain(in_ranges)
-                .filter(|((_, kind), _)| own.kind.conflicts_with(*kind));
-            conflicting.filter_map(|(_, ranks)| ranks.range(..rank).rfind(is_other))
-        });
+        let mut last = None;
+
+        // The commands that name a key which this one uses.
+        for own in access.parts() {
+            for ranks in self.conflicting_by_key(own) {
+                let mut earlier = ranks.range(..rank);
+                last = last.max(earlier.rfind(|other| self.places[*other].id != id));
+            }
+        }
+
+        // The commands with a range that overlaps this one's keys or ranges.
         let conflicts = |other: &&Rank| {
-            is_other(other) && access.conflicts_with_ranges_of(&self.places[*other].access)
+            let other = &self.places[*other];
+            other.id != id && access.conflicts_with_ranges_of(&other.access)
         };
-        by_key
-            .chain(self.with_ranges.range(..rank).rfind(conflicts))
-            .max()
+        last.max(self.with_ranges.range(..rank).rfind(conflicts))
             .copied()
+    }
+
+    /// Returns the entries of `by_key` that conflict with the keys and ranges in `own`.
+    fn conflicting_by_key<'q>(
+        &'q self,
+        own: &'q AccessedKeys,
+    ) -> impl Iterator<Item = &'q BTreeSet<Rank>> {
+        let entries_from = move |key: &Bytes| self.by_key.range((key.clone(), AccessKind::FIRST)..);
+        let at_keys = own
+            .keys
+            .iter()
+            .flat_map(move |key| entries_from(key).take_while(move |((other, _), _)| other == key));
+        let in_ranges = own.ranges.iter().flat_map(move |range| {
+            entries_from(&range.start).take_while(move |((key, _), _)| range.contains(key))
+        });
+
+        at_keys
+            .chain(in_ranges)
+            .filter(move |((_, kind), _)| own.kind.conflicts_with(*kind))
+            .map(|(_, ranks)| ranks)
     }
 }
 
@@ -254,11 +272,14 @@ impl LockWaiter<'_> {
     /// Returns a token that is cancelled when `holder` ends. The caller must then check that the lock still exists,
     /// because it may have been released before this call.
     pub fn wait_for_holder(&mut self, holder: TxnId) -> CancellationToken {
-        self.move_to(self.rank.max(Rank {
+        // A command moves behind a younger holder, and keeps its rank behind an older one.
+        let behind_holder = Rank {
             id: holder,
             is_behind_holder: true,
             ..self.rank
-        }));
+        };
+        self.move_to(self.rank.max(behind_holder));
+
         let mut queue = self.queue.0.lock();
         queue.set_holder(self.rank, Some(holder));
         let place = queue.place(self.rank);
@@ -295,13 +316,9 @@ impl LockWaiter<'_> {
     }
 
     pub fn has_followers(&self) -> bool {
-        self.queue
-            .0
-            .lock()
-            .place(self.rank)
-            .followers
-            .iter()
-            .any(|follower| !follower.is_cancelled())
+        let mut queue = self.queue.0.lock();
+        let followers = &queue.place(self.rank).followers;
+        followers.iter().any(|follower| !follower.is_cancelled())
     }
 
     fn move_to(&mut self, rank: Rank) {

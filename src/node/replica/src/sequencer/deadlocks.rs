@@ -36,22 +36,11 @@ pub struct WaitForGraph {
 impl WaitForGraph {
     /// Replaces the wait of `waiter`. Returns false, and only removes its old wait, if the new one closes a cycle.
     pub fn try_wait(&mut self, waiter: u128, holder: u128, now: Instant) -> bool {
-        let age = now - *self.period_start.get_or_insert(now);
-        if age >= PERIOD || self.current.len() >= MAX_WAITS {
-            let previous = if age < 2 * PERIOD {
-                std::mem::take(&mut self.current)
-            } else {
-                HashMap::new()
-            };
-            *self = Self {
-                current: HashMap::new(),
-                previous,
-                period_start: Some(now),
-            };
-        }
+        self.forget_old_waits(now);
         self.current.remove(&waiter);
         self.previous.remove(&waiter);
-        // The graph has no cycles, so this path ends.
+
+        // Follow the waits from the holder. The graph has no cycles, so this path ends.
         let next = |txn: &u128| {
             self.current
                 .get(txn)
@@ -63,6 +52,20 @@ impl WaitForGraph {
         }
         self.current.insert(waiter, holder);
         true
+    }
+
+    /// Begins a new period if the current one is over. Only the waits of the period before it are kept.
+    fn forget_old_waits(&mut self, now: Instant) {
+        let age = now - *self.period_start.get_or_insert(now);
+        if age < PERIOD && self.current.len() < MAX_WAITS {
+            return;
+        }
+
+        self.previous = std::mem::take(&mut self.current);
+        if age >= 2 * PERIOD {
+            self.previous = HashMap::new();
+        }
+        self.period_start = Some(now);
     }
 }
 

@@ -146,6 +146,15 @@ pub struct EndedTxn {
     pub is_aborted: bool,
 }
 
+/// Whether the results of a batch without an entry can be released.
+enum ReadCheck {
+    Valid,
+    /// The batch may have read rows that were never applied.
+    PreviousInvalid,
+    NotLeader,
+    NoQuorum,
+}
+
 /// An evaluated batch whose results can't be released yet.
 pub struct InFlightBatch {
     pub group: Arc<Group>,
@@ -177,6 +186,7 @@ impl InFlightBatch {
                 guard.complete(BatchOutcome::Known);
                 self.release();
             }
+            // The entry was evaluated on a state that the replica never reached.
             Ok(ApplyResponse::Ignored) => {
                 guard.complete(BatchOutcome::Known);
                 self.evaluate_again();
@@ -198,35 +208,38 @@ impl InFlightBatch {
 
     /// Sends the results of a batch without an entry to the callers. `previous` belongs to the batch before it.
     pub async fn complete_read(mut self, previous: Option<BatchValidity>) {
-        let confirm = async {
-            if let Some(previous) = previous
-                && !*previous.wait().await
-            {
-                return None;
-            }
-            Some(
-                self.group
-                    .ensure_leader()
-                    .await
-                    .is_ok_and(|point| point.token == self.token),
-            )
+        let check = tokio::select! {
+            check = self.check_read(previous) => check,
+            () = QuorumCheck::wait_until_lost(&self.group) => ReadCheck::NoQuorum,
         };
-        let is_confirmed = tokio::select! {
-            is_confirmed = confirm => is_confirmed,
-            () = QuorumCheck::wait_until_lost(&self.group) => return self.fail(&quorum_error(&self.group)),
-        };
-        match is_confirmed {
-            Some(true) => self.release(),
-            Some(false) => self.fail(&not_leader(&self.group, None)),
-            None => self.evaluate_again(),
+        match check {
+            ReadCheck::Valid => self.release(),
+            ReadCheck::PreviousInvalid => self.evaluate_again(),
+            ReadCheck::NotLeader => self.fail(&not_leader(&self.group, None)),
+            ReadCheck::NoQuorum => self.fail(&quorum_error(&self.group)),
         }
     }
 
+    async fn check_read(&self, previous: Option<BatchValidity>) -> ReadCheck {
+        if let Some(previous) = previous
+            && !*previous.wait().await
+        {
+            return ReadCheck::PreviousInvalid;
+        }
+        match self.group.ensure_leader().await {
+            Ok(point) if point.token == self.token => ReadCheck::Valid,
+            _ => ReadCheck::NotLeader,
+        }
+    }
+
+    /// Wakes the commands that have waited for this batch, and sends its results.
     fn release(mut self) {
         self.slot.is_valid = true;
         if let Some(timestamps) = self.unconfirmed {
             timestamps.confirm();
         }
+
+        // After a split or a freeze, the locks for which commands wait may be in another shard.
         let has_moved_keys = |(_, result): &(_, CommandResult)| {
             matches!(
                 result,
@@ -242,6 +255,7 @@ impl InFlightBatch {
         for ended in &self.ended_txns {
             self.locks.release(ended.txn);
         }
+
         drop(self.slot);
         for (caller, result) in self.results {
             caller.reply(Ok(result));

@@ -9,6 +9,9 @@
 //! Batches are proposed in the order of their timestamps, and only in the leader term in which the timestamps
 //! were requested. So the timestamps in a shard's log are strictly increasing, even when the leader changes.
 //!
+//! A command's *budget* limits the rows that it may read and write. Most commands have the *small* budget. One that
+//! exceeds its budget is evaluated again with a larger one.
+//!
 //! The sequencer does a limited amount of work for each command. The caller's task waits for everything else: for
 //! the memory of a large command, and for the validation of long ranges.
 
@@ -37,7 +40,7 @@ use crate::wait_times::{WaitCause, WaitTimer};
 pub use deadlocks::WaitForGraph;
 pub use in_flight::Pipeline;
 pub(crate) use in_flight::{leader_token, not_leader};
-use kvorum_memory::{CallMemory, Purpose};
+use kvorum_memory::{CallMemory, Purpose, Reservation};
 use kvorum_multiraft::Group;
 use kvorum_platform::ByteSemaphore;
 use kvorum_shard::{CommandBudget, CommandResult, RangeValidation, ShardCommand};
@@ -122,17 +125,10 @@ impl Sequencer {
     /// evaluation has failed.
     pub async fn execute(&self, submission: Submission<'_>, deadline: Instant) -> Result<Outcome> {
         let _timer = WaitTimer::start(WaitCause::Replication);
-        // Most commands need one attempt. The future of further attempts is large, so it is boxed.
-        let further = match self
-            .attempt(
-                submission,
-                initial_budget(submission.operation),
-                None,
-                deadline,
-            )
-            .await?
-        {
+        let budget = initial_budget(submission.operation);
+        let further = match self.attempt(submission, budget, None, deadline).await? {
             CommandResult::Outcome(outcome) => return Ok(outcome),
+            // Most commands need one attempt. The future of further attempts is large, so it is boxed.
             result => Box::pin(self.attempt_again(submission, result, deadline)),
         };
         further.await
@@ -179,26 +175,24 @@ impl Sequencer {
         loop {
             match result {
                 CommandResult::Outcome(outcome) => {
-                    validation_permit
-                        .into_iter()
-                        .for_each(ValidationPermit::end);
+                    if let Some(permit) = validation_permit {
+                        permit.end();
+                    }
                     return Ok(outcome);
                 }
                 CommandResult::Failed(error) => return Err(error),
                 CommandResult::Deferred => {}
                 CommandResult::NeedsLargerBudget => budget = budget.larger(),
+                // The next attempt registers a new validation with the evaluator. Only then can its ranges be read.
                 CommandResult::NeedsRangeValidation => match &validation_permit {
                     None => {
-                        validation_permit =
-                            Some(self.validations.begin(id, operation, deadline).await?)
+                        let permit = self.validations.begin(id, operation, deadline).await?;
+                        validation_permit = Some(permit);
                     }
-                    Some(validation_permit) => {
-                        self.validations
-                            .read_all(validation_permit, deadline)
-                            .await?
-                    }
+                    Some(permit) => self.validations.read_all(permit, deadline).await?,
                 },
             }
+
             let validation = validation_permit.as_ref().map(ValidationPermit::validation);
             result = self
                 .attempt(submission, budget, validation, deadline)
@@ -226,24 +220,16 @@ impl Sequencer {
             operation,
             may_wait_for_younger,
         } = submission;
+        // A large command waits for its memory here, so that the sequencer's task never does.
         let mut _outcome_memory = None;
         let mut rows = None;
         if !budget.is_small() {
-            // The gate has reserved the results of batches. A compare-and-swap rarely returns a large value.
-            if matches!(operation, Operation::CompareAndSwap { .. }) {
-                let call = CallMemory::current();
-                let size_bytes = budget.returned_bytes.min(limits::MAX_VALUE_BYTES);
-                _outcome_memory = Some(
-                    Box::pin(call.reserve_within(Purpose::Results, size_bytes, MEMORY_TIMEOUT))
-                        .await?,
-                );
-            }
-            let permit = Box::pin(timeout_at(
-                deadline,
-                self.row_allowance.acquire(budget.written_bytes as u64),
-            ));
-            rows = Some(permit.await.map_err(|_| too_many_rows())?);
+            _outcome_memory = Box::pin(reserve_outcome(operation, budget)).await?;
+            let permit = self.row_allowance.acquire(budget.written_bytes as u64);
+            let permit = Box::pin(timeout_at(deadline, permit)).await;
+            rows = Some(permit.map_err(|_| too_many_rows())?);
         }
+
         let slot = match self.queue.try_reserve() {
             Ok(slot) => slot,
             Err(_) => Box::pin(self.wait_for_capacity(deadline)).await?,
@@ -260,9 +246,27 @@ impl Sequencer {
         };
         let (queued, mut pending) = QueuedCommand::new(command, deadline, rows);
         slot.send(Submitted::Single(queued));
+
         let received = timeout_at(deadline, &mut pending.receiver).await;
         pending.result(received)
     }
+}
+
+/// Reserves the memory for the value that a compare-and-swap returns. The value is rarely large, so its request has
+/// reserved nothing in advance, unlike that of a batch.
+async fn reserve_outcome(
+    operation: &Operation,
+    budget: CommandBudget,
+) -> Result<Option<Reservation>> {
+    if !matches!(operation, Operation::CompareAndSwap { .. }) {
+        return Ok(None);
+    }
+    let size_bytes = budget.returned_bytes.min(limits::MAX_VALUE_BYTES);
+    let call = CallMemory::current();
+    let memory = call
+        .reserve_within(Purpose::Results, size_bytes, MEMORY_TIMEOUT)
+        .await?;
+    Ok(Some(memory))
 }
 
 /// The simulation makes the first budget tiny, so that small commands also need validations and further attempts.

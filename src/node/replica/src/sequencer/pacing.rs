@@ -49,13 +49,14 @@ impl BatchPacing {
 
     /// Like [`new`](Self::new), for batches that need `count` round trips in a row.
     pub fn with_round_trips(round_trip: Option<Duration>, count: u32) -> Self {
-        round_trip
-            .filter(|delay| *delay >= DISTANT_ROUND_TRIP)
-            .map_or(Self::NEAR, |round_trip| Self {
+        match round_trip {
+            Some(round_trip) if round_trip >= DISTANT_ROUND_TRIP => Self {
                 network_delay: round_trip * count,
                 max_batches: (2 * BATCHES_PER_ROUND_TRIP * count) as usize,
                 min_spacing: round_trip / BATCHES_PER_ROUND_TRIP,
-            })
+            },
+            _ => Self::NEAR,
+        }
     }
 
     /// Returns the time at which a batch of `waiting` commands should begin, or `None` if a batch in flight must end first.
@@ -73,13 +74,16 @@ impl BatchPacing {
         {
             return None;
         }
+        let Some(previous) = previous else {
+            return Some(now);
+        };
+        if waiting >= ENOUGH_COMMANDS {
+            return Some(now);
+        }
+
+        // Collect commands while the replicas do the first half of their work on the previous batch.
         let work = pipeline.last_duration.saturating_sub(self.network_delay);
-        let spacing = self.min_spacing.max(work / 2);
-        Some(
-            previous
-                .filter(|_| waiting < ENOUGH_COMMANDS)
-                .map_or(now, |began| began + spacing),
-        )
+        Some(previous + self.min_spacing.max(work / 2))
     }
 }
 

@@ -22,7 +22,7 @@ const MAX_REQUESTS_BYTES: usize = 2 * 1024 * 1024;
 /// A batch takes no more large commands once their budgets for written rows have this size.
 const MAX_BUDGETS_BYTES: usize = 16 * 1024 * 1024;
 
-/// A command is large, and passes through three queues.
+/// Boxed, because the struct is large, and is moved through three queues.
 pub type BoxedCommand = Box<ShardCommand>;
 
 pub struct QueuedCommand {
@@ -44,13 +44,11 @@ impl QueuedCommand {
             _rows: rows,
         };
         let caller = CommandCaller { deadline, reply_to };
-        (
-            Self {
-                command: Box::new(command),
-                caller,
-            },
-            PendingResult { receiver, claimed },
-        )
+        let queued = Self {
+            command: Box::new(command),
+            caller,
+        };
+        (queued, PendingResult { receiver, claimed })
     }
 
     /// Returns commands that share one reply. It is sent when each of them has a result, or was dropped.
@@ -115,6 +113,7 @@ impl PendingResult {
     ) -> Result<CommandResult> {
         match received {
             Ok(Ok(result)) => result,
+            // If this side claims the command first, no batch will execute it.
             _ if !self.claimed.swap(true, Ordering::AcqRel) => Err(not_proposed()),
             Ok(Err(_)) => Err(Error::undetermined(
                 "the node stopped before the outcome of the command was known: the command may have taken effect",
@@ -192,16 +191,24 @@ impl CommandCaller {
     }
 }
 
-/// Claims the commands of a batch, and removes those whose callers have given up. Until then, a caller can still tell
-/// its client that nothing was done.
-pub fn claim(commands: &mut Vec<BoxedCommand>, callers: &mut Vec<CommandCaller>) {
-    let mut position = 0;
-    while position < callers.len() {
-        if !callers[position].claim() {
-            commands.remove(position);
-            callers.remove(position);
-        } else {
-            position += 1;
+/// The commands of one batch. Each has its caller at the same position.
+pub struct CommandBatch {
+    pub commands: Vec<BoxedCommand>,
+    pub callers: Vec<CommandCaller>,
+}
+
+impl CommandBatch {
+    /// Claims the commands, and removes those whose callers have given up. Until then, a caller can still tell its client that
+    /// nothing was done.
+    pub fn claim(&mut self) {
+        let mut position = 0;
+        while position < self.callers.len() {
+            if self.callers[position].claim() {
+                position += 1;
+            } else {
+                self.commands.remove(position);
+                self.callers.remove(position);
+            }
         }
     }
 }
@@ -263,17 +270,12 @@ impl WaitingCommands {
     }
 
     pub fn fail_all(&mut self, error: &Error) {
-        fail_all(
-            self.small
-                .drain(..)
-                .chain(self.large.drain(..))
-                .map(|queued| queued.caller),
-            error,
-        );
+        let all = self.small.drain(..).chain(self.large.drain(..));
+        fail_all(all.map(|queued| queued.caller), error);
     }
 
     /// Removes the commands for the next batch.
-    pub fn take_batch(&mut self, now: Instant) -> (Vec<BoxedCommand>, Vec<CommandCaller>) {
+    pub fn take_batch(&mut self, now: Instant) -> CommandBatch {
         let capacity = self.len().min(MAX_BATCH_COMMANDS);
         let mut commands = Vec::with_capacity(capacity);
         let mut callers = Vec::with_capacity(capacity);
@@ -290,16 +292,14 @@ impl WaitingCommands {
                     continue;
                 }
                 requests_bytes += command.operation.size_bytes();
-                budgets_bytes += if command.budget.is_small() {
-                    0
-                } else {
-                    command.budget.written_bytes
-                };
+                if !command.budget.is_small() {
+                    budgets_bytes += command.budget.written_bytes;
+                }
                 commands.push(command);
                 callers.push(caller);
             }
         }
-        (commands, callers)
+        CommandBatch { commands, callers }
     }
 }
 

@@ -88,21 +88,9 @@ impl RangeValidator {
         let begin = async {
             let running = match self.find(id, ranges) {
                 Some(running) => running,
-                None => {
-                    let _slot = self.slots.clone().acquire_owned().await.ok()?;
-                    let validation = RangeValidation::new(ranges, id.seen_ts);
-                    let user = Arc::default();
-                    let running = Arc::new(RunningValidation {
-                        id,
-                        ranges: ranges.to_vec(),
-                        validation,
-                        user,
-                        _slot,
-                    });
-                    self.running.lock().push(Arc::downgrade(&running));
-                    running
-                }
+                None => self.start(id, ranges).await?,
             };
+            // An earlier attempt may still be reading a page.
             let user = Arc::new(running.user.clone().lock_owned().await);
             Some(ValidationPermit {
                 running,
@@ -110,11 +98,24 @@ impl RangeValidator {
                 has_ended: false,
             })
         };
-        timeout_at(deadline, begin)
-            .await
-            .ok()
-            .flatten()
-            .ok_or_else(unfinished)
+        match timeout_at(deadline, begin).await {
+            Ok(Some(permit)) => Ok(permit),
+            Ok(None) | Err(_) => Err(unfinished()),
+        }
+    }
+
+    /// Waits for a slot, and creates a validation.
+    async fn start(&self, id: RequestId, ranges: &[KeyRange]) -> Option<Arc<RunningValidation>> {
+        let slot = self.slots.clone().acquire_owned().await.ok()?;
+        let running = Arc::new(RunningValidation {
+            id,
+            ranges: ranges.to_vec(),
+            validation: RangeValidation::new(ranges, id.seen_ts),
+            user: Arc::default(),
+            _slot: slot,
+        });
+        self.running.lock().push(Arc::downgrade(&running));
+        Some(running)
     }
 
     fn find(&self, id: RequestId, ranges: &[KeyRange]) -> Option<Arc<RunningValidation>> {
@@ -137,9 +138,10 @@ impl RangeValidator {
                 let _user = user;
                 running.validation.read_page(&*replica.view()?, PAGE_ROWS)
             });
-            if page.await.map_err(|error| {
-                Error::unavailable(format!("the validation was aborted ({error}): retry"))
-            })?? {
+            let aborted =
+                |error| Error::unavailable(format!("the validation was aborted ({error}): retry"));
+            let is_complete = page.await.map_err(aborted)??;
+            if is_complete {
                 return Ok(());
             }
         }

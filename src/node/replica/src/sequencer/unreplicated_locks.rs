@@ -18,11 +18,14 @@
 //! T2   wait ... get 8   commit "if 8, put 9" ────── replicated
 //! ```
 //!
+//! The table is one queue for all keys. Each entry has a *ticket*, and waits for the overlapping entries with smaller tickets.
+//!
 //! These locks exist only in memory. Commits are validated as usual, so losing a lock can cause a conflict, but no wrong
 //! result.
 //!
 //! [unreplicated locks]: https://www.cockroachlabs.com/docs/v23.2/architecture/transaction-layer
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -31,6 +34,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use crate::lock_waits::holds_locks_elsewhere;
 use kvorum_types::codec::keyspace;
 use kvorum_types::counter;
 use kvorum_types::{
@@ -110,8 +114,25 @@ struct LockTable {
     /// In the order of their tickets.
     locks: Vec<UnreplicatedLock>,
     next_ticket: u64,
-    /// The owners and rounds of recent releases, and when they are forgotten. A release can overtake the request for its lock.
-    released: std::collections::VecDeque<(u128, u32, Instant)>,
+    /// Recent releases, oldest first. A release can overtake the request for its lock.
+    released: VecDeque<ReleasedRound>,
+}
+
+/// An owner has released the locks of all its rounds up to `round`.
+struct ReleasedRound {
+    owner: u128,
+    round: u32,
+    expires: Instant,
+}
+
+/// What a waiter does after it has looked at the table.
+enum WaitStep {
+    Done(AcquireResult),
+    /// Wait until the last blocking lock has changed or expired.
+    Wait {
+        changed: CancellationToken,
+        expires: Instant,
+    },
 }
 
 impl LockTable {
@@ -126,19 +147,38 @@ impl LockTable {
             known.expires = Instant::now() + TTL;
             return Ok(known.ticket);
         }
-        if let WaiterKind::LockingRead(LockOptions {
-            round, has_queued, ..
-        }) = waiter
-            && (has_queued
-                || self
-                    .released
-                    .iter()
-                    .any(|(other, last, _)| *other == owner && (1..=*last).contains(&round)))
+        // A late request must not take a lock again that its owner has released.
+        if let WaiterKind::LockingRead(options) = waiter
+            && (options.has_queued || self.was_released(owner, options.round))
         {
             return Err(AcquireResult::Released);
         }
         self.push(owner, ranges.to_vec(), LockState::Unconfirmed)
             .ok_or(AcquireResult::TableFull)
+    }
+
+    fn was_released(&self, owner: u128, round: u32) -> bool {
+        let includes = |released: &ReleasedRound| {
+            released.owner == owner && (1..=released.round).contains(&round)
+        };
+        self.released.iter().any(includes)
+    }
+
+    /// Returns the keys of the selected locks.
+    fn keys_of(&self, selects: impl Fn(&UnreplicatedLock) -> bool) -> Vec<KeyRange> {
+        let locks = self.locks.iter().filter(|lock| selects(lock));
+        KeyRange::merge(locks.flat_map(|lock| lock.ranges.iter().cloned()).collect())
+    }
+
+    /// Grants a lock on a key that has none. Returns false if there is no room.
+    fn grant_for_scan(&mut self, owner: u128, key: KeyRange) -> bool {
+        if self.push(owner, vec![key], LockState::Granted).is_none() {
+            return false;
+        }
+        if let Some(new) = self.locks.last_mut() {
+            new.is_locking_read = true;
+        }
+        true
     }
 
     /// Returns the ticket of the new lock, or `None` if there is no room.
@@ -178,6 +218,7 @@ impl LockTable {
         KeyRange::merge(locked.into_iter().cloned().collect())
     }
 
+    /// Whether the owner has been granted another lock that covers `ranges`.
     fn has_larger_lock(&self, owner: u128, ranges: &[KeyRange]) -> bool {
         let mut granted = self
             .locks
@@ -197,14 +238,18 @@ impl LockTable {
 
     /// Offers `value` to the next owner of `key`, in place of any earlier value. Returns whether `owner` may do so.
     fn hand_on(&mut self, owner: u128, key: &[KeyRange], value: Option<Bytes>) -> bool {
-        let Some(own) = self
-            .find(owner, key)
-            .filter(|own| own.state == LockState::Granted)
-        else {
+        let Some(own) = self.find(owner, key) else {
             return false;
         };
+        if own.state != LockState::Granted {
+            return false;
+        }
+
+        // Wake the next owner. Later waiters get a new token.
         own.state = LockState::HandedOn(value);
         std::mem::take(&mut own.changed).cancel();
+
+        // The earlier owners have handed on too, and their values are now outdated.
         let ticket = own.ticket;
         self.locks
             .retain(|lock| lock.ticket >= ticket || lock.ranges != key);
@@ -242,14 +287,16 @@ impl UnreplicatedLocks {
         self.is_used.load(Ordering::Relaxed)
     }
 
+    /// Removes what has expired, and then runs `change`.
     fn update<T>(&self, change: impl FnOnce(&mut LockTable) -> T) -> T {
         let mut queue = self.queue.lock();
         let now = Instant::now();
         queue.locks.retain(|lock| lock.expires > now);
         let forgotten = queue
             .released
-            .partition_point(|(_, _, expires)| *expires <= now);
+            .partition_point(|released| released.expires <= now);
         queue.released.drain(..forgotten);
+
         let result = change(&mut queue);
         self.is_used
             .store(!queue.locks.is_empty(), Ordering::Relaxed);
@@ -304,10 +351,8 @@ impl UnreplicatedLocks {
         if !matches!(result, AcquireResult::BlockedBy(_))
             && let Some(own) = self.queue.lock().find(owner, &ranges)
         {
-            (own.state, own.is_locking_read) = (
-                LockState::Granted,
-                matches!(waiter, WaiterKind::LockingRead(_)),
-            );
+            own.state = LockState::Granted;
+            own.is_locking_read = matches!(waiter, WaiterKind::LockingRead(_));
         }
         result
     }
@@ -326,26 +371,23 @@ impl UnreplicatedLocks {
         max_keys: usize,
     ) -> Vec<bool> {
         self.update(|queue| {
-            let ranges_of = |selects: &dyn Fn(&UnreplicatedLock) -> bool| {
-                let locks = queue.locks.iter().filter(|lock| selects(lock));
-                KeyRange::merge(locks.flat_map(|lock| lock.ranges.iter().cloned()).collect())
-            };
-            let own = ranges_of(&|lock| lock.owner == owner && lock.state == LockState::Granted);
-            let all = ranges_of(&|_| true);
+            let own = queue.keys_of(|lock| lock.owner == owner && lock.state == LockState::Granted);
+            let all = queue.keys_of(|_| true);
+
             let mut results = Vec::new();
-            let mut owned = 0;
+            let mut owned_keys = 0;
             for key in keys.cloned().map(KeyRange::single) {
-                let is_free = key.overlapping(&all).is_empty();
-                let is_owned = is_free || !key.overlapping(&own).is_empty();
-                if owned == max_keys
-                    || (is_free && queue.push(owner, vec![key], LockState::Granted).is_none())
-                {
+                if owned_keys == max_keys {
                     break;
                 }
-                if let Some(new) = queue.locks.last_mut().filter(|_| is_free) {
-                    new.is_locking_read = true;
+                let is_free = key.overlapping(&all).is_empty();
+                let is_owned = is_free || !key.overlapping(&own).is_empty();
+                if is_free && !queue.grant_for_scan(owner, key) {
+                    break;
                 }
-                owned += usize::from(is_owned);
+                if is_owned {
+                    owned_keys += 1;
+                }
                 results.push(is_owned);
             }
             results
@@ -396,12 +438,15 @@ impl UnreplicatedLocks {
     /// Like [`release`](Self::release), and remembers that the owner has ended this round of locks.
     pub fn release_round(&self, owner: u128, round: u32) {
         self.update(|queue| {
-            queue
-                .released
-                .drain(..(queue.released.len() + 1).saturating_sub(MAX_RELEASED_ROUNDS));
-            queue
-                .released
-                .push_back((owner, round, Instant::now() + TTL));
+            if queue.released.len() >= MAX_RELEASED_ROUNDS {
+                queue.released.pop_front();
+            }
+            let expires = Instant::now() + TTL;
+            queue.released.push_back(ReleasedRound {
+                owner,
+                round,
+                expires,
+            });
             queue.locks.retain(|lock| lock.owner != owner);
         });
     }
@@ -422,48 +467,50 @@ impl UnreplicatedLocks {
             place: None,
             handed_on: None,
         };
-        let (ticket, is_owner) = self.update(|queue| {
+        let mut holds_locks = false;
+        let ticket = self.update(|queue| {
+            // Wait only for keys that others have locked, and that this transaction hasn't.
             let own = queue.locked(&ranges, |other| other == owner);
             let others = queue.locked(&ranges, |other| other != owner);
             ranges.retain(|range| {
                 range.overlapping(&own).is_empty() && !range.overlapping(&others).is_empty()
             });
-            let is_owner = queue
+            holds_locks = queue
                 .locks
                 .iter()
                 .any(|lock| lock.owner == owner && lock.state != LockState::Write);
-            let found = (queue.next_ticket, is_owner);
-            // With places in several queues, a write could become part of a deadlock.
+
+            // A place keeps later locks behind this write. With places in several queues, it could become part of a deadlock.
+            let ticket = queue.next_ticket;
             if ranges.len() == 1 {
                 permit.place = queue.push(owner, ranges.clone(), LockState::Write);
             }
-            found
+            ticket
         });
-        if is_owner
-            || matches!(
-                operation,
-                Operation::Txn(TxnCommand::Prepare { .. } | TxnCommand::CommitPrimary { .. })
-            )
-        {
+
+        if holds_locks || holds_locks_elsewhere(operation) {
             deadline = deadline.min(Instant::now() + HOLDER_TIMEOUT);
         }
-        if !ranges.is_empty()
-            && self
+        if !ranges.is_empty() {
+            let waited = self
                 .wait(owner, ticket, &ranges, WaiterKind::Write, deadline)
-                .await
-                != AcquireResult::Granted
-        {
-            return None;
+                .await;
+            if waited != AcquireResult::Granted {
+                return None;
+            }
         }
+
+        // If the new value is already known, the next owner needn't wait for its replication.
         if let Some((key, value)) = predictable_write(operation) {
             let key = [KeyRange::single(key.clone())];
-            permit.handed_on = self
-                .update(|queue| queue.hand_on(owner, &key, value))
-                .then_some(key);
+            if self.update(|queue| queue.hand_on(owner, &key, value)) {
+                permit.handed_on = Some(key);
+            }
         }
         Some(permit)
     }
 
+    /// Waits until no lock of another owner with a smaller ticket overlaps `ranges`.
     async fn wait(
         &self,
         owner: u128,
@@ -473,36 +520,37 @@ impl UnreplicatedLocks {
         deadline: Instant,
     ) -> AcquireResult {
         let blocks = |lock: &&UnreplicatedLock| {
-            lock.ticket < ticket
-                && lock.owner != owner
-                && (waiter != WaiterKind::Write || lock.state != LockState::Write)
-                && lock.overlaps(ranges)
+            let are_both_writes = waiter == WaiterKind::Write && lock.state == LockState::Write;
+            lock.ticket < ticket && lock.owner != owner && !are_both_writes && lock.overlaps(ranges)
         };
-        loop {
-            let step = self.update(|queue| {
-                let Some(last) = queue.locks.iter().rfind(blocks) else {
-                    return Ok(AcquireResult::Granted);
-                };
-                match (&last.state, waiter) {
-                    (
-                        LockState::HandedOn(value),
-                        WaiterKind::LockingRead(LockOptions {
-                            takes_provisional: true,
-                            ..
-                        }),
-                    ) => Ok(AcquireResult::Provisional(value.clone())),
-                    _ if deadline <= Instant::now() => Ok(AcquireResult::BlockedBy(
-                        queue.locks.iter().find(blocks).unwrap_or(last).owner,
-                    )),
-                    _ => Err((last.changed.clone(), last.expires)),
-                }
-            });
-            let (changed, expires) = match step {
-                Ok(result) => return result,
-                Err(awaited) => awaited,
+        let takes_provisional =
+            matches!(waiter, WaiterKind::LockingRead(options) if options.takes_provisional);
+
+        let next_step = |queue: &mut LockTable| {
+            let Some(last) = queue.locks.iter().rfind(blocks) else {
+                return WaitStep::Done(AcquireResult::Granted);
             };
-            // The next round finds out why the wait has ended.
-            let _ = timeout_at(expires.min(deadline), changed.cancelled()).await;
+            if takes_provisional && let LockState::HandedOn(value) = &last.state {
+                return WaitStep::Done(AcquireResult::Provisional(value.clone()));
+            }
+            if deadline <= Instant::now() {
+                let first = queue.locks.iter().find(blocks).unwrap_or(last);
+                return WaitStep::Done(AcquireResult::BlockedBy(first.owner));
+            }
+            WaitStep::Wait {
+                changed: last.changed.clone(),
+                expires: last.expires,
+            }
+        };
+
+        loop {
+            match self.update(next_step) {
+                WaitStep::Done(result) => return result,
+                WaitStep::Wait { changed, expires } => {
+                    // The next step finds out why the wait has ended.
+                    let _ = timeout_at(expires.min(deadline), changed.cancelled()).await;
+                }
+            }
         }
     }
 }
@@ -520,20 +568,7 @@ pub struct WritePermit<'a> {
 impl WritePermit<'_> {
     /// Releases the locks of the command's transaction if its writes are now stored in this shard.
     pub fn end(mut self, operation: &Operation, outcome: &Outcome) {
-        if matches!(outcome, Outcome::Txn(TxnOutcome::Committed { .. }))
-            && matches!(
-                operation,
-                Operation::Txn(TxnCommand::Commit { .. } | TxnCommand::CommitPrimary { .. })
-            )
-            || matches!(outcome, Outcome::Txn(TxnOutcome::Decided { .. }))
-            || matches!(
-                operation,
-                Operation::Txn(TxnCommand::ResolveLocks {
-                    decision: Decision::Committed { .. },
-                    ..
-                })
-            )
-        {
+        if has_stored_writes(operation, outcome) {
             self.handed_on = None;
             self.locks.release(self.owner);
         }
@@ -554,6 +589,22 @@ impl Drop for WritePermit<'_> {
                 }
             }
         }
+    }
+}
+
+/// Whether a command has stored the writes of its transaction in this shard.
+fn has_stored_writes(operation: &Operation, outcome: &Outcome) -> bool {
+    if matches!(outcome, Outcome::Txn(TxnOutcome::Decided { .. })) {
+        return true;
+    }
+    match operation {
+        Operation::Txn(TxnCommand::Commit { .. } | TxnCommand::CommitPrimary { .. }) => {
+            matches!(outcome, Outcome::Txn(TxnOutcome::Committed { .. }))
+        }
+        Operation::Txn(TxnCommand::ResolveLocks { decision, .. }) => {
+            matches!(decision, Decision::Committed { .. })
+        }
+        _ => false,
     }
 }
 
@@ -597,22 +648,27 @@ fn predictable_write(operation: &Operation) -> Option<(&Bytes, Option<Bytes>)> {
     let [Condition { key, expect }] = &part.conditions[..] else {
         return None;
     };
-    let value = match (part.writes.iter().find(|write| write.key() == key)?, expect) {
-        _ if part.has_reads() => return None,
-        (TxnWrite::Put { value, .. }, _) if value.len() <= limits::MAX_INLINE_VALUE_BYTES => {
+    if part.has_reads() {
+        return None;
+    }
+
+    let write = part.writes.iter().find(|write| write.key() == key)?;
+    let value = match write {
+        TxnWrite::Put { value, .. } if value.len() <= limits::MAX_INLINE_VALUE_BYTES => {
             Some(value.clone())
         }
-        (TxnWrite::Delete { .. }, _) => None,
-        (
-            TxnWrite::Add {
-                delta,
-                expiry: Expiry::Never,
-                ..
-            },
-            Expect::PermanentValue(old),
-        ) => Some(counter::text(
-            counter::sum(key, Some(&old[..]), *delta).ok()?,
-        )),
+        TxnWrite::Delete { .. } => None,
+        TxnWrite::Add {
+            delta,
+            expiry: Expiry::Never,
+            ..
+        } => {
+            let Expect::PermanentValue(old) = expect else {
+                return None;
+            };
+            let sum = counter::sum(key, Some(&old[..]), *delta).ok()?;
+            Some(counter::text(sum))
+        }
         _ => return None,
     };
     Some((key, value))

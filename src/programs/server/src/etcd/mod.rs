@@ -107,15 +107,11 @@ struct EtcdHost {
 
 impl EtcdNode for EtcdHost {
     fn txn_locks(&self, unique: u128, ranges: &[KeyRange]) -> Result<Box<dyn EtcdTxnLocks>> {
-        let router = TxnRouter::new(
-            Arc::downgrade(&self.core.member()?),
-            self.core.stopping.clone(),
-        );
-        Ok(Box::new(HostTxnLocks(TxnLocks::new(
-            router,
-            unique,
-            ranges.iter().map(keyspace::user_range).collect(),
-        ))))
+        let member = self.core.member()?;
+        let router = TxnRouter::new(&member.transactions, self.core.stopping.clone());
+        let ranges = ranges.iter().map(keyspace::user_range).collect();
+        let locks = TxnLocks::new(router, unique, ranges);
+        Ok(Box::new(HostTxnLocks(locks)))
     }
 
     fn record(&self) -> BoxFuture<'_, Result<(EtcdRecord, Timestamp)>> {
@@ -197,14 +193,14 @@ impl EtcdNode for EtcdHost {
     }
 
     fn announce_list(&self, prefix: Bytes, revision: i64) {
-        if let Ok(gate) = self.core.gate() {
-            lists::announce(&gate.dispatcher.node, (prefix, revision));
+        if let Ok(admission) = self.core.admission() {
+            lists::announce(&admission.dispatcher.node, (prefix, revision));
         }
     }
 
     fn listen_for_lists(&self, listener: ListListener) {
-        if let Ok(gate) = self.core.gate() {
-            lists::listen(&gate.dispatcher.node, listener);
+        if let Ok(admission) = self.core.admission() {
+            lists::listen(&admission.dispatcher.node, listener);
         }
     }
 

@@ -3,6 +3,8 @@
 //! ```text
 //! find the user -> quotas -> permissions -> overload -> memory -> dispatcher -> filter the reply -> audit log, metrics
 //! ```
+//!
+//! A request is *delegated* if another node has received it from a user, and has forwarded it with the user's name.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,7 +18,7 @@ use super::request_kind::{self, RequestKind};
 use crate::access::{self, Quotas, RequestAuthorizer, RulesCache, UserPermissions};
 use crate::measurements::{TrafficClass, now_unix_ms};
 use kvorum_gateway::{Caller, ConcurrencyLimit, Principal, RulesFreshness};
-use kvorum_memory::CallMemory;
+
 use kvorum_protocol::trace::{self, TRACE_TARGET};
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
@@ -27,7 +29,8 @@ use kvorum_types::{Error, ErrorKind, Result};
 /// The minimum time between two log lines about slow requests. All of them are counted in the metrics.
 const SLOW_LOG_INTERVAL: Duration = Duration::from_millis(100);
 
-pub struct RequestGate {
+/// The entry point for the requests of clients.
+pub struct RequestAdmission {
     pub dispatcher: Dispatcher,
     pub rules: Arc<RulesCache>,
     pub quotas: Quotas,
@@ -35,9 +38,9 @@ pub struct RequestGate {
     slow_logged_at: Mutex<Option<Instant>>,
 }
 
-impl RequestGate {
+impl RequestAdmission {
     pub fn new(dispatcher: Dispatcher) -> Self {
-        let rules = RulesCache::new(dispatcher.node.member.clone());
+        let rules = RulesCache::new(dispatcher.node.member.context.clone());
         let writes = ConcurrencyLimit::new("writes", dispatcher.node.config.max_requests);
         Self {
             dispatcher,
@@ -61,59 +64,45 @@ impl RequestGate {
         let kind = RequestKind::of(&request);
         let is_wait = request_kind::is_wait(&request);
         let class = request_kind::traffic_class(&request);
+        let span = self.span(&request, kind, is_wait);
+
         let delegated = delegated_user(caller, &request).map(|user| Caller {
             principal: Principal::named(user),
             addr: None,
         });
+        let is_delegated = delegated.is_some();
         let caller = delegated.as_ref().unwrap_or(caller);
-        let span = self.span(&request, kind, is_wait);
+
         let waits = WaitTimes::default();
-        let result = match caller.principal {
-            Principal::Node => {
-                waits
-                    .clone()
-                    .scope(self.dispatch(request, memory))
-                    .instrument(span)
-                    .await
-            }
-            Principal::Anonymous => {
-                waits
-                    .clone()
-                    .scope(self.execute(request, memory))
-                    .instrument(span)
-                    .await
-            }
-            Principal::Root | Principal::User { .. } => {
-                let call =
-                    Box::pin(self.call_as_user(caller, delegated.is_some(), request, memory));
-                waits.clone().scope(call).instrument(span).await
+        let handle = async {
+            match caller.principal {
+                // Without TLS, there are no users to check.
+                Principal::Node | Principal::Anonymous => {
+                    self.execute(caller, request, memory).await
+                }
+                Principal::Root | Principal::User { .. } => {
+                    Box::pin(self.call_as_user(caller, is_delegated, request, memory)).await
+                }
             }
         };
+        let result = waits.clone().scope(handle).instrument(span).await;
+
+        // Record the request in the metrics, for the console, and in the log if it was slow.
         let took = began.elapsed();
-        kind.record(took, result.as_ref().err());
-        let traffic = &self.dispatcher.node.member.traffic;
-        match &result {
-            Err(error) if error.overloaded => {
-                traffic.record(now_unix_ms(), TrafficClass::Rejected, took)
-            }
-            Err(error) if error.kind == ErrorKind::Moved => {}
-            _ if is_wait => {}
-            Err(error)
-                if matches!(
-                    error.kind,
-                    ErrorKind::Unavailable | ErrorKind::Undetermined | ErrorKind::Corrupt
-                ) =>
-            {
-                traffic.record(now_unix_ms(), TrafficClass::Failed, took);
-            }
-            _ => traffic.record(now_unix_ms(), class, took),
+        let error = result.as_ref().err();
+        kind.record(took, error);
+        if let Some(class) = counted_class(class, is_wait, error) {
+            let traffic = &self.dispatcher.node.member.traffic;
+            traffic.record(now_unix_ms(), class, took);
         }
         if took >= self.dispatcher.node.config.slow_request && !is_wait {
-            self.log_slow(caller, kind, took, &waits, result.as_ref().err());
+            self.log_slow(caller, kind, took, &waits, error);
         }
+
         result.unwrap_or_else(|error| Reply::Error(convert::error_to_proto(&error)))
     }
 
+    /// Executes a request within the quotas and the permissions of a user.
     async fn call_as_user(
         &self,
         caller: &Caller,
@@ -121,65 +110,64 @@ impl RequestGate {
         mut request: Box<Request>,
         memory: &mut ReplyMemory,
     ) -> Result<Reply> {
-        let kind = RequestKind::of(&request).name();
         let feature = self.dispatcher.features.of_request(&request);
         let action = request_kind::administrative_action(&request)
             .or_else(|| feature?.administrative_action(&request));
-        let audit = &self.dispatcher.node.security.audit;
-        let denied = |error| {
-            audit.denied(
-                caller,
-                action.as_ref().map_or(kind, |(action, _)| action),
-                error,
-            )
+        let audit_name = match &action {
+            Some((action, _)) => *action,
+            None => RequestKind::of(&request).name(),
         };
-        let user = self
-            .rules
-            .rights(&caller.principal, RulesFreshness::Current)
-            .await
-            .map_err(denied)?;
+        let audit = &self.dispatcher.node.security.audit;
+        let denied = |error| audit.denied(caller, audit_name, error);
+
+        let user = self.current_rights(caller).await.map_err(denied)?;
         // The node that has received a delegated request has already counted it.
         if !is_delegated {
             self.quotas.count_request(&user)?;
             // The quota may have changed since the session was admitted.
-            if let Some(account) = CallMemory::current().account() {
-                account.set_quota(user.memory_quota_bytes());
-            }
+            reply_memory::set_quota(user.memory_quota_bytes());
         }
         self.authorize(&user, &mut request).await.map_err(denied)?;
+
         // A generic call may change data, so its reply must never be replaced with a denial.
         let only_waits =
             request_kind::is_wait(&request) && !matches!(*request, Request::Feature(_));
-        let waiting = only_waits.then(|| request.clone());
-        let is_list = matches!(
-            &*request,
-            Request::Consumer(v1::ConsumerRequest {
-                what: Some(v1::consumer_request::What::List(_)),
-                ..
-            })
-        );
+        let to_check_again = only_waits.then(|| request.clone());
+        let is_list = lists_consumers(&request);
+
         let result = match &action {
-            None => self.execute(request, memory).await,
+            None => self.execute(caller, request, memory).await,
             Some((action, target)) => {
-                Box::pin(audit.record(caller, (action, target), self.execute(request, memory)))
-                    .await
+                let audited = Box::pin(audit.record(
+                    caller,
+                    (action, target),
+                    self.execute(caller, request, memory),
+                ));
+                audited.await
             }
         };
+
         // The user may have lost the permission while the request was waiting.
-        if let (Some(mut request), Ok(_)) = (waiting, &result) {
-            let user = self
-                .rules
-                .rights(&caller.principal, RulesFreshness::Current)
-                .await
-                .map_err(denied)?;
+        if let Some(mut request) = to_check_again
+            && result.is_ok()
+        {
+            let user = self.current_rights(caller).await.map_err(denied)?;
             self.authorize(&user, &mut request).await.map_err(denied)?;
         }
+
+        // Remove what the user may not see.
         let mut reply = result.map_err(|error| access::filter_error(&user.permissions, error))?;
         access::filter_reply(RequestAuthorizer { user: &user }, is_list, &mut reply);
         if let Some(feature) = feature {
             feature.filter_reply(&user.permissions, &mut reply);
         }
         Ok(reply)
+    }
+
+    async fn current_rights(&self, caller: &Caller) -> Result<Arc<UserPermissions>> {
+        self.rules
+            .rights(&caller.principal, RulesFreshness::Current)
+            .await
     }
 
     async fn authorize(&self, user: &UserPermissions, request: &mut Request) -> Result<()> {
@@ -191,6 +179,8 @@ impl RequestGate {
         if let Some(feature) = features.of_request(request) {
             return feature.authorize(check, request).await;
         }
+
+        // A commit can also contain operations for features, which these check themselves.
         check.request(request)?;
         if let Request::Commit(commit) = request
             && kvorum_protocol::feature::has_operations(commit)
@@ -202,37 +192,47 @@ impl RequestGate {
         Ok(())
     }
 
-    /// Executes a client's request. Rejects a write if too many are in progress: a longer queue would only add
-    /// latency. The dispatcher has its own limits for reads.
-    async fn execute(&self, request: Box<Request>, memory: &mut ReplyMemory) -> Result<Reply> {
-        let _permit = request_kind::is_write(&request)
-            .then(|| self.writes.admit())
-            .transpose()?;
-        self.dispatch(request, memory).await
-    }
+    /// Executes a request within the limits for writes and for memory. The dispatcher has its own limits for reads.
+    async fn execute(
+        &self,
+        caller: &Caller,
+        mut request: Box<Request>,
+        memory: &mut ReplyMemory,
+    ) -> Result<Reply> {
+        // Reject a client's write if too many are in progress: a longer queue would only add latency.
+        let is_client = !matches!(caller.principal, Principal::Node);
+        let _permit = if is_client && request_kind::is_write(&request) {
+            Some(self.writes.admit()?)
+        } else {
+            None
+        };
 
-    async fn dispatch(&self, mut request: Box<Request>, memory: &mut ReplyMemory) -> Result<Reply> {
+        // Most values are small, so a get reserves nothing in advance, and is repeated if there is no memory for its value.
+        // But if that is already certain, each of thousands of gets would read a large value only to drop it.
         let mut estimate = ReplyEstimate::of(&request);
-        // Most values are small, so a get reserves nothing in advance. If there is no memory for its value, it waits
-        // for enough, and reads again.
-        let mut again = matches!(*request, Request::Get(_)).then(|| request.clone());
-        // Otherwise, each of thousands of gets would read a large value only to drop it.
-        if again
-            .take_if(|_| reply_memory::lacks_memory_for_a_value())
-            .is_some()
-        {
-            estimate = ReplyEstimate::PAGE;
+        let mut repeatable_get = None;
+        if matches!(*request, Request::Get(_)) {
+            if reply_memory::lacks_memory_for_a_value() {
+                estimate = ReplyEstimate::PAGE;
+            } else {
+                repeatable_get = Some(request.clone());
+            }
         }
+
         loop {
             memory.reserve(estimate).await?;
-            let reply = self
-                .dispatcher
-                .call(request)
-                .await
-                .inspect_err(|_| memory.release())?;
-            match (memory.settle(estimate, reply), again.take()) {
-                (Err(_), Some(get)) => (request, estimate) = (get, ReplyEstimate::PAGE),
-                (settled, _) => return settled,
+            let result = self.dispatcher.call(request).await;
+            let reply = result.inspect_err(|_| memory.release())?;
+            let settled = memory.settle(estimate, reply);
+
+            if settled.is_err()
+                && let Some(get) = repeatable_get.take()
+            {
+                // This time, wait for enough memory first.
+                request = get;
+                estimate = ReplyEstimate::PAGE;
+            } else {
+                return settled;
             }
         }
     }
@@ -243,9 +243,9 @@ impl RequestGate {
             return Span::none();
         }
         let parent = convert::raw_header(request).map_or("", |header| &header.trace_parent);
-        if parent.is_empty()
-            && (is_wait || rand::random::<f64>() >= self.dispatcher.node.config.trace_ratio)
-        {
+        let trace_ratio = self.dispatcher.node.config.trace_ratio;
+        let is_sampled = || !is_wait && rand::random::<f64>() < trace_ratio;
+        if parent.is_empty() && !is_sampled() {
             return Span::none();
         }
         let span = tracing::info_span!(target: TRACE_TARGET, parent: None, "request", otel.name = kind.name(), otel.kind = "server");
@@ -262,12 +262,14 @@ impl RequestGate {
         error: Option<&Error>,
     ) {
         metrics::counter!("kvorum_slow_requests_total", "kind" => kind.name()).increment(1);
+
         let mut logged_at = self.slow_logged_at.lock();
         if logged_at.is_some_and(|at| at.elapsed() < SLOW_LOG_INTERVAL) {
             return;
         }
         *logged_at = Some(Instant::now());
         drop(logged_at);
+
         let (reason, reason_time) = waits.main_reason(took);
         tracing::warn!(
             kind = kind.name(),
@@ -281,8 +283,42 @@ impl RequestGate {
     }
 }
 
+/// Returns the class under which the console counts a finished request, or `None` if it isn't counted.
+fn counted_class(
+    class: TrafficClass,
+    is_wait: bool,
+    error: Option<&Error>,
+) -> Option<TrafficClass> {
+    if error.is_some_and(|error| error.overloaded) {
+        return Some(TrafficClass::Rejected);
+    }
+    if is_wait {
+        return None;
+    }
+    match error.map(|error| error.kind) {
+        Some(ErrorKind::Moved) => None,
+        Some(ErrorKind::Unavailable | ErrorKind::Undetermined | ErrorKind::Corrupt) => {
+            Some(TrafficClass::Failed)
+        }
+        _ => Some(class),
+    }
+}
+
+fn lists_consumers(request: &Request) -> bool {
+    let Request::Consumer(consumer) = request else {
+        return false;
+    };
+    matches!(consumer.what, Some(v1::consumer_request::What::List(_)))
+}
+
 /// Returns the user for whom a node has forwarded a request, if any.
 pub fn delegated_user<'a>(caller: &Caller, request: &'a Request) -> Option<&'a str> {
     let user = convert::raw_header(request)?.on_behalf_of.as_str();
-    (matches!(caller.principal, Principal::Node) && !user.is_empty()).then_some(user)
+    // Only nodes may act on behalf of a user.
+    let is_node = matches!(caller.principal, Principal::Node);
+    if is_node && !user.is_empty() {
+        Some(user)
+    } else {
+        None
+    }
 }
