@@ -7,6 +7,9 @@
 //! 0                                      13/16               15/16                      1
 //! |------------ any reservation ------------|-- small ones only --|-- of idle accounts only --|
 //! ```
+//!
+//! That half is the account's *share*. An account is *idle* while it uses almost nothing. A user's *quota* is a further,
+//! optional limit that an administrator sets.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
@@ -173,14 +176,13 @@ pub struct MemoryAccount(Arc<AccountState>);
 impl MemoryAccount {
     fn new(pool: Arc<MemoryPool>, owner: AccountOwner) -> Self {
         let id = pool.next_account_id.fetch_add(1, Relaxed);
-        let (used_bytes, quota_bytes, queues) = Default::default();
         Self(Arc::new(AccountState {
             id,
             pool,
             owner,
-            used_bytes,
-            quota_bytes,
-            queues,
+            used_bytes: AtomicUsize::new(0),
+            quota_bytes: AtomicUsize::new(0),
+            queues: Default::default(),
         }))
     }
 
@@ -223,13 +225,15 @@ impl MemoryAccount {
     }
 
     pub(crate) fn add(&self, purpose: Purpose, size_bytes: usize) {
-        self.counters(purpose)
-            .for_each(|counter| _ = counter.fetch_add(size_bytes, SeqCst));
+        for counter in self.counters(purpose) {
+            counter.fetch_add(size_bytes, SeqCst);
+        }
     }
 
     pub(crate) fn subtract(&self, purpose: Purpose, size_bytes: usize) {
-        self.counters(purpose)
-            .for_each(|counter| _ = counter.fetch_sub(size_bytes, SeqCst));
+        for counter in self.counters(purpose) {
+            counter.fetch_sub(size_bytes, SeqCst);
+        }
         if self.0.pool.waiters.load(SeqCst) > 0 {
             self.0.pool.released.notify_waiters();
         }
@@ -284,30 +288,33 @@ impl MemoryAccount {
         if held_bytes.saturating_add(more_bytes) > self.max_bytes() {
             return Err(ExceededLimit::TooLarge);
         }
+
         let own_bytes = self.0.used_bytes.load(SeqCst);
         let all_bytes = pool.used_bytes.load(SeqCst);
+        let others_bytes = all_bytes.saturating_sub(own_bytes);
+        let share_bytes = pool.size_bytes.saturating_sub(others_bytes) / 2;
         let fits_below = |sixteenths| all_bytes + more_bytes <= pool.size_bytes / 16 * sixteenths;
-        let share_bytes = pool
-            .size_bytes
-            .saturating_sub(all_bytes.saturating_sub(own_bytes))
-            / 2;
-        if mode == ReservationMode::Overdraft
-            && fits_below(13)
-            && own_bytes + more_bytes <= share_bytes + pool.size_bytes / 8
-        {
+        let fits_share_plus =
+            |extra_bytes: usize| own_bytes + more_bytes <= share_bytes + extra_bytes;
+
+        // An overdraft ignores the quota.
+        let is_overdraft = mode == ReservationMode::Overdraft;
+        if is_overdraft && fits_below(13) && fits_share_plus(pool.size_bytes / 8) {
             return Ok(());
         }
         self.check_quota(request)?;
-        let fits = match (request.is_small(), own_bytes <= IDLE_BYTES) {
+
+        // The smaller a reservation and its account, the more of the pool it may use.
+        let is_idle = own_bytes <= IDLE_BYTES;
+        let fits = if request.is_small() && is_idle {
             // The node's own work must not block these either.
-            (true, true) => {
-                all_bytes + more_bytes <= pool.size_bytes + pool.node_bytes.load(Relaxed)
-            }
-            (true, false) => {
-                fits_below(15) && own_bytes + more_bytes <= share_bytes + pool.size_bytes / 32
-            }
-            (false, true) if mode == ReservationMode::Brief => fits_below(15),
-            (false, _) => fits_below(13) && own_bytes + more_bytes <= share_bytes,
+            all_bytes + more_bytes <= pool.size_bytes + pool.node_bytes.load(Relaxed)
+        } else if request.is_small() {
+            fits_below(15) && fits_share_plus(pool.size_bytes / 32)
+        } else if is_idle && mode == ReservationMode::Brief {
+            fits_below(15)
+        } else {
+            fits_below(13) && fits_share_plus(0)
         };
         if fits {
             Ok(())
@@ -317,15 +324,14 @@ impl MemoryAccount {
     }
 
     pub(crate) fn check_quota(&self, request: MemoryRequest) -> Result<(), ExceededLimit> {
-        let other_bytes = self
-            .0
-            .used_bytes
-            .load(SeqCst)
-            .saturating_sub(request.held_bytes + request.call_bytes);
-        match self.0.quota_bytes.load(Relaxed) {
-            quota_bytes @ 1.. if other_bytes >= quota_bytes => Err(ExceededLimit::Quota),
-            _ => Ok(()),
+        // The quota applies to the account's other calls, so that a single call is never too large for it.
+        let call_bytes = request.held_bytes + request.call_bytes;
+        let other_bytes = self.0.used_bytes.load(SeqCst).saturating_sub(call_bytes);
+        let quota_bytes = self.0.quota_bytes.load(Relaxed);
+        if quota_bytes > 0 && other_bytes >= quota_bytes {
+            return Err(ExceededLimit::Quota);
         }
+        Ok(())
     }
 
     /// Checks that a brief reservation can be kept. Otherwise, idle accounts could fill the part for small ones.
@@ -353,6 +359,8 @@ impl MemoryAccount {
             Err(ExceededLimit::Quota) => request.mode == ReservationMode::Brief,
             Err(ExceededLimit::Share) => false,
         };
+
+        // A request must not overtake the account's waiters, even if it would fit.
         let is_first = queue.try_lock().is_ok();
         let mut result = if is_first {
             self.try_add(request)
@@ -362,6 +370,7 @@ impl MemoryAccount {
         if is_final(&result) {
             return result;
         }
+
         let deadline = Instant::now() + timeout;
         let wait = async {
             let _guard = queue.lock().await;

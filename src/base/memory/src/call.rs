@@ -44,7 +44,10 @@ struct CallReservations {
     charged: Reservation,
 }
 
-type OpenedCall = (MemoryAccount, Mutex<CallReservations>);
+struct OpenedCall {
+    account: MemoryAccount,
+    reserved: Mutex<CallReservations>,
+}
 
 /// The memory of one call. Clones refer to the same call. The default value stands for work outside of any call: its
 /// reservations succeed and have no effect.
@@ -63,20 +66,20 @@ impl CallMemory {
 
     /// Assigns the call to the account of `request`, and keeps this reservation until the call ends.
     pub fn open(&self, request: Reservation) {
-        let (Some(state), Some(account)) = (&self.0, request.account()) else {
+        let Some(state) = &self.0 else { return };
+        let Some(account) = request.account() else {
             return;
         };
-        let account = account.clone();
-        let mut request = Some(request);
-        state.get_or_init(|| {
-            let own = request.take_if(|request| request.purpose() == Purpose::Requests);
-            let request = own.unwrap_or_else(|| account.reservation(Purpose::Requests));
-            let charged = account.reservation(Purpose::Results);
-            (account, Mutex::new(CallReservations { request, charged }))
+
+        // If the call is already open, it keeps its account.
+        state.get_or_init(|| OpenedCall {
+            account: account.clone(),
+            reserved: Mutex::new(CallReservations {
+                request: account.reservation(Purpose::Requests),
+                charged: account.reservation(Purpose::Results),
+            }),
         });
-        if let Some(request) = request {
-            self.keep(request);
-        }
+        self.keep(request);
     }
 
     /// Returns the call that this task is handling.
@@ -96,14 +99,17 @@ impl CallMemory {
 
     /// Returns the account of the caller, or `None` outside of a call.
     pub fn account(&self) -> Option<&MemoryAccount> {
-        self.0.as_ref()?.get().map(|(account, _)| account)
+        Some(&self.opened()?.account)
     }
 
+    fn opened(&self) -> Option<&OpenedCall> {
+        self.0.as_ref()?.get()
+    }
+
+    /// Runs `change`, unless this is not an open call.
     fn with_reservations<T>(&self, change: impl FnOnce(&mut CallReservations) -> T) -> Option<T> {
-        self.0
-            .as_ref()?
-            .get()
-            .map(|(_, reserved)| change(&mut reserved.lock()))
+        let mut reserved = self.opened()?.reserved.lock();
+        Some(change(&mut reserved))
     }
 
     fn size_bytes(&self) -> usize {
@@ -169,9 +175,8 @@ impl CallMemory {
     /// The errors of [`Reservation::grow`].
     pub fn reserve(&self, purpose: Purpose, size_bytes: usize) -> Result<Reservation> {
         let mut memory = self.reservation(purpose);
-        memory
-            .acquire(ReservationMode::Normal, size_bytes, self.size_bytes())
-            .map(|()| memory)
+        memory.acquire(ReservationMode::Normal, size_bytes, self.size_bytes())?;
+        Ok(memory)
     }
 
     /// Like [`reserve`](Self::reserve), but waits for the memory for up to `timeout`.
@@ -193,8 +198,8 @@ impl CallMemory {
                 self.size_bytes(),
                 timeout,
             )
-            .await
-            .map(|()| memory)
+            .await?;
+        Ok(memory)
     }
 
     /// Reserves memory for the largest possible result of a read, and waits for it for up to `timeout`. An account
@@ -217,8 +222,8 @@ impl CallMemory {
                 self.size_bytes(),
                 timeout,
             )
-            .await
-            .map(|()| memory)
+            .await?;
+        Ok(memory)
     }
 }
 

@@ -85,17 +85,17 @@ impl DecodeCosts {
         for position in 0..costs.types.len() {
             costs.measure(position);
         }
-        for (file, service) in set
-            .file
-            .iter()
-            .flat_map(|file| file.service.iter().map(move |it| (file, it)))
-        {
-            costs
-                .requests
-                .extend(service.method.iter().filter_map(|method| {
-                    let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                    Some((path, *positions.get(method.input_type())?))
-                }));
+        // Find the request type of each method.
+        for file in &set.file {
+            for service in &file.service {
+                for method in &service.method {
+                    if let Some(&position) = positions.get(method.input_type()) {
+                        let path =
+                            format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                        costs.requests.insert(path, position);
+                    }
+                }
+            }
         }
         Ok(costs)
     }
@@ -130,6 +130,7 @@ impl DecodeCosts {
     }
 }
 
+/// Adds `messages` and their nested types to `all`, each with its full name.
 fn collect<'a>(
     prefix: &str,
     messages: &'a [DescriptorProto],

@@ -9,6 +9,16 @@
 //!
 //! Handlers of calls use [`charge`] and [`reserve`]. Outside of a call, both succeed and have no effect.
 //! [`DecodeCosts`] estimates the memory for decoding a request.
+//!
+//! A request to kvorum's own API is accounted for on its way, so most handlers reserve nothing:
+//!
+//! | Memory | Reserved in |
+//! | --- | --- |
+//! | connections, calls, their messages and their responses | `kvorum-gateway` |
+//! | the requests of a session | `session_memory` in `kvorum-grpc` |
+//! | the reply to each request | `reply_memory` in `kvorum-member` |
+//!
+//! Other code reserves memory only if the request doesn't show the size, or if the data outlives the call.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 

@@ -101,20 +101,18 @@ impl Reservation {
         &self,
         check: fn(&MemoryAccount, MemoryRequest) -> Result<(), ExceededLimit>,
     ) -> Result<()> {
-        let (Some(account), request) = (&self.account, self.request(ReservationMode::Normal, 0, 0))
-        else {
+        let Some(account) = &self.account else {
             return Ok(());
         };
+        let request = self.request(ReservationMode::Normal, 0, 0);
         check(account, request).map_err(|exceeded| account.explain(exceeded, request))
     }
 
     /// Sets the size without checking any limit. This is only for memory that is already allocated.
     pub fn force_size(&mut self, size_bytes: usize) {
         self.shrink_to(size_bytes);
-        if let Some(account) = self
-            .account
-            .as_ref()
-            .filter(|_| size_bytes > self.size_bytes)
+        if size_bytes > self.size_bytes
+            && let Some(account) = &self.account
         {
             account.add(self.purpose, size_bytes - self.size_bytes);
         }
@@ -195,7 +193,9 @@ impl Reservation {
         more_bytes: usize,
         call_bytes: usize,
     ) -> Result<()> {
-        if let Some(account) = self.account.as_ref().filter(|_| more_bytes > 0) {
+        if more_bytes > 0
+            && let Some(account) = &self.account
+        {
             let request = self.request(mode, more_bytes, call_bytes);
             account
                 .try_add(request)
@@ -212,7 +212,9 @@ impl Reservation {
         call_bytes: usize,
         timeout: Duration,
     ) -> Result<()> {
-        if let Some(account) = self.account.as_ref().filter(|_| more_bytes > 0) {
+        if more_bytes > 0
+            && let Some(account) = &self.account
+        {
             let request = self.request(mode, more_bytes, call_bytes);
             let added = account.add_within(request, timeout).await;
             added.map_err(|exceeded| account.explain(exceeded, request))?;

@@ -22,7 +22,8 @@ use crate::overload::{CallClass, CallLimits, QuotaPermit};
 use crate::responses::InFlightResponses;
 use crate::route::{AccessPolicy, CallRoute, CredentialProblem, Rejection, RulesFreshness};
 use kvorum_client::Client;
-use kvorum_memory::{CallMemory, MemoryAccount, MemoryLimit, Purpose};
+use kvorum_memory::{CallMemory, MemoryAccount, MemoryLimit, Purpose, Reservation};
+use kvorum_protocol::relay::{CALLER_HEADER, RELAYED_HEADER};
 use kvorum_protocol::v1;
 use kvorum_types::{ClusterId, Error, ErrorKind, Result};
 
@@ -147,6 +148,7 @@ pub async fn admit(
         user: UserPermissions::root(),
         permit: None,
     };
+
     // The users of a foreign cluster are unknown here. After a denial, their clients would not try another node.
     if route.rule == AccessPolicy::Login {
         node.check_no_foreign_cluster()?;
@@ -156,70 +158,96 @@ pub async fn admit(
         node.check_no_foreign_cluster()?;
         return Err(rejection);
     }
+
+    // Count the connection and the request towards the user's quotas.
     if call.is_restricted() {
-        call.head
-            .connection
-            .count_once(&call.user.name, || node.count_connection(&call.user))?;
+        let count = || node.count_connection(&call.user);
+        call.head.connection.count_once(&call.user.name, count)?;
         if route.class != CallClass::Routing {
             node.count_request(&call.user)?;
         }
     }
+
+    // Open the call on the caller's account.
     let mut memory = call.account().reservation(Purpose::Requests);
     if route.rule != AccessPolicy::Nodes {
         memory.grow(CALL_BYTES)?;
     }
     CallMemory::current().open(memory);
+
     call.permit = node.call_limits().admit(route.class)?;
     Ok(call)
 }
 
+/// Reserves the memory for a reply whose size the request doesn't limit, and for its encoded copy.
+pub fn charge_reply<R: prost::Message>(reply: R) -> Result<R> {
+    kvorum_memory::charge(2 * reply.encoded_len())?;
+    Ok(reply)
+}
+
 impl AdmittedCall {
+    /// Identifies the caller, and checks that it may use the route.
     async fn authenticate(&mut self) -> Result<(), Rejection> {
-        let authorization = self
-            .head
-            .header(header::AUTHORIZATION)
-            .map(|header| header.split_once(' '));
-        let problem = authorization.map_or(CredentialProblem::Missing, |_| {
-            CredentialProblem::InvalidToken
-        });
-        let name = self
-            .head
-            .connection
-            .peer
-            .certificate_name()
-            .filter(|name| !name.is_empty());
-        if let Some(from) = self.head.header(kvorum_protocol::relay::RELAYED_HEADER)
-            && name.is_some_and(|name| self.node.is_node_name(name))
+        // A node that relays a call passes on the address of its caller.
+        if let Some(from) = self.head.header(RELAYED_HEADER)
+            && self.is_from_node()
+            && let Ok(addr) = from.parse()
         {
-            self.caller.addr = from.parse().ok().or(self.caller.addr);
+            self.caller.addr = Some(addr);
         }
-        let principal = match (authorization, name) {
-            (Some(Some((scheme, token))), _) if scheme.eq_ignore_ascii_case("bearer") => {
-                self.node.authenticate(token.trim(), self.route.rules).await
-            }
-            (Some(_), _) => Err(Error::denied(
-                "the header `authorization` must have the form `Bearer TOKEN`",
-            )),
-            (None, Some(name)) if self.node.is_node_name(name) => Ok(self
-                .head
-                .header(kvorum_protocol::relay::CALLER_HEADER)
-                .map_or(Principal::Node, Principal::named)),
-            (None, Some(name)) => Ok(Principal::named(name)),
-            (None, None) => Err(Error::denied(
-                "the request has no credentials: use a certificate (--tls-cert and --tls-key), a password (--user), or \
-                 a token (KVORUM_TOKEN)",
-            )),
+
+        let (principal, problem) = match self.head.header(header::AUTHORIZATION) {
+            Some(header) => (
+                self.principal_of_token(header).await,
+                CredentialProblem::InvalidToken,
+            ),
+            None => (self.principal_of_certificate(), CredentialProblem::Missing),
         };
         self.caller.principal = principal.map_err(|error| self.unauthenticated(error, problem))?;
+
         // Calls between nodes also occur before there is a cluster, and therefore before there are users.
         if self.route.rule != AccessPolicy::Nodes {
             self.user = self.current_rights().await?;
         }
-        Ok(self
-            .route
-            .rule
-            .check(&self.caller.principal, &self.user)
-            .map_err(|error| self.denied(error))?)
+        let allowed = self.route.rule.check(&self.caller.principal, &self.user);
+        allowed.map_err(|error| Rejection::Other(self.denied(error)))
+    }
+
+    /// `header` is the value of the header `authorization`.
+    async fn principal_of_token(&self, header: &str) -> Result<Principal> {
+        match header.split_once(' ') {
+            Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
+                self.node.authenticate(token.trim(), self.route.rules).await
+            }
+            _ => Err(Error::denied(
+                "the header `authorization` must have the form `Bearer TOKEN`",
+            )),
+        }
+    }
+
+    fn principal_of_certificate(&self) -> Result<Principal> {
+        if self.is_from_node() {
+            // A node that relays a call names its caller.
+            let relayed_for = self.head.header(CALLER_HEADER);
+            return Ok(relayed_for.map_or(Principal::Node, Principal::named));
+        }
+        match self.certificate_name() {
+            Some(name) => Ok(Principal::named(name)),
+            None => Err(Error::denied(
+                "the request has no credentials: use a certificate (--tls-cert and --tls-key), a password (--user), or \
+                 a token (KVORUM_TOKEN)",
+            )),
+        }
+    }
+
+    fn certificate_name(&self) -> Option<&str> {
+        let name = self.head.connection.peer.certificate_name();
+        name.filter(|name| !name.is_empty())
+    }
+
+    fn is_from_node(&self) -> bool {
+        self.certificate_name()
+            .is_some_and(|name| self.node.is_node_name(name))
     }
 
     async fn current_rights(&self) -> Result<Arc<UserPermissions>, Rejection> {
@@ -265,6 +293,23 @@ impl AdmittedCall {
                 .clone()
                 .unwrap_or_else(|| memory.connection_account()),
         }
+    }
+
+    /// Reserves the memory for the buffers of a stream, until the result is dropped.
+    pub fn reserve_stream_buffers(&self, size_bytes: usize) -> Result<Reservation> {
+        kvorum_memory::reserve(Purpose::Streams, size_bytes)
+    }
+
+    /// Like [`reserve_stream_buffers`](Self::reserve_stream_buffers), until the call ends.
+    pub fn keep_stream_buffers(&self, size_bytes: usize) -> Result<()> {
+        let memory = self.reserve_stream_buffers(size_bytes)?;
+        CallMemory::current().keep(memory);
+        Ok(())
+    }
+
+    /// Reserves the memory for a connection that the call opens, until the result is dropped.
+    pub fn reserve_connection_buffers(&self, size_bytes: usize) -> Result<Reservation> {
+        kvorum_memory::reserve(Purpose::Connections, size_bytes)
     }
 
     /// Whether the caller is a user whose permissions depend on roles, and can change during the call.

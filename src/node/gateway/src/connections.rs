@@ -155,15 +155,12 @@ pub struct IncomingConnection {
 
 impl IncomingConnection {
     pub fn info(&self, stream_window_bytes: usize) -> ConnectionInfo {
-        let peer = self.stream.peer().clone();
-        let account = self.slot.account.clone();
-        let (permits, windows) = Default::default();
         ConnectionInfo {
-            peer,
-            account,
-            permits,
+            peer: self.stream.peer().clone(),
+            account: self.slot.account.clone(),
+            permits: Mutex::default(),
             stream_window_bytes,
-            windows,
+            windows: Mutex::default(),
         }
     }
 
@@ -299,30 +296,30 @@ pub struct StreamWindow(Arc<ConnectionInfo>);
 
 impl Drop for StreamWindow {
     fn drop(&mut self) {
-        let ConnectionWindows {
-            streams_bytes,
-            memory,
-        } = &mut *self.0.windows.lock();
-        *streams_bytes -= self.0.stream_window_bytes;
-        memory.take_if(|memory| {
-            memory.shrink_to(*streams_bytes);
-            *streams_bytes == 0
-        });
+        let mut windows = self.0.windows.lock();
+        windows.streams_bytes -= self.0.stream_window_bytes;
+
+        let streams_bytes = windows.streams_bytes;
+        if streams_bytes == 0 {
+            windows.memory = None;
+        } else if let Some(memory) = &mut windows.memory {
+            memory.shrink_to(streams_bytes);
+        }
     }
 }
 
 impl ConnectionInfo {
     /// Reserves the memory for the flow-control window of the current call.
     pub(crate) fn reserve_window(self: &Arc<Self>) -> Result<StreamWindow> {
-        let size_bytes = self.stream_window_bytes;
-        let ConnectionWindows {
-            streams_bytes,
-            memory,
-        } = &mut *self.windows.lock();
-        memory
-            .get_or_insert_with(|| CallMemory::current().reservation(Purpose::Connections))
-            .resize((*streams_bytes + size_bytes).min(CONNECTION_WINDOW_BYTES as usize))?;
-        *streams_bytes += size_bytes;
+        let mut windows = self.windows.lock();
+        let streams_bytes = windows.streams_bytes + self.stream_window_bytes;
+
+        // The window of the connection limits all streams together.
+        let empty = || CallMemory::current().reservation(Purpose::Connections);
+        let memory = windows.memory.get_or_insert_with(empty);
+        memory.resize(streams_bytes.min(CONNECTION_WINDOW_BYTES as usize))?;
+
+        windows.streams_bytes = streams_bytes;
         Ok(StreamWindow(self.clone()))
     }
 
@@ -378,6 +375,8 @@ impl AsyncWrite for IncomingConnection {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices));
+
+        // Show the filter only the bytes that were written.
         let mut rest_bytes = *written.as_ref().unwrap_or(&0);
         for slice in slices {
             let sent = &slice[..rest_bytes.min(slice.len())];

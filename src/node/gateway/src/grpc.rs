@@ -111,17 +111,23 @@ impl GrpcApi {
         let mut call = admit(&self.node, head, method.route)
             .await
             .map_err(self.dialect.refused)?;
-        if let Principal::User {
-            token: Some(token), ..
-        } = &mut call.caller.principal
-            && !self.dialect.expiry_ends_calls
+
+        // In some APIs, a token only has to be valid when the call begins.
+        if !self.dialect.expiry_ends_calls
+            && let Principal::User {
+                token: Some(token), ..
+            } = &mut call.caller.principal
         {
             token.expires_unix_s = u64::MAX;
         }
-        // Only the limit for waiting calls also counts a call while its replies are streamed.
-        let _permit = call
-            .permit
-            .take_if(|_| method.route.class != CallClass::Waiting);
+
+        // Only the limit for waiting calls also counts a call while its replies are streamed. The others end with this function.
+        let _permit = if method.route.class == CallClass::Waiting {
+            None
+        } else {
+            call.permit.take()
+        };
+
         let call = Arc::new(call);
         let requests = MessageReader::new(body, method.max_request_bytes, self.dialect);
         let handled = match &method.handler {
@@ -133,14 +139,15 @@ impl GrpcApi {
                 handler(call, request)
             }
         };
-        Ok(match (handled.await?, deadline) {
-            (GrpcReplies::Stream(replies), Some(deadline)) => {
-                GrpcReplies::Stream(until(deadline, replies))
-            }
-            (GrpcReplies::Pieces(pieces), Some(deadline)) => {
-                GrpcReplies::Pieces(until(deadline, pieces))
-            }
-            (replies, _) => replies,
+        let replies = handled.await?;
+
+        let Some(deadline) = deadline else {
+            return Ok(replies);
+        };
+        Ok(match replies {
+            GrpcReplies::One(reply) => GrpcReplies::One(reply),
+            GrpcReplies::Stream(replies) => GrpcReplies::Stream(until(deadline, replies)),
+            GrpcReplies::Pieces(pieces) => GrpcReplies::Pieces(until(deadline, pieces)),
         })
     }
 

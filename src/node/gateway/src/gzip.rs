@@ -41,16 +41,14 @@ pub async fn compress(data: Bytes, header_bytes: usize) -> Option<Vec<u8>> {
         .reserve(Purpose::Responses, ENCODER_BYTES + 2 * data.len())
         .ok()?;
     let compressed = run_work(&call, WORK_PER_BYTE * data.len(), move || {
+        // The encoder fails if its output would be larger than the data.
         let mut output = vec![0; data.len()];
         let mut encoder = write::GzEncoder::new(
             Cursor::new(&mut output[header_bytes..]),
             Compression::fast(),
         );
-        let size_bytes = encoder
-            .write_all(&data)
-            .and_then(|()| encoder.finish())
-            .ok()?
-            .position() as usize;
+        encoder.write_all(&data).ok()?;
+        let size_bytes = encoder.finish().ok()?.position() as usize;
         output.truncate(header_bytes + size_bytes);
         output.shrink_to_fit();
         Some((output, memory))
@@ -73,22 +71,19 @@ pub async fn decompress(
 ) -> Result<(Bytes, Reservation)> {
     let size_bytes = announced_bytes(&compressed);
     memory.grow(REQUEST_COPIES * size_bytes)?;
-    let decompressed = run_work(
-        call,
-        WORK_PER_BYTE * size_bytes.max(compressed.len()),
-        move || {
-            let mut message = Vec::with_capacity(size_bytes + 1);
-            let read = bufread::GzDecoder::new(&compressed[..])
-                .take(size_bytes as u64 + 1)
-                .read_to_end(&mut message);
-            if read.map_err(damaged)? != size_bytes {
-                return Err(damaged("its size is wrong"));
-            }
-            memory.shrink_to(REQUEST_COPIES * size_bytes);
-            Ok((message.into(), memory))
-        },
-    );
-    decompressed.await?
+
+    let work_bytes = WORK_PER_BYTE * size_bytes.max(compressed.len());
+    let work = move || {
+        // One more byte shows whether the data is longer than announced.
+        let mut message = Vec::with_capacity(size_bytes + 1);
+        let mut decoder = bufread::GzDecoder::new(&compressed[..]).take(size_bytes as u64 + 1);
+        if decoder.read_to_end(&mut message).map_err(damaged)? != size_bytes {
+            return Err(damaged("its size is wrong"));
+        }
+        memory.shrink_to(REQUEST_COPIES * size_bytes);
+        Ok((message.into(), memory))
+    };
+    run_work(call, work_bytes, work).await?
 }
 
 /// Decompresses the body of the current call in small pieces, and only as far as it is read. So the reader's limits

@@ -59,31 +59,36 @@ impl Http2Filter {
         }
     }
 
+    /// Handles a piece of a frame with header fields. `offset` is its position in the frame's payload.
     fn receive_headers(&mut self, piece: &mut [u8], offset: usize) {
+        // A CONTINUATION frame has neither padding nor a priority.
         let flags = if self.received.kind() == HEADERS {
             self.received.flags()
         } else {
             0
         };
-        if let (0, Some(first)) = (offset, piece.first()) {
-            self.padding_bytes = if flags & PADDED == 0 {
-                0
-            } else {
-                usize::from(*first)
-            };
-        }
-        let start =
-            usize::from(flags & PADDED != 0) + usize::from(flags & PRIORITY != 0) * PRIORITY_BYTES;
-        let block = start
-            ..self
-                .received
-                .size_bytes()
-                .saturating_sub(self.padding_bytes);
-        for (_, byte) in (offset..)
-            .zip(piece)
-            .filter(|(position, _)| block.contains(position))
+        let is_padded = flags & PADDED != 0;
+
+        // The first byte of a padded frame is the length of its padding.
+        if offset == 0
+            && let Some(first) = piece.first()
         {
-            self.fields.advance(byte);
+            self.padding_bytes = if is_padded { usize::from(*first) } else { 0 };
+        }
+
+        // The header fields are between that byte and the priority, and the padding.
+        let mut start = usize::from(is_padded);
+        if flags & PRIORITY != 0 {
+            start += PRIORITY_BYTES;
+        }
+        let end = self
+            .received
+            .size_bytes()
+            .saturating_sub(self.padding_bytes);
+        for (position, byte) in (offset..).zip(piece) {
+            if (start..end).contains(&position) {
+                self.fields.advance(byte);
+            }
         }
     }
 
@@ -181,6 +186,8 @@ impl HpackCursor {
         if self.missing_bytes > 0 {
             return;
         }
+
+        // The part is complete. A name counts as `:authority` until one of its bytes differs.
         (self.part, self.is_authority) = match self.part {
             // A field from the table, or a new size of the table.
             HpackPart::Index if matches!(self.first, 0x20..=0x3f | 0x80..) => {
@@ -208,12 +215,15 @@ impl HpackCursor {
                 (HpackPart::Index, 0x40..=0x7f) => 0x3f,
                 _ => 0x7f,
             };
-            (self.first, self.number) = (byte, usize::from(byte & mask));
+            self.first = byte;
+            self.number = usize::from(byte & mask);
+            // If all bits of the prefix are set, the number continues in the next byte.
             self.shift = (byte & mask == mask).then_some(0);
         }
         self.shift.is_none()
     }
 
+    /// Compares a byte of a name with `:authority`, or replaces a byte of that field's value.
     fn advance_text(&mut self, byte: &mut u8) {
         let offset = self.number - self.missing_bytes;
         let is_huffman = self.first >= 0x80;
@@ -226,10 +236,13 @@ impl HpackCursor {
             };
             self.is_authority &= name.len() == self.number && name[offset] == *byte;
         } else if self.is_authority {
-            *byte = match is_huffman {
-                false => b'X',
-                true if offset < self.number / 3 * 3 => HUFFMAN_FILLER[offset % 3],
-                true => HUFFMAN_X,
+            let filler_bytes = self.number / 3 * 3;
+            *byte = if !is_huffman {
+                b'X'
+            } else if offset < filler_bytes {
+                HUFFMAN_FILLER[offset % 3]
+            } else {
+                HUFFMAN_X
             };
         }
     }

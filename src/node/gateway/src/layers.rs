@@ -1,4 +1,8 @@
-//! The tower layers through which every request passes, on every port.
+//! The tower layers through which every request passes, on every port. From the outside to the inside:
+//!
+//! ```text
+//! limit_memory -> enforce_deadline -> compress_http -> PortHandler
+//! ```
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -71,18 +75,21 @@ fn limit_memory<S: PortService>(handler: Arc<dyn PortHandler>, mut inner: S) -> 
         } else {
             CallMemory::default()
         };
-        call.clone()
-            .scope(call.enter(|| inner.call(request)))
-            .map(move |Ok(response)| {
-                let Some(node) = node else {
-                    return Ok::<_, Infallible>(response);
-                };
-                let account = call
-                    .account()
-                    .unwrap_or(node.memory().node_account())
-                    .clone();
-                Ok(response.map(|body| node.responses().send(body, call, account, is_grpc)))
-            })
+
+        // Both creating and polling the inner future belong to the call.
+        let handled = call.enter(|| inner.call(request));
+        call.clone().scope(handled).map(move |Ok(response)| {
+            let Some(node) = node else {
+                return Ok::<_, Infallible>(response);
+            };
+
+            // A call that was not admitted has no account, so its response counts for the node.
+            let account = call
+                .account()
+                .unwrap_or(node.memory().node_account())
+                .clone();
+            Ok(response.map(|body| node.responses().send(body, call, account, is_grpc)))
+        })
     })
 }
 

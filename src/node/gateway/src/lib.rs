@@ -32,7 +32,7 @@ mod port;
 mod grpc;
 mod service;
 
-pub use call::{AdmittedCall, CallHead, GatewayNode, admit};
+pub use call::{AdmittedCall, CallHead, GatewayNode, admit, charge_reply};
 pub use caller::{Caller, Principal, UserPermissions, VerifiedToken, lacks, machine_of};
 pub use connections::{CONNECTION_BYTES, ConnectionLimiter, FileBudget};
 pub use grpc::{GrpcApi, GrpcMethod, GrpcReplies, MethodHandler};

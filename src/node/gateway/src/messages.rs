@@ -152,20 +152,18 @@ impl MessageReader {
     /// Reads the request of a call that has only one. Reserves the memory for decoding and executing it, until the call
     /// ends.
     pub async fn only_message(mut self, path: &str) -> Result<Bytes, Status> {
-        let header = timeout(MESSAGE_TIMEOUT, self.header())
-            .await
-            .map_err(|_| late())??;
-        let (message, mut memory) = self.reserve_and_read(header.ok_or_else(malformed)?).await?;
+        let header = in_time(self.header()).await?.ok_or_else(malformed)?;
+        let (message, mut memory) = self.reserve_and_read(header).await?;
+
         // Read to the end. Otherwise, the stream would be reset after the response.
-        if timeout(MESSAGE_TIMEOUT, self.fill())
-            .await
-            .map_err(|_| late())??
-        {
+        let has_more = in_time(self.fill()).await?;
+        if has_more {
             return Err(malformed());
         }
-        let grown = (self.dialect.decoded_bytes)(path, &message)
-            .and_then(|size_bytes| memory.grow(size_bytes));
-        grown.map_err(|error| self.dialect.status(error))?;
+
+        let refused = |error| self.dialect.status(error);
+        let decoded_bytes = (self.dialect.decoded_bytes)(path, &message).map_err(refused)?;
+        memory.grow(decoded_bytes).map_err(refused)?;
         self.call.keep(memory);
         Ok(message)
     }
@@ -252,6 +250,7 @@ impl MessageReader {
         }
     }
 
+    /// Reads until `message` has `size_bytes`. Fails if it arrives too slowly, because its memory is already reserved.
     async fn read_in_time(
         &mut self,
         message: &mut Vec<u8>,
@@ -264,17 +263,15 @@ impl MessageReader {
             {
                 return read;
             }
-            let is_slow = message.len() < expected_bytes && size_bytes > MIN_PROGRESS_BYTES;
             if message.len() >= expected_bytes {
                 progressed = Instant::now();
+                continue;
             }
-            if progressed.elapsed() >= MESSAGE_TIMEOUT
-                || (is_slow
-                    && self
-                        .call
-                        .account()
-                        .is_some_and(|account| account.is_memory_short()))
-            {
+
+            let account = self.call.account();
+            let blocks_others = size_bytes > MIN_PROGRESS_BYTES
+                && account.is_some_and(|account| account.is_memory_short());
+            if blocks_others || progressed.elapsed() >= MESSAGE_TIMEOUT {
                 return Err(late());
             }
         }
@@ -286,10 +283,8 @@ impl MessageReader {
                 return Err(malformed());
             }
             self.copy_rest(message, size_bytes);
-            if let Some(progress) = self
-                .progress
-                .as_ref()
-                .filter(|_| message.len() < size_bytes)
+            if message.len() < size_bytes
+                && let Some(progress) = &self.progress
             {
                 progress.notify_one();
             }
@@ -297,12 +292,11 @@ impl MessageReader {
         Ok(())
     }
 
+    /// Moves data from `rest` to `message`, until that has `size_bytes`.
     fn copy_rest(&mut self, message: &mut Vec<u8>, size_bytes: usize) {
-        message.extend_from_slice(
-            &self
-                .rest
-                .split_to(self.rest.len().min(size_bytes - message.len())),
-        );
+        let missing_bytes = size_bytes - message.len();
+        let data = self.rest.split_to(missing_bytes.min(self.rest.len()));
+        message.extend_from_slice(&data);
     }
 
     /// Waits until `rest` has data. Returns `false` at the end of the body.
@@ -317,6 +311,10 @@ impl MessageReader {
         }
         Ok(true)
     }
+}
+
+async fn in_time<T>(read: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    timeout(MESSAGE_TIMEOUT, read).await.map_err(|_| late())?
 }
 
 fn malformed() -> Status {

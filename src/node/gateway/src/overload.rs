@@ -27,20 +27,27 @@ const MAX_LOGINS: u32 = 1024;
 const MAX_WAITING_CALLS: u32 = 64 * 1024;
 
 /// Counts towards a limit until it is dropped.
-pub struct QuotaPermit(Arc<AtomicU64>, u64);
+pub struct QuotaPermit {
+    used: Arc<AtomicU64>,
+    amount: u64,
+}
 
 impl QuotaPermit {
     /// Adds `amount` to `used`, unless the sum would exceed `limit`. If nothing is in use, any amount is allowed.
     pub fn take(used: &Arc<AtomicU64>, amount: u64, limit: u64) -> Option<Self> {
         let before = used.fetch_add(amount, Ordering::Relaxed);
-        let permit = Self(used.clone(), amount);
+        // If the permit is refused, dropping it subtracts the amount again.
+        let permit = Self {
+            used: used.clone(),
+            amount,
+        };
         (before == 0 || before + amount <= limit).then_some(permit)
     }
 }
 
 impl Drop for QuotaPermit {
     fn drop(&mut self) {
-        self.0.fetch_sub(self.1, Ordering::Relaxed);
+        self.used.fetch_sub(self.amount, Ordering::Relaxed);
     }
 }
 
@@ -120,17 +127,22 @@ impl ConcurrencyLimit {
     /// `Unavailable`, with a recommended pause, if the limit is reached.
     pub fn admit(&self) -> Result<QuotaPermit> {
         let take = |limit| QuotaPermit::take(&self.in_progress, 1, limit);
-        let exceed = || {
-            may_exceed(self.limit, self.in_progress.load(Ordering::Relaxed))
-                .then(|| take(u64::MAX))?
-        };
-        take(self.limit.into()).or_else(exceed).ok_or_else(|| {
-            let Self { what, limit, .. } = self;
-            Error::overloaded(format!(
-                "the node already has {limit} {what} in progress. Nothing was done: retry later"
-            ))
-            .retry_after(self.next_pause(Instant::now()))
-        })
+        if let Some(permit) = take(self.limit.into()) {
+            return Ok(permit);
+        }
+
+        let in_progress = self.in_progress.load(Ordering::Relaxed);
+        if may_exceed(self.limit, in_progress)
+            && let Some(permit) = take(u64::MAX)
+        {
+            return Ok(permit);
+        }
+
+        let Self { what, limit, .. } = self;
+        let error = Error::overloaded(format!(
+            "the node already has {limit} {what} in progress. Nothing was done: retry later"
+        ));
+        Err(error.retry_after(self.next_pause(Instant::now())))
     }
 
     fn next_pause(&self, now: Instant) -> Duration {

@@ -88,10 +88,8 @@ impl InFlightResponses {
         let mut count = 0;
         // A response that is locked is being polled.
         for mut state in all.iter().filter_map(|state| state.try_lock()) {
-            if let ResponseState::Open(InFlightResponse {
-                unread_since: Some(since),
-                ..
-            }) = *state
+            if let ResponseState::Open(open) = &*state
+                && let Some(since) = open.unread_since
                 && now.saturating_duration_since(since) >= timeout
             {
                 *state = ResponseState::Cancelled(timeout);
@@ -113,19 +111,25 @@ impl InFlightResponse {
                 self.call
                     .enter(|| Pin::new(&mut self.source).poll_frame(context))
             );
-            let data = match frame.map(|frame| frame.map(Frame::into_data)) {
-                Some(Ok(Ok(data))) => self.count(data),
-                Some(Ok(Err(trailers))) => return Poll::Ready(Some(Ok(trailers))),
-                Some(Err(status)) => return Poll::Ready(Some(Err(status))),
-                None => return Poll::Ready(None),
+            let data = match frame {
+                Some(Ok(frame)) => match frame.into_data() {
+                    Ok(data) => self.count(data),
+                    Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
+                },
+                error_or_end => return Poll::Ready(error_or_end),
             };
+
+            // The encoded message replaces the results from which it was made.
             self.call.release_charges();
             if data.len() <= PIECE_BYTES {
                 return self.hand_out(data);
             }
             self.rest = data;
         }
-        let piece = Bytes::copy_from_slice(&self.rest[..self.rest.len().min(PIECE_BYTES)]);
+
+        // Copy the piece. A slice would keep the whole message in memory after a cancellation.
+        let piece_bytes = self.rest.len().min(PIECE_BYTES);
+        let piece = Bytes::copy_from_slice(&self.rest[..piece_bytes]);
         self.rest.advance(piece.len());
         if self.rest.is_empty() {
             // An empty slice still refers to the whole message.
@@ -177,7 +181,10 @@ impl HttpBody for CountedBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(&*self.state.lock(), ResponseState::Open(open) if open.rest.is_empty() && open.source.is_end_stream())
+        match &*self.state.lock() {
+            ResponseState::Open(open) => open.rest.is_empty() && open.source.is_end_stream(),
+            ResponseState::Cancelled(_) | ResponseState::Ended => false,
+        }
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -175,19 +175,13 @@ impl<S: Clone + Send + Sync + 'static> GrpcService<S> {
     {
         let state = self.state.clone();
         let handler = MethodHandler::Streaming(Box::new(move |call, requests| {
-            let opened = handler(
-                ServiceCall {
-                    state: state.clone(),
-                    call: call.clone(),
-                },
-                requests,
-            );
-            checked(
-                call,
-                Ok(opened
-                    .map(|replies| replies.map(GrpcReplies::Stream))
-                    .boxed()),
-            )
+            let service_call = ServiceCall {
+                state: state.clone(),
+                call: call.clone(),
+            };
+            let opened = handler(service_call, requests);
+            let replies = opened.map(|replies| replies.map(GrpcReplies::Stream));
+            checked(call, Ok(replies.boxed()))
         }));
         self.with_method(name, handler)
     }
@@ -196,6 +190,7 @@ impl<S: Clone + Send + Sync + 'static> GrpcService<S> {
         self.methods
     }
 
+    /// Adds a method with one request. `start` decodes the request, and calls the handler.
     fn single(
         self,
         name: &str,
@@ -203,16 +198,11 @@ impl<S: Clone + Send + Sync + 'static> GrpcService<S> {
     ) -> Self {
         let state = self.state.clone();
         let handler = MethodHandler::Single(Box::new(move |call, request| {
-            checked(
-                call.clone(),
-                start(
-                    ServiceCall {
-                        state: state.clone(),
-                        call,
-                    },
-                    request,
-                ),
-            )
+            let service_call = ServiceCall {
+                state: state.clone(),
+                call: call.clone(),
+            };
+            checked(call, start(service_call, request))
         }));
         self.with_method(name, handler)
     }
@@ -245,6 +235,8 @@ fn checked(call: Arc<AdmittedCall>, started: StartedCall) -> HandlerFuture {
         if call.route.class == CallClass::Waiting {
             call.check_valid().await.map_err(Rejection::into_status)?;
         }
+
+        // Only the rights of a restricted user can change while a stream lasts.
         let mut replies = match replies {
             GrpcReplies::Stream(replies) if call.is_restricted() => replies.enumerate(),
             unchecked => return Ok(unchecked),
@@ -284,12 +276,16 @@ fn encode_result<R: Message>(reply: Result<R>) -> Result<Bytes, Status> {
 /// Returns how many items fit into a message of `limit_bytes`, starting with the first item. The first item
 /// always counts as fitting, even if it is too large.
 pub fn count_fitting(sizes: impl IntoIterator<Item = usize>, limit_bytes: u64) -> usize {
-    let mut total = 0;
-    let fits = |(nth, size): &(usize, usize)| {
-        total += *size as u64;
-        *nth == 0 || total <= limit_bytes
-    };
-    sizes.into_iter().enumerate().take_while(fits).count()
+    let mut count = 0;
+    let mut total_bytes = 0;
+    for size_bytes in sizes {
+        total_bytes += size_bytes as u64;
+        if count > 0 && total_bytes > limit_bytes {
+            break;
+        }
+        count += 1;
+    }
+    count
 }
 
 #[cfg(test)]

@@ -29,7 +29,10 @@ pub async fn run_work<T: Send + 'static>(
     let held = (permit, caller.clone());
     let (sender, done) = tokio::sync::oneshot::channel();
     // The result is not needed if the caller has gone.
-    kvorum_platform::spawn_blocking(move || drop((sender.send(work()), held)));
+    kvorum_platform::spawn_blocking(move || {
+        let _held = held;
+        let _ = sender.send(work());
+    });
     done.await
         .map_err(|_| Error::undetermined("the work for this call was aborted"))
 }

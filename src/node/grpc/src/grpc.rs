@@ -81,6 +81,7 @@ impl PortHandler for KvorumPort {
         head: Box<CallHead>,
         body: Body,
     ) -> BoxFuture<'static, Response<Body>> {
+        // The call is meant for another node.
         if let Some(route) = relay::route_if_needed(&self.core, &self.public, &head) {
             return Box::pin(async move {
                 relay::relay(&self.core, &self.public, route, head, body)
@@ -88,9 +89,12 @@ impl PortHandler for KvorumPort {
                     .unwrap_or_else(tonic::Status::into_http)
             });
         }
+
         if !is_internal(&head) {
             return self.public.clone().handle(head, body);
         }
+
+        // A call from another node. tonic decodes it.
         Box::pin(async move {
             let call = match admit(&self.public.node, head, CallRoute::NODES).await {
                 Ok(call) => call,

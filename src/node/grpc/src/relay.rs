@@ -15,7 +15,7 @@ use tower::ServiceExt;
 
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_gateway::{AccessPolicy, AdmittedCall, CallHead, CallRoute, GrpcApi, Rejection, admit};
-use kvorum_memory::Purpose;
+
 use kvorum_protocol::relay::{CALLER_HEADER, NODE_HEADER, RELAYED_HEADER};
 use kvorum_protocol::{convert, validate};
 use kvorum_tls::Connector;
@@ -106,7 +106,9 @@ async fn forward(core: &NodeLifecycle, call: AdmittedCall, body: Body) -> Result
         .initial_stream_window_size(WINDOW_BYTES)
         // h2 derives its limit for unread small frames from this. The stream's window limits the bytes.
         .initial_connection_window_size(64 * WINDOW_BYTES);
-    let memory = kvorum_memory::reserve(Purpose::Connections, MEMORY_BYTES)?;
+    let memory = call.reserve_connection_buffers(MEMORY_BYTES)?;
+
+    // The other node sees this node's certificate, so the headers carry the name and the address of the caller.
     let caller = HeaderValue::from_str(call.caller.principal.name().unwrap_or_default());
     let caller = caller
         .map_err(|_| Error::denied("the name of this user can't be passed to another node"))?;
@@ -124,16 +126,20 @@ async fn forward(core: &NodeLifecycle, call: AdmittedCall, body: Body) -> Result
         .connect(&endpoint)
         .await
         .map_err(|error| Error::unavailable(failed(error)))?;
+
     let response = channel.clone().oneshot(request).await;
     let mut response = response
         .map_err(|error| Error::undetermined(failed(kvorum_tls::connection_error(&error))))?;
     response
         .headers_mut()
         .insert(RELAYED_HEADER, HeaderValue::from_static("1"));
+
     // An error without a body must remain a single frame.
     if response.headers().contains_key(Status::GRPC_STATUS) {
         return Ok(response.map(|_| Body::empty()));
     }
+
+    // Pass the replies on until they end, or this node stops.
     let stopping = core.stopping.clone();
     Ok(response.map(|replies| {
         Body::new(StreamBody::new(async_stream::stream! {

@@ -484,7 +484,7 @@ mod tests {
         let now = store.timestamp().await;
         let range = keyspace::user_range(&KeyRange::all());
         let soon = Instant::now() + Duration::from_millis(10);
-        let blocked = replica.changes(&range, (start, now), false, soon).await;
+        let blocked = replica.changes(&range, start, now, false, soon).await;
         assert!(
             blocked.is_err(),
             "a page up to a given timestamp is complete, so it waits for the batch"

@@ -53,23 +53,24 @@ impl Node {
     /// version of the directory is not one of [`NodeConfig::supported_versions`].
     pub fn start(mut config: NodeConfig) -> BoxFuture<'static, Result<Self>> {
         Box::pin(async move {
+            // Bind all ports first, so that a wrong address leaves the data directory unchanged.
             let (listener, addr) = bind("--listen", &config.listen).await?;
             let advertised = advertised(config.advertise.as_deref(), addr)?;
             check_exposure(&config, "--listen", addr)?;
-            let etcd =
-                bind_optional(&config, "--etcd", &config.etcd, cfg!(feature = "etcd")).await?;
-            let temporal = bind_optional(
-                &config,
-                "--temporal",
-                &config.temporal,
-                cfg!(feature = "temporal"),
-            )
-            .await?;
-            let [etcd_addr, temporal_addr] =
-                [&etcd, &temporal].map(|bound| bound.as_ref().map(|(_, addr)| *addr));
+            let has_etcd = cfg!(feature = "etcd");
+            let etcd = bind_optional(&config, "--etcd", &config.etcd, has_etcd).await?;
+            let etcd_addr = etcd.as_ref().map(|(_, addr)| *addr);
+            let has_temporal = cfg!(feature = "temporal");
+            let temporal =
+                bind_optional(&config, "--temporal", &config.temporal, has_temporal).await?;
+            let temporal_addr = temporal.as_ref().map(|(_, addr)| *addr);
+
+            // Open the store, and start the member if the node belongs to a cluster.
             let files = FileBudget::raise_limit();
             rebuild::prepare_directory(&mut config)?;
             let core = open(config, advertised, files).await?;
+
+            // All ports share one gateway, and therefore its limits.
             let gateway = GatewayHost::start(core.clone());
             let settings = port_settings(&core, files);
             let methods = FEATURES
@@ -93,6 +94,7 @@ impl Node {
                 }),
             ];
             let ports = join_all(Vec::from_iter(ports.into_iter().flatten()));
+
             task::spawn(consumer_lag::run(
                 Arc::downgrade(&core),
                 core.stopping.clone(),
@@ -203,6 +205,7 @@ pub(crate) async fn open(
         id: membership.node_id,
         ..own.clone()
     });
+
     let start = async {
         let store = store::open(&config, member.is_some(), files.store_files).await?;
         let core = NodeLifecycle::new(
@@ -215,11 +218,17 @@ pub(crate) async fn open(
         );
         core.start().await.map(|()| core)
     };
-    match (start.await, member) {
-        (Err(error), Some(member)) => {
+    let error = match start.await {
+        Ok(core) => return Ok(core),
+        Err(error) => error,
+    };
+
+    // The cluster may be able to rebuild a member whose data is damaged.
+    match member {
+        Some(member) => {
             Err(rebuild::after_failed_start(&security.connector, &config, &member, error).await)
         }
-        (started, _) => started.map_err(|error| store::with_advice(&config.data_dir, error)),
+        None => Err(store::with_advice(&config.data_dir, error)),
     }
 }
 

@@ -56,12 +56,11 @@ impl AuditBudgets {
             own.reserve(size_bytes, now);
             return true;
         }
+
         let is_named =
             self.refused.len() < MAX_SUMMARY_CALLERS || self.refused.contains_key(caller);
-        *self
-            .refused
-            .entry(if is_named { caller } else { OTHERS }.to_owned())
-            .or_default() += 1;
+        let name = if is_named { caller } else { OTHERS };
+        *self.refused.entry(name.to_owned()).or_default() += 1;
         false
     }
 
@@ -87,7 +86,8 @@ mod tests {
         };
         let mut budgets = AuditBudgets::new(rate(100, 10), rate(1000, 20));
         let now = Instant::now();
-        assert_eq!((0..50).filter(|_| budgets.take("eve", 10, now)).count(), 10);
+        let taken = (0..50).map(|_| usize::from(budgets.take("eve", 10, now)));
+        assert_eq!(taken.sum::<usize>(), 10);
         assert!(budgets.take("ada", 10, now));
         assert_eq!(
             budgets.summarise(now),

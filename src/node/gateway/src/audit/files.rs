@@ -129,6 +129,8 @@ impl RotatingFile {
         let size_bytes = file.metadata()?.len();
         file.write_all(lines)?;
         file.sync_data()?;
+
+        // A new file is durable only once its directory is synced.
         if size_bytes == 0 {
             let directory = self
                 .path
@@ -136,6 +138,7 @@ impl RotatingFile {
                 .filter(|parent| !parent.as_os_str().is_empty());
             File::open(directory.unwrap_or(Path::new(".")))?.sync_all()?;
         }
+
         if size_bytes + lines.len() as u64 >= self.max_bytes {
             for number in (0..OLD_FILES)
                 .rev()

@@ -14,7 +14,7 @@ mod budget;
 mod files;
 
 use std::borrow::Borrow;
-use std::net::{IpAddr, Ipv6Addr};
+
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Instant, SystemTime};
@@ -25,7 +25,7 @@ use tokio::sync::oneshot;
 
 use self::budget::{AuditBudgets, ByteRate};
 use self::files::{AuditFile, WriteFailurePolicy};
-use crate::caller::Caller;
+use crate::caller::{Caller, machine_of};
 use kvorum_types::{Error, ErrorKind, Result};
 
 /// Longer texts are truncated, because callers control their length.
@@ -145,10 +145,9 @@ impl AuditLog {
         let result = run.await;
         let error = result.as_ref().err();
         // After `Moved`, the client repeats the request on another node, which logs it.
-        if let Some(entry) = unfinished
-            .take_entry()
-            .filter(|_| error.is_none_or(|error| error.kind != ErrorKind::Moved))
-        {
+        let is_moved = error.is_some_and(|error| error.kind == ErrorKind::Moved);
+        let entry = unfinished.take_entry();
+        if !is_moved && let Some(entry) = entry {
             let (on_disk, written) = oneshot::channel();
             files.push_action(entry, error, Some(on_disk));
             // The channel is only ever closed, so this always returns an error.
@@ -196,14 +195,15 @@ fn sibling(path: &Path, suffix: &str) -> PathBuf {
 
 /// Returns whose budget a denial uses: the user's, or that of the address if there are no valid credentials.
 fn denied_caller(caller: &Caller, action: &str) -> String {
-    let user = caller.principal.name().filter(|_| action != "login");
-    match (user, caller.addr.map(|addr| addr.ip().to_canonical())) {
-        (Some(user), _) => truncated(user).to_owned(),
-        // A single machine can usually use all addresses of a /64 network.
-        (None, Some(IpAddr::V6(addr))) => {
-            Ipv6Addr::from_bits(addr.to_bits() >> 64 << 64).to_string()
-        }
-        (None, addr) => addr.map(|addr| addr.to_string()).unwrap_or_default(),
+    // The name in a failed login is not verified.
+    if action != "login"
+        && let Some(user) = caller.principal.name()
+    {
+        return truncated(user).to_owned();
+    }
+    match caller.addr {
+        Some(addr) => machine_of(addr.ip()).to_string(),
+        None => String::new(),
     }
 }
 
@@ -240,6 +240,7 @@ fn truncated(text: &str) -> &str {
         .unwrap_or_default()
 }
 
+/// Logs an action as undetermined if it is dropped before its entry was taken.
 struct UnfinishedAction<'a> {
     files: &'a AuditFiles,
     target: &'a OnceLock<String>,

@@ -7,7 +7,7 @@ use itertools::Itertools;
 use kvorum_access::{AccessChange, Grant, UserRecord, check_user_name};
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_gateway::{
-    CallRoute, Caller, GrpcMethod, GrpcService, MAX_LOGIN_BYTES, Principal, no_grants,
+    CallRoute, Caller, GrpcMethod, GrpcService, MAX_LOGIN_BYTES, Principal, charge_reply, no_grants,
 };
 use kvorum_member::access::{self, PasswordAuthenticator};
 use kvorum_protocol::v1::change_access_request::What;
@@ -33,7 +33,7 @@ pub fn methods() -> Vec<GrpcMethod> {
                 .iter()
                 .map(grant_to_proto)
                 .collect();
-            charged(v1::GetCallerReply { user, grants })
+            charge_reply(v1::GetCallerReply { user, grants })
         })
         .route(CallRoute::ADMIN)
         .unary("ListAccess", |call, _: v1::ListAccessRequest| async move {
@@ -57,11 +57,6 @@ pub struct AccessService {
     passwords: PasswordAuthenticator,
 }
 
-/// Reserves the memory for a reply and for its encoded copy.
-fn charged<R: prost::Message>(reply: R) -> Result<R> {
-    kvorum_memory::charge(2 * reply.encoded_len()).map(|()| reply)
-}
-
 impl AccessService {
     pub fn new(core: Arc<NodeLifecycle>) -> Self {
         Self {
@@ -81,10 +76,13 @@ impl AccessService {
             lifetime_s,
             renew_on_use,
         } = request;
-        let (Some(addr), true) = (caller.addr, self.core.security.uses_tls()) else {
-            return Err(Error::invalid(
-                "this node doesn't use TLS, and needs no login",
-            ));
+        let addr = match caller.addr {
+            Some(addr) if self.core.security.uses_tls() => addr,
+            _ => {
+                return Err(Error::invalid(
+                    "this node doesn't use TLS, and needs no login",
+                ));
+            }
         };
         if lifetime_s > MAX_TOKEN_LIFETIME_S {
             return Err(Error::invalid(format!(
@@ -96,6 +94,8 @@ impl AccessService {
         } else {
             lifetime_s
         };
+
+        // The audit log names the user only if the name is well-formed.
         let mut caller = Caller {
             principal: Principal::Anonymous,
             addr: Some(addr),
@@ -108,15 +108,10 @@ impl AccessService {
             token: None,
         };
         let denied = |error| audit.denied(&caller, "login", error);
-        let user = self
-            .core
-            .admission()?
-            .rules
-            .latest()
-            .await?
-            .users
-            .get(&name)
-            .cloned();
+
+        // An unknown user is treated like a wrong password.
+        let snapshot = self.core.admission()?.rules.latest().await?;
+        let user = snapshot.users.get(&name).cloned();
         let hash = user
             .as_ref()
             .and_then(|user| user.record.password_hash.clone());
@@ -129,16 +124,14 @@ impl AccessService {
         if user.permissions.grants().is_empty() {
             return Err(denied(no_grants(&user)));
         }
+
         let lifetime = access::TokenLifetime {
             seconds: lifetime_s,
             renew_on_use,
         };
         let token = access::issue_token(&user.name, user.record.token_key, lifetime);
-        audit
-            .record(&caller, ("login", ""), async {
-                Ok(v1::LoginReply { token, lifetime_s })
-            })
-            .await
+        let reply = async { Ok(v1::LoginReply { token, lifetime_s }) };
+        audit.record(&caller, ("login", ""), reply).await
     }
 
     pub async fn list(&self) -> Result<v1::ListAccessReply> {
@@ -158,7 +151,7 @@ impl AccessService {
             name: name.clone(),
             grants: grants.iter().map(grant_to_proto).collect(),
         });
-        charged(v1::ListAccessReply {
+        charge_reply(v1::ListAccessReply {
             users: users.collect(),
             roles: roles.collect(),
         })
@@ -221,6 +214,7 @@ impl AccessService {
             What::CreateRole(_) => AccessChange::CreateRole,
             What::DropRole(_) => AccessChange::DropRole,
             What::Grant(added) => AccessChange::Grant(grant(added)?),
+            // A grant is revoked by its scope and target, so any valid level will do.
             What::Revoke(removed) => AccessChange::Revoke(grant(v1::Grant {
                 level: "write".into(),
                 ..removed

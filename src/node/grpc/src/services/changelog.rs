@@ -31,72 +31,67 @@ pub fn methods() -> Vec<GrpcMethod> {
     let streams = Arc::new(ConcurrencyLimit::new("change streams", MAX_STREAMS));
     GrpcService::new("kvorum.v1.Changelog", CallRoute::DATA, streams)
         .stream("Subscribe", subscribe)
-        .unary(
-            "OpenConsumer",
-            |call, request: v1::OpenConsumerRequest| async move {
-                let mut open = required(request.open, "open")?;
-                default_to_header_id(&mut open.opening, request.header.as_ref())?;
-                let open = What::Open(open);
-                let mut records = call
-                    .client_for(request.header)
-                    .await?
-                    .connection()
-                    .consumer_request(open)
-                    .await?;
-                records
-                    .pop()
-                    .ok_or_else(|| Error::corrupt("the opened consumer is missing in the reply"))
-            },
-        )
-        .unary(
-            "Acknowledge",
-            |call, request: v1::AcknowledgeRequest| async move {
-                let acknowledge = What::Acknowledge(required(request.acknowledge, "acknowledge")?);
-                call.client_for(request.header)
-                    .await?
-                    .connection()
-                    .consumer_request(acknowledge)
-                    .await?;
-                Ok(v1::AcknowledgeReply {})
-            },
-        )
-        .unary(
-            "ListConsumers",
-            |call, request: v1::ListConsumersRequest| async move {
-                let consumers = call
-                    .client_for(request.header)
-                    .await?
-                    .connection()
-                    .consumers()
-                    .await?;
-                let consumers = consumers.into_iter().map(|status| v1::Consumer {
-                    record: Some(status.record),
-                    lag_ms: status.lag_ms,
-                    lag_entries: status.lag_entries,
-                    truncated: status.truncated,
-                });
-                Ok(v1::ListConsumersReply {
-                    consumers: consumers.collect(),
-                })
-            },
-        )
-        .unary(
-            "DropConsumer",
-            |call, request: v1::DropConsumerRequest| async move {
-                refuse_request_id(
-                    request.header.as_ref(),
-                    "call `ListConsumers` before you repeat the request",
-                )?;
-                let existed = call
-                    .client_for(request.header)
-                    .await?
-                    .consumers()
-                    .delete(&request.name)
-                    .await?;
-                Ok(v1::DropConsumerReply { existed })
-            },
-        )
+        .unary("OpenConsumer", open_consumer)
+        .unary("Acknowledge", acknowledge)
+        .unary("ListConsumers", list_consumers)
+        .unary("DropConsumer", drop_consumer)
         .finish()
+}
+
+async fn open_consumer(
+    call: ChangelogCall,
+    request: v1::OpenConsumerRequest,
+) -> Result<v1::ConsumerRecord> {
+    let mut open = required(request.open, "open")?;
+    default_to_header_id(&mut open.opening, request.header.as_ref())?;
+
+    let client = call.client_for(request.header).await?;
+    let mut records = client
+        .connection()
+        .consumer_request(What::Open(open))
+        .await?;
+    records
+        .pop()
+        .ok_or_else(|| Error::corrupt("the opened consumer is missing in the reply"))
+}
+
+async fn acknowledge(
+    call: ChangelogCall,
+    request: v1::AcknowledgeRequest,
+) -> Result<v1::AcknowledgeReply> {
+    let acknowledge = What::Acknowledge(required(request.acknowledge, "acknowledge")?);
+    let client = call.client_for(request.header).await?;
+    client.connection().consumer_request(acknowledge).await?;
+    Ok(v1::AcknowledgeReply {})
+}
+
+async fn list_consumers(
+    call: ChangelogCall,
+    request: v1::ListConsumersRequest,
+) -> Result<v1::ListConsumersReply> {
+    let client = call.client_for(request.header).await?;
+    let statuses = client.connection().consumers().await?;
+    let consumers = statuses.into_iter().map(|status| v1::Consumer {
+        record: Some(status.record),
+        lag_ms: status.lag_ms,
+        lag_entries: status.lag_entries,
+        truncated: status.truncated,
+    });
+    Ok(v1::ListConsumersReply {
+        consumers: consumers.collect(),
+    })
+}
+
+async fn drop_consumer(
+    call: ChangelogCall,
+    request: v1::DropConsumerRequest,
+) -> Result<v1::DropConsumerReply> {
+    let advice = "call `ListConsumers` before you repeat the request";
+    refuse_request_id(request.header.as_ref(), advice)?;
+
+    let client = call.client_for(request.header).await?;
+    let existed = client.consumers().delete(&request.name).await?;
+    Ok(v1::DropConsumerReply { existed })
 }
 
 async fn subscribe(
@@ -175,11 +170,13 @@ fn omit_large_before_images(changes: &mut Changes) {
         BeforeImage::Value(value) => value.len(),
         BeforeImage::NotRequested | BeforeImage::Absent | BeforeImage::TooLarge => 0,
     });
-    let available_bytes =
-        PORTABLE_EVENT_BYTES.checked_sub(changes.encoded_bytes() - before_bytes.sum::<usize>());
-    let mut left = available_bytes
-        .unwrap_or(usize::MAX)
-        .min(limits::MAX_BEFORE_IMAGE_BYTES);
+    let other_bytes = changes.encoded_bytes() - before_bytes.sum::<usize>();
+
+    // A transaction that is too large for those libraries anyway has only the usual limit.
+    let mut left = limits::MAX_BEFORE_IMAGE_BYTES;
+    if other_bytes <= PORTABLE_EVENT_BYTES {
+        left = left.min(PORTABLE_EVENT_BYTES - other_bytes);
+    }
     for change in &mut changes.changes {
         if let BeforeImage::Value(value) = &change.before {
             match left.checked_sub(value.len()) {

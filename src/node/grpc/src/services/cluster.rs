@@ -10,7 +10,7 @@ use kvorum_control_plane::placement;
 use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, ServiceCall};
 use kvorum_member::cluster_map;
 use kvorum_member::member::Member;
-use kvorum_memory::Purpose;
+
 use kvorum_multiraft::{AppliedRecord, Group};
 use kvorum_platform::task;
 use kvorum_protocol::{convert, v1};
@@ -48,26 +48,8 @@ pub fn methods(core: Arc<NodeLifecycle>) -> Vec<GrpcMethod> {
             Ok(call.state.core.status())
         })
         .route(CallRoute::READ_CLUSTER)
-        .unary(
-            "GetDiagnostics",
-            |call, _: v1::GetDiagnosticsRequest| async move {
-                let missing =
-                    || Error::unavailable("this node is starting, or keeps no metrics and no log");
-                let collect = call.state.core.diagnostics.get().ok_or_else(missing)?;
-                Ok(collect(&call.state.core.status()))
-            },
-        )
-        .unary(
-            "GetPlacement",
-            |call, _: v1::GetPlacementRequest| async move {
-                call.state
-                    .core
-                    .member()?
-                    .call_system_leader(placement::GET_PLACEMENT, &())
-                    .await
-                    .map(|reply| reply.0)
-            },
-        )
+        .unary("GetDiagnostics", diagnostics)
+        .unary("GetPlacement", get_placement)
         .route(CallRoute::WRITE_CLUSTER)
         .unary("Checksum", checksums)
         .unary("Compact", compact)
@@ -76,6 +58,30 @@ pub fn methods(core: Arc<NodeLifecycle>) -> Vec<GrpcMethod> {
         .unary("Init", init)
         .stream("ReplicaScan", replica_scan)
         .finish()
+}
+
+async fn diagnostics(
+    call: ClusterCall,
+    _: v1::GetDiagnosticsRequest,
+) -> Result<v1::GetDiagnosticsReply> {
+    let core = &call.state.core;
+    match core.diagnostics.get() {
+        Some(collect) => Ok(collect(&core.status())),
+        None => Err(Error::unavailable(
+            "this node is starting, or keeps no metrics and no log",
+        )),
+    }
+}
+
+async fn get_placement(
+    call: ClusterCall,
+    _: v1::GetPlacementRequest,
+) -> Result<v1::GetPlacementReply> {
+    let member = call.state.core.member()?;
+    let Protobuf(reply) = member
+        .call_system_leader(placement::GET_PLACEMENT, &())
+        .await?;
+    Ok(reply)
 }
 
 async fn init(call: ClusterCall, request: v1::InitRequest) -> Result<v1::InitReply> {
@@ -149,10 +155,8 @@ async fn change_placement(
 ) -> Result<v1::ChangePlacementReply> {
     let request = Protobuf(request);
     let change = async {
-        let reply = call
-            .state
-            .core
-            .member()?
+        let member = call.state.core.member()?;
+        let reply = member
             .call_system_leader(placement::CHANGE_PLACEMENT, &request)
             .await;
         reply.map(|reply| reply.0)
@@ -178,10 +182,8 @@ async fn replica_scan(
     // Can't fail: the semaphore is never closed.
     let permit = call.state.replica_scans.clone().acquire_owned().await;
     // One page is buffered while the next one is read, so rows don't pile up if the client reads slowly.
-    let memory = kvorum_memory::reserve(
-        Purpose::Streams,
-        2 * (limits::MAX_PAGE_BYTES + limits::MAX_VALUE_BYTES),
-    )?;
+    let page_bytes = limits::MAX_PAGE_BYTES + limits::MAX_VALUE_BYTES;
+    let memory = call.reserve_stream_buffers(2 * page_bytes)?;
     let (rows, stream) = mpsc::channel(1);
     kvorum_platform::thread::spawn_blocking_future(move || async move {
         let _held = (permit, memory);
@@ -246,9 +248,10 @@ async fn scan_replica(
             applied_index: applied.index(),
         };
         // Stop after the last page, or if the caller has disconnected.
-        let (Ok(()), Some(next)) = (replies.send(Ok(reply)).await, page.next) else {
+        if replies.send(Ok(reply)).await.is_err() {
             return Ok(());
-        };
+        }
+        let Some(next) = page.next else { return Ok(()) };
         request = request.rest(next);
     }
 }

@@ -1,6 +1,7 @@
 //! The gRPC services of a node. They validate requests, and pass them to the node or to its internal client,
 //! which can reach all other nodes.
 
+mod session_memory;
 mod session_replies;
 
 mod session;

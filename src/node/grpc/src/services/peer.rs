@@ -34,11 +34,9 @@ impl Node for PeerService {
         // Assign this node to the cluster in a separate task, so that the assignment is completed even if the
         // caller disconnects. An incomplete assignment would leave the node unusable.
         let adopting = task::spawn(async move {
-            core.adopt(bootstrap::parse_assignment(
-                core.record().store,
-                request.into_inner(),
-            )?)
-            .await
+            let assignment =
+                bootstrap::parse_assignment(core.record().store, request.into_inner())?;
+            core.adopt(assignment).await
         });
         let aborted =
             |error| Status::internal(format!("the assignment to a cluster was aborted: {error}"));
@@ -69,12 +67,10 @@ impl Node for PeerService {
             )
             .await
         };
-        respond(
-            security
-                .audit
-                .record(&caller, ("cluster.join", &addr), join)
-                .await,
-        )
+        let audited = security
+            .audit
+            .record(&caller, ("cluster.join", &addr), join);
+        respond(audited.await)
     }
 
     async fn retire(
@@ -85,12 +81,8 @@ impl Node for PeerService {
         let node = node.ok_or_else(|| Error::invalid("the request has no node: set `node`"));
         let node = node.and_then(peer_from_proto).map_err(status)?;
         let member = self.0.member().map_err(status)?;
-        respond(
-            member
-                .call_system_leader(placement::RETIRE, &node)
-                .await
-                .map(|()| RetireReply {}),
-        )
+        let retired = member.call_system_leader(placement::RETIRE, &node).await;
+        respond(retired.map(|()| RetireReply {}))
     }
 
     type ChannelStream = BoxStream<'static, Result<Frames, Status>>;

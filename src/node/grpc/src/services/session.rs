@@ -1,64 +1,55 @@
 //! Sessions: many concurrent requests over one stream.
 //!
 //! ```text
-//! header -> reserve for the message -> receive -> reserve for decoding -> decode -> one call for each request
+//! one task reads messages ──> one task for each message runs its requests ──> the response stream sends the replies
 //! ```
 //!
 //! All memory of a session counts towards the account of its caller. If the caller has used up its share, or has too
 //! many requests in progress, the session stops receiving messages until earlier requests have ended and their replies
 //! have been read. A client that reads slowly can therefore only block itself.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use std::vec::IntoIter;
 
 use bytes::Bytes;
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt, Stream, StreamExt};
-use prost::Message;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use futures::{Stream, StreamExt};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::coop::has_budget_remaining;
 use tokio::task::yield_now;
+use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
-use super::session_replies::{MAX_REPLIES, ReplyMessage, ReplyResources};
+use super::session_memory::{ReceivedMessage, RequestMemory, SessionMemory, SharedMessageMemory};
+use super::session_replies::{ReplyMessage, ReplyResources};
 use kvorum_control_plane::lifecycle::NodeLifecycle;
-use kvorum_gateway::{
-    Caller, KVORUM_DIALECT, MessageReader, STREAM_WINDOW_BYTES, decode_request,
-    decode_request_into, status,
-};
-use kvorum_member::requests::admission::{self, RequestAdmission};
-use kvorum_member::requests::reply_memory::{REQUEST_OVERHEAD_BYTES, ReplyMemory};
+use kvorum_gateway::{Caller, FRAME_HEADER_BYTES, MessageReader};
+use kvorum_member::requests::admission::{RequestAdmission, delegated_user};
 use kvorum_member::requests::request_kind;
-use kvorum_memory::{CallMemory, MemoryAccount, Purpose, REQUEST_COPIES, Reservation};
 use kvorum_platform::task;
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::session_reply::Reply;
-use kvorum_protocol::v1::session_request::Request;
-use kvorum_protocol::v1::{SessionReply, SessionRequest, SessionRequests};
-use kvorum_types::{Error, Result, limits};
+use kvorum_protocol::v1::{SessionReply, SessionRequest};
+use kvorum_types::{Error, Result};
 
-const PATH: &str = "/kvorum.v1.Kv/Session";
+/// The maximum number of a session's ordinary requests, including those whose replies are unread.
 const MAX_IN_FLIGHT: usize = 1024;
 /// The maximum number of a session's requests that wait for events, including those whose replies are unread.
 /// It is higher than the node's limit for waiting requests, so that the node rejects excess requests before
 /// the session has to delay them.
 const MAX_WAITING: usize = 16 * 1024;
-/// A session ends if it has to wait longer than this for the memory for a message.
-const MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
-/// A message whose structs need more memory than this is decoded on a thread for blocking work.
-const MAX_INLINE_DECODED_BYTES: usize = 2 * 1024 * 1024;
 
 /// While a large message arrives, the session sends empty ones. They tell the client that a slow link still works.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+const EMPTY_MESSAGE: Bytes = Bytes::from_static(&[0; FRAME_HEADER_BYTES]);
 
 struct ServedSession {
     core: Arc<NodeLifecycle>,
     caller: Caller,
-    call: CallMemory,
-    account: MemoryAccount,
+    memory: SessionMemory,
     in_flight_slots: Arc<Semaphore>,
     waiting_slots: Arc<Semaphore>,
     tasks: TaskTracker,
@@ -72,12 +63,19 @@ struct ServedSession {
 struct RequestTicket {
     /// Counts the request towards `MAX_IN_FLIGHT` or `MAX_WAITING` until its reply is sent.
     slot: OwnedSemaphorePermit,
-    memory: Reservation,
-    quota: Result<(), Box<Error>>,
+    memory: RequestMemory,
 }
 
-/// The memory for a message. Its buffer exists until all of its requests have ended.
-type MessageMemory = Arc<OnceLock<Reservation>>;
+/// The side of a session that sends its replies.
+struct ReplyStream {
+    ready: mpsc::UnboundedReceiver<ReplyMessage>,
+    /// The replies that didn't fit into the last message.
+    left_over: Option<ReplyMessage>,
+    /// Notified whenever a part of a large request has arrived.
+    progress: Arc<Notify>,
+    /// Since when such parts have been arriving without any message to the client.
+    receiving_since: Option<Instant>,
+}
 
 /// Serves a session, and returns the encoded messages with its replies. The session ends when the client closes it, the
 /// connection breaks, or the node stops. If a message can't be read, the session first sends the replies to all earlier
@@ -87,45 +85,68 @@ pub fn serve(
     caller: Caller,
     mut requests: MessageReader,
 ) -> impl Stream<Item = Result<Bytes, Status>> + Send + 'static {
-    let (replies, mut ready) = mpsc::unbounded_channel();
-    let call = CallMemory::current();
+    let (replies, ready) = mpsc::unbounded_channel();
     let session = Arc::new(ServedSession {
-        account: call.account().unwrap_or(core.memory.node_account()).clone(),
+        memory: SessionMemory::new(core.memory.clone()),
         core,
         caller,
-        call,
         in_flight_slots: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
         waiting_slots: Arc::new(Semaphore::new(MAX_WAITING)),
         tasks: TaskTracker::new(),
         replies,
     });
-    let progress = Arc::clone(requests.progress.insert(Arc::default()));
+
+    let progress = Arc::new(Notify::new());
+    requests.progress = Some(progress.clone());
     let reader = task::spawn(session.run(requests));
+
+    let mut replies = ReplyStream {
+        ready,
+        left_over: None,
+        progress,
+        receiving_since: None,
+    };
     async_stream::stream! {
-        let mut next = None;
-        let mut receiving_since = None;
-        loop {
-            let mut message: ReplyMessage = tokio::select! {
-                biased;
-                message = async { if next.is_some() { next.take() } else { ready.recv().await } } => match message {
-                    Some(message) => message,
-                    None => break,
-                },
-                () = progress.notified() => {
-                    let now = tokio::time::Instant::now();
-                    if now - *receiving_since.get_or_insert(now) >= PROGRESS_INTERVAL {
-                        receiving_since = Some(now);
-                        yield Ok(Bytes::from_static(&[0; kvorum_gateway::FRAME_HEADER_BYTES]));
-                    }
-                    continue;
-                }
-            };
-            receiving_since = None;
-            next = std::iter::from_fn(|| ready.try_recv().ok()).find_map(|other| message.append(other));
-            yield message.into_frame();
+        while let Some(frame) = replies.next_frame().await {
+            yield frame;
         }
         if let Ok(Err(status)) = reader.await {
             yield Err(status);
+        }
+    }
+}
+
+impl ReplyStream {
+    /// Returns the next encoded message, or `None` after the last reply.
+    async fn next_frame(&mut self) -> Option<Result<Bytes, Status>> {
+        let mut message = match self.left_over.take() {
+            Some(message) => message,
+            None => tokio::select! {
+                biased;
+                message = self.ready.recv() => message?,
+                () = long_receive(&self.progress, &mut self.receiving_since) => return Some(Ok(EMPTY_MESSAGE)),
+            },
+        };
+        self.receiving_since = None;
+
+        // Add the replies that are already waiting, until the message is full.
+        while self.left_over.is_none()
+            && let Ok(other) = self.ready.try_recv()
+        {
+            self.left_over = message.append(other);
+        }
+        Some(message.into_frame())
+    }
+}
+
+/// Waits until parts of requests have been arriving for [`PROGRESS_INTERVAL`].
+async fn long_receive(progress: &Notify, since: &mut Option<Instant>) {
+    loop {
+        progress.notified().await;
+        let now = Instant::now();
+        if now - *since.get_or_insert(now) >= PROGRESS_INTERVAL {
+            *since = Some(now);
+            return;
         }
     }
 }
@@ -141,8 +162,8 @@ impl ServedSession {
             self.tasks.wait().await;
         };
         let read = async {
-            while let Some((message, memory)) = self.receive(&mut messages).await? {
-                self.start_all(message, memory).await?;
+            while let Some(message) = self.memory.receive(&mut messages).await? {
+                self.start_all(message).await?;
             }
             Ok(())
         };
@@ -154,128 +175,48 @@ impl ServedSession {
         }
     }
 
-    /// Receives and decodes a message, and reserves the memory for all of its requests.
-    async fn receive(
-        &self,
-        messages: &mut MessageReader,
-    ) -> Result<Option<(SessionRequests, Reservation)>, Status> {
-        let Some(header) = messages.header().await? else {
-            return Ok(None);
-        };
-        let mut memory = self.account.reservation(Purpose::Requests);
-        self.grow(&mut memory, REQUEST_COPIES * header.size_bytes, 0)
-            .await?;
-        let (encoded, mut memory) = messages.message(header, memory).await?;
-        let size_bytes = encoded.len();
-        let decoded_bytes = (KVORUM_DIALECT.decoded_bytes)(PATH, &encoded).map_err(status)?;
-        self.grow(&mut memory, decoded_bytes, size_bytes).await?;
-        let message: SessionRequests;
-        (message, memory) = if decoded_bytes <= MAX_INLINE_DECODED_BYTES {
-            // The estimate counts each request three times.
-            let requests = Vec::with_capacity(
-                MAX_REPLIES.min(decoded_bytes / (3 * size_of::<SessionRequest>())),
-            );
-            (
-                decode_request_into(SessionRequests { requests }, encoded)?,
-                memory,
-            )
-        } else {
-            let decoded =
-                task::spawn_blocking(move || Ok::<_, Status>((decode_request(encoded)?, memory)));
-            decoded
-                .await
-                .map_err(|error| Status::internal(format!("decoding was aborted: {error}")))??
-        };
-        self.grow(
-            &mut memory,
-            message.requests.len() * REQUEST_OVERHEAD_BYTES,
-            size_bytes + decoded_bytes,
-        )
-        .await?;
-        Ok(Some((message, memory)))
-    }
-
-    /// Reserves `more_bytes`. While it waits, it keeps only the `allocated_bytes`, so that sessions don't wait for each
-    /// other's unused memory.
-    async fn grow(
-        &self,
-        memory: &mut Reservation,
-        more_bytes: usize,
-        allocated_bytes: usize,
-    ) -> Result<(), Status> {
-        match memory.grow(more_bytes) {
-            Err(error) if error.overloaded => {
-                let missing_bytes = memory.size_bytes() + more_bytes - allocated_bytes;
-                memory.shrink_to(allocated_bytes);
-                let _window = self.reserve_window()?;
-                Box::pin(memory.grow_within(missing_bytes, MEMORY_TIMEOUT))
-                    .await
-                    .map_err(status)
-            }
-            grown => grown.map_err(status),
-        }
-    }
-
-    /// Reserves memory for the data that arrives while the session doesn't read.
-    fn reserve_window(&self) -> Result<Reservation, Status> {
-        let mut memory = self.account.reservation(Purpose::Connections);
-        let size_bytes = STREAM_WINDOW_BYTES as usize;
-        match memory.overdraw(size_bytes) {
-            Ok(()) => Ok(memory),
-            Err(error) => self
-                .call
-                .reserve_for_read(size_bytes, Duration::ZERO)
-                .now_or_never()
-                .unwrap_or(Err(error)),
-        }
-        .map_err(status)
-    }
-
     /// Starts the requests of a message, as soon as there are slots for them.
-    async fn start_all(
-        self: &Arc<Self>,
-        message: SessionRequests,
-        mut memory: Reservation,
-    ) -> Result<(), Status> {
-        let message_memory = MessageMemory::default();
-        let mut requests = message.requests.into_iter();
-        let mut admissions = Vec::with_capacity(requests.len().min(MAX_IN_FLIGHT));
-        while let Some(request) = requests.as_slice().get(admissions.len()) {
-            let size_bytes = (REQUEST_COPIES - 1) * request.encoded_len() + REQUEST_OVERHEAD_BYTES;
-            let is_wait = request.request.as_ref().is_some_and(request_kind::is_wait);
-            let slots = if is_wait {
-                &self.waiting_slots
-            } else {
-                &self.in_flight_slots
-            };
+    async fn start_all(self: &Arc<Self>, message: ReceivedMessage) -> Result<(), Status> {
+        let ReceivedMessage {
+            requests,
+            mut memory,
+        } = message;
+        let shared_memory = SharedMessageMemory::default();
+
+        // `requests` holds those that have not been started. The first of them already have a ticket.
+        let mut requests = requests.into_iter();
+        let mut tickets = Vec::with_capacity(requests.len().min(MAX_IN_FLIGHT));
+        while let Some(request) = requests.as_slice().get(tickets.len()) {
+            let slots = self.slots_for(request);
             let slot = match slots.clone().try_acquire_owned() {
                 Ok(slot) => slot,
                 Err(_) => {
                     // Start the earlier requests first. Otherwise they would never release their slots.
-                    let earlier: Vec<_> = requests.by_ref().take(admissions.len()).collect();
-                    self.start(
-                        earlier.into_iter(),
-                        std::mem::take(&mut admissions),
-                        message_memory.clone(),
-                    );
-                    let _window = self.reserve_window()?;
-                    slots
-                        .clone()
-                        .acquire_owned()
-                        .await
-                        .map_err(|_| Status::internal("the session is closed"))?
+                    let earlier: Vec<_> = requests.by_ref().take(tickets.len()).collect();
+                    let their_tickets = std::mem::take(&mut tickets);
+                    self.start(earlier.into_iter(), their_tickets, shared_memory.clone());
+
+                    let _window = self.memory.reserve_window()?;
+                    let slot = slots.clone().acquire_owned().await;
+                    slot.map_err(|_| Status::internal("the session is closed"))?
                 }
             };
-            let quota = memory.check_quota().map_err(Box::new);
-            admissions.push(RequestTicket {
-                slot,
-                memory: memory.split_off(size_bytes),
-                quota,
-            });
+            let memory = memory.split_off(&requests.as_slice()[tickets.len()]);
+            tickets.push(RequestTicket { slot, memory });
         }
-        message_memory.get_or_init(|| memory);
-        self.start(requests, admissions, message_memory);
+
+        shared_memory.get_or_init(|| memory);
+        self.start(requests, tickets, shared_memory);
         Ok(())
+    }
+
+    fn slots_for(&self, request: &SessionRequest) -> &Arc<Semaphore> {
+        let is_wait = request.request.as_ref().is_some_and(request_kind::is_wait);
+        if is_wait {
+            &self.waiting_slots
+        } else {
+            &self.in_flight_slots
+        }
     }
 
     /// Processes requests in a single task. A separate task for each request would often cost more than the request
@@ -283,10 +224,10 @@ impl ServedSession {
     fn start(
         self: &Arc<Self>,
         requests: IntoIter<SessionRequest>,
-        admissions: Vec<RequestTicket>,
-        memory: MessageMemory,
+        tickets: Vec<RequestTicket>,
+        memory: SharedMessageMemory,
     ) {
-        if admissions.is_empty() {
+        if tickets.is_empty() {
             return;
         }
         let session = self.clone();
@@ -296,8 +237,8 @@ impl ServedSession {
             let _memory = memory;
             let admission = session.core.admission();
             let calls = requests
-                .zip(admissions)
-                .map(|(request, admission)| session.process(&admission, request, admission));
+                .zip(tickets)
+                .map(|(request, ticket)| session.process(&admission, request, ticket));
             // If the caller has disconnected, stop the requests that are still in progress.
             tokio::select! {
                 biased;
@@ -315,104 +256,91 @@ impl ServedSession {
         &self,
         mut calls: impl Iterator<Item: Future<Output = (SessionReply, ReplyResources)>>,
     ) {
-        // Sending fails only if the caller has disconnected, which also ends this task.
-        let send =
-            |message: Option<ReplyMessage>| drop(message.map(|message| self.replies.send(message)));
         let mut in_flight = FuturesUnordered::new();
-        let mut poll_batch = |context: &mut Context<'_>| {
+
+        // Collects and sends one message. Is ready with true if the task should yield and continue, and with false at the end.
+        let mut poll_message = |context: &mut Context<'_>| {
             let mut message = ReplyMessage::default();
             let has_more = loop {
                 // Without budget, Tokio would only make each of the remaining calls wait again.
                 if !has_budget_remaining() {
                     break Poll::Ready(true);
                 }
-                match in_flight.poll_next_unpin(context) {
-                    Poll::Ready(Some((reply, held))) => {
-                        if let full @ Some(_) = message.push(&reply, held) {
-                            send(full);
-                            break Poll::Ready(true);
-                        }
+
+                if let Poll::Ready(Some((reply, held))) = in_flight.poll_next_unpin(context) {
+                    if let Some(full) = message.push(&reply, held) {
+                        self.send(full);
+                        break Poll::Ready(true);
                     }
-                    idle => {
-                        let Some(call) = calls.next() else {
-                            break idle.map(|_| false);
-                        };
-                        in_flight.push(call);
-                    }
+                } else if let Some(call) = calls.next() {
+                    in_flight.push(call);
+                } else if in_flight.is_empty() {
+                    break Poll::Ready(false);
+                } else {
+                    break Poll::Pending;
                 }
             };
-            send(message.take());
+
+            if let Some(message) = message.take() {
+                self.send(message);
+            }
             has_more
         };
-        while std::future::poll_fn(&mut poll_batch).await {
+
+        while std::future::poll_fn(&mut poll_message).await {
             yield_now().await;
         }
     }
 
-    /// This is not an `async fn`, so that its future doesn't contain the request.
+    fn send(&self, message: ReplyMessage) {
+        // Sending fails only if the caller has disconnected, which also ends the sending task.
+        let _ = self.replies.send(message);
+    }
+
+    /// Runs one request. This is not an `async fn`, so that its future doesn't contain the request.
     fn process(
         &self,
         admission: &Result<Arc<RequestAdmission>>,
-        SessionRequest { call, request }: SessionRequest,
-        RequestTicket {
-            slot,
-            mut memory,
-            quota,
-        }: RequestTicket,
+        request: SessionRequest,
+        ticket: RequestTicket,
     ) -> impl Future<Output = (SessionReply, ReplyResources)> {
-        let overhead = memory.split_off(REQUEST_OVERHEAD_BYTES);
-        let delegated = request
+        let SessionRequest {
+            call: number,
+            request,
+        } = request;
+        let user = request
             .as_ref()
-            .and_then(|request| admission::delegated_user(&self.caller, request));
-        let account = delegated.map(|user| self.core.memory.user_account(user));
-        let mut reply_memory = ReplyMemory::new(
-            account.as_ref().unwrap_or(&self.account),
-            memory_timeout(request.as_ref()),
-        );
-        let admitted = quota.and_then(|()| {
-            // A request that a node has forwarded counts for its user.
-            if let Some(account) = account {
-                let size_bytes = memory.size_bytes();
-                memory = account.reservation(Purpose::Requests);
-                memory.grow(size_bytes)?;
-            }
-            let call = CallMemory::unopened();
-            call.open(memory);
-            Ok((
-                call,
-                admission.as_ref().map_err(Error::clone)?,
-                request.map(Box::new).ok_or_else(unknown_request)?,
-            ))
+            .and_then(|request| delegated_user(&self.caller, request));
+        let (call, memory) = self
+            .memory
+            .begin_request(ticket.memory, request.as_ref(), user);
+        let mut held = ReplyResources {
+            _slot: ticket.slot,
+            memory,
+        };
+
+        let prepared = call.and_then(|call| {
+            let admission = admission.as_ref().map_err(Error::clone)?;
+            let request = request.ok_or_else(unknown_request)?;
+            Ok((call, admission, Box::new(request)))
         });
+
         async move {
-            let reply = match admitted {
+            let reply = match prepared {
                 Ok((call, admission, request)) => {
-                    call.scope(admission.call(&self.caller, request, &mut reply_memory))
+                    let memory = &mut held.memory.reply;
+                    call.scope(admission.call(&self.caller, request, memory))
                         .await
                 }
                 Err(error) => Reply::Error(convert::error_to_proto(&error)),
             };
-            (
-                SessionReply {
-                    call,
-                    reply: Some(reply),
-                },
-                (slot, overhead, reply_memory),
-            )
+            let reply = SessionReply {
+                call: number,
+                reply: Some(reply),
+            };
+            (reply, held)
         }
     }
-}
-
-/// Returns how long a request may wait for memory. The client must get the refusal before its deadline.
-fn memory_timeout(request: Option<&Request>) -> Duration {
-    let deadline_ms = match request
-        .and_then(convert::raw_header)
-        .map_or(0, |header| header.deadline_ms)
-    {
-        0 => limits::DEFAULT_DEADLINE_MS,
-        deadline_ms => limits::MAX_DEADLINE_MS.min(deadline_ms.into()),
-    };
-    Duration::from_millis(deadline_ms * 4 / 5)
 }
 
 fn unknown_request() -> Error {

@@ -9,9 +9,9 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
+use super::session_memory::ResponseMemory;
 use kvorum_gateway::{FRAME_HEADER_BYTES, finish_frame};
-use kvorum_member::requests::reply_memory::ReplyMemory;
-use kvorum_memory::Reservation;
+
 use kvorum_protocol::v1::SessionReply;
 use kvorum_types::limits;
 
@@ -25,7 +25,10 @@ const REPLIES_FIELD: u32 = 1;
 const MAX_PREFIX_BYTES: usize = 6;
 
 /// The slot and the memory that a request holds until its reply is sent.
-pub type ReplyResources = (OwnedSemaphorePermit, Reservation, ReplyMemory);
+pub struct ReplyResources {
+    pub _slot: OwnedSemaphorePermit,
+    pub memory: ResponseMemory,
+}
 
 /// A message with encoded replies, which each hold a `T`.
 pub struct ReplyMessage<T = ReplyResources> {
@@ -62,10 +65,12 @@ impl<T> ReplyMessage<T> {
         } else {
             self.take()
         };
+
         self.frame
             .reserve(FRAME_HEADER_BYTES + MAX_PREFIX_BYTES + size_bytes);
-        self.frame
-            .resize(self.frame.len().max(FRAME_HEADER_BYTES), 0);
+        if self.frame.is_empty() {
+            self.frame.resize(FRAME_HEADER_BYTES, 0);
+        }
         encode_key(REPLIES_FIELD, WireType::LengthDelimited, &mut self.frame);
         encode_varint(size_bytes as u64, &mut self.frame);
         reply.encode_raw(&mut self.frame);

@@ -21,7 +21,7 @@ use kvorum_gateway::{
     CallRoute, GatewayNode, GrpcMethod, GrpcService, MessageReader, MessageStream, ServiceCall,
     frame,
 };
-use kvorum_memory::{CallMemory, Purpose};
+
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_protocol::{DESCRIPTORS, convert};
 use kvorum_types::{Error, Result};
@@ -67,12 +67,8 @@ async fn report_health(
     services: BTreeSet<String>,
 ) {
     let mut timer = AlignedTimer::new(HEALTH_INTERVAL);
-    while node
-        .stopping()
-        .run_until_cancelled(timer.tick())
-        .await
-        .is_some()
-    {
+    let stopping = node.stopping();
+    while stopping.run_until_cancelled(timer.tick()).await.is_some() {
         let status = if node.is_ready() {
             ServingStatus::Serving
         } else {
@@ -82,6 +78,8 @@ async fn report_health(
             reporter.set_service_status(service, status).await;
         }
     }
+
+    // The node is stopping.
     for service in &services {
         reporter
             .set_service_status(service, ServingStatus::NotServing)
@@ -109,8 +107,8 @@ pub fn reflection() -> Result<Vec<GrpcMethod>> {
     )
     .max_request_bytes(MAX_REQUEST_BYTES)
     .duplex("ServerReflectionInfo", |call, requests| async move {
-        let memory = kvorum_memory::reserve(Purpose::Streams, REFLECTION_BYTES);
-        CallMemory::current().keep(memory.map_err(|error| convert::error_to_status(&error))?);
+        call.keep_stream_buffers(REFLECTION_BYTES)
+            .map_err(|error| convert::error_to_status(&error))?;
         let requests = requests.into_stream(&call.head.connection)?;
         forward(call, requests).await
     })

@@ -334,7 +334,7 @@ mod tests {
             receivers.push(receiver);
         }
         drop(receivers.remove(0));
-        let (commands, _) = waiting.take_batch(now);
+        let commands = waiting.take_batch(now).commands;
         assert_eq!(
             commands
                 .iter()

@@ -129,107 +129,62 @@ impl SequencerTask {
     async fn wait_for_next_batch(&mut self, queue: &mut mpsc::Receiver<Submitted>) -> bool {
         let mut changes = self.pipeline.subscribe();
         let mut quorum_check = QuorumCheck::default();
-        let mut check_at = None;
-        let mut is_drained = false;
-        loop {
-            let mut changes = self.pipeline.subscribe();
-            let mut quorum_check = QuorumCheck::default();
-            let mut next_check_at = None;
-            let mut has_forgotten = false;
-            loop {
-                while let Ok(next) = queue.try_recv() {
-                    self.waiting.receive(next);
-                }
-                let pipeline = *changes.borrow_and_update();
-                let now = Instant::now();
-
-                // This can repair the pipeline, so look at it again afterwards.
-                if pipeline.batches == 0 && !has_forgotten {
-                    self.forget_batches(pipeline.is_broken);
-                    has_forgotten = true;
-                    continue;
-                }
-
-                // Without commands, only a new command or the end of a batch matters.
-                if self.waiting.is_empty() {
-                    next_check_at = None;
-                    tokio::select! {
-                        next = queue.recv() => match next {
-                            Some(next) => self.waiting.receive(next),
-                            None => return false,
-                        },
-                        _ = changes.changed() => {}
-                    }
-                    continue;
-                }
-
-                let previous = self.previous.as_ref().map(|previous| previous.began);
-                match self
-                    .pacing
-                    .start_time(&pipeline, self.waiting.len(), previous, now)
-                {
-                    Some(start_at) if start_at <= now => return true,
-                    // Collect more commands until the batch is due.
-                    Some(start_at) => tokio::select! {
-                        next = queue.recv() => match next {
-                            Some(next) => self.waiting.receive(next),
-                            None => return false,
-                        },
-                        _ = changes.changed() => {}
-                        () = sleep_until(start_at) => {}
-                    },
-                    // A batch in flight must end first. New commands stay in the channel, so that they don't wake this task.
-                    None => {
-                        let check_at = *next_check_at.get_or_insert(now + QUORUM_CHECK_INTERVAL);
-                        tokio::select! {
-                            _ = changes.changed() => continue,
-                            () = sleep_until(check_at) => next_check_at = None,
-                        }
-                        self.waiting.drop_abandoned(Instant::now());
-                        if quorum_check.has_lost_quorum(&self.group).await {
-                            self.waiting.fail_all(&quorum_error(&self.group));
-                        }
-                    }
-                }
-            }
-        }
-        let mut quorum_check = QuorumCheck::default();
-        let mut check_at = None;
-        let mut is_drained = false;
+        let mut next_check_at = None;
+        let mut has_forgotten = false;
         loop {
             while let Ok(next) = queue.try_recv() {
                 self.waiting.receive(next);
             }
             let pipeline = *changes.borrow_and_update();
             let now = Instant::now();
-            if pipeline.batches == 0 && !is_drained {
+
+            // This can repair the pipeline, so look at it again afterwards.
+            if pipeline.batches == 0 && !has_forgotten {
                 self.forget_batches(pipeline.is_broken);
-                is_drained = true;
+                has_forgotten = true;
                 continue;
             }
-            let previous = self.previous.as_ref().map(|(_, began)| *began);
-            let start_at = self
-                .pacing
-                .start_time(&pipeline, self.waiting.len(), previous, now);
-            let start_at = start_at.filter(|_| !self.waiting.is_empty());
-            if start_at.is_some_and(|start_at| start_at <= now) {
-                return Some(());
+
+            // Without commands, only a new command or the end of a batch matters.
+            if self.waiting.is_empty() {
+                next_check_at = None;
+                tokio::select! {
+                    next = queue.recv() => match next {
+                        Some(next) => self.waiting.receive(next),
+                        None => return false,
+                    },
+                    _ = changes.changed() => {}
+                }
+                continue;
             }
-            let wake_at =
-                start_at.unwrap_or_else(|| *check_at.get_or_insert(now + QUORUM_CHECK_INTERVAL));
-            let is_idle = self.waiting.is_empty();
-            check_at = check_at.filter(|_| !is_idle);
-            // While nothing can begin, commands stay in the channel, so that each of them doesn't wake this task.
-            tokio::select! {
-                next = queue.recv(), if is_idle || start_at.is_some() => self.waiting.receive(next?),
-                _ = changes.changed() => {}
-                () = sleep_until(wake_at), if !is_idle => if start_at.is_none() {
-                    check_at = None;
+
+            let previous = self.previous.as_ref().map(|previous| previous.began);
+            match self
+                .pacing
+                .start_time(&pipeline, self.waiting.len(), previous, now)
+            {
+                Some(start_at) if start_at <= now => return true,
+                // Collect more commands until the batch is due.
+                Some(start_at) => tokio::select! {
+                    next = queue.recv() => match next {
+                        Some(next) => self.waiting.receive(next),
+                        None => return false,
+                    },
+                    _ = changes.changed() => {}
+                    () = sleep_until(start_at) => {}
+                },
+                // A batch in flight must end first. New commands stay in the channel, so that they don't wake this task.
+                None => {
+                    let check_at = *next_check_at.get_or_insert(now + QUORUM_CHECK_INTERVAL);
+                    tokio::select! {
+                        _ = changes.changed() => continue,
+                        () = sleep_until(check_at) => next_check_at = None,
+                    }
                     self.waiting.drop_abandoned(Instant::now());
                     if quorum_check.has_lost_quorum(&self.group).await {
                         self.waiting.fail_all(&quorum_error(&self.group));
                     }
-                },
+                }
             }
         }
     }

@@ -52,12 +52,13 @@ pub fn announce(node: &FeatureContext, list: AnnouncedList) {
         .map(|peer| peer.id)
         .filter(|id| *id != own)
         .collect();
+    if peers.is_empty() {
+        return;
+    }
+
+    // If too many announcements are being sent, this one is dropped.
     let sending = announcements(node).sending.clone();
-    let Some(permit) = sending
-        .try_acquire_owned()
-        .ok()
-        .filter(|_| !peers.is_empty())
-    else {
+    let Ok(permit) = sending.try_acquire_owned() else {
         return;
     };
     task::spawn(async move {

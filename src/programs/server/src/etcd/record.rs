@@ -99,7 +99,7 @@ async fn answer(
                 record.compacted = record.compacted.max(Some(*revision))
             }
             EtcdRecordCall::Advertise(node, url) => {
-                drop(record.client_urls.insert(*node, url.clone()))
+                record.client_urls.insert(*node, url.clone());
             }
             EtcdRecordCall::SetAlarm(alarm, true) => _ = record.alarms.insert(*alarm),
             EtcdRecordCall::SetAlarm(alarm, false) => _ = record.alarms.remove(alarm),

@@ -29,8 +29,11 @@ pub fn stale_timestamp(replicas: &LocalReplicas, stored: &[KeyRange]) -> Option<
         let mut missing = Some(range.start.clone());
         while let Some(key) = missing {
             let replica = replicas.containing(&key)?;
-            let shard = Some(replica.group().state().descriptor.range.clone())
-                .filter(|shard| shard.contains(&key))?;
+            let shard = replica.group().state().descriptor.range.clone();
+            // The shard may have been split after it was found.
+            if !shard.contains(&key) {
+                return None;
+            }
             // Ignore the age of locks: a large deletion holds them for seconds in a healthy cluster.
             is_stale |= replica
                 .age_ms(replica.closed_ts())
@@ -59,21 +62,22 @@ struct CountHistory {
 
 impl CountHistory {
     fn begin_count_if_due(&mut self, changes: u64) -> bool {
-        let is_busy =
-            changes.abs_diff(std::mem::replace(&mut self.checked, changes)) > BUSY_CHANGES;
-        let is_outdated = self.counted.is_none_or(|(counted, at)| {
-            changes.abs_diff(counted)
-                >= if at.elapsed() < RECOUNT_TIME {
-                    RECOUNT_CHANGES
-                } else {
-                    1
-                }
-        });
-        let is_due = is_outdated && !is_busy;
-        if is_due {
-            self.counted = Some((changes, Instant::now()));
+        let is_busy = changes.abs_diff(self.checked) > BUSY_CHANGES;
+        self.checked = changes;
+
+        let is_outdated = match self.counted {
+            None => true,
+            Some((counted, at)) if at.elapsed() < RECOUNT_TIME => {
+                changes.abs_diff(counted) >= RECOUNT_CHANGES
+            }
+            Some((counted, _)) => changes != counted,
+        };
+        if is_busy || !is_outdated {
+            return false;
         }
-        is_due
+
+        self.counted = Some((changes, Instant::now()));
+        true
     }
 }
 
@@ -107,10 +111,10 @@ async fn count(replica: &Replica, mut rest: Option<KeyRange>) -> Result<()> {
         let page = replica
             .count_page(range.clone(), at, ResolvedTxns::new())
             .await?;
-        rest = page
-            .next
-            .filter(|_| page.locks.is_empty())
-            .map(|next| KeyRange::new(next, range.end));
+        if !page.locks.is_empty() {
+            break;
+        }
+        rest = page.next.map(|next| KeyRange::new(next, range.end));
     }
     Ok(())
 }

@@ -1,0 +1,224 @@
+//! The memory of a session. All of it counts towards the account of the session's caller.
+//!
+//! A message reserves the memory for all its requests, in three steps. Each request then takes its part:
+//!
+//! ```text
+//! header -> reserve for the message -> receive -> reserve for decoding -> decode -> reserve for executing
+//! ```
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use prost::Message;
+use tonic::Status;
+
+use super::session_replies::MAX_REPLIES;
+use kvorum_gateway::{
+    KVORUM_DIALECT, MessageReader, STREAM_WINDOW_BYTES, decode_request, decode_request_into, status,
+};
+use kvorum_member::requests::reply_memory::{REQUEST_OVERHEAD_BYTES, ReplyMemory};
+use kvorum_memory::{CallMemory, MemoryAccount, MemoryLimit, Purpose, REQUEST_COPIES, Reservation};
+use kvorum_platform::task;
+use kvorum_protocol::convert;
+use kvorum_protocol::v1::session_request::Request;
+use kvorum_protocol::v1::{SessionRequest, SessionRequests};
+use kvorum_types::{Error, Result, limits};
+
+const PATH: &str = "/kvorum.v1.Kv/Session";
+/// A session ends if it has to wait longer than this for the memory for a message.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
+/// A message whose structs need more memory than this is decoded on a thread for blocking work.
+const MAX_INLINE_DECODED_BYTES: usize = 2 * 1024 * 1024;
+
+pub struct SessionMemory {
+    limit: Arc<MemoryLimit>,
+    call: CallMemory,
+    account: MemoryAccount,
+}
+
+/// A decoded message.
+pub struct ReceivedMessage {
+    pub requests: Vec<SessionRequest>,
+    pub memory: MessageMemory,
+}
+
+/// The memory of a message that its requests have not taken.
+pub struct MessageMemory(Reservation);
+
+/// Keeps the rest of a message's memory until all of its requests have ended, because they share its buffer.
+pub type SharedMessageMemory = Arc<OnceLock<MessageMemory>>;
+
+/// The part of a message's memory that belongs to one request.
+pub struct RequestMemory {
+    reserved: Reservation,
+    /// An error if the caller had reached its quota when the request arrived.
+    quota: Result<(), Box<Error>>,
+}
+
+/// The memory that a request holds until its reply is sent.
+pub struct ResponseMemory {
+    _overhead: Reservation,
+    pub reply: ReplyMemory,
+}
+
+impl SessionMemory {
+    /// Uses the account of the current call.
+    pub fn new(limit: Arc<MemoryLimit>) -> Self {
+        let call = CallMemory::current();
+        let account = call.account().unwrap_or(limit.node_account()).clone();
+        Self {
+            limit,
+            call,
+            account,
+        }
+    }
+
+    /// Receives and decodes a message, and reserves the memory for all of its requests. Returns `None` at the end of the
+    /// stream.
+    pub async fn receive(
+        &self,
+        messages: &mut MessageReader,
+    ) -> Result<Option<ReceivedMessage>, Status> {
+        let Some(header) = messages.header().await? else {
+            return Ok(None);
+        };
+
+        let mut memory = self.account.reservation(Purpose::Requests);
+        let copies_bytes = REQUEST_COPIES * header.size_bytes;
+        self.grow(&mut memory, copies_bytes, 0).await?;
+        let (encoded, mut memory) = messages.message(header, memory).await?;
+
+        let encoded_bytes = encoded.len();
+        let decoded_bytes = (KVORUM_DIALECT.decoded_bytes)(PATH, &encoded).map_err(status)?;
+        self.grow(&mut memory, decoded_bytes, encoded_bytes).await?;
+        let mut message = decode(encoded, decoded_bytes, MessageMemory(memory)).await?;
+
+        let overhead_bytes = message.requests.len() * REQUEST_OVERHEAD_BYTES;
+        let allocated_bytes = encoded_bytes + decoded_bytes;
+        self.grow(&mut message.memory.0, overhead_bytes, allocated_bytes)
+            .await?;
+        Ok(Some(message))
+    }
+
+    /// Reserves `more_bytes`. While it waits, it keeps only the `allocated_bytes`, so that sessions don't wait for each
+    /// other's unused memory.
+    async fn grow(
+        &self,
+        memory: &mut Reservation,
+        more_bytes: usize,
+        allocated_bytes: usize,
+    ) -> Result<(), Status> {
+        match memory.grow(more_bytes) {
+            Ok(()) => return Ok(()),
+            Err(error) if !error.overloaded => return Err(status(error)),
+            Err(_) => {}
+        }
+
+        let missing_bytes = memory.size_bytes() + more_bytes - allocated_bytes;
+        memory.shrink_to(allocated_bytes);
+        let _window = self.reserve_window()?;
+        let grown = Box::pin(memory.grow_within(missing_bytes, MEMORY_TIMEOUT));
+        grown.await.map_err(status)
+    }
+
+    /// Reserves memory for the data that arrives while the session doesn't read.
+    pub fn reserve_window(&self) -> Result<Reservation, Status> {
+        let size_bytes = STREAM_WINDOW_BYTES as usize;
+        let mut memory = self.account.reservation(Purpose::Connections);
+        let Err(error) = memory.overdraw(size_bytes) else {
+            return Ok(memory);
+        };
+
+        // An idle account can still get a brief reservation when the pool is nearly used up.
+        let brief = self.call.reserve_for_read(size_bytes, Duration::ZERO);
+        brief.now_or_never().unwrap_or(Err(error)).map_err(status)
+    }
+
+    /// Returns the call in which a request runs, unless there is no memory for it, and the memory for its response.
+    /// `delegated_user` is the user for whom a node has forwarded the request.
+    pub fn begin_request(
+        &self,
+        memory: RequestMemory,
+        request: Option<&Request>,
+        delegated_user: Option<&str>,
+    ) -> (Result<CallMemory>, ResponseMemory) {
+        let RequestMemory {
+            mut reserved,
+            quota,
+        } = memory;
+        let user_account = delegated_user.map(|user| self.limit.user_account(user));
+        let account = user_account.as_ref().unwrap_or(&self.account);
+        let response = ResponseMemory {
+            _overhead: reserved.split_off(REQUEST_OVERHEAD_BYTES),
+            reply: ReplyMemory::new(account, memory_timeout(request)),
+        };
+
+        let call = match quota {
+            Ok(()) => open_call(reserved, user_account),
+            Err(error) => Err(*error),
+        };
+        (call, response)
+    }
+}
+
+impl MessageMemory {
+    /// Takes the part of one request. One copy of its data stays with the message.
+    pub fn split_off(&mut self, request: &SessionRequest) -> RequestMemory {
+        let size_bytes = (REQUEST_COPIES - 1) * request.encoded_len() + REQUEST_OVERHEAD_BYTES;
+        let quota = self.0.check_quota().map_err(Box::new);
+        RequestMemory {
+            reserved: self.0.split_off(size_bytes),
+            quota,
+        }
+    }
+}
+
+/// Decodes a message whose structs need `decoded_bytes`.
+async fn decode(
+    encoded: Bytes,
+    decoded_bytes: usize,
+    memory: MessageMemory,
+) -> Result<ReceivedMessage, Status> {
+    if decoded_bytes <= MAX_INLINE_DECODED_BYTES {
+        // The estimate counts each request three times.
+        let count = decoded_bytes / (3 * size_of::<SessionRequest>());
+        let requests = Vec::with_capacity(count.min(MAX_REPLIES));
+        let SessionRequests { requests } =
+            decode_request_into(SessionRequests { requests }, encoded)?;
+        return Ok(ReceivedMessage { requests, memory });
+    }
+
+    // The thread keeps the memory, because it continues even if the session ends.
+    let decoded = task::spawn_blocking(move || {
+        let SessionRequests { requests } = decode_request(encoded)?;
+        Ok(ReceivedMessage { requests, memory })
+    });
+    let aborted = |error| Status::internal(format!("decoding was aborted: {error}"));
+    decoded.await.map_err(aborted)?
+}
+
+fn open_call(mut reserved: Reservation, user_account: Option<MemoryAccount>) -> Result<CallMemory> {
+    // A request that a node has forwarded counts for its user.
+    if let Some(account) = user_account {
+        let size_bytes = reserved.size_bytes();
+        reserved = account.reservation(Purpose::Requests);
+        reserved.grow(size_bytes)?;
+    }
+
+    let call = CallMemory::unopened();
+    call.open(reserved);
+    Ok(call)
+}
+
+/// Returns how long a request may wait for memory. The client must get the refusal before its deadline.
+fn memory_timeout(request: Option<&Request>) -> Duration {
+    let deadline_ms = match request.and_then(convert::raw_header) {
+        Some(header) if header.deadline_ms > 0 => {
+            limits::MAX_DEADLINE_MS.min(header.deadline_ms.into())
+        }
+        _ => limits::DEFAULT_DEADLINE_MS,
+    };
+    Duration::from_millis(deadline_ms * 4 / 5)
+}
