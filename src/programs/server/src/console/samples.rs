@@ -105,14 +105,16 @@ async fn answer(sampler: Arc<NodeSampler>, request: SampleRequest) -> Result<Nod
     Ok(sample)
 }
 
+/// Returns the id of a shard and the state of its replica, or `None` if it is healthy and hibernates.
 fn progress(group: &Group) -> Option<(u64, ReplicaSample)> {
     let status = group.status();
     let fault = (status.role == Role::Stopped).then_some(status.fault);
-    (fault.is_some() || !status.is_hibernating).then_some((
-        group.id().0,
-        ReplicaSample {
-            applied_index: status.applied_index,
-            fault,
-        },
-    ))
+    if status.is_hibernating && fault.is_none() {
+        return None;
+    }
+    let sample = ReplicaSample {
+        applied_index: status.applied_index,
+        fault,
+    };
+    Some((group.id().0, sample))
 }

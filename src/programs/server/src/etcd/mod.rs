@@ -120,12 +120,9 @@ impl EtcdNode for EtcdHost {
 
     fn set_alarm(&self, alarm: MemberAlarm, is_active: bool) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            record::call(
-                &*self.core.member()?,
-                EtcdRecordCall::SetAlarm(alarm, is_active),
-            )
-            .await
-            .map(drop)
+            let member = self.core.member()?;
+            record::call(&member, EtcdRecordCall::SetAlarm(alarm, is_active)).await?;
+            Ok(())
         })
     }
 
@@ -133,28 +130,29 @@ impl EtcdNode for EtcdHost {
         let Ok(member) = self.core.member() else {
             return false;
         };
-        if member
-            .timestamps
-            .newest_age()
-            .is_some_and(|age| age < RECENT_TIMESTAMP_AGE)
-        {
+        let timestamp_age = member.timestamps.newest_age();
+        if timestamp_age.is_some_and(|age| age < RECENT_TIMESTAMP_AGE) {
             return true;
         }
+
+        // An idle node gets no timestamps, so ask its replica of the system shard.
         let health = member.multiraft().health();
-        let outage = health
+        if health.lacks_system_shard {
+            return false;
+        }
+        match health
             .outages
             .iter()
             .find(|(shard, _)| *shard == ShardId::SYSTEM)
-            .map(|(_, outage)| *outage);
-        !health.lacks_system_shard
-            && !matches!(
+        {
+            Some((_, outage)) => !matches!(
                 outage,
-                Some(
-                    ReplicaOutage::NoLeader
-                        | ReplicaOutage::LeaderSilent(_)
-                        | ReplicaOutage::LeaderStuck(_)
-                )
-            )
+                ReplicaOutage::NoLeader
+                    | ReplicaOutage::LeaderSilent(_)
+                    | ReplicaOutage::LeaderStuck(_)
+            ),
+            None => true,
+        }
     }
 
     fn exceeds_quota(&self) -> bool {
@@ -221,9 +219,9 @@ impl EtcdNode for EtcdHost {
 
     fn compact(&self, revision: i64) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            record::call(&*self.core.member()?, EtcdRecordCall::Compact(revision))
-                .await
-                .map(drop)
+            let member = self.core.member()?;
+            record::call(&member, EtcdRecordCall::Compact(revision)).await?;
+            Ok(())
         })
     }
 }

@@ -39,17 +39,19 @@ fn process_metrics() -> String {
     };
     let cpu_s = usage::cpu_time().map(|time| time.as_secs_f64());
     let memory_bytes = usage::resident_bytes().map(|bytes| bytes as f64);
-    series(
+    let cpu = series(
         "process_cpu_seconds_total",
         "counter",
         "User and system CPU time of the process.",
         cpu_s,
-    ) + &series(
+    );
+    let memory = series(
         "process_resident_memory_bytes",
         "gauge",
         "Resident memory of the process.",
         memory_bytes,
-    )
+    );
+    cpu + &memory
 }
 
 fn set(status: &GetStatusReply) {
@@ -64,26 +66,16 @@ fn set(status: &GetStatusReply) {
     }
     gauge!("kvorum_tolerated_failures").set(status.tolerated_failures.map_or(f64::NAN, f64::from));
     gauge!("kvorum_safe_to_stop").set(status.safe_to_stop.map_or(f64::NAN, f64::from));
-    gauge!("kvorum_backup_age_seconds").set(
-        status
-            .backup_age_ms
-            .map_or(f64::NAN, |ms| ms as f64 / 1000.0),
-    );
+    gauge!("kvorum_backup_age_seconds").set(or_nan(status.backup_age_ms) / 1000.0);
+
     gauge!("kvorum_uptime_seconds").set(status.uptime_s as f64);
     gauge!("kvorum_store_bytes").set(status.store_bytes as f64);
-    gauge!("kvorum_disk_free_bytes").set(
-        status
-            .disk_free_bytes
-            .map_or(f64::NAN, |bytes| bytes as f64),
-    );
-    gauge!("kvorum_disk_size_bytes").set(
-        status
-            .disk_total_bytes
-            .map_or(f64::NAN, |bytes| bytes as f64),
-    );
+    gauge!("kvorum_disk_free_bytes").set(or_nan(status.disk_free_bytes));
+    gauge!("kvorum_disk_size_bytes").set(or_nan(status.disk_total_bytes));
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
         gauge!("kvorum_async_tasks").set(runtime.metrics().num_alive_tasks() as f64);
     }
+
     gauge!("kvorum_replicas").set(status.replicas.len() as f64);
     let led = status
         .replicas
@@ -126,10 +118,13 @@ fn set_replica(replica: &ReplicaStatus) {
     for (name, number) in numbers {
         gauge!(name, "shard" => shard.clone()).set(number as f64);
     }
-    let lag_s = replica
-        .closed_age_ms
-        .map_or(f64::NAN, |age_ms| age_ms as f64 / 1000.0);
+    let lag_s = or_nan(replica.closed_age_ms) / 1000.0;
     gauge!("kvorum_replica_closed_timestamp_age_seconds", "shard" => shard).set(lag_s);
+}
+
+/// Converts a value for a gauge, in which NaN means unknown.
+fn or_nan(value: Option<u64>) -> f64 {
+    value.map_or(f64::NAN, |value| value as f64)
 }
 
 #[cfg(test)]

@@ -135,34 +135,23 @@ impl HttpPort {
         )
     }
 
+    /// Answers a request for one of the [`paths`].
     async fn status_page(&self, head: Box<CallHead>) -> Response {
         let uri = head.http.uri.clone();
         let is_read = matches!(head.http.method, Method::GET | Method::HEAD);
-        let has_credentials = head
-            .header(header::AUTHORIZATION)
-            .or(head.connection.peer.certificate_name())
-            .is_some();
-        match self.authorize(head).await {
-            Ok(()) if is_read => render(
-                &uri,
-                self.started().map(|node| node.gateway.status()),
-                &self.metrics,
-            ),
-            Ok(()) => (
-                StatusCode::METHOD_NOT_ALLOWED,
-                [(header::ALLOW, "GET,HEAD")],
-            )
-                .into_response(),
-            Err(error) if error.kind != ErrorKind::Denied => {
-                error_response(StatusCode::SERVICE_UNAVAILABLE, &error)
-            }
-            Err(error) if has_credentials => error_response(StatusCode::FORBIDDEN, &error),
-            Err(error) => (
-                [(header::WWW_AUTHENTICATE, "Bearer")],
-                error_response(StatusCode::UNAUTHORIZED, &error),
-            )
-                .into_response(),
+        let has_token = head.header(header::AUTHORIZATION).is_some();
+        let has_certificate = head.connection.peer.certificate_name().is_some();
+
+        if let Err(error) = self.authorize(head).await {
+            return refusal(&error, has_token || has_certificate);
         }
+        if !is_read {
+            let allow = [(header::ALLOW, "GET,HEAD")];
+            return (StatusCode::METHOD_NOT_ALLOWED, allow).into_response();
+        }
+
+        let status = self.started().map(|node| node.gateway.status());
+        render(&uri, status, &self.metrics)
     }
 
     async fn authorize(&self, head: Box<CallHead>) -> Result<()> {
@@ -170,12 +159,8 @@ impl HttpPort {
             admit(&self.started()?.gateway, head, CallRoute::STATUS).await?;
         } else if let Some(node) = self.node.get() {
             // A health check must not fail for lack of memory.
-            CallMemory::current().open(
-                node.gateway
-                    .memory()
-                    .node_account()
-                    .reservation(Purpose::Requests),
-            );
+            let account = node.gateway.memory().node_account();
+            CallMemory::current().open(account.reservation(Purpose::Requests));
         }
         Ok(())
     }
@@ -199,12 +184,21 @@ fn render(uri: &Uri, status: Result<GetStatusReply>, metrics: &PrometheusHandle)
     (code, Json(json)).into_response()
 }
 
+/// Returns the response to a request that was not admitted.
+fn refusal(error: &Error, has_credentials: bool) -> Response {
+    if error.kind != ErrorKind::Denied {
+        return error_response(StatusCode::SERVICE_UNAVAILABLE, error);
+    }
+    if has_credentials {
+        return error_response(StatusCode::FORBIDDEN, error);
+    }
+    let challenge = [(header::WWW_AUTHENTICATE, "Bearer")];
+    (challenge, error_response(StatusCode::UNAUTHORIZED, error)).into_response()
+}
+
 fn error_response(status: StatusCode, error: &Error) -> Response {
-    (
-        status,
-        Json(json!({ "error": { "kind": error.kind.name(), "message": error.message } })),
-    )
-        .into_response()
+    let body = json!({ "error": { "kind": error.kind.name(), "message": error.message } });
+    (status, Json(body)).into_response()
 }
 
 #[cfg(test)]
