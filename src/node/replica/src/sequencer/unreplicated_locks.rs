@@ -648,27 +648,22 @@ fn predictable_write(operation: &Operation) -> Option<(&Bytes, Option<Bytes>)> {
     let [Condition { key, expect }] = &part.conditions[..] else {
         return None;
     };
-    if part.has_reads() {
-        return None;
-    }
-
-    let write = part.writes.iter().find(|write| write.key() == key)?;
-    let value = match write {
-        TxnWrite::Put { value, .. } if value.len() <= limits::MAX_INLINE_VALUE_BYTES => {
+    let value = match (part.writes.iter().find(|write| write.key() == key)?, expect) {
+        _ if part.has_reads() => return None,
+        (TxnWrite::Put { value, .. }, _) if value.len() <= limits::MAX_INLINE_VALUE_BYTES => {
             Some(value.clone())
         }
-        TxnWrite::Delete { .. } => None,
-        TxnWrite::Add {
-            delta,
-            expiry: Expiry::Never,
-            ..
-        } => {
-            let Expect::PermanentValue(old) = expect else {
-                return None;
-            };
-            let sum = counter::sum(key, Some(&old[..]), *delta).ok()?;
-            Some(counter::text(sum))
-        }
+        (TxnWrite::Delete { .. }, _) => None,
+        (
+            TxnWrite::Add {
+                delta,
+                expiry: Expiry::Never,
+                ..
+            },
+            Expect::PermanentValue(old),
+        ) => Some(counter::text(
+            counter::sum(key, Some(&old[..]), *delta).ok()?,
+        )),
         _ => return None,
     };
     Some((key, value))
