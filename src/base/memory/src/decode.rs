@@ -85,6 +85,7 @@ impl DecodeCosts {
         for position in 0..costs.types.len() {
             costs.measure(position);
         }
+
         // Find the request type of each method.
         for file in &set.file {
             for service in &file.service {

@@ -211,6 +211,7 @@ pub(crate) fn applied_rows(
         && let Some(scanned) = scan.next()
     {
         let mvcc::ScannedKey { key, row } = scanned?;
+
         // A deleted key has a version without a value.
         if let Some(row) = row
             && let Some(value) = row.load(&*view, &key)?.value

@@ -215,6 +215,7 @@ impl InternalRows {
                 None => self.containing(&range.start)?,
             },
         };
+
         // Read only the part of the range that this shard contains.
         let state = replica.group().state();
         let part = first_part(&state.descriptor.range, &range, direction)

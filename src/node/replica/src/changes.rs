@@ -253,6 +253,7 @@ impl Replica {
         if let Some(lock) = &found.blocked_by {
             self.report_blocking(lock);
         }
+
         // The page has reached its caller's task, which reserves the reply itself.
         drop(found.memory.take());
         Ok(found)

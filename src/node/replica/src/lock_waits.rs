@@ -213,6 +213,7 @@ impl Replica {
         if token.is_none() {
             return Ok(true);
         }
+
         // Register before checking the lock, so that a release in between isn't missed.
         let mut released: Option<CancellationToken> = None;
         if let Some(lock) = lock {

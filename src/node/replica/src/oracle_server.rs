@@ -96,6 +96,7 @@ impl OracleServer {
                     let confirmation = self.group.read_index(token, witness).await?;
                     return Ok(confirmation.map(|_| allocation_at(first, now)));
                 }
+
                 // The timestamps below the ceiling are used up.
                 Err(_) => self.raise(token).await?,
             }

@@ -450,6 +450,7 @@ impl Replica {
         let watermarks = self.context.gc_watermarks.clone();
         let count = move || {
             let _hold = watermarks.protect(replica.group(), at)?;
+
             // Spans that were counted earlier are brought up to date from the changelog, so its versions need a hold too.
             let known = spans.lock().within(&range);
             let oldest_count = known.iter().map(|span| span.at).fold(at, Timestamp::min);
@@ -460,6 +461,7 @@ impl Replica {
             // A snapshot from the leader may have replaced the data before the view was created.
             let current = replica.state();
             shard::check_readable(&current, at)?;
+
             // Without that hold, the changelog can't be used, and all spans are counted again.
             let complete_after = if history_hold.is_ok() {
                 current.truncated

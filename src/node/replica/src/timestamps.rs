@@ -275,6 +275,7 @@ async fn run(
         if let Ok(allocation) = &reply {
             newest.record(*allocation, total, Instant::now());
         }
+
         // Each call gets the next part of the allocation.
         let mut used = 0;
         for request in requests {

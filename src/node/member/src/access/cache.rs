@@ -148,6 +148,7 @@ impl RulesCache {
         let Principal::User { name, token } = principal else {
             return Ok(UserPermissions::root());
         };
+
         // The user may have been created after this node's copy was read.
         let mut snapshot = self.snapshot(age).await?;
         if !snapshot.users.contains_key(&**name) {
@@ -177,6 +178,7 @@ impl RulesCache {
         if age == RulesFreshness::Current {
             return self.recent().await;
         }
+
         // If another request has just waited in vain, don't wait again.
         if let Some(fallback) = &*self.fallback.read()
             && fallback.since.elapsed() < FALLBACK_DELAY

@@ -205,6 +205,7 @@ pub async fn scan(
 ) -> Result<ReadResponse<ScanPage>> {
     reader.replica.group().mark_used();
     reader.replica.check_leads()?;
+
     // Read so many rows that enough of them are free.
     let locks = &reader.replica.unreplicated_locks;
     let max_keys = request.max_rows;

@@ -213,6 +213,7 @@ pub fn lacks_memory_for_a_value() -> bool {
     let Some(account) = call.account() else {
         return false;
     };
+
     // These checks are cheaper than trying a reservation.
     if account.is_idle() || !account.is_memory_short() {
         return false;

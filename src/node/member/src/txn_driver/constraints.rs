@@ -29,6 +29,7 @@ pub(super) async fn rules_for(
     let Some(key) = writes.iter().find(is_user_value).map(TxnWrite::key) else {
         return Ok(Vec::new());
     };
+
     // A constraint that is announced after the start has no rule at the start timestamp. So any state of the shard
     // that includes the start will do.
     let start_ts = commit.start_ts();

@@ -121,6 +121,7 @@ impl<T> Outbox<T> {
         if self.waiting.is_empty() {
             return None;
         }
+
         // The lists in flight to another node determine when the next one may be sent.
         let allowed_at = match &self.pacing {
             Some(pacing) if self.in_flight.batches > 0 => {

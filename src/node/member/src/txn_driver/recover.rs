@@ -272,6 +272,7 @@ impl Recoveries {
                 undecided_primary = Some(lock.primary.clone());
                 Recovery::start(&lock, &shards)
             }
+
             // The transaction is committed, and only its cleanup is left.
             RecoveryTarget::Committed(record) => {
                 kvorum_platform::reached("recovery_from_record");

@@ -99,6 +99,7 @@ impl ShardCache {
         if let Some(cached) = cache.find(key) {
             cached.leader = node;
         }
+
         // The shard may have moved, so the next request reads the catalogue.
         if node.is_none() {
             cache.expires = None;

@@ -186,6 +186,7 @@ impl InFlightBatch {
                 guard.complete(BatchOutcome::Known);
                 self.release();
             }
+
             // The entry was evaluated on a state that the replica never reached.
             Ok(ApplyResponse::Ignored) => {
                 guard.complete(BatchOutcome::Known);

@@ -90,6 +90,7 @@ impl RangeValidator {
                 Some(running) => running,
                 None => self.start(id, ranges).await?,
             };
+
             // An earlier attempt may still be reading a page.
             let user = Arc::new(running.user.clone().lock_owned().await);
             Some(ValidationPermit {

@@ -370,6 +370,7 @@ impl SequencerTask {
             tracing::error!(shard = %self.group.id(), %error, "the data of this replica is damaged; it will be replaced");
             let replica = self.group.replica();
             blocking(move || replica.set_diverged()).await?;
+
             // This fails now, so that the batch is not proposed.
             self.leader_token()?;
         }
@@ -390,6 +391,7 @@ impl SequencerTask {
                 CommandResult::Outcome(_) | CommandResult::NeedsRangeValidation => {
                     held.push((caller, result))
                 }
+
                 // The command needs a row from the disk. It is repeated in a batch that may wait for the disk.
                 CommandResult::Failed(ref error) if is_not_cached(error) => {
                     self.cold_batches =

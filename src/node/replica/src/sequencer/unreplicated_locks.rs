@@ -147,6 +147,7 @@ impl LockTable {
             known.expires = Instant::now() + TTL;
             return Ok(known.ticket);
         }
+
         // A late request must not take a lock again that its owner has released.
         if let WaiterKind::LockingRead(options) = waiter
             && (options.has_queued || self.was_released(owner, options.round))
