@@ -168,10 +168,6 @@ impl Reservation {
         self.account.as_ref()
     }
 
-    pub(crate) fn purpose(&self) -> Purpose {
-        self.purpose
-    }
-
     fn request(
         &self,
         mode: ReservationMode,

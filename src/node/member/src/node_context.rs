@@ -127,14 +127,6 @@ impl NodeContext {
                 }
                 Err(error) => Ok(Err(error)),
             }
-
-            fn possible_system_leaders(&self) -> Vec<NodeId> {
-                // Only a replica of the system shard knows its leader.
-                let Some(system) = self.multiraft.group(ShardId::SYSTEM) else {
-                    return self.multiraft.peers().ids();
-                };
-                crate::cluster_map::leader_of(&system).into_iter().collect()
-            }
         };
 
         let candidates = Candidates {
@@ -145,6 +137,14 @@ impl NodeContext {
         candidates
             .try_each("the leader of the system shard is unknown: retry", send)
             .await?
+    }
+
+    fn possible_system_leaders(&self) -> Vec<NodeId> {
+        // Only a replica of the system shard knows its leader.
+        let Some(system) = self.multiraft.group(ShardId::SYSTEM) else {
+            return self.multiraft.peers().ids();
+        };
+        crate::cluster_map::leader_of(&system).into_iter().collect()
     }
 
     pub fn multiraft(&self) -> &Arc<MultiRaft> {

@@ -380,7 +380,7 @@ mod tests {
     fn acknowledge(consumer: &ConsumerState, epoch: u64, cursor: &Cursor) -> Result<ConsumerState> {
         consumer
             .clone()
-            .acknowledge("c", epoch, (cursor, cursor.encode()), Timestamp(99))
+            .acknowledge("c", epoch, cursor, cursor.encode(), Timestamp(99))
     }
 
     #[test]
