@@ -23,8 +23,8 @@ def problems_of_crate(crate):
             if call not in declared:
                 yield f"{path} must list {call} in peer_calls!, which adds a test of the format"
         has_tests = re.search(r"#\[(tokio::)?test\b|(stored|messages|peer_calls)!\(", text)
-        if has_tests and "\ntest = false" in manifest and f'"{path.relative_to(crate)}"' not in manifest:
-            yield f"{path} needs a [[test]] in its manifest, because the library has `test = false`"
+        if has_tests and "\ntest = false" in manifest:
+            yield f"{path} has tests that never run: remove `test = false` from its manifest"
     # Files with a hyphen belong to messages, or to hand-written tests.
     for path in crate.glob("stored-formats/*"):
         if "-" not in path.name and path.name not in stored_types:

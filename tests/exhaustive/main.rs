@@ -16,7 +16,7 @@ mod workloads;
 
 /// The parts of the simulation of transactions that this check shares.
 #[allow(dead_code)]
-#[path = "../sim"]
+#[path = "../../src/kv/two-phase-commit/tests/sim"]
 mod sim {
     pub mod check;
     pub mod history;

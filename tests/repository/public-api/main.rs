@@ -11,17 +11,17 @@ mod exports;
 
 use std::fs;
 
-/// Cargo runs this test in `src/base/types`, whose manifest contains it.
-const ROOT: &str = "../../..";
+/// Cargo runs this test in `tests/repository`.
+const ROOT: &str = "../..";
 
 #[test]
 fn the_public_api_equals_its_snapshot() {
     let api = exports::public_api();
-    let path = format!("{ROOT}/tests/public-api/snapshot.txt");
+    let path = "public-api/snapshot.txt";
     if std::env::var_os("UPDATE_GOLDENFILES").is_some_and(|value| value == "1") {
-        fs::write(&path, &api).unwrap();
+        fs::write(path, &api).unwrap();
     }
-    let snapshot = fs::read_to_string(&path).unwrap();
+    let snapshot = fs::read_to_string(path).unwrap();
     let same = api
         .lines()
         .zip(snapshot.lines())
@@ -30,7 +30,7 @@ fn the_public_api_equals_its_snapshot() {
     assert!(
         api == snapshot,
         "the public API differs from line {} of its snapshot: {:?} is now {:?}. If this is intended, run \
-         `UPDATE_GOLDENFILES=1 cargo test --package kvorum-types --test public-api`, review `git diff`, and describe \
+         `UPDATE_GOLDENFILES=1 cargo test --package kvorum-repository --test public-api`, review `git diff`, and describe \
          the change in CHANGELOG.md",
         same + 1,
         snapshot.lines().nth(same).unwrap_or_default(),

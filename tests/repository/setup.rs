@@ -25,7 +25,7 @@ fn set_up(dir: &Path, major: u32, minor: u32) -> (String, String) {
     ] {
         write(
             name,
-            &fs::read_to_string(Path::new("../../..").join(name)).expect("a file of the project"),
+            &fs::read_to_string(Path::new("../..").join(name)).expect("a file of the project"),
         );
     }
     write(
