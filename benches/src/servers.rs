@@ -3,23 +3,22 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use kvorum_launcher::{NodeOptions, Ports, Process};
+use kvorum_launcher::{NodeOptions, Ports, Process, Relay};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
+use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::data::sample_keys;
-use crate::relay::IsolatedServer;
-use crate::{KEYS, Result, relay};
+use crate::sockets::owns_port;
+use crate::{KEYS, Result};
 
 /// The time limit of [`wait_for`].
 pub const TIMEOUT: Duration = Duration::from_secs(60);
@@ -84,10 +83,9 @@ pub struct Servers {
     /// The peak memory of the processes that were killed.
     killed_peak_kib: u64,
     ports: Ports,
-    relays: JoinSet<()>,
-    /// The addresses to which the relays forward, in the order of the processes.
-    relay_targets: Vec<String>,
-    isolation: Arc<OnceLock<IsolatedServer>>,
+    /// Each node advertises the address of its own relay, so every connection between two nodes passes one relay.
+    /// The relays have the order of the processes.
+    relays: Vec<Relay>,
     /// The ids of the processes that were killed and not started again.
     killed_pids: Vec<u32>,
     dir: TempDir,
@@ -150,9 +148,7 @@ impl Servers {
             removed_nodes: 0,
             killed_peak_kib: 0,
             ports: Ports::default(),
-            relays: JoinSet::new(),
-            relay_targets: Vec::new(),
-            isolation: Arc::default(),
+            relays: Vec::new(),
             killed_pids: Vec::new(),
             dir: tempfile::Builder::new().prefix("kvorum-bench-").tempdir()?,
         })
@@ -259,19 +255,16 @@ impl Servers {
 
     /// Makes the relays discard all data from and to the server at this position.
     pub fn cut_off(&self, position: usize) -> Result<()> {
-        let addr = self
-            .relay_targets
-            .get(position)
-            .ok_or("the cluster has no relays")?
-            .clone();
-        let server = IsolatedServer {
-            addr,
-            pid: self.processes[position].id(),
-        };
-        Ok(self
-            .isolation
-            .set(server)
-            .map_err(|_| "a server is cut off already")?)
+        if position >= self.relays.len() {
+            return Err("the cluster has no relays".into());
+        }
+
+        // Connections to the server pass its own relay. Connections from it pass the relays of the others.
+        let pid = self.processes[position].id();
+        for (target, relay) in self.relays.iter().enumerate() {
+            relay.cut(move |source| target == position || owns_port(pid, source.port()))?;
+        }
+        Ok(())
     }
 
     /// Kills a node of kvorum, and starts it again with its data.
@@ -425,15 +418,10 @@ impl Servers {
             let listen = self.ports.reserve()?;
             let mut advertise = listen.clone();
             if let Some(round_trip) = round_trip {
-                let listener = TcpListener::bind("127.0.0.1:0").await?;
-                advertise = listener.local_addr()?.to_string();
-                self.relays.spawn(relay::serve(
-                    listener,
-                    listen.clone(),
-                    round_trip,
-                    self.isolation.clone(),
-                ));
-                self.relay_targets.push(listen.clone());
+                let target: SocketAddr = listen.parse()?;
+                let relay = Relay::start(target.ip(), target, round_trip / 2).await?;
+                advertise = relay.address().to_string();
+                self.relays.push(relay);
             }
             ports.push(ServerPorts {
                 listen,

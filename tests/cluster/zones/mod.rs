@@ -19,7 +19,7 @@
 //! subtracting the traffic of an equally long time without reads.
 
 mod network;
-mod relay;
+mod routes;
 
 use std::collections::BTreeMap;
 use std::ops::Sub;
@@ -27,7 +27,7 @@ use std::process::Output;
 use std::time::Duration;
 
 use network::{Network, ZONES, zone_name};
-use relay::{Relay, SourceKind};
+use routes::{Routes, SourceKind};
 use rustix::process::{Signal, geteuid};
 use serde_json::Value;
 use tokio::net::TcpStream;
@@ -58,7 +58,7 @@ const ONE_ROUND_TRIP: std::ops::Range<u64> = 80..185;
 /// the cluster must be dropped first, and the network last.
 struct Zones {
     cluster: Cluster,
-    relay: Relay,
+    routes: Routes,
     network: Network,
     /// This must be the last field, so that the network is removed before the next test creates one.
     _network_lock: MutexGuard<'static, ()>,
@@ -120,7 +120,7 @@ impl Zones {
         let network_lock = NETWORK_LOCK.lock().await;
         // If other tests made a node stall, its reads would be sent to other zones.
         let machine = lock_machine().await;
-        let (network, relay) = Self::create_network()
+        let (network, routes) = Self::create_network()
             .await
             .expect("the zones can be created");
         let dir = tempfile::tempdir().expect("a directory");
@@ -138,7 +138,7 @@ impl Zones {
         let cluster = Cluster::bootstrap(nodes, dir, machine, shards).await;
         let zones = Self {
             cluster,
-            relay,
+            routes,
             network,
             _network_lock: network_lock,
         };
@@ -151,12 +151,12 @@ impl Zones {
     }
 
     /// Creates the zones and the relay. This can fail even for root, for example in a container.
-    async fn create_network() -> Result<(Network, Relay), String> {
+    async fn create_network() -> Result<(Network, Routes), String> {
         let network = Network::create()?;
         let nodes: Vec<_> = (0..ZONES).map(|zone| network.grpc(zone)).collect();
-        let relay = Relay::start(network.relay_address(), &nodes, DELAY).await;
-        network.redirect_to_relay(&relay.routes)?;
-        Ok((network, relay))
+        let routes = Routes::start(network.relay_address(), &nodes, DELAY).await;
+        network.redirect_to_relay(&routes.all)?;
+        Ok((network, routes))
     }
 
     /// Returns the zones of two nodes. The first node leads neither the shard with the keys nor the system
@@ -241,21 +241,9 @@ impl Zones {
     }
 
     fn traffic(&self, home: usize) -> Traffic {
-        let between = |source: SourceKind| {
-            let touches = |route: &&relay::Route| {
-                route.source == source && (route.from == home || route.to == home)
-            };
-            let transferred_bytes = self
-                .relay
-                .routes
-                .iter()
-                .filter(touches)
-                .map(relay::Route::transferred_bytes);
-            transferred_bytes.map(|(there, back)| there + back).sum()
-        };
         Traffic {
-            clients: between(SourceKind::Clients),
-            nodes: between(SourceKind::Nodes),
+            clients: self.routes.transferred_bytes(home, SourceKind::Clients),
+            nodes: self.routes.transferred_bytes(home, SourceKind::Nodes),
             link: self.network.link_bytes(home),
             loopback: self.network.loopback_bytes(home),
         }
@@ -433,7 +421,7 @@ struct ReadLatencies {
 impl ReadLatencies {
     async fn measure(zones: &Zones, home: usize) -> Self {
         let home_zone = zone_name(home);
-        let before = zones.relay.round_trip().await;
+        let before = zones.routes.round_trip().await;
         let nearest_run = zones
             .bench(home, 4, 4, &nearest("linearizable", &home_zone))
             .await;
@@ -441,7 +429,7 @@ impl ReadLatencies {
         let bounded = zones
             .bench(home, 4, 4, &nearest("bounded", &home_zone))
             .await;
-        let round_trips = [before, zones.relay.round_trip().await];
+        let round_trips = [before, zones.routes.round_trip().await];
         Self {
             round_trips,
             nearest: nearest_run,

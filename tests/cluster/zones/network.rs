@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
-use super::relay::{Route, SourceKind};
+use super::routes::{Route, SourceKind};
 use crate::support::kvorum;
 
 pub const ZONES: usize = 3;
@@ -161,7 +161,7 @@ impl Network {
                 format!(
                     "    ip daddr {} tcp dport {GRPC_PORT} meta skgid {source} {CLIENTS} dnat to {}\n",
                     self.host(route.to),
-                    route.listen_addr
+                    route.relay.address()
                 )
             });
             let redirects: String = redirects.collect();
