@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use kvorum::client::{Batch, SagaFilter, SagaStart};
+use bytes::Bytes;
+use kvorum::client::{Batch, CancellationToken, SagaFilter, SagaStart, Task};
+use kvorum::saga::Failure;
 use serde_json::{Value, json};
 
 use crate::security::http_client;
-use crate::support::Cluster;
+use crate::support::{Cluster, eventually};
 
 struct Api(reqwest::Client, String);
 
@@ -34,6 +36,29 @@ impl Api {
         let (status, reply) = self.try_get(path).await;
         assert_eq!(status, 200, "{path}: {reply}");
         reply
+    }
+
+    async fn post(&self, path: &str, body: &Value) -> (u16, Value) {
+        let request = self.0.post(format!("{}/api/v1/{path}", self.1));
+        Self::send(
+            request
+                .header("content-type", "application/json")
+                .body(body.to_string()),
+        )
+        .await
+    }
+
+    /// Waits until the saga has this status, and returns its page.
+    async fn saga_with_status(&self, id: &str, status: &str) -> Value {
+        eventually(&format!("{id} is {status}"), async || {
+            let page = self.get(&format!("saga?id={id}")).await;
+            if page["saga"]["status"] == status {
+                Ok(page)
+            } else {
+                Err(page.to_string())
+            }
+        })
+        .await
     }
 
     /// Follows `next` through all pages of a list, and returns the field `name` of each item.
@@ -251,4 +276,70 @@ async fn pages_contain_each_key_change_and_saga_exactly_once() {
             .len(),
         6
     );
+}
+
+const TRIP: &str = r#"{"name": "trip", "version": 1, "queue": "trips", "steps": [
+    {"name": "book", "activity": "work", "compensation": {"activity": "work", "retry": {"max_attempts": 1}}},
+    {"name": "pay", "activity": "work", "pivot": true, "retry": {"max_attempts": 1}},
+    {"name": "mail", "activity": "work", "retry": {"max_attempts": 1}}
+]}"#;
+
+/// Executes a task of [`TRIP`]. The saga's ID says which tasks fail.
+async fn work_on_trip(task: Task) -> Result<Bytes, Failure> {
+    let is_compensation = task.idempotency_key().ends_with("/compensation");
+    match (task.saga_id(), task.step()) {
+        ("paid" | "unpaid", "pay") => Err(Failure::new("no reply")),
+        ("no-mail", "mail") | ("no-refund", "pay") => Err(Failure::new("refused").did_nothing()),
+        ("no-refund", "book") if is_compensation => Err(Failure::new("refused").did_nothing()),
+        _ => Ok(Bytes::new()),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_page_of_a_blocked_saga_offers_the_actions_that_it_advises() {
+    let cluster = Cluster::start_single().await;
+    let api = Api::of(&cluster);
+    let client = cluster.client().await;
+    client.sagas().define_json(TRIP).await.expect("defined");
+    let worker = client
+        .sagas()
+        .worker("trips")
+        .activity("work", work_on_trip);
+    let mut workers = tokio::task::JoinSet::new();
+    workers.spawn(worker.run(CancellationToken::new()));
+
+    let paid = json!({ "step": "pay", "task": "action", "is_done": true });
+    let unpaid = json!({ "step": "pay", "task": "action", "is_done": false });
+    let mailed = json!({ "step": "mail", "task": "action", "is_done": true });
+    let refunded = json!({ "step": "book", "task": "compensation", "is_done": true });
+    for (id, offered, chosen, outcome) in [
+        ("paid", json!([paid, unpaid]), &paid, "completed"),
+        ("unpaid", json!([paid, unpaid]), &unpaid, "compensated"),
+        ("no-mail", json!([mailed]), &mailed, "completed"),
+        ("no-refund", json!([refunded]), &refunded, "compensated"),
+    ] {
+        client
+            .sagas()
+            .start(SagaStart::new("trip", id))
+            .await
+            .expect("started");
+        let page = api.saga_with_status(id, "paused").await;
+        assert_eq!(page["resolutions"], offered, "{id}");
+
+        // The reason names actions in backticks.
+        let reason = page["saga"]["reason"].as_str().expect("a reason");
+        let actions = page["actions"].as_array().expect("a list");
+        assert!(reason.contains("`resolve`"), "{reason}");
+        for advised in reason.split('`').skip(1).step_by(2) {
+            assert!(actions.contains(&json!(advised)), "{reason}: {actions:?}");
+        }
+
+        let body = json!({ "id": id, "action": "resolve", "step": chosen["step"], "is_done": chosen["is_done"] });
+        assert_eq!(
+            api.post("saga", &body).await,
+            (200, json!({ "changed": true }))
+        );
+        let page = api.saga_with_status(id, outcome).await;
+        assert_eq!(page["resolutions"], json!([]), "{id}");
+    }
 }

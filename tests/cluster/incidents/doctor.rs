@@ -127,7 +127,7 @@ async fn missing_replicas_fail_the_checksum_and_doctor_says_why() {
         command(first, &["status"])
             .await
             .1
-            .contains("nodes that may fail now: 0")
+            .contains("tolerates 0 node failures")
     );
     cluster.set_max_moves(2).await;
     eventually("one node may fail", async || {
@@ -136,7 +136,7 @@ async fn missing_replicas_fail_the_checksum_and_doctor_says_why() {
         require(overview.contains(r#""tolerated_failures":1"#), overview)?;
         require(
             super::metric(first, "kvorum_tolerated_failures").await? > 0.0
-                && text.contains("may fail now: 1"),
+                && text.contains("tolerates 1 node failure"),
             text,
         )
     })

@@ -170,14 +170,17 @@ fn replication(
             "\n\n{complete} of {} shards have {replicas}",
             map.shards.len()
         );
-        if changing > 0 {
-            text += &format!("; shards that are being changed: {changing}");
+        match changing {
+            0 => {}
+            1 => text += "; 1 shard is being changed",
+            _ => text += &format!("; {changing} shards are being changed"),
         }
     }
-    text += &format!(
-        "\nnodes that may fail now: {}",
-        or_dash(tolerated.map(|count| count.to_string()))
-    );
+    text += &match tolerated {
+        None => "\nit is unknown how many node failures the cluster tolerates".to_owned(),
+        Some(1) => "\nthe cluster now tolerates 1 node failure".to_owned(),
+        Some(count) => format!("\nthe cluster now tolerates {count} node failures"),
+    };
     let counts =
         json!({ "wanted": wanted, "complete_shards": complete, "changing_shards": changing });
     (text, counts.with("tolerated_failures", tolerated))

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::request::ApiRequest;
@@ -17,7 +17,7 @@ use kvorum_types::{Error, Result};
 
 /// Sagas are not stored in the order of their start times, so a search must examine all sagas that match its filter.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
-const ACTIONS: [&str; 5] = ["retry", "resume", "pause", "cancel", "terminate"];
+const ACTIONS: [&str; 6] = ["retry", "resolve", "resume", "pause", "cancel", "terminate"];
 
 /// The newest sagas that match a filter, by their start times and IDs.
 pub struct NewestSagas {
@@ -186,44 +186,100 @@ fn step_json(step: &v1::SagaStepView) -> Value {
     })
 }
 
+fn has_status(task: &Option<v1::SagaTaskView>, status: &str) -> bool {
+    task.as_ref().is_some_and(|task| task.status == status)
+}
+
+fn is_past_pivot(saga: &v1::SagaView) -> bool {
+    saga.steps
+        .iter()
+        .any(|step| step.is_pivot && has_status(&step.action, "done"))
+}
+
+/// A statement about a step with which an operator can unblock a saga.
+#[derive(Serialize, PartialEq, Debug)]
+struct Resolution<'a> {
+    step: &'a str,
+    /// `action` or `compensation`.
+    task: &'static str,
+    is_done: bool,
+}
+
+/// Returns the resolutions that fit the saga's state.
+fn resolutions<'a>(saga: &'a v1::SagaView) -> Vec<Resolution<'a>> {
+    if saga.status != "paused" {
+        return Vec::new();
+    }
+    let resolution = |step: &'a v1::SagaStepView, task, is_done| Resolution {
+        step: &step.name,
+        task,
+        is_done,
+    };
+
+    // A pivot with an unknown outcome can be resolved either way, except while a worker is checking it.
+    if let Some(pivot) = saga.steps.iter().find(|step| step.is_pivot)
+        && has_status(&pivot.action, "failed")
+        && pivot
+            .action
+            .as_ref()
+            .is_some_and(|task| task.outcome_unknown)
+    {
+        if has_status(&pivot.check, "running") {
+            return Vec::new();
+        }
+        return vec![
+            resolution(pivot, "action", true),
+            resolution(pivot, "action", false),
+        ];
+    }
+
+    // Compensations and the steps after the pivot must succeed, so they can only be declared done. While a saga is
+    // being compensated, its failed actions no longer block it.
+    let mut found = Vec::new();
+    for step in &saga.steps {
+        if has_status(&step.compensation, "failed") {
+            found.push(resolution(step, "compensation", true));
+        }
+    }
+    if found.is_empty() && is_past_pivot(saga) {
+        for step in &saga.steps {
+            if has_status(&step.action, "failed") {
+                found.push(resolution(step, "action", true));
+            }
+        }
+    }
+    found
+}
+
 /// Returns the actions that fit the saga's state, and that the caller may use.
 fn offered_actions(saga: &v1::SagaView, permissions: &Permissions) -> Vec<&'static str> {
-    let has_status = |task: &Option<v1::SagaTaskView>, statuses: &[&str]| {
-        task.as_ref()
-            .is_some_and(|task| statuses.contains(&task.status.as_str()))
-    };
+    if saga.closed_unix_ms != 0 {
+        return Vec::new();
+    }
+
     let is_paused = saga.status == "paused";
-    let retriable: &[&str] = if is_paused {
-        &["backoff", "failed"]
-    } else {
-        &["backoff"]
+    let any_task_is = |status| {
+        saga.steps
+            .iter()
+            .flat_map(|step| [&step.action, &step.compensation, &step.check])
+            .any(|task| has_status(task, status))
     };
-    let mut tasks = saga
-        .steps
-        .iter()
-        .flat_map(|step| [&step.action, &step.compensation, &step.check]);
-    let can_retry = tasks.any(|task| has_status(task, retriable));
-    let is_past_pivot = saga
-        .steps
-        .iter()
-        .any(|step| step.is_pivot && has_status(&step.action, &["done"]));
     let fits = |action: &str| match action {
-        "retry" => can_retry,
+        "retry" => any_task_is("backoff") || (is_paused && any_task_is("failed")),
+        "resolve" => !resolutions(saga).is_empty(),
         "resume" => is_paused,
         "pause" => !is_paused,
-        "cancel" => !is_past_pivot && saga.status != "compensating",
+        "cancel" => !is_past_pivot(saga) && saga.status != "compensating",
         _ => true,
     };
+
     let is_allowed = |action: &str| {
-        permissions.allows(
-            if action == "cancel" { Write } else { Admin },
-            GrantScope::Saga,
-            &saga.name,
-        )
+        let level = if action == "cancel" { Write } else { Admin };
+        permissions.allows(level, GrantScope::Saga, &saga.name)
     };
     ACTIONS
         .into_iter()
-        .filter(|action| saga.closed_unix_ms == 0 && fits(action) && is_allowed(action))
+        .filter(|action| fits(action) && is_allowed(action))
         .collect()
 }
 
@@ -254,6 +310,7 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
         "history": history.iter().map(entry).collect::<Value>(),
         "history_next": next,
         "actions": offered_actions(&saga, &request.caller.user.permissions),
+        "resolutions": resolutions(&saga),
     }))
 }
 
@@ -264,28 +321,54 @@ struct SagaActionBody {
     action: String,
     #[serde(default)]
     reason: String,
+    step: Option<String>,
+    is_done: Option<bool>,
+}
+
+impl SagaActionBody {
+    fn into_control(self) -> Result<v1::SagaControl> {
+        let action = self.action;
+        if !ACTIONS.contains(&action.as_str()) {
+            return Err(Error::invalid(format!(
+                "unknown action {action:?}; expected one of: {}",
+                ACTIONS.join(", ")
+            )));
+        }
+
+        // A default for `is_done` would decide whether the saga is compensated.
+        if action == "resolve" && (self.step.is_none() || self.is_done.is_none()) {
+            return Err(Error::invalid(
+                "the action \"resolve\" needs the fields `step` and `is_done`. Nothing was done: add them",
+            ));
+        }
+        if action != "resolve" && (self.step.is_some() || self.is_done.is_some()) {
+            return Err(Error::invalid(format!(
+                "the action {action:?} doesn't use the fields `step` and `is_done`. Nothing was done: remove them"
+            )));
+        }
+
+        Ok(v1::SagaControl {
+            id: self.id,
+            action,
+            reason: self.reason,
+            step: self.step.unwrap_or_default(),
+            is_done: self.is_done.unwrap_or_default(),
+            ..Default::default()
+        })
+    }
 }
 
 pub async fn control(request: &ApiRequest) -> Result<Value> {
-    let SagaActionBody { id, action, reason } = request.json()?;
-    if !ACTIONS.contains(&action.as_str()) {
-        return Err(Error::invalid(format!(
-            "unknown action {action:?}; expected one of: {}",
-            ACTIONS.join(", ")
-        )));
+    let control = request.json::<SagaActionBody>()?.into_control()?;
+    let mut target = format!("{} {}", control.action, control.id);
+    if control.action == "resolve" {
+        let outcome = if control.is_done { "done" } else { "not done" };
+        target += &format!(": {} is {outcome}", control.step);
     }
-    let target = format!("{action} {id}");
+
     let client = request.caller.client().await?;
     let send = async {
-        let reply = client
-            .connection()
-            .send_control(v1::SagaControl {
-                id,
-                action,
-                reason,
-                ..Default::default()
-            })
-            .await?;
+        let reply = client.connection().send_control(control).await?;
         Ok(json!({ "changed": !reply.no_change }))
     };
     request
@@ -329,8 +412,9 @@ mod tests {
         let failed = saga("paused", vec![step(true, "done"), step(false, "failed")]);
         assert_eq!(
             offered_actions(&failed, &with(Admin)),
-            ["retry", "resume", "terminate"]
+            ["retry", "resolve", "resume", "terminate"]
         );
+        assert!(offered_actions(&failed, &with(Write)).is_empty());
         assert!(
             offered_actions(
                 &v1::SagaView {
@@ -341,5 +425,24 @@ mod tests {
             )
             .is_empty()
         );
+    }
+
+    #[test]
+    fn resolve_needs_a_step_and_an_outcome_and_other_actions_accept_neither() {
+        let parse = |action: &str, step: Option<&str>, is_done: Option<bool>| {
+            let body = json!({ "id": "a", "action": action, "step": step, "is_done": is_done });
+            serde_json::from_value::<SagaActionBody>(body)
+                .unwrap()
+                .into_control()
+        };
+        for action in ACTIONS {
+            assert_eq!(
+                parse(action, Some("pay"), Some(false)).is_ok(),
+                action == "resolve"
+            );
+            assert_eq!(parse(action, None, None).is_ok(), action != "resolve");
+            assert!(parse(action, Some("pay"), None).is_err());
+            assert!(parse(action, None, Some(true)).is_err());
+        }
     }
 }

@@ -24,6 +24,7 @@ async function overview(page) {
   for (const node of nodes)
     await row("Nodes", node.grpc).filter({ hasText: node.zone }).getByText("serving").waitFor();
   await text("1 saga is paused").waitFor();
+  await text("The cluster now tolerates 1 node failure.").waitFor();
   await text("kvorum index dead-letters by_city").waitFor();
   await page.getByRole("img", { name: /^Requests per second.*Writes: now .*, at most [1-9]/ }).waitFor();
   await page.getByRole("img", { name: /^Latency.*p99: now [\d.]+ m?s/ }).waitFor();
@@ -204,6 +205,23 @@ async function failedSaga(page) {
   assert.equal(JSON.parse(kvorum("--output", "json", "saga", "show", "order-1017")).status, "completed");
 }
 
+/** An operator ships an order by hand, and declares its step done. */
+async function resolvedSaga(page) {
+  const { button, field, row, text } = controls(page);
+  kvorum("put", "customer/999", '{"name":"Ada Berg","city":"Lyon"}');
+  kvorum("saga", "start", "order", "order-1999", '--input={"customer":"customer/999"}');
+  await page.goto("/#/saga?id=order-1999");
+  await text("or resolve it").waitFor();
+  await button("Resolve").click();
+  await checkAccessibility(page);
+  // Without a choice, the dialog stays open.
+  await button("Resolve saga").click();
+  await field("Step shipment has taken effect").check();
+  await button("Resolve saga").click();
+  await row("History", "closed").getByText("completed").waitFor();
+  await button("Resolve").waitFor({ state: "detached" });
+}
+
 async function otherSagaActions(page) {
   const { button, field, heading, link, row, section } = controls(page);
   await section("Sagas").click();
@@ -282,7 +300,15 @@ async function failedNode(page) {
 
 await withPage(async (page) => {
   const steps = [overview, keyboardAndTheme, shards, data, consumersAndIndexes, failingSink, searchAndExpiry];
-  for (const step of [...steps, failedSaga, otherSagaActions, workflows, hiddenPage, failedNode]) {
+  for (const step of [
+    ...steps,
+    failedSaga,
+    resolvedSaga,
+    otherSagaActions,
+    workflows,
+    hiddenPage,
+    failedNode,
+  ]) {
     await step(page);
     console.log(`${step.name}: ok after ${Math.round(performance.now() / 1000)} s`);
   }

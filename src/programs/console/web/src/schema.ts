@@ -138,7 +138,18 @@ export interface Endpoints {
     reply: SagaDetails;
   };
   /** Changes the state of a saga. `cancel` needs the grant `write saga`, and the other actions need `admin saga`. */
-  "POST saga": { body: { id: string; action: SagaAction; reason?: string }; reply: { changed: boolean } };
+  "POST saga": {
+    body: {
+      id: string;
+      action: SagaAction;
+      reason?: string;
+      /** For `resolve`: the name of the step. */
+      step?: string;
+      /** For `resolve`: whether the step, or its compensation, has taken effect. */
+      is_done?: boolean;
+    };
+    reply: { changed: boolean };
+  };
   /** Lists the runs of Temporal workflows. */
   "GET workflows": {
     query: {
@@ -410,7 +421,14 @@ export interface QueryResult {
   next_page: string | null;
 }
 
-export type SagaAction = "retry" | "resume" | "pause" | "cancel" | "terminate";
+export type SagaAction = "retry" | "resolve" | "resume" | "pause" | "cancel" | "terminate";
+
+/** A statement about a step with which an operator can unblock a saga. */
+export interface SagaResolution {
+  step: string;
+  task: "action" | "compensation";
+  is_done: boolean;
+}
 
 export interface Saga {
   id: string;
@@ -474,6 +492,8 @@ export interface SagaDetails {
   history_next: number | null;
   /** The actions that fit the saga's state, and that the user may use. */
   actions: SagaAction[];
+  /** The choices for the action `resolve`. */
+  resolutions: SagaResolution[];
 }
 
 export type WorkflowAction = "cancel" | "terminate";

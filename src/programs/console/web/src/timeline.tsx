@@ -60,16 +60,19 @@ interface ActionsProps<Action extends string> {
   actions: Action[];
   /** What each irreversible action does. These actions need a confirmation. */
   warnings: Partial<Record<Action, string>>;
-  onAction(action: Action, reason?: string): void;
+  /** The fields of an action's confirmation, if it needs others than a reason. */
+  forms?: Partial<Record<Action, ComponentChildren>>;
+  onAction(action: Action, fields: Partial<Record<string, string>>): void;
 }
 
-export function Actions<Action extends string>({ noun, actions, warnings, onAction }: ActionsProps<Action>) {
+export function Actions<Action extends string>(props: ActionsProps<Action>) {
+  const { noun, actions, warnings, forms, onAction } = props;
   const [pending, setPending] = useState<Action>();
   const button = (action: Action) => (
     <button
       key={action}
       class={action === "retry" ? "primary" : undefined}
-      onClick={() => (warnings[action] ? setPending(action) : onAction(action))}
+      onClick={() => (warnings[action] ? setPending(action) : onAction(action, {}))}
     >
       {capitalised(action)}
     </button>
@@ -84,11 +87,11 @@ export function Actions<Action extends string>({ noun, actions, warnings, onActi
           isDangerous
           onClose={(fields) => {
             setPending(undefined);
-            if (fields) onAction(pending, fields.reason);
+            if (fields) onAction(pending, fields);
           }}
         >
           <p>{warnings[pending]}</p>
-          <Field label="Reason" name="reason" />
+          {forms?.[pending] ?? <Field label="Reason" name="reason" />}
         </Dialog>
       )}
     </>

@@ -4,7 +4,7 @@ import type { ComponentChildren } from "preact";
 import { call } from "../api";
 import { Chart } from "../chart";
 import { Alert, Badge, Card, type Column, Facts, Page, Show, Table } from "../components";
-import { bytes, count, duration } from "../format";
+import { bytes, count, duration, plural } from "../format";
 import { extendHistory, link, missingSeconds, useData } from "../hooks";
 import type { ClusterNode, Overview, Problem } from "../schema";
 
@@ -41,6 +41,11 @@ function safeToStop({ safe_to_stop: isSafe }: ClusterNode) {
   ) : (
     <span class={`badge ${isSafe ? "good" : "warn"}`}>{isSafe ? "yes" : "no"}</span>
   );
+}
+
+function tolerance(failures: number | null): string {
+  if (failures === null) return "It is unknown how many node failures the cluster tolerates.";
+  return `The cluster now tolerates ${plural(failures, "node failure")}.`;
 }
 
 const NODE_COLUMNS: Column<ClusterNode>[] = [
@@ -174,7 +179,7 @@ export function OverviewPage() {
             <Traffic points={overview.traffic} />
             <Card
               title="Nodes"
-              aside={`Nodes that may fail now: ${overview.tolerated_failures ?? "unknown"}. Cluster ${overview.cluster_id}, as seen from node ${overview.served_by}`}
+              aside={`${tolerance(overview.tolerated_failures)} Cluster ${overview.cluster_id}, as seen from node ${overview.served_by}`}
             >
               <Table label="Nodes" columns={NODE_COLUMNS} rows={overview.nodes} />
               {overview.nodes

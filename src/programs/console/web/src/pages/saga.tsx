@@ -16,7 +16,7 @@ import {
 } from "../components";
 import { duration, plural, preciseTime, sentence } from "../format";
 import { type Route, link, useAction, useData } from "../hooks";
-import type { SagaAction, SagaDetails, SagaEvent, SagaStep } from "../schema";
+import type { SagaAction, SagaDetails, SagaEvent, SagaResolution, SagaStep } from "../schema";
 import { Actions, type Span, Timeline, type TimelineRow } from "../timeline";
 
 const POLL_MS = 2000;
@@ -24,12 +24,14 @@ const POLL_MS = 2000;
 const MAX_EVENTS = 1000;
 
 const WARNINGS = {
+  resolve: "The saga relies on your statement, and does not run the task again. This can't be undone.",
   cancel: "The steps that have taken effect will be compensated.",
   terminate: "The saga ends immediately. Its steps will not be compensated.",
 };
 
 const CONFIRMATIONS: Record<SagaAction, string> = {
   retry: "The saga is being retried.",
+  resolve: "The step was resolved.",
   resume: "The saga was resumed.",
   pause: "The saga was paused.",
   cancel: "The cancellation was requested.",
@@ -173,17 +175,45 @@ function Details({ details }: { details: SagaDetails }) {
   );
 }
 
+function statementOf({ step, task, is_done }: SagaResolution): string {
+  if (task === "compensation") return `The compensation of ${step} is done`;
+  return is_done ? `Step ${step} has taken effect` : `Step ${step} has not taken effect: compensate the saga`;
+}
+
+/** Nothing is selected at first, so that the operator has to decide. */
+function ResolutionChoices({ resolutions }: { resolutions: SagaResolution[] }) {
+  return (
+    <div class="stack" role="radiogroup" aria-label="Outcome">
+      {resolutions.map((resolution) => {
+        const value = JSON.stringify(resolution);
+        return (
+          <label key={value} class="choice">
+            <input type="radio" name="resolution" value={value} required /> {statementOf(resolution)}
+          </label>
+        );
+      })}
+    </div>
+  );
+}
+
 function SagaView({ id }: { id: string }) {
   const loaded = useData<SagaDetails>((signal, previous) => loadSaga(id, signal, previous), [id], POLL_MS);
   const outcome = useAction();
-  const act = (action: SagaAction, reason?: string) =>
+  const act = (action: SagaAction, fields: Partial<Record<string, string>>) =>
     outcome.run(async () => {
-      const { changed } = await call("POST saga", { id, action, reason });
+      const { step, is_done }: Partial<SagaResolution> = JSON.parse(fields.resolution ?? "{}");
+      const { changed } = await call("POST saga", { id, action, reason: fields.reason, step, is_done });
       loaded.reload();
       return changed ? CONFIRMATIONS[action] : "Nothing has changed: the saga was already in this state.";
     });
   const actions = (
-    <Actions noun="saga" actions={loaded.data?.actions ?? []} warnings={WARNINGS} onAction={act} />
+    <Actions
+      noun="saga"
+      actions={loaded.data?.actions ?? []}
+      warnings={WARNINGS}
+      forms={{ resolve: <ResolutionChoices resolutions={loaded.data?.resolutions ?? []} /> }}
+      onAction={act}
+    />
   );
   return (
     <Page title={`Saga ${id}`} actions={actions}>

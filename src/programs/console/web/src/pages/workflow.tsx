@@ -183,7 +183,7 @@ function WorkflowView(target: Target) {
     POLL_MS,
   );
   const outcome = useAction();
-  const act = (action: WorkflowAction, reason?: string) =>
+  const act = (action: WorkflowAction, { reason }: { reason?: string }) =>
     outcome.run(async () => {
       await call("POST workflow", { ...target, run: loaded.data?.workflow.run, action, reason });
       loaded.reload();
