@@ -95,7 +95,7 @@ const COMMANDS: [&str; 25] = [
 
 #[test]
 fn every_command_has_help_with_examples() {
-    let help = run(&["--help"]);
+    let help = run(&["help"]);
     let text = String::from_utf8_lossy(&help.stdout).into_owned();
     assert!(help.status.success());
     for command in COMMANDS {

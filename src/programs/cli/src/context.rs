@@ -20,8 +20,9 @@ use crate::output::{OutputFormat, print_line};
 #[derive(clap::Args, Clone, derive_more::Debug)]
 #[command(next_help_heading = "Global options")]
 pub struct CliContext {
-    /// Addresses of nodes to connect to. One reachable node is enough, because it returns the addresses of
-    /// all other nodes.
+    /// Addresses of nodes to connect to.
+    ///
+    /// One reachable node is enough, because it returns the addresses of all other nodes.
     #[arg(
         long,
         global = true,
@@ -40,27 +41,35 @@ pub struct CliContext {
         default_value = "text"
     )]
     pub output: OutputFormat,
-    /// The time limit for one operation and its retries, for example 500ms or 10s. The maximum is 5m.
-    /// [default: 10s]
+    /// The time limit for one operation and its retries.
+    ///
+    /// For example, 500ms or 10s. The maximum is 5m.
     #[arg(long, global = true, env = "KVORUM_DEADLINE", value_name = "TIME", value_parser = deadline)]
-    #[arg(default_value = "10s", hide_default_value = true)]
+    #[arg(default_value = "10s")]
     pub deadline: Duration,
-    /// Fail unless the cluster has this ID (32 hexadecimal digits).
+    /// Fail unless the cluster has this ID.
+    ///
+    /// An ID has 32 hexadecimal digits.
     #[arg(long, global = true, env = "KVORUM_CLUSTER_ID", value_name = "ID")]
     pub cluster_id: Option<ClusterId>,
     #[command(flatten)]
     pub tls: TlsArgs,
-    /// Authenticate as this user. The password is read from KVORUM_PASSWORD, or from the terminal. To use a token
-    /// instead, set KVORUM_TOKEN.
+    /// Authenticate as this user.
+    ///
+    /// The password is read from KVORUM_PASSWORD, or from the terminal. To use a token instead, set KVORUM_TOKEN.
     #[arg(long, global = true, env = "KVORUM_USER", value_name = "NAME")]
     pub user: Option<String>,
-    /// Send traces to this OpenTelemetry collector, with OTLP over gRPC, such as http://127.0.0.1:4317.
+    /// Send traces to this collector.
+    ///
+    /// The protocol is OpenTelemetry's OTLP over gRPC. An example is http://127.0.0.1:4317.
     #[arg(long, global = true, env = "KVORUM_OTLP_ENDPOINT", value_name = "URL")]
     pub otlp_endpoint: Option<String>,
     /// Use hexadecimal for keys and values, in arguments and output.
     #[arg(long, global = true)]
     pub hex: bool,
-    /// The format of the log on standard error. KVORUM_LOG sets the log level, such as kvorum=debug.
+    /// The format of the log on standard error.
+    ///
+    /// KVORUM_LOG sets the log level, such as kvorum=debug.
     #[arg(
         long,
         global = true,
@@ -78,10 +87,14 @@ pub struct CliContext {
 // The files for TLS. Nodes and clients use the same flags.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct TlsArgs {
-    /// Use TLS, and trust the certificate authorities in this PEM file.
+    /// Use TLS, and trust these authorities.
+    ///
+    /// The file contains their certificates, in PEM format.
     #[arg(long, global = true, env = "KVORUM_TLS_CA", value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
-    /// Authenticate with this certificate. Its common name is the name of the user, or `node` for a node.
+    /// Authenticate with this certificate.
+    ///
+    /// Its common name is the name of the user, or `node` for a node.
     #[arg(long, global = true, env = "KVORUM_TLS_CERT", value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
     /// The private key of the certificate.

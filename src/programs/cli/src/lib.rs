@@ -14,6 +14,7 @@ mod context;
 mod data;
 mod doctor;
 mod exit;
+mod help;
 mod import;
 mod index;
 mod input;
@@ -67,8 +68,9 @@ Examples:
   kvorum index create by_team --prefix user/ --kind value --on '$.team'
   kvorum query by_team --where 'team = \"blue\"'
   kvorum saga start trip trip-17 --input '{\"to\":\"Rome\"}' --wait
-  kvorum --endpoints 10.0.0.1:7400,10.0.0.2:7400 status
+  kvorum --endpoints 10.0.0.1:7400,10.0.0.2:7400 status";
 
+const EXIT_CODES: &str = "\
 Exit codes:
   0  success
   1  key not found, condition not met, or check failed
@@ -84,6 +86,7 @@ Exit codes:
 /// A Raft-replicated, sharded, strictly serializable key-value store.
 #[derive(Parser, Debug)]
 #[command(name = "kvorum", version, after_help = EXAMPLES, max_term_width = 110)]
+#[command(after_long_help = format!("{EXAMPLES}\n\n{EXIT_CODES}"))]
 struct Cli {
     #[command(flatten)]
     context: CliContext,
@@ -95,12 +98,12 @@ struct Cli {
 enum Command {
     /// Run a node.
     Serve(Box<serve::Args>),
-    /// Bootstrap a cluster, add and remove nodes, or run a development cluster on this machine.
+    /// Bootstrap a cluster, add and remove nodes, or run a local cluster for development.
     #[command(subcommand)]
     Cluster(cluster::Command),
     /// Show the nodes, the shards and their leaders.
     Status(cluster::status::Args),
-    /// Find the problems of a cluster or of a stopped node's directory, and show how to fix them.
+    /// Find the problems of a cluster or of a stopped node, and show how to fix them.
     Doctor(doctor::Args),
     /// Write a value.
     Put(data::put::Args),
@@ -140,7 +143,7 @@ enum Command {
     /// Print a new timestamp, for consistent reads of several keys or ranges.
     #[command(after_help = data::timestamp::EXAMPLES)]
     Timestamp,
-    /// Import the records of a file, the keys of an etcd, or the workflows of a Temporal server.
+    /// Import the records of a file, the keys of an etcd, or the workflows of Temporal.
     Import(import::Args),
     /// Write all rows, or only rows with a prefix, to standard output.
     Export(data::export::Args),
@@ -174,7 +177,7 @@ enum Command {
 
 /// Runs the command in the process's arguments, and returns its exit code.
 pub fn main(build: BuildInfo) -> ExitCode {
-    let matches = Cli::command()
+    let matches = help::lay_out(Cli::command())
         .version(&*build.describe().leak())
         .try_get_matches();
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
@@ -355,6 +358,7 @@ mod tests {
     #[test]
     fn clap_accepts_the_command_definition() {
         Cli::command().debug_assert();
+        help::lay_out(Cli::command()).debug_assert();
     }
 
     #[test]

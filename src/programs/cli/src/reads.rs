@@ -11,17 +11,21 @@ use kvorum_types::{Error, ReadAt, Result, Timestamp, limits};
 /// The consistency level of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum LevelArg {
-    /// The read sees every write that was acknowledged before the read began.
     Linearizable,
-    /// The read sees a consistent snapshot that is at most --max-staleness old. Any replica can serve it,
-    /// even if it can't reach a majority.
     Bounded,
 }
 
 #[derive(clap::Args, Debug)]
 pub struct ReadArgs {
-    /// The consistency level.
-    #[arg(long, value_name = "LEVEL", default_value = "linearizable")]
+    /// The consistency level. A `linearizable` read sees every write that was acknowledged before it began. A
+    /// `bounded` read sees a consistent snapshot that is at most --max-staleness old, and any replica can serve it,
+    /// even without a majority.
+    #[arg(
+        long,
+        value_name = "LEVEL",
+        default_value = "linearizable",
+        hide_possible_values = true
+    )]
     level: LevelArg,
     /// The maximum staleness of a bounded read, from 1ms to 10m.
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = staleness)]
@@ -31,7 +35,13 @@ pub struct ReadArgs {
     #[arg(long, value_name = "POLICY", default_value_t)]
     policy: ReadPolicy,
     /// The zone of this client, as in `kvorum serve --zone`.
-    #[arg(long, env = "KVORUM_ZONE", value_name = "NAME", default_value = "")]
+    #[arg(
+        long,
+        env = "KVORUM_ZONE",
+        value_name = "NAME",
+        default_value = "",
+        hide_default_value = true
+    )]
     zone: String,
 }
 
