@@ -38,9 +38,10 @@ impl NodeCounters {
 
     pub fn costs_since(&self, before: &Self, ops: u64) -> Costs {
         let per_op = |total: Option<u64>| {
-            total
-                .filter(|_| ops > 0)
-                .map(|total| total as f64 / ops as f64)
+            if ops == 0 {
+                return None;
+            }
+            Some(total? as f64 / ops as f64)
         };
         let increase = |name: &str| self.total(name)?.checked_sub(before.total(name)?);
         let cpu = self
@@ -57,12 +58,13 @@ impl NodeCounters {
     }
 
     fn total(&self, name: &str) -> Option<u64> {
-        let total: Option<u64> = self
-            .metrics
+        if self.metrics.is_empty() {
+            return None;
+        }
+        self.metrics
             .iter()
             .map(|text| find_metric(text, name))
-            .sum();
-        total.filter(|_| !self.metrics.is_empty())
+            .sum()
     }
 
     fn entries_since(&self, before: &Self) -> Option<u64> {

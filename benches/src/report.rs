@@ -38,7 +38,11 @@ pub struct BenchRow {
 
 impl BenchRow {
     pub fn new(load: &Load, system: &System) -> Self {
-        let reads = system.reads().filter(|_| load.operation.routes_reads());
+        let reads = if load.operation.routes_reads() {
+            system.reads()
+        } else {
+            None
+        };
         Self {
             setup: load.setup,
             operation: load.operation,

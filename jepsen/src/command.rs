@@ -593,13 +593,17 @@ fn print(results: &RunResults, directory: &Path, output: ResultFormat) {
             anomaly.explanation.replace('\n', "\n    ")
         );
     }
-    // Print the checker's notes only if the run is not valid.
-    let checker = results
-        .verdict
-        .notes
+    let checker_notes: &[_] = if results.valid == Validity::Valid {
+        &[]
+    } else {
+        &results.verdict.notes
+    };
+    for note in results
+        .caveats
         .iter()
-        .filter(|_| results.valid != Validity::Valid);
-    for note in results.caveats.iter().chain(checker).chain(&results.notes) {
+        .chain(checker_notes)
+        .chain(&results.notes)
+    {
         println!("  note: {note}");
     }
 }

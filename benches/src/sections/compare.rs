@@ -220,7 +220,10 @@ async fn wait_for_placement(servers: &Servers) -> Result<()> {
 /// Compares sagas with those of the baseline. Measures nothing without a baseline.
 pub async fn sagas(options: &BenchOptions, results: &mut Results) -> Result<()> {
     let loads = options.select(BenchSection::Sagas, "", [(Sagas(10), 64)]);
-    let Some(baseline) = options.baseline.as_ref().filter(|_| !loads.is_empty()) else {
+    if loads.is_empty() {
+        return Ok(());
+    }
+    let Some(baseline) = &options.baseline else {
         return Ok(());
     };
     let clusters = [

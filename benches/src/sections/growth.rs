@@ -71,7 +71,9 @@ pub async fn many_keys(options: &BenchOptions, results: &mut Results) -> Result<
         LOG_MIB,
         clusters[0].servers.read_directory("log")? as f64 / 1024.0 / 1024.0,
     );
-    if let Some(baseline) = options.baseline.as_ref().filter(|_| !loads.is_empty()) {
+    if let Some(baseline) = &options.baseline
+        && !loads.is_empty()
+    {
         clusters.push(start_and_import("baseline", baseline, setup, file.path(), results).await?);
     }
     drop(file);

@@ -38,10 +38,8 @@ pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
                 loads,
             ));
         }
-        if let Some(program) = options
-            .scale_baseline
-            .as_ref()
-            .filter(|_| !baseline.is_empty())
+        if let Some(program) = &options.scale_baseline
+            && !baseline.is_empty()
         {
             clusters.push((start("baseline", program, shape, options).await?, baseline));
         }

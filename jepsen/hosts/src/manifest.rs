@@ -58,9 +58,13 @@ impl CleanupManifest {
     pub(super) fn begin_in(home: &Path) -> Self {
         let id = std::process::id();
         let directory = home.join(id.to_string());
-        let begun = ProcessIdentity::now(id).filter(|_| fs::create_dir_all(&directory).is_ok());
-        let first = begun.map(|own| format!("harness {} {}\n", own.pid, own.at_ticks));
-        let is_written = first.is_some_and(|line| fs::write(directory.join(NAME), line).is_ok());
+        let Some(own) = ProcessIdentity::now(id) else {
+            return Self { directory: None };
+        };
+
+        let first_line = format!("harness {} {}\n", own.pid, own.at_ticks);
+        let is_written = fs::create_dir_all(&directory).is_ok()
+            && fs::write(directory.join(NAME), first_line).is_ok();
         Self {
             directory: is_written.then_some(directory),
         }

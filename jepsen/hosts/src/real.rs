@@ -139,12 +139,16 @@ impl RealHosts {
     /// Returns the scratch directory. With `is_new`, first replaces it with an empty one.
     fn scratch(&self, is_new: bool) -> Result<PathBuf> {
         let mut scratch = self.scratch.lock();
-        let kept = scratch.take().filter(|_| !is_new);
-        let directory = kept.map_or_else(|| tempfile::tempdir_in(self.data_directory()), Ok);
-        Ok(scratch
-            .insert(directory.context(|| "create a temporary directory".into())?)
-            .path()
-            .to_owned())
+        if is_new {
+            *scratch = None;
+        }
+        if let Some(directory) = &*scratch {
+            return Ok(directory.path().to_owned());
+        }
+
+        let directory = tempfile::tempdir_in(self.data_directory())
+            .context(|| "create a temporary directory".into())?;
+        Ok(scratch.insert(directory).path().to_owned())
     }
 }
 

@@ -69,9 +69,13 @@ impl FileSystem for SimulatedFileSystem {
     }
 
     fn create_dir_all(&self, directory: &Path) -> io::Result<()> {
-        let Some(parent) = directory.parent().filter(|_| !self.contains(directory)) else {
+        let Some(parent) = directory.parent() else {
             return Ok(());
         };
+        if self.contains(directory) {
+            return Ok(());
+        }
+
         self.create_dir_all(parent)?;
         change("create", directory, |disk| {
             disk.get_or_create(directory, DiskInode::Directory)

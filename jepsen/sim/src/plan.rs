@@ -57,7 +57,7 @@ impl ExtremeSettings {
     fn random(workload: WorkloadKind, rng: &mut SmallRng) -> Self {
         let mut maybe =
             |percent, values: &[u64]| rng.random_ratio(percent, 100).then(|| pick(rng, values));
-        Self {
+        let mut settings = Self {
             hibernate_after_ms: maybe(70, &[300, 1000]),
             log_keep_entries: maybe(50, &[2, 10, 50]),
             log_keep_bytes: maybe(30, &[4096, 65_536]),
@@ -68,8 +68,7 @@ impl ExtremeSettings {
             snapshot_chunk_bytes: maybe(50, &[256, 4096]),
             max_shard_bytes: maybe(15, &[8192, 32_768]),
             grace_ms: maybe(20, &[5000]),
-            // The other workloads need all changes for their checks.
-            changelog_bytes: maybe(50, &[1024]).filter(|_| workload.survives_restore()),
+            changelog_bytes: maybe(50, &[1024]),
             changelog_retention_s: None,
             compare_interval_ms: maybe(20, &[5000]),
             max_requests: maybe(10, &[16]),
@@ -77,7 +76,13 @@ impl ExtremeSettings {
             command_range_rows: maybe(20, &[1]),
             command_release_bytes: maybe(20, &[1]),
             disk_latency_ms: maybe(20, &[10, 30]),
+        };
+
+        // These workloads need all changes for their checks.
+        if !workload.survives_restore() {
+            settings.changelog_bytes = None;
         }
+        settings
     }
 }
 

@@ -378,8 +378,10 @@ impl LoadClient {
     /// Returns the current client, or a new one if the lifetime of its connections is over.
     async fn connected(&mut self) -> Result<Client> {
         let now = Instant::now();
-        if let Some(client) = self.client.clone().filter(|_| now < self.renew_at) {
-            return Ok(client);
+        if let Some(client) = &self.client
+            && now < self.renew_at
+        {
+            return Ok(client.clone());
         }
         let first = self.connections.random_range(0..self.inner.cluster.len());
         let connect = self.inner.cluster.client(first, CONNECT_TIMEOUT);

@@ -171,7 +171,7 @@ async fn take(txn: &Txn, step: &MicroOp, locks: bool, expires: bool) -> Result<M
     } else {
         txn.get(&key).await?
     };
-    if let Some(list) = current.as_ref().filter(|_| expires) {
+    if expires && let Some(list) = &current {
         expiring_lists::check(txn, &key, list).await?;
     }
     let current = current

@@ -302,11 +302,13 @@ fn random_group(
             1 => call.fail("refused"),
             _ if reads => {
                 let lacks = rng.random_range(0..4);
-                let seen = begun
-                    .iter()
-                    .copied()
-                    .filter(|_| rng.random_range(0..4) >= lacks);
-                complete(&call, Some(seen.collect()))
+                let mut seen = Vec::new();
+                for element in &begun {
+                    if rng.random_range(0..4) >= lacks {
+                        seen.push(*element);
+                    }
+                }
+                complete(&call, Some(seen))
             }
             _ => complete(&call, None),
         });

@@ -93,7 +93,9 @@ fn random_writes(number: u64) -> Writes {
 
 /// Commits the writes, with a single-key command if possible, and otherwise with a transaction.
 async fn commit(client: &Client, writes: &Writes) -> kvorum::Result<Timestamp> {
-    if let Some((key, Some(value))) = writes.first_key_value().filter(|_| writes.len() == 1) {
+    if writes.len() == 1
+        && let Some((key, Some(value))) = writes.first_key_value()
+    {
         return Ok(client.put(key, value.clone()).await?.commit_ts);
     }
     let writes = writes.clone();

@@ -70,17 +70,16 @@ impl Shapes {
                     1,
                 );
             }
-            for (fraction, copies) in LIST_SIZES
-                .into_iter()
-                .filter(|_| field.is_list() || field.is_map())
-            {
-                let size_bytes = available_bytes / fraction;
-                add(
-                    format!("{size_bytes} bytes of elements"),
-                    parents,
-                    self.list(call, field, size_bytes),
-                    copies,
-                );
+            if field.is_list() || field.is_map() {
+                for (fraction, copies) in LIST_SIZES {
+                    let size_bytes = available_bytes / fraction;
+                    add(
+                        format!("{size_bytes} bytes of elements"),
+                        parents,
+                        self.list(call, field, size_bytes),
+                        copies,
+                    );
+                }
             }
             if let Some(start) = path
                 .iter()

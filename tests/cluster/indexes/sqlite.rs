@@ -355,7 +355,7 @@ impl Comparison {
             .iter()
             .find(|name| is_list(name) && aggregate(index).is_none());
         let is_ordered = list.is_none() || self.rng.random();
-        if let Some(name) = list.filter(|_| is_ordered) {
+        if is_ordered && let Some(name) = list {
             let value = self.value_or_null(name);
             sql = format!(
                 "{} AND {sql}",

@@ -82,7 +82,11 @@ impl ListedCluster {
         let started_ms = self.first_ms + number * INTERVAL_MS;
         let status =
             [Running, Completed, if is_rare { Failed } else { Completed }][number as usize % 3];
-        let closed_ms = Some(started_ms + 500).filter(|_| status != Running);
+        let closed_ms = if status == Running {
+            None
+        } else {
+            Some(started_ms + 500)
+        };
         let value = if is_rare {
             "rare".to_owned()
         } else {
@@ -100,7 +104,11 @@ impl ListedCluster {
         }));
         let run = WorkflowExecutionInfo {
             execution: execution(&name.id, &run_id),
-            root_execution: execution("w0", "run0").filter(|_| is_rare),
+            root_execution: if is_rare {
+                execution("w0", "run0")
+            } else {
+                None
+            },
             r#type: Some(WorkflowType { name: value }),
             status: status.into(),
             start_time: timestamp(started_ms),

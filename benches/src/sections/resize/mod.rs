@@ -36,7 +36,10 @@ pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
         .select(Resize, GROWN, [(BenchOperation::Put, CLIENTS)])
         .pop();
     let resizes = options.selects(Resize, "changes of nodes");
-    let Some(mib) = options.grown_mib.filter(|_| puts.is_some() || resizes) else {
+    if puts.is_none() && !resizes {
+        return Ok(());
+    }
+    let Some(mib) = options.grown_mib else {
         return Ok(());
     };
     let environment = vec![

@@ -158,7 +158,7 @@ async fn dispatch(args: &Args) -> Result<Validity, String> {
     // With logs, the output of further runs would bury that of the failed one.
     let reduces =
         !args.no_reduce && args.faults.is_none() && std::env::var_os("KVORUM_LOG").is_none();
-    if let Some((request, summary)) = first_failure.filter(|_| reduces) {
+    if reduces && let Some((request, summary)) = first_failure {
         print_reduced(args, request, summary).await?;
     }
     Ok(report.validity())

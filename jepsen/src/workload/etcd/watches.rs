@@ -80,11 +80,11 @@ impl ResumingWatcher {
         nodes: &EtcdNodes,
         bounds: [Bytes; 2],
     ) -> Result<RequestOutcome, Error> {
-        let (requests, mut responses) = match self
-            .call
-            .take()
-            .filter(|_| !rand::random_bool(RESUME_CHANCE))
-        {
+        // Sometimes end the call, so that the watch has to resume.
+        if self.call.is_some() && rand::random_bool(RESUME_CHANCE) {
+            self.call = None;
+        }
+        let (requests, mut responses) = match self.call.take() {
             Some(call) => call,
             None => self.open(nodes, bounds.clone()).await?,
         };

@@ -92,11 +92,9 @@ pub(super) async fn activity(shared: Arc<WorkerContext>, task: SagaTask) -> Resu
     shared.ends(invoke, &done);
     if rand::rng().random_ratio(1, 5) {
         // Report the result a second time, as a duplicated message would.
-        let (shared, task, again) = (
-            Arc::clone(&shared),
-            task.clone(),
-            second_result(&task, &done),
-        );
+        let again = second_result(&task, &done);
+        let shared = Arc::clone(&shared);
+        let task = task.clone();
         shared.main.clone().spawn(async move {
             sleep(random_duration(REPEAT_DELAY_MS)).await;
             if let Some(client) = shared.client() {

@@ -50,7 +50,11 @@ impl Log {
                 .cloned();
             let changes: Vec<RecordedChange> = subscribed
                 .map(|changed| RecordedChange {
-                    before: changed.before.filter(|_| subscription.before_images),
+                    before: if subscription.before_images {
+                        changed.before
+                    } else {
+                        None
+                    },
                     ..changed
                 })
                 .collect();

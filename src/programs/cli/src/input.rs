@@ -30,16 +30,18 @@ pub fn bound(argument: &OsStr, hex: bool) -> Result<Bytes> {
 
 /// Returns the key for an argument that is written as a tuple, and `None` for other arguments.
 pub fn packed_tuple(argument: &OsStr, hex: bool) -> Result<Option<Bytes>> {
-    argument
-        .to_str()
-        .filter(|_| !hex)
-        .map_or(Ok(None), tuple::parse)
-        .map_err(|error| {
-            Error::invalid(format!(
-                "{}. If it is not a tuple, use --hex",
-                error.message
-            ))
-        })
+    if hex {
+        return Ok(None);
+    }
+    let Some(text) = argument.to_str() else {
+        return Ok(None);
+    };
+    tuple::parse(text).map_err(|error| {
+        Error::invalid(format!(
+            "{}. If it is not a tuple, use --hex",
+            error.message
+        ))
+    })
 }
 
 /// Parses a prefix. A tuple selects whole elements.

@@ -98,8 +98,11 @@ pub struct CachedReport {
 
 impl CachedReport {
     fn is_due(&self, age_per_shard: Duration) -> bool {
-        let report = self.report.as_ref().filter(|_| self.error.is_none());
-        let shards = report.map_or(0, |report| report.placement.shards.len() as u32);
+        // After an error, try again as soon as possible.
+        let shards = match &self.report {
+            Some(report) if self.error.is_none() => report.placement.shards.len() as u32,
+            _ => 0,
+        };
         self.checked
             .is_none_or(|time| time.elapsed() >= REPORT_MAX_AGE.max(age_per_shard * shards))
     }

@@ -50,8 +50,12 @@ impl Console {
     /// Replies to a request for a static file or for the API.
     pub async fn handle(&self, head: Box<CallHead>, body: Body) -> Response {
         let is_read = matches!(head.http.method, Method::GET | Method::HEAD);
-        let mut response = match assets::serve(head.path(), &head.http.headers).filter(|_| is_read)
-        {
+        let asset = if is_read {
+            assets::serve(head.path(), &head.http.headers)
+        } else {
+            None
+        };
+        let mut response = match asset {
             Some(asset) => asset,
             None => (
                 [(header::CACHE_CONTROL, "no-store")],

@@ -102,17 +102,23 @@ impl<T> InRuntime<T> {
 
     /// Returns the value if it belongs to a parent process. Its tasks don't run, and its connections must not be used.
     pub fn inherited(&self) -> Option<&T> {
-        self.value.as_ref().filter(|_| self.pid != process::id())
+        if self.pid == process::id() {
+            return None;
+        }
+        self.value.as_ref()
     }
 
     /// Returns the value, unless it belongs to a parent process.
     pub fn get(&self) -> PyResult<&T> {
-        self.value.as_ref().filter(|_| self.pid == process::id()).ok_or_else(|| {
-            PyRuntimeError::new_err(
-                "a running call, transaction, stream, consumer or test store can't be used after a fork: create a \
+        if self.pid == process::id()
+            && let Some(value) = &self.value
+        {
+            return Ok(value);
+        }
+        Err(PyRuntimeError::new_err(
+            "a running call, transaction, stream, consumer or test store can't be used after a fork: create a \
                  new one in the child process",
-            )
-        })
+        ))
     }
 
     /// Runs a function that doesn't wait.

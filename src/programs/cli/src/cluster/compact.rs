@@ -42,7 +42,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         .iter()
         .filter(|node| args.node.is_none_or(|id| id == node.id))
         .collect();
-    if let Some(id) = args.node.filter(|_| nodes.is_empty()) {
+    if let Some(id) = args.node
+        && nodes.is_empty()
+    {
         let message =
             format!("the cluster has no node {id}. Nothing was done: see `kvorum cluster nodes`");
         return Err(Error::invalid(message).into());

@@ -53,7 +53,11 @@ pub fn run(context: &CliContext, args: &Args) -> Result<Exit, CliError> {
         .map_or(Ok(()), SurvivingData::check_target)?;
     let data = read(context, &args.data)?;
     let shown = output::try_print_line(context.format(plan_text(&data), plan_json(&data)));
-    let Some(target) = args.into.as_ref().filter(|_| !args.dry_run) else {
+    if args.dry_run {
+        shown?;
+        return Ok(Exit::Success);
+    }
+    let Some(target) = &args.into else {
         shown?;
         return Ok(Exit::Success);
     };

@@ -178,17 +178,19 @@ async fn print_pages(
         }
         out.flush()?;
         remaining = remaining.saturating_sub(u32::try_from(page.items.len()).unwrap_or(u32::MAX));
-        match page.next.clone().filter(|_| remaining > 0) {
-            Some(next) => query = query.page_token(next).at_least(Timestamp::ZERO),
-            None => {
-                print_summary(context, &args.name, &page, args.explain)?;
-                return Ok(if page.halted.is_some() {
-                    Exit::Negative
-                } else {
-                    Exit::Success
-                });
-            }
+        if remaining > 0
+            && let Some(next) = &page.next
+        {
+            query = query.page_token(next.clone()).at_least(Timestamp::ZERO);
+            continue;
         }
+
+        print_summary(context, &args.name, &page, args.explain)?;
+        return Ok(if page.halted.is_some() {
+            Exit::Negative
+        } else {
+            Exit::Success
+        });
     }
 }
 

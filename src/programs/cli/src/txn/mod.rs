@@ -87,7 +87,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let first_write = statements
         .iter()
         .find(|statement| statement.command.writes());
-    if let Some(write) = first_write.filter(|_| args.read_only) {
+    if args.read_only
+        && let Some(write) = first_write
+    {
         return Err(Error::invalid(format!(
             "line {} writes, but the transaction is read-only: remove the line or --read-only",
             write.line

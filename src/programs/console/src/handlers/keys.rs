@@ -66,7 +66,9 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
     // The first key that has not been listed, or `None` at the end.
     let mut next = Some(request.key("from")?.max(prefix.clone()));
     let mut entries = Vec::new();
-    while let Some(start) = next.clone().filter(|_| entries.len() < limit) {
+    while entries.len() < limit
+        && let Some(start) = next.clone()
+    {
         let options = ScanOptions::within(KeyRange::new(start, range.end.clone()));
         let mut scan = client.scan(
             options

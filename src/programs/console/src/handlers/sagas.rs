@@ -139,7 +139,11 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
         .map(parse_page)
         .transpose()?;
     let found = NewestSagas::find(&request.caller, parse_filter(request)?, before, limit).await?;
-    let last = found.sagas.keys().next().filter(|_| found.has_more);
+    let last = if found.has_more {
+        found.sagas.keys().next()
+    } else {
+        None
+    };
     Ok(json!({
         "sagas": found.sagas.values().rev().map(summary_json).collect::<Value>(),
         "is_partial": found.is_partial,

@@ -194,11 +194,11 @@ impl RunningEtcd {
                 .sum();
             self.page_keys = (PAGE_BYTES * page.kvs.len() / size_bytes.max(1))
                 .clamp(1, MAX_PAGE_KEYS.min(self.page_keys * 4));
-            let next = page
-                .kvs
-                .last()
-                .filter(|_| page.more)
-                .map(|last| key_after(&last.key));
+            let next = if page.more {
+                page.kvs.last().map(|last| key_after(&last.key))
+            } else {
+                None
+            };
             return Ok(BackupReply {
                 rows: page.kvs.into_iter().map(|kv| to_row(true, kv)).collect(),
                 next,
