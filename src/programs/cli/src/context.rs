@@ -188,14 +188,14 @@ impl CliContext {
 
     /// Returns a client builder with the global flags applied.
     pub fn builder(&self) -> Result<ClientBuilder> {
-        let builder = Client::builder()
+        let mut builder = Client::builder()
             .endpoints(self.endpoints.clone())
-            .deadline(self.deadline);
-        let builder = builder.dialer(Arc::new(self.dialer()?));
-        Ok(match self.cluster_id {
-            Some(cluster_id) => builder.cluster_id(cluster_id),
-            None => builder,
-        })
+            .deadline(self.deadline)
+            .dialer(Arc::new(self.dialer()?));
+        if let Some(cluster_id) = self.cluster_id {
+            builder = builder.cluster_id(cluster_id);
+        }
+        Ok(builder)
     }
 
     /// Returns the dialer with the certificates and credentials. Asks for the password if necessary.
@@ -229,16 +229,14 @@ pub fn variable(name: &str) -> Option<String> {
 
 /// Returns the password from the environment, or asks for it.
 pub fn password_of(user: &str) -> Result<String> {
-    variable("KVORUM_PASSWORD")
-        .map_or_else(
-            || rpassword::prompt_password(format!("Password of {user}: ")),
-            Ok,
-        )
-        .map_err(|error| {
-            Error::invalid(format!(
-                "can't read the password from the terminal ({error}): set KVORUM_PASSWORD"
-            ))
-        })
+    if let Some(password) = variable("KVORUM_PASSWORD") {
+        return Ok(password);
+    }
+    rpassword::prompt_password(format!("Password of {user}: ")).map_err(|error| {
+        Error::invalid(format!(
+            "can't read the password from the terminal ({error}): set KVORUM_PASSWORD"
+        ))
+    })
 }
 
 /// Checks that an address has the form `host:port`. The error names `flag`.

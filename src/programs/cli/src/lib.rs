@@ -198,6 +198,7 @@ fn start(cli: Cli, build: BuildInfo) -> Result<Exit, CliError> {
     if let Command::Serve(args) = &cli.command {
         serve::allocator::restart_with_settings(serve::memory_mib(args));
     }
+
     let runtime = build_runtime(serves).map_err(|error| {
         Error::unavailable(format!("can't start the runtime's threads: {error}"))
     })?;
@@ -220,6 +221,7 @@ fn start(cli: Cli, build: BuildInfo) -> Result<Exit, CliError> {
         }
         done
     });
+
     if serves {
         // The last task that uses the store closes it. That must happen before the process exits: RocksDB
         // aborts if it is closed while the program's static objects are being destroyed.
@@ -294,6 +296,7 @@ fn usage_error(error: &clap::Error) -> ExitCode {
         .windows(2)
         .any(|pair| pair[0] == "--output" && pair[1] == "json")
         || arguments.iter().any(|argument| argument == "--output=json");
+
     let tip = minus_tip(error, &arguments);
     if wants_json && !is_help {
         return CliError::from(Error::invalid(one_line(&error.render().to_string(), tip)))
@@ -338,17 +341,14 @@ fn takes_value(command: &clap::Command, name: &str) -> bool {
 
 /// Converts a usage error to a single line: the first line of the error, followed by its tips.
 fn one_line(text: &str, tip: Option<String>) -> String {
-    let first = text
-        .lines()
-        .next()
-        .unwrap_or_default()
-        .trim_start_matches("error: ")
-        .to_owned();
-    let tips = text
-        .lines()
-        .filter_map(|line| line.trim_start().strip_prefix("tip: ").map(str::to_owned));
-    tips.chain(tip)
-        .fold(first, |message, tip| format!("{message}; {tip}"))
+    let first = text.lines().next().unwrap_or_default();
+    let mut parts = vec![first.trim_start_matches("error: ")];
+    parts.extend(
+        text.lines()
+            .filter_map(|line| line.trim_start().strip_prefix("tip: ")),
+    );
+    parts.extend(tip.as_deref());
+    parts.join("; ")
 }
 
 #[cfg(test)]

@@ -78,13 +78,14 @@ impl ShardsReport {
 
     /// Returns the number of log entries by which a replica is behind its leader, or 0 if it keeps up.
     pub fn lag_entries(&self, shard: &v1::PlacedShard, node: u64) -> u64 {
-        let replicas = self
-            .replica(shard.leader, shard.id)
-            .zip(self.replica(node, shard.id));
-        let lag = replicas
-            .map(|(leader, replica)| leader.applied_index.saturating_sub(replica.applied_index));
-        lag.filter(|entries| *entries >= MIN_LAG_ENTRIES)
-            .unwrap_or_default()
+        let Some(leader) = self.replica(shard.leader, shard.id) else {
+            return 0;
+        };
+        let Some(replica) = self.replica(node, shard.id) else {
+            return 0;
+        };
+        let lag = leader.applied_index.saturating_sub(replica.applied_index);
+        if lag >= MIN_LAG_ENTRIES { lag } else { 0 }
     }
 }
 
@@ -143,10 +144,11 @@ impl ClusterCache {
         if seconds > RECENT_S {
             return self.sample(request(seconds)).await.map(Arc::new);
         }
+
+        // Hold the lock while sampling, so that concurrent requests share one sample.
         let mut recent = self.recent.lock().await;
-        if let Some((_, sample)) = recent
-            .as_ref()
-            .filter(|(time, _)| time.elapsed() < SAMPLES_MAX_AGE)
+        if let Some((time, sample)) = &*recent
+            && time.elapsed() < SAMPLES_MAX_AGE
         {
             return Ok(sample.clone());
         }
@@ -157,11 +159,9 @@ impl ClusterCache {
 
     /// Returns the lag of all consumers and indexes in the last `seconds`, oldest first.
     pub async fn lag(&self, seconds: u64) -> Result<BTreeMap<LagSource, Vec<LagPoint>>> {
-        let sample = self
-            .sample(SampleRequest::Lag(
-                now_unix_ms().saturating_sub(seconds * 1000),
-            ))
-            .await?;
+        let since_unix_ms = now_unix_ms().saturating_sub(seconds * 1000);
+        let sample = self.sample(SampleRequest::Lag(since_unix_ms)).await?;
+
         let mut all: BTreeMap<LagSource, Vec<LagPoint>> = BTreeMap::new();
         for (source, points) in sample.replies().flat_map(|sample| &sample.lag) {
             all.entry(source.clone()).or_default().extend(points);
@@ -182,6 +182,7 @@ impl ClusterCache {
         age_per_shard: Duration,
     ) -> CachedReport {
         if self.report.lock().is_due(age_per_shard) {
+            // Start a refresh, unless one is running.
             if let Ok(guard) = self.refreshing.clone().try_lock_owned() {
                 let cache = self.clone();
                 tokio::spawn(async move {
@@ -189,6 +190,7 @@ impl ClusterCache {
                     drop(guard);
                 });
             }
+            // The lock is free when the refresh has ended.
             drop(tokio::time::timeout(timeout, self.refreshing.lock()).await);
         }
         self.report.lock().clone()
@@ -202,8 +204,10 @@ impl ClusterCache {
             .as_ref()
             .map_or(0, |report| report.unix_ms);
         let newer = self.newer_report(known_unix_ms).await;
+
         let mut cached = self.report.lock();
-        (cached.checked, cached.error) = (Some(Instant::now()), newer.as_ref().err().cloned());
+        cached.checked = Some(Instant::now());
+        cached.error = newer.as_ref().err().cloned();
         if let Ok(Some(report)) = newer {
             cached.report = Some(Arc::new(report));
         }
@@ -213,14 +217,14 @@ impl ClusterCache {
         let Some((unix_ms, placement)) = self.node.placement(known_unix_ms).await? else {
             return Ok(None);
         };
-        let nodes = self
-            .sample(SampleRequest::Replicas)
-            .await?
-            .nodes
-            .into_iter();
-        let replicas = nodes
-            .filter_map(|(node, sample)| Some((node.id.0, sample.ok()?.replicas)))
-            .collect();
+
+        let sample = self.sample(SampleRequest::Replicas).await?;
+        let mut replicas = BTreeMap::new();
+        for (node, reply) in sample.nodes {
+            if let Ok(reply) = reply {
+                replicas.insert(node.id.0, reply.replicas);
+            }
+        }
         Ok(Some(ShardsReport {
             unix_ms,
             placement,

@@ -22,6 +22,8 @@ pub fn check(method: &Method, headers: &HeaderMap, uses_tls: bool, advertised: &
             .get(name)
             .map(|value| value.to_str().unwrap_or_default())
     };
+
+    // Reject DNS rebinding.
     let host = header("host").unwrap_or_default();
     if !uses_tls && !is_known_host(without_port(host), without_port(advertised)) {
         return Err(Error::denied(format!(
@@ -29,22 +31,19 @@ pub fn check(method: &Method, headers: &HeaderMap, uses_tls: bool, advertised: &
              localhost, or the host of --advertise"
         )));
     }
-    let is_own = |origin: &str| {
-        origin
-            .split_once("://")
-            .is_some_and(|(_, origin)| origin.eq_ignore_ascii_case(host))
-    };
-    if !header("origin").is_none_or(is_own)
-        || !matches!(
-            header("sec-fetch-site"),
-            None | Some("same-origin" | "none")
-        )
-    {
+
+    // Reject requests that the browser attributes to another website.
+    let has_foreign_origin = header("origin").is_some_and(|origin| !is_origin_of(origin, host));
+    let has_foreign_site =
+        header("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none");
+    if has_foreign_origin || has_foreign_site {
         return Err(Error::denied(
             "the request comes from another website. Nothing was done. If you use a proxy, make it pass on the header \
              `Host`",
         ));
     }
+
+    // Reject forms, in case the browser sends neither header.
     let media_type = header("content-type")
         .and_then(|value| value.split(';').next())
         .unwrap_or_default();
@@ -56,11 +55,18 @@ pub fn check(method: &Method, headers: &HeaderMap, uses_tls: bool, advertised: &
     Ok(())
 }
 
+/// Whether `origin` is `host` after a scheme, such as `http://`.
+fn is_origin_of(origin: &str, host: &str) -> bool {
+    origin
+        .split_once("://")
+        .is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(host))
+}
+
 fn without_port(address: &str) -> &str {
-    let split = address
-        .rsplit_once(':')
-        .filter(|(_, port)| port.parse::<u16>().is_ok());
-    split.map_or(address, |(host, _)| host)
+    match address.rsplit_once(':') {
+        Some((host, port)) if port.parse::<u16>().is_ok() => host,
+        _ => address,
+    }
 }
 
 fn is_known_host(host: &str, advertised: &str) -> bool {
@@ -69,9 +75,8 @@ fn is_known_host(host: &str, advertised: &str) -> bool {
         .and_then(|host| host.strip_suffix(']'));
     host.parse::<Ipv4Addr>().is_ok()
         || in_brackets.is_some_and(|host| host.parse::<Ipv6Addr>().is_ok())
-        || ["localhost", advertised]
-            .iter()
-            .any(|known| host.eq_ignore_ascii_case(known))
+        || host.eq_ignore_ascii_case("localhost")
+        || host.eq_ignore_ascii_case(advertised)
 }
 
 #[cfg(test)]

@@ -15,28 +15,31 @@ pub fn key_text(key: &[u8]) -> String {
 
 /// The inverse of [`key_text`].
 pub fn parse_key(text: &str) -> Result<Bytes> {
-    tuple::parse(text)?.or_else(|| unescape(text).map(Bytes::from)).ok_or_else(|| {
-        Error::invalid(format!(
+    if let Some(key) = tuple::parse(text)? {
+        return Ok(key);
+    }
+    match unescape(text) {
+        Some(key) => Ok(key.into()),
+        None => Err(Error::invalid(format!(
             "the key {text:?} has an invalid escape sequence: write \\\\ for a backslash, or \\xNN for a byte"
-        ))
-    })
+        ))),
+    }
 }
 
 /// Returns the first `max_bytes` of a value: as text if the value is UTF-8, otherwise in hexadecimal.
 pub fn payload_json(value: &[u8], max_bytes: usize) -> Value {
     let shown = &value[..value.len().min(max_bytes)];
     let is_text = !value.contains(&0) && std::str::from_utf8(value).is_ok();
-    // The limit can fall within a character.
-    let text = || {
-        shown
-            .utf8_chunks()
-            .next()
-            .map_or("", |chunk| chunk.valid())
-            .to_owned()
+    let data = if is_text {
+        // The limit can fall within a character.
+        let first = shown.utf8_chunks().next();
+        first.map_or("", |chunk| chunk.valid()).to_owned()
+    } else {
+        hex::encode(shown)
     };
     json!({
         "encoding": if is_text { "text" } else { "hex" },
-        "data": if is_text { text() } else { hex::encode(shown) },
+        "data": data,
         "size_bytes": value.len(),
         "is_truncated": shown.len() < value.len(),
     })

@@ -31,6 +31,7 @@ pub fn reserve_address() -> io::Result<(String, UdpSocket)> {
 
 fn lock(address: &str) -> io::Result<UdpSocket> {
     let reservation = UdpSocket::bind(address)?;
+    // Another program may use the TCP port. The listener is closed again at once.
     TcpListener::bind(address)?;
     Ok(reservation)
 }
@@ -44,7 +45,9 @@ pub struct Ports {
 impl Ports {
     /// Reserves a local address on which nothing listens.
     pub fn reserve(&mut self) -> io::Result<String> {
-        self.reserve_preferring(None)
+        let (address, reservation) = reserve_address()?;
+        self.reservations.push(reservation);
+        Ok(address)
     }
 
     /// Reserves `count` different addresses.
@@ -54,11 +57,13 @@ impl Ports {
 
     /// Reserves `preferred` if it is free, and another address otherwise.
     pub fn reserve_preferring(&mut self, preferred: Option<&str>) -> io::Result<String> {
-        let reserved =
-            preferred.and_then(|address| Some((address.to_owned(), lock(address).ok()?)));
-        let (address, reservation) = reserved.map_or_else(reserve_address, Ok)?;
-        self.reservations.push(reservation);
-        Ok(address)
+        if let Some(address) = preferred
+            && let Ok(reservation) = lock(address)
+        {
+            self.reservations.push(reservation);
+            return Ok(address.to_owned());
+        }
+        self.reserve()
     }
 }
 

@@ -45,9 +45,8 @@ impl NativeCall {
         let work: BoxFuture<'static, Result<DeferredObject>> =
             work.map_ok(DeferredObject::new).boxed();
         let _context = runtime.enter();
-        Self(InRuntime::new(Mutex::new(Some(AbortOnDropHandle::new(
-            runtime.spawn(work),
-        )))))
+        let task = AbortOnDropHandle::new(runtime.spawn(work));
+        Self(InRuntime::new(Mutex::new(Some(task))))
     }
 
     fn take_result(&self, waker: &Waker) -> PolledCall {
@@ -59,11 +58,14 @@ impl NativeCall {
             return Ok(None);
         };
         *slot = None;
+
         // Creating an exception runs Python code, which may switch to another thread.
         drop(slot);
-        Ok(Some((result
-            .unwrap_or_else(|error| Err(panicked(error)))
-            .map_err(exception)?,)))
+        match result {
+            Ok(Ok(value)) => Ok(Some((value,))),
+            Ok(Err(error)) => Err(exception(error)),
+            Err(error) => Err(exception(panicked(error))),
+        }
     }
 }
 
@@ -71,7 +73,8 @@ impl NativeCall {
 impl NativeCall {
     /// Returns the result if the call has ended. Otherwise, blocks until it is worth asking again.
     fn wait(&self, py: Python<'_>, timeout_ms: u64) -> PolledCall {
-        let result = self.take_result(&Waker::from(Arc::new(ThreadWaker(thread::current()))))?;
+        let waker = Arc::new(ThreadWaker(thread::current()));
+        let result = self.take_result(&Waker::from(waker))?;
         if result.is_none() {
             py.detach(|| thread::park_timeout(Duration::from_millis(timeout_ms)));
         }
@@ -80,10 +83,11 @@ impl NativeCall {
 
     /// Returns the result if the call has ended. Otherwise, the notifier receives `token` when the call ends.
     fn poll(&self, notifier: &CallNotifier, token: u64) -> PolledCall {
-        self.take_result(&Waker::from(Arc::new(LoopWaker {
+        let waker = Arc::new(LoopWaker {
             queue: Arc::clone(&notifier.0),
             token,
-        })))
+        });
+        self.take_result(&Waker::from(waker))
     }
 
     /// Has no effect on a call of the parent process.

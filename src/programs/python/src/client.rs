@@ -1,4 +1,5 @@
-//! The client.
+//! The native half of the Python client. Each method converts its arguments, and starts a call or a stream of the Rust
+//! client. Results are plain tuples, from which the Python half builds its classes.
 
 use std::time::Duration;
 
@@ -79,9 +80,10 @@ impl NativeClient {
 
     fn lookup(&self, index: String, values: &str) -> PyResult<NativeCall> {
         let values = convert::parameters(values)?;
-        self.0.spawn(
-            |client| async move { Ok(client.lookup(&index, values).await?.map(convert::row)) },
-        )
+        self.0.spawn(|client| async move {
+            let row = client.lookup(&index, values).await?;
+            Ok(row.map(convert::row))
+        })
     }
 
     fn counter(&self, key: Vec<u8>) -> PyResult<NativeCall> {
@@ -118,25 +120,21 @@ impl NativeClient {
         expiry: convert::ExpiryTuple,
     ) -> PyResult<NativeCall> {
         self.0.spawn(|client| async move {
-            Ok(match lease {
-                Some(lease) => client.put_with_lease(key, value, LeaseId(lease)).await?.0,
+            let commit_ts = match lease {
+                Some(lease) => client.put_with_lease(key, value, LeaseId(lease)).await?,
                 None => {
-                    client
-                        .put_with_expiry(key, value, convert::expiry(expiry))
-                        .await?
-                        .commit_ts
-                        .0
+                    let expiry = convert::expiry(expiry);
+                    client.put_with_expiry(key, value, expiry).await?.commit_ts
                 }
-            })
+            };
+            Ok(commit_ts.0)
         })
     }
 
     fn delete(&self, key: Vec<u8>) -> PyResult<NativeCall> {
         self.0.spawn(|client| async move {
-            client
-                .delete(key)
-                .await
-                .map(|done| (done.existed, done.commit_ts.0))
+            let done = client.delete(key).await?;
+            Ok((done.existed, done.commit_ts.0))
         })
     }
 
@@ -145,25 +143,21 @@ impl NativeClient {
         self.0.spawn(|client| async move {
             let done = match end {
                 Some(end) => {
-                    client
-                        .delete_range(
-                            KeyRange::new(Bytes::from(start), Some(Bytes::from(end))),
-                            drop,
-                        )
-                        .await
+                    let range = KeyRange::new(Bytes::from(start), Some(Bytes::from(end)));
+                    let ignore_progress = drop;
+                    client.delete_range(range, ignore_progress).await?
                 }
-                None => client.delete_prefix(prefix).await,
+                None => client.delete_prefix(prefix).await?,
             };
-            done.map(|done| (done.value, done.commit_ts.0))
+            Ok((done.value, done.commit_ts.0))
         })
     }
 
     fn add(&self, key: Vec<u8>, delta: i64, expiry: convert::ExpiryTuple) -> PyResult<NativeCall> {
         self.0.spawn(|client| async move {
-            client
-                .add_with_expiry(key, delta, convert::expiry(expiry))
-                .await
-                .map(|done| (done.value, done.commit_ts.0))
+            let expiry = convert::expiry(expiry);
+            let done = client.add_with_expiry(key, delta, expiry).await?;
+            Ok((done.value, done.commit_ts.0))
         })
     }
 
@@ -188,6 +182,7 @@ impl NativeClient {
         })
     }
 
+    /// Returns the attempts, for each of which Python runs the body, and the call that ends with the commit.
     fn transact(
         &self,
         read_only: bool,
@@ -195,17 +190,13 @@ impl NativeClient {
     ) -> PyResult<(NativeStream, NativeCall)> {
         let (body, attempts) = self.0.with(|_| Ok(PythonCallback::channel()))?;
         let commit = self.0.spawn(|client| {
-            let transaction = client
+            let mut transaction = client
                 .transaction()
                 .max_attempts(max_attempts.unwrap_or(u32::MAX));
-            txn::run(
-                if read_only {
-                    transaction.read_only()
-                } else {
-                    transaction
-                },
-                body,
-            )
+            if read_only {
+                transaction = transaction.read_only();
+            }
+            txn::run(transaction, body)
         })?;
         Ok((attempts, commit))
     }
@@ -258,11 +249,8 @@ impl NativeClient {
 
     fn index_status(&self, name: String) -> PyResult<NativeCall> {
         self.0.spawn(|client| async move {
-            Ok(client
-                .indexes()
-                .status(&name)
-                .await?
-                .map(index_status::status))
+            let status = client.indexes().status(&name).await?;
+            Ok(status.map(index_status::status))
         })
     }
 
@@ -273,12 +261,8 @@ impl NativeClient {
 
     fn dead_letters(&self, name: &str) -> PyResult<NativeStream> {
         self.0.with(|client| {
-            Ok(NativeStream::new(
-                client
-                    .indexes()
-                    .dead_letters(name)
-                    .map_ok(index_status::dead_letter),
-            ))
+            let letters = client.indexes().dead_letters(name);
+            Ok(NativeStream::new(letters.map_ok(index_status::dead_letter)))
         })
     }
 
@@ -288,24 +272,25 @@ impl NativeClient {
     }
 
     fn query(&self, index: String, options: QueryKeywords) -> PyResult<NativeQuery> {
-        self.0
-            .with(|client| Ok(options.apply(client.query(index)).map(InRuntime::new)))?
-            .map(NativeQuery)
+        // `InRuntime` must be created inside `with`. The inner result has the errors of the options.
+        let query = self.0.with(|client| {
+            let query = options.apply(client.query(index));
+            Ok(query.map(InRuntime::new))
+        })?;
+        Ok(NativeQuery(query?))
     }
 
     fn grant_lease(&self, ttl_ms: u64) -> PyResult<NativeCall> {
         self.0.spawn(|client| async move {
-            client
-                .leases()
-                .grant(Duration::from_millis(ttl_ms))
-                .await
-                .map(lease_fields)
+            let lease = client.leases().grant(Duration::from_millis(ttl_ms)).await?;
+            Ok(lease_fields(lease))
         })
     }
 
     fn get_lease(&self, id: u64) -> PyResult<NativeCall> {
         self.0.spawn(|client| async move {
-            Ok(client.leases().get(LeaseId(id)).await?.map(lease_fields))
+            let lease = client.leases().get(LeaseId(id)).await?;
+            Ok(lease.map(lease_fields))
         })
     }
 
@@ -315,6 +300,7 @@ impl NativeClient {
         })
     }
 
+    /// Renews a lease. The call always ends with an error: when the lease is lost, or when the client is closed.
     fn hold_lease(&self, id: u64) -> PyResult<NativeCall> {
         let closed = self.0.closed().clone();
         self.0.spawn(|client| async move {
@@ -327,7 +313,8 @@ impl NativeClient {
 
     fn revoke_lease(&self, id: u64) -> PyResult<NativeCall> {
         self.0.spawn(|client| async move {
-            Ok(client.leases().revoke(LeaseId(id)).await?.map(|ts| ts.0))
+            let commit_ts = client.leases().revoke(LeaseId(id)).await?;
+            Ok(commit_ts.map(|ts| ts.0))
         })
     }
 
@@ -338,11 +325,8 @@ impl NativeClient {
 
     fn start_saga(&self, start: SagaStartTuple) -> PyResult<NativeCall> {
         self.0.spawn(|client| async move {
-            client
-                .sagas()
-                .start(convert::saga_start(start))
-                .await
-                .map(drop)
+            client.sagas().start(convert::saga_start(start)).await?;
+            Ok(())
         })
     }
 

@@ -18,16 +18,15 @@ pub async fn run(
     transaction: TransactionBuilder,
     body: PythonCallback,
 ) -> Result<Option<(u64, u32)>> {
+    // The error `None` stands for an exception of the body.
     let attempt = move |txn: Txn| {
-        body.clone()
-            .call(DeferredObject::new(NativeTxn::new(txn)), None)
-            .map_err(|_| None::<Error>)
+        let argument = DeferredObject::new(NativeTxn::new(txn));
+        body.clone().call(argument, None).map_err(|_| None::<Error>)
     };
+
     // In its own task, the transaction releases its locks even if the call is cancelled.
-    match tokio::spawn(transaction.try_run(attempt))
-        .await
-        .map_err(panicked)?
-    {
+    let task = tokio::spawn(transaction.try_run(attempt));
+    match task.await.map_err(panicked)? {
         Ok(committed) => Ok(Some((committed.commit_ts.0, committed.attempts))),
         Err(None) => Ok(None),
         Err(Some(error)) => Err(error),
@@ -44,15 +43,13 @@ impl NativeTxn {
 
     fn workflow(
         &self,
-        action: WorkflowAction,
+        mut action: WorkflowAction,
         namespace: &str,
         payloads: PayloadTuples,
     ) -> PyResult<()> {
-        let action = payloads
-            .into_iter()
-            .fold(action, |action, (encoding, data)| {
-                action.payload(encoding, data)
-            });
+        for (encoding, data) in payloads {
+            action = action.payload(encoding, data);
+        }
         self.0.with(|txn| txn.workflow(action.namespace(namespace)))
     }
 }
@@ -97,12 +94,8 @@ impl NativeTxn {
     ) -> PyResult<NativeCall> {
         let options = convert::scan_options(range, reverse, Some(limit));
         self.0.spawn(|txn| async move {
-            Ok(txn
-                .scan_skip_locked(options)
-                .await?
-                .into_iter()
-                .map(convert::row)
-                .collect::<Vec<_>>())
+            let rows = txn.scan_skip_locked(options).await?;
+            Ok(rows.into_iter().map(convert::row).collect::<Vec<_>>())
         })
     }
 
@@ -142,11 +135,8 @@ impl NativeTxn {
         options: Vec<u8>,
         payloads: PayloadTuples,
     ) -> PyResult<()> {
-        self.workflow(
-            WorkflowAction::start_with(id, workflow, task_queue, options),
-            namespace,
-            payloads,
-        )
+        let action = WorkflowAction::start_with(id, workflow, task_queue, options);
+        self.workflow(action, namespace, payloads)
     }
 
     fn signal_workflow(
@@ -166,10 +156,7 @@ impl NativeTxn {
         task_token: Vec<u8>,
         payloads: PayloadTuples,
     ) -> PyResult<()> {
-        self.workflow(
-            WorkflowAction::complete_activity(id, task_token),
-            namespace,
-            payloads,
-        )
+        let action = WorkflowAction::complete_activity(id, task_token);
+        self.workflow(action, namespace, payloads)
     }
 }

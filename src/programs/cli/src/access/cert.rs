@@ -68,46 +68,22 @@ enum Command {
 }
 
 pub fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    let lifetime = args
-        .lifetime
-        .unwrap_or(if matches!(args.command, Command::Ca) {
-            YEAR * CA_YEARS
-        } else {
-            YEAR
-        });
-    if lifetime.is_zero() || lifetime > YEAR * MAX_YEARS {
-        let lifetime = humantime::format_duration(lifetime);
-        return Err(Error::invalid(format!(
-            "--lifetime is {lifetime}, but must be from 1s to {MAX_YEARS} years"
-        ))
-        .into());
-    }
-    let expires = SystemTime::now() + lifetime;
-    let (name, issued) = match &args.command {
-        Command::Ca => ("ca", Authority::create(expires)?),
-        Command::Node { name, .. } | Command::Client { name }
-            if name == "ca" || name.contains('/') =>
-        {
-            return Err(Error::invalid(format!(
-                "the files can't be named {name:?}: choose another name"
-            ))
-            .into());
+    let expires = SystemTime::now() + lifetime(&args)?;
+    let name = file_name(&args.command)?;
+
+    let issued = match &args.command {
+        Command::Ca => Authority::create(expires)?,
+        Command::Node { hosts, .. } => {
+            Authority::open(&args.dir)?.issue(NODE_USER, hosts, expires)?
         }
-        Command::Node { hosts, name } => (
-            name.as_str(),
-            Authority::open(&args.dir)?.issue(NODE_USER, hosts, expires)?,
-        ),
         Command::Client { name } => {
             check_user_name(name)?;
-            (
-                name.as_str(),
-                Authority::open(&args.dir)?.issue(name, &[], expires)?,
-            )
+            Authority::open(&args.dir)?.issue(name, &[], expires)?
         }
     };
-    let [certificate, key] = issued
-        .write(&args.dir, name, args.overwrite)?
-        .map(|path| path.display().to_string());
+    let paths = issued.write(&args.dir, name, args.overwrite)?;
+
+    let [certificate, key] = paths.map(|path| path.display().to_string());
     let expires = humantime::format_rfc3339_seconds(expires).to_string();
     let text = format!("created {certificate} and {key}, valid until {expires}");
     context.finish(
@@ -116,20 +92,46 @@ pub fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     )
 }
 
+fn lifetime(args: &Args) -> Result<Duration> {
+    let default = match args.command {
+        Command::Ca => YEAR * CA_YEARS,
+        Command::Node { .. } | Command::Client { .. } => YEAR,
+    };
+    let lifetime = args.lifetime.unwrap_or(default);
+    if lifetime.is_zero() || lifetime > YEAR * MAX_YEARS {
+        let lifetime = humantime::format_duration(lifetime);
+        return Err(Error::invalid(format!(
+            "--lifetime is {lifetime}, but must be from 1s to {MAX_YEARS} years"
+        )));
+    }
+    Ok(lifetime)
+}
+
+/// Returns the name of the new files, without their extensions.
+fn file_name(command: &Command) -> Result<&str> {
+    let name = match command {
+        Command::Ca => return Ok("ca"),
+        Command::Node { name, .. } | Command::Client { name } => name,
+    };
+    if name == "ca" || name.contains('/') {
+        return Err(Error::invalid(format!(
+            "the files can't be named {name:?}: choose another name"
+        )));
+    }
+    Ok(name)
+}
+
 /// Creates a CA, a certificate for all nodes on this machine, and one for the user root.
 pub fn create_for_local_cluster(dir: &Path) -> Result<()> {
     let expires = SystemTime::now() + YEAR * CA_YEARS;
     Authority::create(expires)?.write(dir, "ca", true)?;
     let authority = Authority::open(dir)?;
-    authority
-        .issue(
-            NODE_USER,
-            &["127.0.0.1".into(), "localhost".into()],
-            expires,
-        )?
-        .write(dir, NODE_USER, true)?;
-    authority
-        .issue(ROOT_USER, &[], expires)?
-        .write(dir, ROOT_USER, true)
-        .map(drop)
+
+    let hosts = ["127.0.0.1".into(), "localhost".into()];
+    let node = authority.issue(NODE_USER, &hosts, expires)?;
+    node.write(dir, NODE_USER, true)?;
+
+    let root = authority.issue(ROOT_USER, &[], expires)?;
+    root.write(dir, ROOT_USER, true)?;
+    Ok(())
 }

@@ -23,6 +23,8 @@ pub fn progress_bars() -> impl Fn(&'static str, u64, Option<u64>) {
     let last_line = Mutex::new(Instant::now());
     move |phase, done_bytes, total_bytes| {
         let mut current = current.lock();
+
+        // Start a new bar for a new phase, or if the work has started again.
         current.take_if(|bar| bar.message() != phase || bar.position() > done_bytes);
         let bar = current.get_or_insert_with(|| {
             let bar = progress::bar(total_bytes, Unit::Bytes)
@@ -34,10 +36,13 @@ pub fn progress_bars() -> impl Fn(&'static str, u64, Option<u64>) {
             bar
         });
         bar.set_position(done_bytes);
+
         let Some(total_bytes) = total_bytes else {
             return;
         };
         bar.set_length(total_bytes);
+
+        // Without a terminal, print a line from time to time.
         let mut last_line = last_line.lock();
         if bar.is_hidden() && last_line.elapsed().min(bar.elapsed()) >= PROGRESS_LINE_INTERVAL {
             *last_line = Instant::now();
@@ -73,31 +78,30 @@ fn time(ts: Timestamp) -> String {
     output::time(ts.unix_ms())
 }
 
-pub fn created(
-    context: &CliContext,
-    CreatedBackup {
+pub fn created(context: &CliContext, created: &CreatedBackup) -> Result<(), CliError> {
+    let CreatedBackup {
         manifest,
         was_resumed,
-    }: &CreatedBackup,
-) -> Result<(), CliError> {
+    } = created;
     let id = manifest.id();
     let rows = manifest.rows();
     let size_bytes = manifest.size_bytes();
+
+    let verb = if *was_resumed {
+        "finished the interrupted"
+    } else {
+        "created"
+    };
+    let noun = if manifest.kind() == BackupKind::Full {
+        "key"
+    } else {
+        "change"
+    };
+    let plural = if rows == 1 { "" } else { "s" };
+    let size = output::mebibytes(size_bytes);
     let text = format!(
-        "{} backup {id} at {}: {rows} {}{}, {}",
-        if *was_resumed {
-            "finished the interrupted"
-        } else {
-            "created"
-        },
-        time(manifest.ts),
-        if manifest.kind() == BackupKind::Full {
-            "key"
-        } else {
-            "change"
-        },
-        if rows == 1 { "" } else { "s" },
-        output::mebibytes(size_bytes)
+        "{verb} backup {id} at {}: {rows} {noun}{plural}, {size}",
+        time(manifest.ts)
     );
     context.print(
         text,
@@ -116,9 +120,9 @@ pub fn list(context: &CliContext, entries: &[BackupEntry]) -> Result<(), CliErro
         };
         let manifest = entry.manifest().ok();
         let from = manifest.and_then(|manifest| manifest.previous_ts());
-        let (rows, size_bytes) = manifest
-            .map(|manifest| (manifest.rows(), manifest.size_bytes()))
-            .unzip();
+        let rows = manifest.map(|manifest| manifest.rows());
+        let size_bytes = manifest.map(|manifest| manifest.size_bytes());
+
         let first = or_dash(from.map(time));
         let size = or_dash(size_bytes.map(output::mebibytes));
         let described = error.map_or(state.to_owned(), |error| format!("{state}: {error}"));
@@ -163,6 +167,7 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
     for warning in &report.index_warnings {
         text += &format!("\n{warning}");
     }
+
     let RestoreReport {
         collisions,
         advanced_ms,
@@ -184,6 +189,7 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
         text +=
             &format!("\nthe cluster's time was behind the backups, and was moved ahead by {time}");
     }
+
     let object =
         fields!(report => backups, writes, indexes, index_warnings, advanced_ms, may_lack_keys)
             .and(fields!(collisions => kept_users, renamed_roles))

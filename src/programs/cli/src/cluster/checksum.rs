@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use itertools::Itertools;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -47,6 +48,22 @@ struct ShardReplicas {
     wanted: usize,
 }
 
+/// A shard whose checksums have not been read yet.
+struct UnreadShard<'a> {
+    voters: usize,
+    /// The nodes that report a replica of the shard.
+    nodes: Vec<&'a Node>,
+}
+
+impl UnreadShard<'_> {
+    fn new(voters: usize) -> Self {
+        Self {
+            voters,
+            nodes: Vec::new(),
+        }
+    }
+}
+
 kvorum_types::named_enum! {
     /// The result of comparing the replicas of a shard, from best to worst. Only replicas that have applied the
     /// same log index can be compared.
@@ -64,25 +81,30 @@ kvorum_types::named_enum! {
 }
 
 impl ReplicaAgreement {
-    fn of(ShardReplicas { replicas, wanted }: &ShardReplicas) -> Self {
-        let mut first_at: BTreeMap<u64, &ReplicaChecksum> = BTreeMap::new();
-        for (_, replica) in replicas {
-            let first = first_at.entry(replica.applied_index).or_insert(replica);
-            let content = |one: &ReplicaChecksum| (one.running, one.rows_checksum, one.rows);
-            if content(first) != content(replica) {
+    fn of(shard: &ShardReplicas) -> Self {
+        let by_index = shard
+            .replicas
+            .iter()
+            .map(|(_, replica)| replica)
+            .into_group_map_by(|replica| replica.applied_index);
+
+        // Replicas at the same log index must have the same content.
+        for group in by_index.values() {
+            let mut contents = group
+                .iter()
+                .map(|replica| (replica.running, replica.rows_checksum, replica.rows));
+            if !contents.all_equal() {
                 return Self::Differ;
             }
         }
-        let count_at = |index: &u64| {
-            replicas
-                .iter()
-                .filter(|(_, replica)| replica.applied_index == *index)
-                .count()
-        };
-        if replicas.len() < *wanted || first_at.keys().all(|index| 2 * count_at(index) <= *wanted) {
+
+        let has_majority = by_index
+            .values()
+            .any(|group| 2 * group.len() > shard.wanted);
+        if shard.replicas.len() < shard.wanted || !has_majority {
             return Self::Incomplete;
         }
-        if first_at.len() <= 1 {
+        if by_index.len() == 1 {
             Self::Equal
         } else {
             Self::Behind
@@ -101,6 +123,8 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         let verdict = ReplicaAgreement::of(shard);
         verdict <= accepted || verdict == ReplicaAgreement::Differ
     };
+
+    // Read the shards again until each has a final result. With --wait, errors are also retried.
     let mut shards = ShardChecksums::new();
     loop {
         shards.retain(|_, shard| is_final(shard));
@@ -116,6 +140,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
+
     let worst = shards
         .values()
         .map(ReplicaAgreement::of)
@@ -145,48 +170,38 @@ async fn compare_remaining(
     let configured = placement
         .and_then(|placement| super::status::wanted_replicas(map, &placement))
         .unwrap_or(1);
-    let known = map
-        .shards
-        .iter()
-        .filter_map(|placement| placement.shard.as_ref());
-    let mut remaining: BTreeMap<u64, (usize, Vec<&Node>)> = known
-        .map(|shard| (shard.id, (shard.replicas.len(), Vec::new())))
-        .collect();
-    let mut min_timeout = MIN_READ_TIMEOUT.max(context.deadline);
+
+    let mut remaining = BTreeMap::new();
+    for shard in map.shards.iter().filter_map(|placed| placed.shard.as_ref()) {
+        remaining.insert(shard.id, UnreadShard::new(shard.replicas.len()));
+    }
+
     // Ask the nodes, because the map may lack new shards and replicas.
-    for (node, status) in map
-        .nodes
-        .iter()
-        .zip(admin::status_of_all(context, map).await)
-    {
+    let statuses = admin::status_of_all(context, map).await;
+    let mut min_timeout = MIN_READ_TIMEOUT.max(context.deadline);
+    for (node, status) in map.nodes.iter().zip(statuses) {
         let status = status?;
         min_timeout = min_timeout.max(admin::time_for_all_data(&status));
-        for shard in status
-            .replicas
-            .into_iter()
-            .filter_map(|replica| replica.shard)
-        {
-            remaining
+        for replica in status.replicas {
+            let Some(shard) = replica.shard else { continue };
+            let unread = remaining
                 .entry(shard.id)
-                .or_insert((shard.replicas.len(), Vec::new()))
-                .1
-                .push(node);
+                .or_insert(UnreadShard::new(shard.replicas.len()));
+            unread.nodes.push(node);
         }
     }
-    remaining.retain(|shard, _| !shards.contains_key(shard));
+    remaining.retain(|id, _| !shards.contains_key(id));
+
     let bar = progress::bar(Some(remaining.len() as u64), Unit::Shards);
-    for (shard, (voters, nodes)) in remaining {
+    for (id, unread) in remaining {
         let timeout = min_timeout.max(deadline.saturating_duration_since(Instant::now()));
-        let replicas = nodes
-            .into_iter()
-            .map(|node| read_replica(context, map, node, shard, timeout));
-        shards.insert(
-            shard,
-            ShardReplicas {
-                replicas: try_join_all(replicas).await?,
-                wanted: configured.max(voters),
-            },
-        );
+        let reads = unread
+            .nodes
+            .iter()
+            .map(|node| read_replica(context, map, node, id, timeout));
+        let replicas = try_join_all(reads).await?;
+        let wanted = configured.max(unread.voters);
+        shards.insert(id, ShardReplicas { replicas, wanted });
         bar.inc(1);
     }
     Ok(())
@@ -202,11 +217,8 @@ async fn read_replica(
 ) -> Result<(u64, ReplicaChecksum)> {
     let mut client = admin::connect_to(context, map, node, timeout).await?;
     let began = Instant::now();
-    let reply = admin::message(
-        client
-            .checksum(ChecksumRequest { shard: Some(shard) })
-            .await,
-    );
+    let request = ChecksumRequest { shard: Some(shard) };
+    let reply = admin::message(client.checksum(request).await);
     if reply.is_err() && began.elapsed() >= timeout {
         return Err(Error::unavailable(format!(
             "node {} has not read shard {shard} within {} s, so the comparison is incomplete: allow more time with --wait",
@@ -214,13 +226,14 @@ async fn read_replica(
             timeout.as_secs()
         )));
     }
-    let missing = || {
-        Error::unavailable(format!(
+
+    let Some(checksum) = reply?.replicas.pop() else {
+        return Err(Error::unavailable(format!(
             "node {} has sent no checksum for shard {shard}: retry",
             node.id
-        ))
+        )));
     };
-    Ok((node.id, reply?.replicas.pop().ok_or_else(missing)?))
+    Ok((node.id, checksum))
 }
 
 fn print(context: &CliContext, shards: &ShardChecksums, are_equal: bool) -> Result<(), CliError> {
@@ -234,7 +247,8 @@ fn print(context: &CliContext, shards: &ShardChecksums, are_equal: bool) -> Resu
         "REPLICAS",
     ]);
     let mut list = Vec::new();
-    for (shard, found @ ShardReplicas { replicas, wanted }) in shards {
+    for (shard, found) in shards {
+        let ShardReplicas { replicas, wanted } = found;
         let verdict = ReplicaAgreement::of(found).name();
         let mut objects = Vec::new();
         for (node, replica) in replicas {

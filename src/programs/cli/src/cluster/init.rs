@@ -69,6 +69,7 @@ pub fn sample_keys(file: PathBuf) -> Result<Vec<Bytes>> {
         prefix: OsString::new(),
         delimiter: None,
     };
+
     let mut keys: Vec<Bytes> = Vec::new();
     let mut keep_every = 1;
     for (at, next) in RecordReader::open(&source, false)?.enumerate() {
@@ -83,6 +84,8 @@ pub fn sample_keys(file: PathBuf) -> Result<Vec<Bytes>> {
         if at % keep_every == 0 {
             keys.push(record.key);
         }
+
+        // The number of keys is not known in advance. So whenever there are too many, drop every second one.
         if keys.len() > MAX_SAMPLE_KEYS {
             keys = keys.into_iter().step_by(2).collect();
             keep_every *= 2;
@@ -92,10 +95,9 @@ pub fn sample_keys(file: PathBuf) -> Result<Vec<Bytes>> {
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    print_created(
-        context,
-        init(context, request(context, args)?, context.deadline).await?,
-    )
+    let request = request(context, args)?;
+    let reply = init(context, request, context.deadline).await?;
+    print_created(context, reply)
 }
 
 pub fn request(context: &CliContext, args: Args) -> Result<InitRequest> {
@@ -104,22 +106,25 @@ pub fn request(context: &CliContext, args: Args) -> Result<InitRequest> {
     } else {
         args.nodes
     };
-    nodes
-        .iter()
-        .try_for_each(|node| check_address(node, "--nodes"))?;
+    for node in &nodes {
+        check_address(node, "--nodes")?;
+    }
+
+    let mut split_keys = Vec::new();
+    for key in &args.split_key {
+        split_keys.push(input::key(key, context.hex)?);
+    }
+    let sample_keys = match args.sample_keys {
+        Some(file) => sample_keys(file)?,
+        None => Vec::new(),
+    };
+
+    // The node replaces 0 with its default.
     Ok(InitRequest {
         nodes,
-        split_keys: args
-            .split_key
-            .iter()
-            .map(|key| input::key(key, context.hex))
-            .collect::<Result<_>>()?,
+        split_keys,
         shards: args.shards.unwrap_or(0),
-        sample_keys: args
-            .sample_keys
-            .map(sample_keys)
-            .transpose()?
-            .unwrap_or_default(),
+        sample_keys,
         replicas: args.replicas.unwrap_or(0),
         max_moves: args.max_moves,
     })
@@ -153,10 +158,6 @@ pub async fn init(
             "a cluster needs at least one node: give --nodes",
         ));
     };
-    admin::message(
-        admin::connect(context, &first, deadline)
-            .await?
-            .init(request)
-            .await,
-    )
+    let mut client = admin::connect(context, &first, deadline).await?;
+    admin::message(client.init(request).await)
 }

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use crate::access::cert;
 use crate::cluster::init;
@@ -21,7 +22,7 @@ use crate::serve;
 use kvorum_access::ROOT_USER;
 use kvorum_client::TlsFiles;
 use kvorum_launcher::Ports;
-use kvorum_protocol::v1::InitRequest;
+use kvorum_protocol::v1::{GetStatusReply, InitRequest};
 use kvorum_types::limits::MAX_SHARDS;
 use kvorum_types::{Error, Result};
 
@@ -42,6 +43,7 @@ again.";
 const CERTIFICATES: &str = "certs";
 /// How long to wait for the cluster to become ready.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
+const MIN_INIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = EXAMPLES)]
@@ -113,48 +115,66 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let path = dir.join("cluster.json");
     let existing = ClusterFile::read(&path)?;
     let stop = serve::stop_on_signals()?;
+
+    // The command connects as root if the cluster uses TLS.
     if args.tls && existing.is_none() {
         cert::create_for_local_cluster(&dir.join(CERTIFICATES))?;
     }
     let certificates = certificates_in(&dir);
-    let context = &context.without_credentials(
-        certificates
-            .as_ref()
-            .map(|dir| TlsFiles::in_directory(dir, ROOT_USER)),
-    );
+    let root_files = certificates
+        .as_ref()
+        .map(|dir| TlsFiles::in_directory(dir, ROOT_USER));
+    let context = context.without_credentials(root_files);
+
+    // The ports stay reserved while a node restarts.
     let mut ports = Ports::default();
     let entries = configure_nodes(&dir, &args, existing.as_ref(), &mut ports)?;
     let join: Vec<String> = entries.iter().map(|entry| entry.grpc.clone()).collect();
-    let nodes = entries
-        .into_iter()
-        .map(|entry| NodeProcess::new(entry, &join, certificates.as_deref()));
-    let mut nodes = nodes.collect::<Result<Vec<_>>>()?;
-    let supervise = async {
-        nodes.iter_mut().try_for_each(NodeProcess::spawn)?;
-        let ready = stop
-            .run_until_cancelled(bootstrap(context, &args, &mut nodes))
-            .await;
-        let cluster =
-            ready.ok_or_else(|| Error::unavailable("stopped before the cluster was ready"))??;
-        cluster.write(&path)?;
-        announce(context, &cluster, &path)?;
-        let cluster = &Mutex::new(cluster);
-        let path = &path;
-        let running = nodes.iter_mut().enumerate().map(|(index, node)| {
-            node.keep_running(!args.no_restart, move |pid| {
-                let mut cluster = cluster.lock();
-                cluster.nodes[index].pid = pid;
-                cluster.write(path)
-            })
-        });
-        stop.run_until_cancelled(try_join_all(running))
-            .await
-            .transpose()?;
-        Ok(Exit::Success)
-    };
-    let result = supervise.await;
+    let mut nodes = Vec::new();
+    for entry in entries {
+        nodes.push(NodeProcess::new(entry, &join, certificates.as_deref())?);
+    }
+
+    // Stop the nodes after an error, too.
+    let result = supervise(&context, &args, &mut nodes, &path, &stop).await;
     join_all(nodes.iter_mut().map(NodeProcess::stop)).await;
     result
+}
+
+/// Starts the nodes, and keeps them running until `stop` is cancelled. Keeps the cluster file at `path` up to date.
+async fn supervise(
+    context: &CliContext,
+    args: &Args,
+    nodes: &mut [NodeProcess],
+    path: &Path,
+    stop: &CancellationToken,
+) -> Result<Exit, CliError> {
+    for node in &mut *nodes {
+        node.spawn()?;
+    }
+    let Some(bootstrapped) = stop
+        .run_until_cancelled(bootstrap(context, args, nodes))
+        .await
+    else {
+        return Err(Error::unavailable("stopped before the cluster was ready").into());
+    };
+    let cluster = bootstrapped?;
+    cluster.write(path)?;
+    announce(context, &cluster, path)?;
+
+    // A restarted node has a new process ID, which the file must show.
+    let cluster = &Mutex::new(cluster);
+    let running = nodes.iter_mut().enumerate().map(|(index, node)| {
+        node.keep_running(!args.no_restart, move |pid| {
+            let mut cluster = cluster.lock();
+            cluster.nodes[index].pid = pid;
+            cluster.write(path)
+        })
+    });
+    if let Some(Err(error)) = stop.run_until_cancelled(try_join_all(running)).await {
+        return Err(error.into());
+    }
+    Ok(Exit::Success)
 }
 
 /// Locks the directory, so that a second supervisor can't start the same nodes.
@@ -189,12 +209,13 @@ fn configure_nodes(
             .reserve_preferring(preferred)
             .map_err(|error| Error::unavailable(error.to_string()))
     };
+    let count = existing.map_or(args.nodes as usize, |cluster| cluster.nodes.len());
+
     let mut nodes = Vec::new();
-    for index in 0..existing.map_or(args.nodes as usize, |cluster| cluster.nodes.len()) {
+    for index in 0..count {
         let old = existing.map(|cluster| &cluster.nodes[index]);
-        let (etcd, temporal) = old.map_or((None, None), |old| {
-            (old.etcd.as_deref(), old.temporal.as_deref())
-        });
+        let etcd = old.and_then(|old| old.etcd.as_deref());
+        let temporal = old.and_then(|old| old.temporal.as_deref());
         nodes.push(NodeEntry {
             id: old.map_or(0, |old| old.id),
             pid: 0,
@@ -222,19 +243,15 @@ async fn bootstrap(
     let deadline = Instant::now() + START_TIMEOUT;
     let mut is_new = true;
     for node in &mut *nodes {
-        is_new &= node
-            .wait_for(context, deadline, |_| true)
-            .await?
-            .cluster_id
-            .is_empty();
+        let status = node.wait_for(context, deadline, |_| true).await?;
+        is_new &= status.cluster_id.is_empty();
     }
+
     if is_new {
-        let sample_keys = args
-            .sample_keys
-            .clone()
-            .map(init::sample_keys)
-            .transpose()?
-            .unwrap_or_default();
+        let sample_keys = match &args.sample_keys {
+            Some(file) => init::sample_keys(file.clone())?,
+            None => Vec::new(),
+        };
         let nodes = nodes.iter().map(|node| node.entry.grpc.clone()).collect();
         let request = InitRequest {
             nodes,
@@ -242,21 +259,13 @@ async fn bootstrap(
             sample_keys,
             ..InitRequest::default()
         };
-        init::init(
-            context,
-            request,
-            context.deadline.max(Duration::from_secs(60)),
-        )
-        .await?;
+        init::init(context, request, context.deadline.max(MIN_INIT_TIMEOUT)).await?;
     }
+
     let mut cluster = ClusterFile::default();
     for node in nodes {
         let status = node
-            .wait_for(
-                context,
-                deadline,
-                kvorum_protocol::v1::GetStatusReply::is_ready,
-            )
+            .wait_for(context, deadline, GetStatusReply::is_ready)
             .await?;
         node.entry.id = status.node.map_or(0, |node| node.id);
         cluster.cluster_id = status.cluster_id;
@@ -294,21 +303,22 @@ fn announce(context: &CliContext, cluster: &ClusterFile, path: &Path) -> Result<
             node.log.display()
         ]);
     }
+
     let endpoints = cluster.nodes.iter().map(|node| &node.grpc).join(",");
     let mut variables = vec![format!("KVORUM_ENDPOINTS={endpoints}")];
     if let Some(dir) = certificates {
-        let files = [("CA", "ca.crt"), ("CERT", "root.crt"), ("KEY", "root.key")];
-        variables.extend(
-            files.map(|(name, file)| format!("KVORUM_TLS_{name}={}", dir.join(file).display())),
-        );
+        for (name, file) in [("CA", "ca.crt"), ("CERT", "root.crt"), ("KEY", "root.key")] {
+            variables.push(format!("KVORUM_TLS_{name}={}", dir.join(file).display()));
+        }
     }
     let etcd = cluster.nodes.iter().flat_map(|node| &node.etcd).join(",");
-    variables.extend((!etcd.is_empty()).then(|| format!("ETCDCTL_ENDPOINTS={etcd}")));
-    let temporal = cluster
-        .nodes
-        .iter()
-        .find_map(|node| node.temporal.as_deref());
-    variables.extend(temporal.map(|address| format!("TEMPORAL_ADDRESS={address}")));
+    if !etcd.is_empty() {
+        variables.push(format!("ETCDCTL_ENDPOINTS={etcd}"));
+    }
+    if let Some(address) = cluster.nodes.iter().find_map(|node| node.temporal.as_ref()) {
+        variables.push(format!("TEMPORAL_ADDRESS={address}"));
+    }
+
     let text = format!(
         "cluster {} is ready; its nodes are also listed in {}\n\n{table}\n\nIn another terminal, run:\n  \
          export {}\n  kvorum status\n\nPress Ctrl-C to stop all nodes.",

@@ -6,45 +6,75 @@ use kvorum_health::{Problem, ProblemKind};
 use kvorum_protocol::convert::problem_to_proto;
 use kvorum_protocol::v1::{GetStatusReply, Node, NodeProblem};
 use kvorum_server::node_down;
-use kvorum_types::{Error, ErrorKind, NodeId, Result};
+use kvorum_types::{ErrorKind, NodeId, Result};
 
-/// A problem, and the nodes that report it. The list is empty if the command has found the problem itself.
-pub type ReportedProblem = (NodeProblem, Vec<u64>);
+pub struct ReportedProblem {
+    pub problem: NodeProblem,
+    /// The nodes that report the problem. Empty if the command has found the problem itself.
+    pub reporters: Vec<u64>,
+}
+
+impl From<NodeProblem> for ReportedProblem {
+    fn from(problem: NodeProblem) -> Self {
+        Self {
+            problem,
+            reporters: Vec::new(),
+        }
+    }
+}
 
 /// Returns a problem that the command has found itself.
 pub fn own(problem: Problem) -> ReportedProblem {
-    (problem_to_proto(problem), Vec::new())
+    problem_to_proto(problem).into()
 }
 
 /// Returns each problem of the nodes once, with the warnings last.
 pub fn of_nodes(nodes: &[Node], statuses: &[Result<GetStatusReply>]) -> Vec<ReportedProblem> {
-    let down = nodes
-        .iter()
-        .zip(statuses)
-        .filter_map(|(node, status)| status.is_err().then_some(node.id));
-    let mut found: Vec<_> = down.map(|id| own(node_down(NodeId(id)))).collect();
+    // List the nodes that are down first, because they often explain the other problems.
+    let mut found = Vec::new();
     for (node, status) in nodes.iter().zip(statuses) {
-        if let Err(Error {
-            kind: ErrorKind::Conflict,
-            message,
-            ..
-        }) = status
-        {
-            let fix = format!("run `kvorum --endpoints {} doctor`", node.grpc_addr);
-            found.push(own(Problem::new(ProblemKind::ForeignCluster, message, fix)));
-        }
-        for problem in status.iter().flat_map(|status| &status.problems) {
-            match found.iter_mut().find(|(known, _)| known == problem) {
-                Some((_, reporters)) => reporters.push(node.id),
-                None => found.push((problem.clone(), vec![node.id])),
-            }
+        if status.is_err() {
+            found.push(own(node_down(NodeId(node.id))));
         }
     }
-    found.sort_by_key(|(problem, _)| problem.is_warning);
+
+    for (node, status) in nodes.iter().zip(statuses) {
+        match status {
+            Ok(status) => {
+                for problem in &status.problems {
+                    add_report(&mut found, problem, node.id);
+                }
+            }
+            Err(error) if error.kind == ErrorKind::Conflict => {
+                let fix = format!("run `kvorum --endpoints {} doctor`", node.grpc_addr);
+                found.push(own(Problem::new(
+                    ProblemKind::ForeignCluster,
+                    &error.message,
+                    fix,
+                )));
+            }
+            Err(_) => {}
+        }
+    }
+
+    found.sort_by_key(|reported| reported.problem.is_warning);
     found
 }
 
-fn headline((problem, reporters): &ReportedProblem) -> String {
+/// Records that `node` reports `problem`.
+fn add_report(found: &mut Vec<ReportedProblem>, problem: &NodeProblem, node: u64) {
+    match found.iter_mut().find(|known| known.problem == *problem) {
+        Some(known) => known.reporters.push(node),
+        None => found.push(ReportedProblem {
+            problem: problem.clone(),
+            reporters: vec![node],
+        }),
+    }
+}
+
+fn headline(reported: &ReportedProblem) -> String {
+    let ReportedProblem { problem, reporters } = reported;
+    // A node that doesn't belong to a cluster yet has the ID 0.
     let ids: Vec<String> = reporters
         .iter()
         .filter(|id| **id != 0)
@@ -76,12 +106,9 @@ pub fn summary(problems: &[ReportedProblem]) -> String {
 
 /// Describes a problem with its fix and its runbook.
 pub fn details(reported: &ReportedProblem) -> String {
-    let runbook = ProblemKind::from_name(&reported.0.kind)
-        .map(|kind| format!("\n  runbook: {}", kind.runbook_url()));
-    format!(
-        "{}\n  fix: {}{}",
-        headline(reported),
-        reported.0.fix,
-        runbook.unwrap_or_default()
-    )
+    let mut text = format!("{}\n  fix: {}", headline(reported), reported.problem.fix);
+    if let Some(kind) = ProblemKind::from_name(&reported.problem.kind) {
+        text += &format!("\n  runbook: {}", kind.runbook_url());
+    }
+    text
 }

@@ -48,35 +48,36 @@ pub struct Args {
 }
 
 pub fn run(context: &CliContext, args: &Args) -> Result<Exit, CliError> {
-    args.into
-        .as_deref()
-        .map_or(Ok(()), SurvivingData::check_target)?;
+    if let Some(target) = &args.into {
+        SurvivingData::check_target(target)?;
+    }
     let data = read(context, &args.data)?;
+
+    // Never recover unless the operator has seen what may be lost.
     let shown = output::try_print_line(context.format(plan_text(&data), plan_json(&data)));
     if args.dry_run {
         shown?;
         return Ok(Exit::Success);
     }
-    let Some(target) = &args.into else {
-        shown?;
-        return Ok(Exit::Success);
-    };
     shown.map_err(|_| Error::unavailable("can't write the output. Nothing was done"))?;
+
+    let target = args
+        .into
+        .as_ref()
+        .expect("clap requires --into or --dry-run");
     if !args.allow_missing {
         check_complete(&data)?;
     }
+    let question = "Are the other nodes gone for good, and do you accept these losses?";
     let refusal = "a recovery can lose writes. Nothing was done. To recover without a confirmation, add --yes";
-    if !args.yes
-        && !confirm::ask(
-            "Are the other nodes gone for good, and do you accept these losses?",
-            refusal,
-        )?
-    {
+    if !args.yes && !confirm::ask(question, refusal)? {
         return Ok(Exit::Negative);
     }
+
     let bar = progress::bar(None, Unit::Bytes).with_message("copying");
     let cluster = data.recover_into(target, &|bytes| bar.inc(bytes));
     bar.finish_and_clear();
+
     let cluster = cluster?.to_string();
     let target = target.display().to_string();
     let text = format!(
@@ -90,16 +91,15 @@ pub fn read(context: &CliContext, directories: &[PathBuf]) -> Result<SurvivingDa
     let spinner = progress::spinner("reading the Raft logs and all rows".to_owned());
     spinner.enable_steady_tick(Duration::from_millis(100));
     let data = SurvivingData::read(directories)?;
-    match context
-        .cluster_id
-        .filter(|expected| *expected != data.cluster)
+    if let Some(expected) = context.cluster_id
+        && expected != data.cluster
     {
-        Some(expected) => Err(Error::denied(format!(
+        return Err(Error::denied(format!(
             "the data belongs to cluster {}, but --cluster-id is {expected}. Nothing was done",
             data.cluster
-        ))),
-        None => Ok(data),
+        )));
     }
+    Ok(data)
 }
 
 /// Checks that all keys have an intact replica.
@@ -110,6 +110,7 @@ pub fn check_complete(data: &SurvivingData) -> Result<(), Error> {
             unreadable(range)
         )));
     }
+
     let mut missing = data
         .ranges
         .iter()
@@ -138,26 +139,26 @@ pub fn warnings(data: &SurvivingData) -> Vec<String> {
         .map(|source| source.last_write_ts)
         .min()
         .unwrap_or_default();
-    let directories = data.damaged_directories().map(|(path, damage)| {
-        format!(
-            "{}: {damage}. Writes after {} may be missing",
-            path.display(),
-            output::time(intact_ts.unix_ms())
-        )
-    });
-    directories
-        .chain(data.unreadable.iter().map(unreadable))
-        .collect()
+    let intact_until = output::time(intact_ts.unix_ms());
+
+    let mut warnings = Vec::new();
+    for (path, damage) in data.damaged_directories() {
+        let path = path.display();
+        warnings.push(format!(
+            "{path}: {damage}. Writes after {intact_until} may be missing"
+        ));
+    }
+    warnings.extend(data.unreadable.iter().map(unreadable));
+    warnings
 }
 
+/// Returns the start and the end of a range, as text.
 fn bounds(range: &KeyRange) -> [String; 2] {
-    [
-        output::shard_bound(&range.start),
-        range
-            .end
-            .as_deref()
-            .map_or_else(|| "(end)".to_owned(), output::shard_bound),
-    ]
+    let end = match &range.end {
+        Some(end) => output::shard_bound(end),
+        None => "(end)".to_owned(),
+    };
+    [output::shard_bound(&range.start), end]
 }
 
 fn plan_text(data: &SurvivingData) -> String {
@@ -171,22 +172,23 @@ fn plan_text(data: &SurvivingData) -> String {
         "MAY BE LOST",
     ]);
     for (range, source) in &data.ranges {
-        let lost = || ["-", "-", "0", "-", "all keys"].map(str::to_owned);
-        table.add_row(
-            bounds(range)
-                .into_iter()
-                .chain(source.as_ref().map_or_else(lost, source_cells)),
-        );
+        let cells = match source {
+            Some(source) => source_cells(source),
+            None => ["-", "-", "0", "-", "all keys"].map(str::to_owned),
+        };
+        table.add_row(bounds(range).into_iter().chain(cells));
     }
+
     let SurvivingData {
         cluster,
         committed_txns,
         rolled_back_txns,
         ..
     } = data;
-    let warnings = warnings(data).iter().fold(String::new(), |text, warning| {
-        text + "warning: " + warning + "\n"
-    });
+    let warnings: String = warnings(data)
+        .iter()
+        .map(|warning| format!("warning: {warning}\n"))
+        .collect();
     format!(
         "cluster {cluster}\n\n{table}\n\n{warnings}Open transactions: {committed_txns} to complete, {rolled_back_txns} to roll back.\n{CONSEQUENCES}"
     )

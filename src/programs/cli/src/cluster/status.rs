@@ -5,6 +5,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use itertools::Itertools;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::admin;
@@ -14,9 +15,8 @@ use crate::exit::{self, CliError, Exit};
 use crate::objects::{ObjectExt, fields};
 use crate::output::{self, OutputFormat, cells, or_dash};
 use kvorum_health::ProblemKind;
-use kvorum_protocol::v1::{
-    GetMapReply, GetPlacementReply, GetStatusReply, Placement, ReplicaStatus,
-};
+use kvorum_placement::tolerated_failures;
+use kvorum_protocol::v1::{GetMapReply, GetPlacementReply, GetStatusReply, Placement};
 use kvorum_server::http::status_json;
 use kvorum_types::{Error, ErrorKind, Result};
 
@@ -40,30 +40,52 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Moves the cursor to the top left corner of the terminal, and clears the terminal.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
-pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    if !args.watch {
-        let (is_healthy, text, json) = report(context).await?;
-        return context.answer(is_healthy, text, json);
+/// The status of a cluster, in both output formats.
+struct StatusReport {
+    is_healthy: bool,
+    text: String,
+    json: Value,
+}
+
+impl StatusReport {
+    fn of_error(error: &Error) -> Self {
+        Self {
+            is_healthy: false,
+            text: error.message.clone(),
+            json: json!({ "error": exit::to_json(error) }),
+        }
     }
+}
+
+pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    if args.watch {
+        return watch(context).await;
+    }
+    let report = report(context).await?;
+    context.answer(report.is_healthy, report.text, report.json)
+}
+
+/// Prints the status again and again, until Ctrl-C. The exit code is that of the last status.
+async fn watch(context: &CliContext) -> Result<Exit, CliError> {
     let is_screen = context.output == OutputFormat::Text && std::io::stdout().is_terminal();
     let clear = if is_screen { CLEAR } else { "" };
+
     let mut last = Exit::Success;
     let watching = async {
         loop {
             // The cluster may be unreachable for a moment, so continue after an error.
-            let (is_healthy, text, json) = report(context).await.unwrap_or_else(|error| {
-                (
-                    false,
-                    error.message.clone(),
-                    json!({ "error": exit::to_json(&error) }),
-                )
-            });
-            last = if is_healthy {
+            let report = match report(context).await {
+                Ok(report) => report,
+                Err(error) => StatusReport::of_error(&error),
+            };
+            last = if report.is_healthy {
                 Exit::Success
             } else {
                 Exit::Negative
             };
-            output::try_print_line(context.format(format!("{clear}{text}"), json))?;
+
+            let text = format!("{clear}{}", report.text);
+            output::try_print_line(context.format(text, report.json))?;
             tokio::time::sleep(WATCH_INTERVAL).await;
         }
     };
@@ -73,42 +95,51 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     }
 }
 
-/// Returns whether the cluster is healthy, and its status as text and as JSON.
-async fn report(context: &CliContext) -> Result<(bool, String, Value)> {
+async fn report(context: &CliContext) -> Result<StatusReport> {
     let mut map = match admin::get_map(context).await {
         Ok(map) => map,
         Err(error) if error.kind == ErrorKind::Denied => return Err(error),
         Err(error) => return report_without_map(context, error).await,
     };
+
+    // The map comes from one node, and may be out of date. So also ask each node for its own state.
     let statuses = admin::status_of_all(context, &map).await;
     check_permitted(&statuses)?;
     confirm_leaders(&mut map, &statuses);
+
     let all_ready = statuses
         .iter()
         .all(|status| matches!(status, Ok(status) if status.is_ready()));
     let all_have_leaders = map.shards.iter().all(|placement| placement.leader != 0);
-    let problems = problems::summary(&problems::of_nodes(&map.nodes, &statuses));
-    let (summary, details) = replication(&map, &statuses, placement::get_once(context).await.ok());
-    let backup_age_ms = statuses
+    let placement = placement::get_once(context).await.ok();
+    let replication = Replication::count(&map, &statuses, placement.as_ref());
+    let backup_age_ms = backup_age_ms(&statuses);
+
+    let mut text = text(&map, &statuses);
+    text += &problems::summary(&problems::of_nodes(&map.nodes, &statuses));
+    text += &replication.text(map.shards.len());
+    if let Some(age_ms) = backup_age_ms {
+        let age = output::duration(age_ms - age_ms % 1000);
+        text += &format!("\nage of the last backup: {age}");
+    }
+
+    let json = json(&map, &statuses)
+        .with("replication", json!(replication))
+        .with("backup_age_ms", backup_age_ms);
+    Ok(StatusReport {
+        is_healthy: all_ready && all_have_leaders,
+        text,
+        json,
+    })
+}
+
+/// Returns the age of the newest backup that any reachable node knows of.
+pub(crate) fn backup_age_ms(statuses: &[Result<GetStatusReply>]) -> Option<u64> {
+    statuses
         .iter()
         .flatten()
         .filter_map(|status| status.backup_age_ms)
-        .min();
-    let backup = backup_age_ms.map(|ms| {
-        format!(
-            "\nage of the last backup: {}",
-            output::duration(ms - ms % 1000)
-        )
-    });
-    let text = format!(
-        "{}{problems}{summary}{}",
-        text(&map, &statuses),
-        backup.unwrap_or_default()
-    );
-    let json = json(&map, &statuses)
-        .with("replication", details)
-        .with("backup_age_ms", backup_age_ms);
-    Ok((all_ready && all_have_leaders, text, json))
+        .min()
 }
 
 /// Fails if all nodes have denied the request for their status.
@@ -124,66 +155,75 @@ pub(crate) fn check_permitted(statuses: &[Result<GetStatusReply>]) -> Result<()>
     }
 }
 
-/// Returns how many shards have the wanted number of running replicas, as text and as JSON. Without `placement`,
-/// the wanted number is unknown.
-fn replication(
-    map: &GetMapReply,
-    statuses: &[Result<GetStatusReply>],
-    placement: Option<GetPlacementReply>,
-) -> (String, Value) {
-    let running: BTreeSet<(u64, u64)> = serving(statuses)
-        .map(|(node, shard, _)| (node, shard))
-        .collect();
-    let wanted = placement
-        .as_ref()
-        .and_then(|placement| wanted_replicas(map, placement));
-    let shards = map
-        .shards
-        .iter()
-        .filter_map(|placement| placement.shard.as_ref());
-    let counts = shards.map(|shard| {
-        (
-            shard.replicas.len(),
-            shard
-                .replicas
+/// How well the shards are replicated.
+#[derive(Serialize)]
+struct Replication {
+    /// The number of replicas that each shard should have, if it is known.
+    wanted: Option<usize>,
+    /// The number of shards with at least that many running replicas.
+    complete_shards: usize,
+    changing_shards: usize,
+    /// How many more nodes can fail before some shard loses its majority.
+    tolerated_failures: Option<u32>,
+}
+
+impl Replication {
+    fn count(
+        map: &GetMapReply,
+        statuses: &[Result<GetStatusReply>],
+        placement: Option<&GetPlacementReply>,
+    ) -> Self {
+        let wanted = placement.and_then(|placement| wanted_replicas(map, placement));
+        let running: BTreeSet<_> = serving_replicas(statuses)
+            .iter()
+            .map(|replica| (replica.node, replica.shard))
+            .collect();
+
+        let mut complete_shards = 0;
+        let mut tolerated_by_shard = Vec::new();
+        for shard in map.shards.iter().filter_map(|placed| placed.shard.as_ref()) {
+            let voters = &shard.replicas;
+            let running_voters = voters
                 .iter()
                 .filter(|node| running.contains(&(**node, shard.id)))
-                .count(),
-        )
-    });
-    let complete = counts
-        .clone()
-        .filter(|(_, serving)| wanted.is_some_and(|wanted| *serving >= wanted))
-        .count();
-    let tolerated = counts
-        .map(|(voters, serving)| kvorum_placement::tolerated_failures(voters, serving))
-        .min();
-    let changing = placement.map_or(0, |placement| placement.moving.len());
-    let mut text = String::new();
-    if let Some(wanted) = wanted {
-        let replicas = if wanted == 1 {
-            "a running replica"
-        } else {
-            &format!("{wanted} running replicas")
-        };
-        text = format!(
-            "\n\n{complete} of {} shards have {replicas}",
-            map.shards.len()
-        );
-        match changing {
-            0 => {}
-            1 => text += "; 1 shard is being changed",
-            _ => text += &format!("; {changing} shards are being changed"),
+                .count();
+            if wanted.is_some_and(|wanted| running_voters >= wanted) {
+                complete_shards += 1;
+            }
+            tolerated_by_shard.push(tolerated_failures(voters.len(), running_voters));
+        }
+
+        Self {
+            wanted,
+            complete_shards,
+            changing_shards: placement.map_or(0, |placement| placement.moving.len()),
+            tolerated_failures: tolerated_by_shard.into_iter().min(),
         }
     }
-    text += &match tolerated {
-        None => "\nit is unknown how many node failures the cluster tolerates".to_owned(),
-        Some(1) => "\nthe cluster now tolerates 1 node failure".to_owned(),
-        Some(count) => format!("\nthe cluster now tolerates {count} node failures"),
-    };
-    let counts =
-        json!({ "wanted": wanted, "complete_shards": complete, "changing_shards": changing });
-    (text, counts.with("tolerated_failures", tolerated))
+
+    /// Returns one or two lines, each after a line break. `shards` is the number of all shards.
+    fn text(&self, shards: usize) -> String {
+        let mut text = String::new();
+        if let Some(wanted) = self.wanted {
+            text += &format!("\n\n{} of {shards} shards have ", self.complete_shards);
+            match wanted {
+                1 => text += "a running replica",
+                _ => text += &format!("{wanted} running replicas"),
+            }
+            match self.changing_shards {
+                0 => {}
+                1 => text += "; 1 shard is being changed",
+                count => text += &format!("; {count} shards are being changed"),
+            }
+        }
+
+        match self.tolerated_failures {
+            None => text += "\nit is unknown how many node failures the cluster tolerates",
+            Some(1) => text += "\nthe cluster now tolerates 1 node failure",
+            Some(count) => text += &format!("\nthe cluster now tolerates {count} node failures"),
+        }
+        text
+    }
 }
 
 /// Returns the number of replicas that each shard should have.
@@ -195,64 +235,83 @@ pub(crate) fn wanted_replicas(map: &GetMapReply, placement: &GetPlacementReply) 
     ))
 }
 
-/// Returns the replicas that serve requests, with the IDs of their nodes and shards.
-fn serving(
-    statuses: &[Result<GetStatusReply>],
-) -> impl Iterator<Item = (u64, u64, &ReplicaStatus)> {
-    statuses.iter().flatten().flat_map(|status| {
-        let replicas = status.replicas.iter().filter(|replica| replica.serving);
-        replicas.filter_map(|replica| {
-            Some((
-                status.node.as_ref()?.id,
-                replica.shard.as_ref()?.id,
-                replica,
-            ))
-        })
-    })
+/// A replica that serves requests.
+struct ServingReplica {
+    node: u64,
+    shard: u64,
+    term: u64,
+    /// The node that this replica follows, or 0.
+    leader: u64,
+}
+
+fn serving_replicas(statuses: &[Result<GetStatusReply>]) -> Vec<ServingReplica> {
+    let mut serving = Vec::new();
+    for status in statuses.iter().flatten() {
+        let Some(node) = &status.node else { continue };
+        for replica in &status.replicas {
+            if replica.serving
+                && let Some(shard) = &replica.shard
+            {
+                serving.push(ServingReplica {
+                    node: node.id,
+                    shard: shard.id,
+                    term: replica.term,
+                    leader: replica.leader,
+                });
+            }
+        }
+    }
+    serving
 }
 
 /// Replaces the leaders in the map, which one node remembers, with those that serving replicas follow now.
 pub(crate) fn confirm_leaders(map: &mut GetMapReply, statuses: &[Result<GetStatusReply>]) {
-    let leaders =
-        serving(statuses).map(|(_, shard, replica)| (shard, (replica.term, replica.leader)));
-    let newest = leaders.into_grouping_map().max();
+    // Believe the replica with the highest term. Within a term, prefer one that knows the leader.
+    let newest = serving_replicas(statuses)
+        .into_iter()
+        .into_grouping_map_by(|replica| replica.shard)
+        .max_by_key(|_, replica| (replica.term, replica.leader));
+
     for placement in &mut map.shards {
-        let known = placement
+        let replica = placement
             .shard
             .as_ref()
             .and_then(|shard| newest.get(&shard.id));
-        placement.leader = known.map_or(0, |(_, leader)| *leader);
+        placement.leader = replica.map_or(0, |replica| replica.leader);
     }
 }
 
 /// Reports the state of the nodes at `--endpoints` if at least one of them is not bootstrapped yet, or is in the wrong
 /// cluster. Otherwise, returns `map_error`, which says why the cluster map can't be read.
-async fn report_without_map(
-    context: &CliContext,
-    map_error: Error,
-) -> Result<(bool, String, Value)> {
+async fn report_without_map(context: &CliContext, map_error: Error) -> Result<StatusReport> {
     let mut table = output::table(&["NODE", "STATE"]);
     let mut nodes = Vec::new();
     let mut is_uninitialized = false;
     let mut foreign = None;
     for endpoint in &context.endpoints {
         let status = admin::status_of(context, endpoint, context.deadline).await;
-        is_uninitialized |= matches!(&status, Ok(status) if status.cluster_id.is_empty());
-        let state = status
-            .as_ref()
-            .map_or_else(|error| error.message.clone(), |status| status.state.clone());
-        table.add_row([endpoint.as_str(), &state]);
-        let mut problems = status.iter().flat_map(|status| &status.problems);
-        if let Some(problem) =
-            problems.find(|problem| problem.kind == ProblemKind::ForeignCluster.name())
+        let state = match &status {
+            Ok(status) => &status.state,
+            Err(error) => &error.message,
+        };
+        table.add_row([endpoint, state]);
+        nodes.push(json!({ "grpc": endpoint, "reachable": status.is_ok(), "state": state }));
+
+        let Ok(status) = status else { continue };
+        is_uninitialized |= status.cluster_id.is_empty();
+        let foreign_kind = ProblemKind::ForeignCluster.name();
+        if let Some(problem) = status
+            .problems
+            .iter()
+            .find(|problem| problem.kind == foreign_kind)
         {
             foreign = Some(format!(
-                "error ({}, reported by {endpoint}): {}",
-                problem.kind, problem.message
+                "error ({foreign_kind}, reported by {endpoint}): {}",
+                problem.message
             ));
         }
-        nodes.push(json!({ "grpc": endpoint, "reachable": status.is_ok(), "state": state }));
     }
+
     let reason = match foreign {
         Some(problem) => problem,
         None if is_uninitialized => {
@@ -261,7 +320,11 @@ async fn report_without_map(
         None => return Err(map_error),
     };
     let json = json!({ "cluster_id": null, "nodes": nodes, "shards": [], "reason": reason });
-    Ok((false, format!("{reason}\n\n{table}"), json))
+    Ok(StatusReport {
+        is_healthy: false,
+        text: format!("{reason}\n\n{table}"),
+        json,
+    })
 }
 
 fn text(map: &GetMapReply, statuses: &[Result<GetStatusReply>]) -> String {
@@ -293,6 +356,7 @@ fn text(map: &GetMapReply, statuses: &[Result<GetStatusReply>]) -> String {
             size
         ]);
     }
+
     let mut shards = output::table(&["SHARD", "FROM", "TO", "LEADER", "REPLICAS"]);
     for placement in &map.shards {
         let shard = placement.shard.clone().unwrap_or_default();
@@ -306,6 +370,7 @@ fn text(map: &GetMapReply, statuses: &[Result<GetStatusReply>]) -> String {
             shard.replicas.iter().join(",")
         ]);
     }
+
     format!("cluster {}\n\n{nodes}\n\n{shards}", map.cluster_id)
 }
 

@@ -29,35 +29,36 @@ pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis
     };
     status::check_permitted(&statuses)?;
     status::confirm_leaders(&mut map, &statuses);
+
+    // Start with the problems that the nodes know themselves.
     let mut problems = problems::of_nodes(&map.nodes, &statuses);
     let unavailable = of_shards(&map);
     let has_all_leaders = unavailable.is_none();
     problems.extend(unavailable);
+
+    // Add the checks that the console also makes.
     let placement = match placement::get_once(context).await {
         Ok(placement) => Some(placement),
         Err(error) if problems.is_empty() => return Err(error),
         // The other problems explain the error.
         Err(_) => None,
     };
-    let overloaded = statuses
+    let overloaded_nodes = statuses
         .iter()
         .flatten()
-        .filter(|status| status.rejects_requests);
+        .filter(|status| status.rejects_requests)
+        .filter_map(|status| Some(status.node.as_ref()?.id))
+        .collect();
     let facts = ClusterFacts {
         placement: placement.as_ref(),
-        backup_age_ms: statuses
-            .iter()
-            .flatten()
-            .filter_map(|status| status.backup_age_ms)
-            .min(),
-        overloaded_nodes: overloaded
-            .filter_map(|status| Some(status.node.as_ref()?.id))
-            .collect(),
+        backup_age_ms: status::backup_age_ms(&statuses),
+        overloaded_nodes,
     };
     problems.extend(checks::of_cluster(&facts).into_iter().map(reported));
+
     let mut checked = format!("nodes: {}, shards: {}", map.nodes.len(), map.shards.len());
     // While shards are unavailable, further requests would only wait for their deadlines.
-    if problems.iter().all(|(problem, _)| problem.is_warning) {
+    if problems.iter().all(|found| found.problem.is_warning) {
         let report = probe_shards(&context.client().await?, &map).await;
         checked += &format!(", written and read: {}", report.working_shards);
         if report.was_denied {
@@ -65,6 +66,7 @@ pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis
         }
         problems.extend(report.problem);
     }
+
     let mut diagnosis = Diagnosis {
         checked,
         problems,
@@ -77,7 +79,8 @@ pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis
     }
     diagnosis
         .problems
-        .sort_by_key(|(problem, _)| problem.is_warning);
+        .sort_by_key(|found| found.problem.is_warning);
+
     if with_files {
         let nodes = map.nodes.iter().zip(&statuses);
         let files = nodes.map(|(node, status)| archive::files_of_node(context, &map, node, status));
@@ -105,17 +108,16 @@ async fn without_map(
     if statuses.iter().all(|status| status.problems.is_empty()) {
         return Err(error);
     }
+
     let nodes: Vec<Node> = statuses
         .iter()
         .map(|status| status.node.clone().unwrap_or_default())
         .collect();
-    Ok((
-        GetMapReply {
-            nodes,
-            ..GetMapReply::default()
-        },
-        statuses.into_iter().map(Ok).collect(),
-    ))
+    let map = GetMapReply {
+        nodes,
+        ..GetMapReply::default()
+    };
+    Ok((map, statuses.into_iter().map(Ok).collect()))
 }
 
 /// No node reports a shard whose replicas are all down.
@@ -179,19 +181,13 @@ async fn consumer_facts(client: &Client) -> Result<Vec<ConsumerFacts>> {
 }
 
 async fn index_facts(client: &Client) -> Result<Vec<IndexFacts>> {
+    let connection = client.connection();
+    let indexes = connection.indexes().await?;
+
     let mut facts = Vec::new();
-    for index in client
-        .connection()
-        .indexes()
-        .await?
-        .into_iter()
-        .filter(|index| !index.dropped)
-    {
+    for index in indexes.iter().filter(|index| !index.dropped) {
         for version in index.active.iter().chain(&index.building) {
-            let mut progress = client
-                .connection()
-                .index_progress(index.id, version.number)
-                .await?;
+            let mut progress = connection.index_progress(index.id, version.number).await?;
             progress.version = version.number;
             let lag = lag_of(progress.lag_ms, progress.lag_entries, false);
             facts.push(IndexFacts {
@@ -225,26 +221,14 @@ fn lag_of(lag_ms: Option<u64>, changes: Option<u64>, is_truncated: bool) -> Lag 
 }
 
 /// Omits the cause, because an archive must contain no keys and no values.
-fn reported(
-    FoundProblem {
-        kind,
-        is_critical,
-        message,
-        command,
-        ..
-    }: FoundProblem,
-) -> ReportedProblem {
-    let fix = format!("run `kvorum {command}`");
-    (
-        NodeProblem {
-            kind: kind.to_owned(),
-            is_warning: !is_critical,
-            shard: None,
-            message,
-            fix,
-        },
-        Vec::new(),
-    )
+fn reported(found: FoundProblem) -> ReportedProblem {
+    ReportedProblem::from(NodeProblem {
+        kind: found.kind.to_owned(),
+        is_warning: !found.is_critical,
+        shard: None,
+        message: found.message,
+        fix: format!("run `kvorum {}`", found.command),
+    })
 }
 
 pub struct Diagnosis {
@@ -273,7 +257,7 @@ impl Diagnosis {
             fix: "fix any other problems, and repeat this command with a longer --deadline"
                 .to_owned(),
         };
-        self.problems.push((problem, Vec::new()));
+        self.problems.push(problem.into());
         None
     }
 }

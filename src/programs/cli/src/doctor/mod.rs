@@ -49,22 +49,26 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         Some(directory) => examine_directory(directory)?,
         None => cluster::examine(context, args.archive.is_some()).await?,
     };
-    let to_json =
-        |(problem, nodes): &ReportedProblem| problem_json(problem).with("nodes", &nodes[..]);
-    let report =
-        json!({ "checked": checked, "problems": problems.iter().map(to_json).collect::<Value>() });
+
+    let objects: Value = problems.iter().map(to_json).collect();
+    let report = json!({ "checked": checked, "problems": objects });
     let mut paragraphs: Vec<String> = problems.iter().map(problems::details).collect();
     paragraphs.push(match problems.len() {
         0 => format!("found no problems ({checked})"),
         1 => format!("found 1 problem ({checked})"),
         count => format!("found {count} problems ({checked})"),
     });
+
     if let Some(path) = &args.archive {
         files.push(("problems.json".to_owned(), format!("{report:#}\n")));
         archive::write(path, &files).map_err(|error| file_error(path, "write", &error))?;
         paragraphs.push(format!("wrote {}", path.display()));
     }
     context.answer(problems.is_empty(), paragraphs.join("\n\n"), report)
+}
+
+fn to_json(reported: &ReportedProblem) -> Value {
+    problem_json(&reported.problem).with("nodes", &reported.reporters[..])
 }
 
 fn examine_directory(directory: &Path) -> Result<Diagnosis> {

@@ -59,11 +59,10 @@ impl ShardProbe {
     /// Returns `None` if the shard has no room for a new user key.
     fn of(placement: &Placement) -> Option<Self> {
         let shard = convert::descriptor_from_proto(placement.shard.clone()?).ok()?;
-        let range = convert::user_range_of(
-            &shard
-                .range
-                .intersect(&keyspace::user_range(&KeyRange::all()))?,
-        );
+        let all_user_keys = keyspace::user_range(&KeyRange::all());
+        let range = convert::user_range_of(&shard.range.intersect(&all_user_keys)?);
+
+        // A random key just after the start of the shard is almost always in the shard, and doesn't exist.
         let suffix = format!("\0kvorum-doctor-{:032x}", rand::random::<u128>());
         let key = Bytes::from([&range.start[..], suffix.as_bytes()].concat());
         let fits = range.contains(&key) && key.len() <= limits::MAX_KEY_BYTES;

@@ -61,6 +61,17 @@ const OTHER_SOURCES: &[&str] = &[
     "from_temporal",
 ];
 
+/// Lets the user omit the file if there is another source. `SourceArgs` still needs a value, so it gets an unused one.
+#[cfg(any(feature = "etcd", feature = "temporal"))]
+fn optional_with_other_sources(file: clap::Arg) -> clap::Arg {
+    let placeholders = OTHER_SOURCES
+        .iter()
+        .map(|id| (*id, ArgPredicate::IsPresent, "-"));
+    file.required(false)
+        .required_unless_present_any(OTHER_SOURCES.iter().copied())
+        .default_value_ifs(placeholders)
+}
+
 const EXAMPLES: &str = "\
 Examples:
   kvorum import users.ndjson --key id --prefix user/
@@ -93,7 +104,10 @@ Exit code 1: some lines were skipped (with --on-error skip), or something in Tem
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = EXAMPLES)]
-#[cfg_attr(any(feature = "etcd", feature = "temporal"), command(mut_arg("file", |file| file.required(false).required_unless_present_any(OTHER_SOURCES.iter().copied()).default_value_ifs(OTHER_SOURCES.iter().map(|id| (*id, ArgPredicate::IsPresent, "-"))))))]
+#[cfg_attr(
+    any(feature = "etcd", feature = "temporal"),
+    command(mut_arg("file", optional_with_other_sources))
+)]
 pub struct Args {
     #[command(flatten)]
     source: SourceArgs,
@@ -139,9 +153,11 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     if args.temporal.from_temporal.is_some() {
         return Box::pin(temporal::run(context, args.temporal, args.retry_timeout)).await;
     }
+
     // Open the file first, so that its errors are reported even if the cluster is unreachable.
     let records = RecordReader::open(&args.source, context.hex)?;
     let client = context.client().await?;
+
     let started = Instant::now();
     let (lines, reader) = read_on_thread(records);
     let mut import = Import::new(&client, args);
@@ -149,13 +165,15 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     import.progress.finish_and_clear();
     if result.is_ok() {
         // All records that were read have been written. Check whether the reading thread has failed.
-        let failed = |error| {
-            Err(Error::unavailable(format!(
-                "the reading thread failed: {error}"
-            )))
+        result = match reader.await {
+            Ok(read) => read.map_err(CliError::from),
+            Err(error) => {
+                Err(Error::unavailable(format!("the reading thread failed: {error}")).into())
+            }
         };
-        result = reader.await.unwrap_or_else(failed).map_err(CliError::from);
     }
+
+    // Show the statistics after an error, too: they say how much was written.
     report(context, &import.stats, started.elapsed(), result.is_ok())?;
     result?;
     let all_good = import.stats.bad_lines == 0;
@@ -216,8 +234,14 @@ struct BatchWriteResult {
     shard: Option<ShardId>,
     /// The records that were written, each with the number of its version.
     written: Vec<(InputRecord, u64)>,
-    /// The lines that could not be written, and the error.
-    failed: Option<(String, Error)>,
+    failed: Option<FailedLines>,
+}
+
+/// The lines that could not be written.
+struct FailedLines {
+    /// Such as `lines 3 to 7`.
+    lines: String,
+    error: Error,
 }
 
 impl Import {
@@ -318,7 +342,8 @@ impl Import {
         self.progress.set_position(self.stats.bytes);
         self.progress
             .set_message(format!("{} records", self.stats.acknowledged));
-        let Some((lines, error)) = batch.failed else {
+
+        let Some(FailedLines { lines, error }) = batch.failed else {
             return Ok(());
         };
         let message = format!(
@@ -361,10 +386,13 @@ async fn write_batch(
         written: Vec::with_capacity(records.len()),
         failed: None,
     };
+
     if records.len() > 1 {
-        let add =
-            |batch: Batch, record: &InputRecord| batch.then_put(&record.key, record.value.clone());
-        match client.batch(records.iter().fold(Batch::new(), add)).await {
+        let mut batch = Batch::new();
+        for record in &records {
+            batch = batch.then_put(&record.key, record.value.clone());
+        }
+        match client.batch(batch).await {
             Ok(outcome) => {
                 let versions = outcome.results.iter().map(|result| match result {
                     BatchResult::Put { version, .. } => *version,
@@ -377,18 +405,19 @@ async fn write_batch(
             Err(error) => {
                 let lines = records.iter().map(|record| record.line);
                 let (first, last) = lines.minmax().into_option().unwrap_or_default();
-                return BatchWriteResult {
-                    failed: Some((format!("lines {first} to {last}"), error)),
-                    ..result
-                };
+                let lines = format!("lines {first} to {last}");
+                result.failed = Some(FailedLines { lines, error });
+                return result;
             }
         }
     }
+
     for record in records {
         match client.put(&record.key, record.value.clone()).await {
             Ok(written) => result.written.push((record, written.version)),
             Err(error) => {
-                result.failed = Some((format!("line {}", record.line), error));
+                let lines = format!("line {}", record.line);
+                result.failed = Some(FailedLines { lines, error });
                 break;
             }
         }
@@ -402,10 +431,11 @@ fn progress_bar(source: &SourceArgs) -> ProgressBar {
     // The total size is known only for JSON objects, which are stored unchanged. CSV rows are converted to
     // JSON, and exported rows are decoded.
     let is_exact = source.format() == FileFormat::Ndjson && source.key.is_some();
-    let metadata = std::fs::metadata(&source.file)
-        .ok()
-        .filter(|meta| meta.is_file() && is_exact);
-    progress::bar(metadata.map(|meta| meta.len()), progress::Unit::Bytes)
+    let total_bytes = match std::fs::metadata(&source.file) {
+        Ok(metadata) if is_exact && metadata.is_file() => Some(metadata.len()),
+        _ => None,
+    };
+    progress::bar(total_bytes, progress::Unit::Bytes)
 }
 
 fn report(

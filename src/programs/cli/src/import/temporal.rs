@@ -65,71 +65,99 @@ impl TemporalSourceArgs {
     }
 }
 
+/// How far an import has come.
+#[derive(Clone, Copy)]
+enum ImportState {
+    Checked,
+    Held,
+    PartlyReleased,
+    Finished,
+}
+
+impl ImportState {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Checked => "checked",
+            Self::Held => "held",
+            Self::PartlyReleased => "partly released",
+            Self::Finished => "finished",
+        }
+    }
+
+    /// Says what has been done, and what to do next.
+    fn explanation(self) -> &'static str {
+        match self {
+            Self::Checked => "Nothing was written",
+            Self::Held => "The copies are held, and don't run: repeat the command to continue",
+            Self::PartlyReleased => {
+                "Some copies are running already: repeat the command to release the others"
+            }
+            Self::Finished => "The import has finished. Connect the workers and clients to kvorum",
+        }
+    }
+
+    /// Adds the explanation to an error that has stopped the import in this state.
+    fn explain(self, error: Error) -> Error {
+        let cause = error.message.trim_end_matches('.');
+        Error::new(error.kind, format!("{cause}. {}", self.explanation()))
+    }
+}
+
 pub async fn run(
     context: &CliContext,
     args: TemporalSourceArgs,
     retry_timeout: Duration,
 ) -> Result<Exit, CliError> {
-    const UNWRITTEN: &str = "Nothing was written";
-    const HELD: &str = "The copies are held, and don't run: repeat the command to continue";
-    const PARTLY_RELEASED: &str =
-        "Some copies are running already: repeat the command to release the others";
-    let and = |state: &'static str| {
-        move |error: Error| {
-            Error::new(
-                error.kind,
-                format!("{}. {state}", error.message.trim_end_matches('.')),
-            )
-        }
-    };
-    let source = args.connect(retry_timeout).await.map_err(and(UNWRITTEN))?;
+    let mut state = ImportState::Checked;
+    let source = args
+        .connect(retry_timeout)
+        .await
+        .map_err(|error| state.explain(error))?;
     let bar = progress::bar(Some(0), progress::Unit::Items);
     let show = |step: &str, done: usize, total: Option<usize>| {
         bar.set_message(step.to_owned());
         bar.set_length(total.unwrap_or(done) as u64);
         bar.set_position(done as u64);
     };
-    let checked = TemporalImport::check(
-        source,
-        context.client().await?,
-        args.namespace,
-        retry_timeout,
-        &show,
-    )
-    .await;
-    let mut import = checked.map_err(and(UNWRITTEN))?;
-    let is_movable =
-        |import: &TemporalImport<'_>| import.report().iter().all(|it| it.obstacles.is_empty());
-    let mut state = ("checked", UNWRITTEN);
+
+    // Look for obstacles before anything is written.
+    let client = context.client().await?;
+    let mut import = TemporalImport::check(source, client, args.namespace, retry_timeout, &show)
+        .await
+        .map_err(|error| state.explain(error))?;
+
     if !args.check && (args.skip_unmovable || is_movable(&import)) {
-        import.copy().await.map_err(and(HELD))?;
-        state = ("held", HELD);
+        state = ImportState::Held;
+        import.copy().await.map_err(|error| state.explain(error))?;
+
+        // Copying can find further obstacles. The copies then stay held.
         if args.skip_unmovable || is_movable(&import) {
-            import.release().await.map_err(and(PARTLY_RELEASED))?;
-            state = (
-                "finished",
-                "The import has finished. Connect the workers and clients to kvorum",
-            );
+            state = ImportState::PartlyReleased;
+            import
+                .release()
+                .await
+                .map_err(|error| state.explain(error))?;
+            state = ImportState::Finished;
         }
     }
     bar.finish_and_clear();
+
     let report = import.report();
     let is_complete = is_movable(&import);
-    let advice = if is_complete || args.skip_unmovable {
-        ""
-    } else {
-        " Remove the obstacles, or use --skip-unmovable."
-    };
-    let text = format!(
-        "{}{}.{advice}",
-        report.iter().map(describe).collect::<String>(),
-        state.1
-    );
-    context.answer(
-        is_complete,
-        text,
-        json!({ "state": state.0, "namespaces": report }),
-    )
+    let mut text: String = report.iter().map(describe).collect();
+    text += &format!("{}.", state.explanation());
+    if !is_complete && !args.skip_unmovable {
+        text += " Remove the obstacles, or use --skip-unmovable.";
+    }
+    let json = json!({ "state": state.name(), "namespaces": report });
+    context.answer(is_complete, text, json)
+}
+
+fn is_movable(import: &TemporalImport<'_>) -> bool {
+    import
+        .report()
+        .iter()
+        .all(|namespace| namespace.obstacles.is_empty())
 }
 
 fn describe(report: &ImportedNamespace) -> String {

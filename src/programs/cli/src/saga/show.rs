@@ -60,31 +60,24 @@ pub fn diagram(saga: &SagaView) -> String {
     if !saga.signals.is_empty() {
         lines.push(format!("  pending signals: {}", saga.signals.join(", ")));
     }
+
     let width = saga
         .steps
         .iter()
         .map(|step| step.name.chars().count())
         .max()
         .unwrap_or_default();
-    for (number, step) in saga.steps.iter().enumerate() {
-        let same =
-            |other: Option<&SagaStepView>| other.is_some_and(|other| other.stage == step.stage);
-        let before = same(
-            number
-                .checked_sub(1)
-                .and_then(|before| saga.steps.get(before)),
-        );
-        let after = same(saga.steps.get(number + 1));
-        let line = match (before, after) {
-            (false, false) => ' ',
-            (false, true) => '┌',
-            (true, true) => '│',
-            (true, false) => '└',
-        };
-        lines.push(format!(
-            "{line} {}",
-            step_line(step, width, saga.now_unix_ms)
-        ));
+    for stage in saga.steps.chunk_by(|one, next| one.stage == next.stage) {
+        for (position, step) in stage.iter().enumerate() {
+            let bracket = match position {
+                _ if stage.len() == 1 => ' ',
+                0 => '┌',
+                _ if position + 1 == stage.len() => '└',
+                _ => '│',
+            };
+            let line = step_line(step, width, saga.now_unix_ms);
+            lines.push(format!("{bracket} {line}"));
+        }
     }
     lines.join("\n")
 }
@@ -95,16 +88,22 @@ fn step_line(step: &SagaStepView, width: usize, now_ms: u64) -> String {
         .compensation
         .as_ref()
         .filter(|task| task.status != "idle");
-    let mark = match (
-        undone.map(|task| task.status.as_str()),
-        action.status.as_str(),
-    ) {
-        (Some("done"), _) => '↶',
-        (Some("failed"), _) | (None, "failed") => '✗',
-        (Some(_), _) | (None, "running" | "ready" | "backoff") => '▸',
-        (None, "done") => '✓',
-        _ => '·',
+
+    // Once a compensation has started, the mark shows its state instead of that of the action.
+    let mark = match undone {
+        Some(compensation) => match compensation.status.as_str() {
+            "done" => '↶',
+            "failed" => '✗',
+            _ => '▸',
+        },
+        None => match action.status.as_str() {
+            "done" => '✓',
+            "failed" => '✗',
+            "running" | "ready" | "backoff" => '▸',
+            _ => '·',
+        },
     };
+
     let pivot = if step.is_pivot { " (pivot)" } else { "" };
     let name = format!("{}{pivot}", step.name);
     let mut line = format!(
@@ -123,10 +122,12 @@ fn step_line(step: &SagaStepView, width: usize, now_ms: u64) -> String {
 
 fn task_text(task: &SagaTaskView, work: &str, now_ms: u64) -> String {
     let is_call = matches!(work, "activity" | "txn");
-    let mut parts = vec![match (task.status.as_str(), is_call) {
-        ("running", false) => format!("waiting ({work})"),
-        (status, _) => status.to_owned(),
-    }];
+    let mut parts = Vec::new();
+    if task.status == "running" && !is_call {
+        parts.push(format!("waiting ({work})"));
+    } else {
+        parts.push(task.status.clone());
+    }
     if is_call && task.attempts > 0 && (task.attempts > 1 || task.status != "done") {
         parts.push(format!("attempt {}", task.attempts));
     }
@@ -215,30 +216,28 @@ pub fn definitions_table(definitions: &[SagaDefinition]) -> String {
     table.to_string()
 }
 
+/// Returns one line for each step of a definition.
 pub fn outline(definition: &Definition) -> String {
-    let line = |step: &StepDefinition| {
-        let work = match &step.kind {
-            StepKind::Task(call) => {
-                let kind = if call.is_txn { "txn" } else { "activity" };
-                format!("{kind} {} (queue {})", call.handler, call.queue)
-            }
-            StepKind::Sleep { sleep_ms } => {
-                format!("sleep {}", output::duration(*sleep_ms))
-            }
-            StepKind::Signal { signal, .. } => format!("signal {signal}"),
-            StepKind::Child { saga, .. } => format!("child saga {saga}"),
-        };
-        let pivot = if step.is_pivot { ", the pivot" } else { "" };
-        let undone = step
-            .compensation
-            .as_ref()
-            .map(|call| format!(", compensated by {}", call.handler));
-        format!(
-            "  {} {}: {work}{pivot}{}",
-            step.stage + 1,
-            step.name,
-            undone.unwrap_or_default()
-        )
+    definition.steps().iter().map(outline_line).join("\n")
+}
+
+fn outline_line(step: &StepDefinition) -> String {
+    let work = match &step.kind {
+        StepKind::Task(call) => {
+            let kind = if call.is_txn { "txn" } else { "activity" };
+            format!("{kind} {} (queue {})", call.handler, call.queue)
+        }
+        StepKind::Sleep { sleep_ms } => format!("sleep {}", output::duration(*sleep_ms)),
+        StepKind::Signal { signal, .. } => format!("signal {signal}"),
+        StepKind::Child { saga, .. } => format!("child saga {saga}"),
     };
-    definition.steps().iter().map(line).join("\n")
+
+    let mut line = format!("  {} {}: {work}", step.stage + 1, step.name);
+    if step.is_pivot {
+        line += ", the pivot";
+    }
+    if let Some(call) = &step.compensation {
+        line += &format!(", compensated by {}", call.handler);
+    }
+    line
 }

@@ -1,9 +1,10 @@
 //! The HTTP listeners and the metrics recorder of `kvorum serve`.
 
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -17,6 +18,7 @@ use kvorum_types::{Error, Result};
 /// How often the metrics recorder merges the samples of its histograms, which would otherwise use more and
 /// more memory.
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+const CERTIFICATE_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 const DURATION_BUCKETS_S: [f64; 15] = [
     0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 ];
@@ -43,25 +45,34 @@ impl HttpListeners {
         let metrics = install_metrics()?;
         let node = Arc::new(OnceLock::new());
         let mut tasks = JoinSet::new();
-        let port = |tls, only_probes| HttpPort {
-            node: node.clone(),
-            tls,
-            metrics: metrics.clone(),
-            only_probes,
-        };
+
         if let Some(address) = http {
             let (listener, bound) = bind(address, "--http").await?;
             check_exposure(config, "--http", bound)?;
             config.http_addr = bound.to_string();
+
             let tls = acceptor(config)?;
             if let Some(acceptor) = tls.clone() {
                 tasks.spawn(reload_certificates(acceptor, stop.clone()));
             }
-            tasks.spawn(port(tls, false).serve(listener, stop.clone()));
+            let port = HttpPort {
+                node: node.clone(),
+                tls,
+                metrics: metrics.clone(),
+                only_probes: false,
+            };
+            tasks.spawn(port.serve(listener, stop.clone()));
         }
+
         if let Some(address) = probes {
             let (listener, _) = bind(address, "--probes").await?;
-            tasks.spawn(port(None, true).serve(listener, stop.clone()));
+            let port = HttpPort {
+                node: node.clone(),
+                tls: None,
+                metrics: metrics.clone(),
+                only_probes: true,
+            };
+            tasks.spawn(port.serve(listener, stop.clone()));
         }
         Ok(Self {
             metrics,
@@ -94,26 +105,30 @@ fn acceptor(config: &NodeConfig) -> Result<Option<Acceptor>> {
     let Some(files) = &config.tls else {
         return Ok(None);
     };
-    let listening = std::net::ToSocketAddrs::to_socket_addrs(&config.listen)
-        .ok()
-        .and_then(|mut all| all.next());
-    let listening = listening
-        .filter(|addr| !addr.ip().is_unspecified())
-        .map(|addr| addr.to_string());
-    let names = node_names(
-        config,
-        files,
-        config.advertise.as_deref().or(listening.as_deref()),
-    )?;
+    let advertised = config
+        .advertise
+        .clone()
+        .or_else(|| specific_address(&config.listen));
+    let names = node_names(config, files, advertised.as_deref())?;
     Acceptor::new(files.clone(), names).map(Some)
 }
 
+/// Resolves a listening address. Returns `None` if that fails, or if the address means all interfaces.
+fn specific_address(listen: &str) -> Option<String> {
+    let address = listen.to_socket_addrs().ok()?.next()?;
+    if address.ip().is_unspecified() {
+        return None;
+    }
+    Some(address.to_string())
+}
+
 async fn reload_certificates(acceptor: Acceptor, stop: CancellationToken) {
-    while stop
-        .run_until_cancelled(tokio::time::sleep(Duration::from_secs(1)))
-        .await
-        .is_some()
-    {
+    loop {
+        let pause = tokio::time::sleep(CERTIFICATE_RELOAD_INTERVAL);
+        if stop.run_until_cancelled(pause).await.is_none() {
+            return;
+        }
+
         // The node reports the same error for its gRPC port.
         if let Err(error) = acceptor.reload() {
             tracing::debug!(%error, "can't reload the certificates of the HTTP port");
@@ -121,7 +136,7 @@ async fn reload_certificates(acceptor: Acceptor, stop: CancellationToken) {
     }
 }
 
-async fn bind(address: &str, option: &str) -> Result<(TcpListener, std::net::SocketAddr)> {
+async fn bind(address: &str, option: &str) -> Result<(TcpListener, SocketAddr)> {
     let bind_error = |error| {
         Error::unavailable(format!(
             "can't listen for HTTP on {address}: {error}; set another address with {option}"
@@ -132,18 +147,21 @@ async fn bind(address: &str, option: &str) -> Result<(TcpListener, std::net::Soc
     Ok((listener, bound))
 }
 
+fn install_recorder() -> Result<PrometheusHandle, BuildError> {
+    let durations = Matcher::Suffix("_seconds".into());
+    let waits = Matcher::Prefix("kvorum_workflow_".into());
+    PrometheusBuilder::new()
+        .set_buckets_for_metric(durations, &DURATION_BUCKETS_S)?
+        .set_buckets_for_metric(waits, &WAIT_BUCKETS_S)?
+        .install_recorder()
+}
+
+/// Installs the recorder, and starts the task that maintains it.
 fn install_metrics() -> Result<PrometheusHandle> {
-    let builder = PrometheusBuilder::new()
-        .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &DURATION_BUCKETS_S)
-        .and_then(|builder| {
-            builder
-                .set_buckets_for_metric(Matcher::Prefix("kvorum_workflow_".into()), &WAIT_BUCKETS_S)
-        });
-    let handle = builder
-        .and_then(PrometheusBuilder::install_recorder)
-        .map_err(|error| {
-            Error::unavailable(format!("can't install the metrics recorder: {error}"))
-        })?;
+    let handle = install_recorder().map_err(|error| {
+        Error::unavailable(format!("can't install the metrics recorder: {error}"))
+    })?;
+
     let upkeep = handle.clone();
     tokio::spawn(async move {
         let mut interval = tokio::time::interval(METRICS_UPKEEP_INTERVAL);

@@ -24,6 +24,7 @@ const DEFAULT_HTTP: &str = "127.0.0.1:7480";
 /// The minimum retention time of the changelog.
 const MIN_RETENTION: Duration = Duration::from_secs(1);
 const MIN_COMPARE_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 const MIN_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -218,6 +219,7 @@ struct ServeSettings {
 }
 
 impl ServeSettings {
+    /// `args` has the flags and the environment variables, and overrides `file`.
     fn new(args: Args, tls: TlsArgs, file: Args) -> Result<Self> {
         let mut default = NodeConfig::new(
             args.data
@@ -225,6 +227,8 @@ impl ServeSettings {
                 .unwrap_or_else(|| DEFAULT_DATA.into()),
         );
         let bytes = |flag: Option<u64>, file| flag.or(file).map(|mib| mib.saturating_mul(1 << 20));
+
+        // Begin with the nested settings. They are changed in the defaults, which fill the rest of `node` below.
         let NodeConfig {
             timing, changelog, ..
         } = &mut default;
@@ -242,9 +246,13 @@ impl ServeSettings {
         changelog.size_bytes =
             bytes(args.changelog_mib, file.changelog_mib).unwrap_or(changelog.size_bytes);
         changelog.protected_bytes = bytes(args.protected_mib, file.protected_mib);
+
         let memory_mib = args.memory_mib.or(file.memory_mib);
-        memory_mib.map_or(Ok(()), check_memory_mib)?;
+        if let Some(memory_mib) = memory_mib {
+            check_memory_mib(memory_mib)?;
+        }
         let max_cluster_version = args.max_cluster_version.or(file.max_cluster_version);
+
         let node = NodeConfig {
             listen: args
                 .listen
@@ -295,6 +303,7 @@ impl ServeSettings {
             trace_ratio: args.trace_ratio.or(file.trace_ratio).unwrap_or(0.0),
             ..default
         };
+
         let http = args
             .http
             .or(file.http)
@@ -311,17 +320,40 @@ impl ServeSettings {
 
     fn check(&self) -> Result<()> {
         let node = &self.node;
+
         check_address(&node.listen, "--listen")?;
-        node.advertise
-            .iter()
-            .try_for_each(|address| check_address(address, "--advertise"))?;
-        check_minimum("--changelog-retention", node.changelog.time, MIN_RETENTION)?;
+        for (option, address) in [
+            ("--advertise", &node.advertise),
+            ("--http", &self.http),
+            ("--probes", &self.probes),
+            ("--temporal", &node.temporal),
+            ("--etcd", &node.etcd),
+        ] {
+            if let Some(address) = address {
+                check_address(address, option)?;
+            }
+        }
+        for address in &node.join {
+            check_address(address, "--join")?;
+        }
+
+        for (option, time, minimum) in [
+            ("--changelog-retention", node.changelog.time, MIN_RETENTION),
+            (
+                "--compare-interval",
+                node.compare_interval,
+                MIN_COMPARE_INTERVAL,
+            ),
+            (
+                "--etcd-progress-interval",
+                node.etcd_progress_interval,
+                MIN_PROGRESS_INTERVAL,
+            ),
+        ] {
+            check_minimum(option, time, minimum)?;
+        }
+
         check_not_zero("--changelog-mib", Some(node.changelog.size_bytes))?;
-        check_minimum(
-            "--compare-interval",
-            node.compare_interval,
-            MIN_COMPARE_INTERVAL,
-        )?;
         check_not_zero("--etcd-quota-mib", node.etcd_quota_bytes)?;
         check_not_zero("--max-disk-mib", node.max_disk_bytes)?;
         check_not_zero("--min-free-disk-mib", node.min_free_disk_bytes)?;
@@ -330,35 +362,16 @@ impl ServeSettings {
             Some(node.timing.snapshot_bytes_per_s),
         )?;
         check_not_zero("--max-requests", Some(node.max_requests.into()))?;
+
         if !(0.0..=1.0).contains(&node.trace_ratio) {
             return Err(Error::invalid(format!(
                 "--trace-ratio is {}, but must be from 0 to 1",
                 node.trace_ratio
             )));
         }
-        self.probes
-            .iter()
-            .try_for_each(|address| check_address(address, "--probes"))?;
-        node.temporal
-            .iter()
-            .try_for_each(|address| check_address(address, "--temporal"))?;
-        node.etcd
-            .iter()
-            .try_for_each(|address| check_address(address, "--etcd"))?;
         kvorum_protocol::validate::bound("--etcd-prefix", &node.etcd_prefix)?;
         crate::input::check_plain_prefix("--etcd-prefix", &node.etcd_prefix)?;
-        check_minimum(
-            "--etcd-progress-interval",
-            node.etcd_progress_interval,
-            Duration::from_millis(100),
-        )?;
-        check_cluster_version(node.max_cluster_version)?;
-        self.http
-            .iter()
-            .try_for_each(|address| check_address(address, "--http"))?;
-        node.join
-            .iter()
-            .try_for_each(|address| check_address(address, "--join"))
+        check_cluster_version(node.max_cluster_version)
     }
 }
 
@@ -442,12 +455,10 @@ fn read_file(path: &Path) -> Result<Args> {
 }
 
 pub async fn run(context: &CliContext, args: Args, build: BuildInfo) -> Result<Exit, CliError> {
-    let file = args
-        .config
-        .as_deref()
-        .map(read_file)
-        .transpose()?
-        .unwrap_or_default();
+    let file = match &args.config {
+        Some(path) => read_file(path)?,
+        None => Args::default(),
+    };
     let stops_on_eof = args.stop_on_stdin_eof;
     let has_memory_limit = args.memory_mib.is_some() || file.memory_mib.is_some();
     let ServeSettings {
@@ -463,6 +474,8 @@ pub async fn run(context: &CliContext, args: Args, build: BuildInfo) -> Result<E
         );
     }
     inject_bug()?;
+
+    // Handle signals and health checks already while the node starts, which can take a while.
     let stop = stop_on_signals()?;
     survive_hangups()?;
     if stops_on_eof {
@@ -470,6 +483,7 @@ pub async fn run(context: &CliContext, args: Args, build: BuildInfo) -> Result<E
     }
     let listeners =
         HttpListeners::start(&mut config, http.as_deref(), probes.as_deref(), &stop).await?;
+
     let http = config.http_addr.clone();
     let tls = config.tls.is_some();
     let memory_mib = config.memory_mib;
@@ -483,6 +497,8 @@ pub async fn run(context: &CliContext, args: Args, build: BuildInfo) -> Result<E
     })?;
     tracing::info!(grpc = %node.grpc_addr, %http, etcd = node.etcd_addr.map(display), temporal = node.temporal_addr.map(display), tls, memory_mib, "the node has started");
     listeners.set_node(&node);
+
+    // Serve until a signal arrives or the node fails.
     let failed = tokio::select! {
         () = stop.cancelled() => None,
         error = node.failed() => Some(error),
@@ -491,6 +507,8 @@ pub async fn run(context: &CliContext, args: Args, build: BuildInfo) -> Result<E
         None => tracing::info!("stopping"),
         Some(error) => tracing::error!(%error, "the node has failed and is stopping"),
     }
+
+    // Shut down cleanly in both cases. The failure is more important than an error of the shutdown.
     stop.cancel();
     let stopped = node.shutdown().await;
     listeners.finish().await;

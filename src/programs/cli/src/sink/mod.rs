@@ -93,11 +93,16 @@ impl SinkArgs {
             Some(address) => cluster_target(address, options, context.deadline)?,
             None => kvorum_sinks::open(&url, options)?,
         };
+
         let client = context.client().await?;
-        let builder = ranges
-            .into_iter()
-            .fold(client.sink(&self.name, target), SinkBuilder::range);
-        Ok((client, self.omit.iter().fold(builder, SinkBuilder::omit)))
+        let mut builder = client.sink(&self.name, target);
+        for range in ranges {
+            builder = builder.range(range);
+        }
+        for field in &self.omit {
+            builder = builder.omit(field);
+        }
+        Ok((client, builder))
     }
 }
 
@@ -108,10 +113,9 @@ fn cluster_target(
     deadline: Duration,
 ) -> Result<Box<dyn Target>> {
     options.check("kvorum")?;
-    let (user, endpoints) = address
-        .trim_end_matches('/')
-        .rsplit_once('@')
-        .unwrap_or(("", address.trim_end_matches('/')));
+    let address = address.trim_end_matches('/');
+    let (user, endpoints) = address.rsplit_once('@').unwrap_or(("", address));
+
     let mut builder = Client::builder().endpoints([endpoints]).deadline(deadline);
     builder = match (user, options.secret) {
         ("", None) => builder,
@@ -126,9 +130,11 @@ fn cluster_target(
             ));
         }
     };
-    endpoints
-        .split(',')
-        .try_for_each(|endpoint| crate::context::check_address(endpoint, "--to"))?;
+
+    // Check the endpoints only now, so that no error shows a password from the URL.
+    for endpoint in endpoints.split(',') {
+        crate::context::check_address(endpoint, "--to")?;
+    }
     if let Some(files) = options.tls {
         builder = builder.tls(files);
     }
@@ -154,6 +160,8 @@ async fn run_sink(context: &CliContext, args: &RunArgs) -> Result<Exit, CliError
         input::check_plain_prefix("--dead-letters", prefix.as_encoded_bytes())?;
         builder = builder.dead_letters(input::bound(prefix, context.hex)?);
     }
+
+    // Run until the sink fails, until a signal arrives, or with --once, until it has reached `started`.
     let ranges = args.sink.ranges(context.hex)?;
     let started = client.timestamp().await?;
     let stop = serve::stop_on_signals()?;
@@ -166,6 +174,7 @@ async fn run_sink(context: &CliContext, args: &RunArgs) -> Result<Exit, CliError
     };
     let status = sink.status();
     sink.stop().await;
+
     let watermark = Some(status.watermark.0).filter(|ts| *ts > 0);
     let position = watermark.map(|ts| format!(" at {ts}")).unwrap_or_default();
     let text = format!(
@@ -182,6 +191,7 @@ async fn verify(context: &CliContext, args: &SinkArgs) -> Result<Exit, CliError>
     spinner.enable_steady_tick(follow::REFRESH);
     let result = builder.verify().await?;
     drop(spinner);
+
     let mut text = String::new();
     let mut examples = Vec::<Value>::new();
     for (key, difference) in &result.examples {

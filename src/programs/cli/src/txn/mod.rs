@@ -96,6 +96,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         ))
         .into());
     }
+
     let client = context.client().await?;
     let mut transaction = client.transaction();
     if args.read_only {
@@ -107,6 +108,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     if let Some(label) = args.label {
         transaction = transaction.label(label);
     }
+
     match transaction.try_run(|txn| execute(txn, &statements)).await {
         Ok(result) => report::print_results(context, &result, first_write.is_some()),
         Err(ScriptError::FailedExpectation(unmet)) => {
@@ -177,8 +179,9 @@ async fn execute(txn: Txn, statements: &[Statement]) -> Result<Vec<StatementResu
             }
             Command::Lookup(args) => {
                 let rows = Vec::from_iter(txn.lookup(&args.name, &args.values).await?);
-                rows.iter()
-                    .try_for_each(|row| add_size(&mut bytes, &row.key, Some(&row.record), line))?;
+                for row in &rows {
+                    add_size(&mut bytes, &row.key, Some(&row.record), line)?;
+                }
                 results.push(StatementResult::Scan {
                     line,
                     rows,

@@ -55,27 +55,26 @@ impl Printer {
         if !self.prints(&delivery.event) {
             return Ok(());
         }
+
         if let Some((envelope, name)) = &self.envelope {
-            let mut documents = envelope
-                .documents(name, &delivery.event)
-                .into_iter()
-                .peekable();
-            while let Some(document) = documents.next() {
-                let ack = tokens.map(|tokens| tokens.for_line(documents.peek().is_none()));
+            let documents = envelope.documents(name, &delivery.event);
+            let count = documents.len();
+            for (position, document) in documents.into_iter().enumerate() {
+                let is_last = position + 1 == count;
+                let ack = tokens.map(|tokens| tokens.for_line(is_last));
                 writeln!(out, "{}", document.with_some("ack", ack))?;
             }
             return Ok(());
         }
+
         match self.format {
             OutputFormat::Json => {
+                let ack = tokens.map(|tokens| tokens.after.to_string());
                 let object = self
                     .json(&delivery.event)
-                    .with("cursor", delivery.cursor().to_string());
-                writeln!(
-                    out,
-                    "{}",
-                    object.with_some("ack", tokens.map(|tokens| tokens.after.to_string()))
-                )
+                    .with("cursor", delivery.cursor().to_string())
+                    .with_some("ack", ack);
+                writeln!(out, "{object}")
             }
             OutputFormat::Text => self.text(out, &delivery.event, tokens),
         }
@@ -88,11 +87,11 @@ impl Printer {
         tokens: Option<&AckTokens>,
     ) -> io::Result<()> {
         let bytes = |bytes: &[u8]| output::line_bytes(bytes, self.hex);
-        let first_column = |is_last| {
-            tokens
-                .map(|tokens| tokens.for_line(is_last) + "\t")
-                .unwrap_or_default()
+        let first_column = |is_last| match tokens {
+            Some(tokens) => tokens.for_line(is_last) + "\t",
+            None => String::new(),
         };
+
         match event {
             ChangeEvent::Row(row) => {
                 let line = output::row_line(&row.key, &row.record, false, self.hex);

@@ -27,17 +27,22 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
     let seconds = request.number("seconds", 1..=HISTORY_S, RECENT_LAG_S)?;
     let records = records(&request.caller.client().await?).await?;
     let lag = request.cluster.lag(seconds).await?;
-    let consumer = |record: &v1::ConsumerRecord| {
-        let range = |range: &v1::KeyRange| json!({ "start": key_text(&range.start), "end": range.end.as_deref().map(key_text) });
-        json!({
+
+    let mut consumers = Vec::new();
+    for record in &records {
+        consumers.push(json!({
             "name": record.name,
-            "ranges": record.ranges.iter().map(range).collect::<Value>(),
+            "ranges": record.ranges.iter().map(range_json).collect::<Value>(),
             "done_ts": non_zero(record.done_ts),
             "sink": record.sink.as_ref().map(sink_json),
             "lag": lag_json(&lag, &LagSource::Consumer(record.name.clone())),
-        })
-    };
-    Ok(json!({ "consumers": records.iter().map(consumer).collect::<Value>() }))
+        }));
+    }
+    Ok(json!({ "consumers": consumers }))
+}
+
+fn range_json(range: &v1::KeyRange) -> Value {
+    json!({ "start": key_text(&range.start), "end": range.end.as_deref().map(key_text) })
 }
 
 fn sink_json(sink: &v1::SinkReport) -> Value {

@@ -31,14 +31,12 @@ impl ListedIndex {
 /// Returns the versions of all indexes that the caller may read, together with their keys.
 pub async fn versions(caller: &AdmittedCall) -> Result<Vec<ListedIndex>> {
     let client = caller.client().await?;
+    let connection = client.connection();
+    let permissions = &caller.user.permissions;
+    let records = connection.indexes().await?;
+
     let mut all = Vec::new();
-    for record in client
-        .connection()
-        .indexes()
-        .await?
-        .into_iter()
-        .filter(|record| !record.dropped)
-    {
+    for record in records.into_iter().filter(|record| !record.dropped) {
         for (is_active, version) in [(true, record.active), (false, record.building)] {
             let Some(v1::IndexVersion {
                 number,
@@ -47,26 +45,21 @@ pub async fn versions(caller: &AdmittedCall) -> Result<Vec<ListedIndex>> {
             else {
                 continue;
             };
-            if caller
-                .user
-                .permissions
-                .allows_range(AccessLevel::Read, &indexed_keys(&spec))
-            {
-                let mut progress = client
-                    .connection()
-                    .index_progress(record.id, number)
-                    .await?;
-                progress.version = number;
-                let spec = v1::IndexSpec {
-                    name: record.name.clone(),
-                    ..spec
-                };
-                all.push(ListedIndex {
-                    spec,
-                    is_active,
-                    progress,
-                });
+            if !permissions.allows_range(AccessLevel::Read, &indexed_keys(&spec)) {
+                continue;
             }
+
+            let mut progress = connection.index_progress(record.id, number).await?;
+            progress.version = number;
+            let spec = v1::IndexSpec {
+                name: record.name.clone(),
+                ..spec
+            };
+            all.push(ListedIndex {
+                spec,
+                is_active,
+                progress,
+            });
         }
     }
     Ok(all)
@@ -112,13 +105,11 @@ pub async fn query(request: &ApiRequest) -> Result<Value> {
         explain: true,
         ..Default::default()
     };
-    let query = request
-        .caller
-        .client()
-        .await?
+
+    let client = request.caller.client().await?;
+    let page = client
         .query(request.text("index"))
-        .with_message(message);
-    let page = query
+        .with_message(message)
         .freshness(kvorum_client::Freshness::Latest)
         .page_token(request.page_token()?)
         .page()
@@ -145,12 +136,15 @@ fn item_json(item: &QueryItem) -> Value {
     ] {
         match item.json.get(part) {
             Some(JsonValue::Object(fields)) => {
-                fields.iter().for_each(|(name, value)| add(name, value))
+                for (name, value) in fields.iter() {
+                    add(name, value);
+                }
             }
             Some(value) => add(part, value),
             None => {}
         }
     }
+
     let mut highlights = Vec::new();
     if let Some(JsonValue::Object(fields)) = item.json.get("highlights") {
         highlights.extend(
@@ -159,6 +153,7 @@ fn item_json(item: &QueryItem) -> Value {
                 .map(|(name, html)| json!({ "name": name, "html": html.as_str() })),
         );
     }
+
     let key = item.key.as_deref().map(key_text);
     json!({ "key": key, "cells": cells, "score": item.score(), "highlights": highlights })
 }

@@ -34,21 +34,30 @@ fn folder_of(key: &Bytes, prefix_bytes: usize, delimiter: &[u8]) -> Option<KeyRa
         return None;
     }
     if tuple::display(key).is_some() {
-        let elements = tuple::decode(key).ok()?;
-        let mut length = 0;
-        let mut elements = elements.chunks(1);
-        while length <= prefix_bytes {
-            length += tuple::encode(elements.next()?).len();
-        }
-        return elements.next().map(|_| tuple::range(&key[..length]));
+        return tuple_folder_of(key, prefix_bytes);
     }
+
     let position = key
         .get(prefix_bytes..)?
         .windows(delimiter.len())
         .position(|part| part == delimiter)?;
-    Some(KeyRange::prefix(
-        key.slice(..prefix_bytes + position + delimiter.len()),
-    ))
+    let name_bytes = prefix_bytes + position + delimiter.len();
+    Some(KeyRange::prefix(key.slice(..name_bytes)))
+}
+
+fn tuple_folder_of(key: &Bytes, prefix_bytes: usize) -> Option<KeyRange> {
+    let elements = tuple::decode(key).ok()?;
+    // The last element is the name of the key itself, and not that of a folder.
+    let (_, parents) = elements.split_last()?;
+
+    let mut name_bytes = 0;
+    for element in parents.chunks(1) {
+        name_bytes += tuple::encode(element).len();
+        if name_bytes > prefix_bytes {
+            return Some(tuple::range(&key[..name_bytes]));
+        }
+    }
+    None
 }
 
 pub async fn list(request: &ApiRequest) -> Result<Value> {
@@ -63,20 +72,20 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
     } else {
         KeyRange::prefix(prefix.clone())
     };
+
     // The first key that has not been listed, or `None` at the end.
     let mut next = Some(request.key("from")?.max(prefix.clone()));
     let mut entries = Vec::new();
     while entries.len() < limit
         && let Some(start) = next.clone()
     {
-        let options = ScanOptions::within(KeyRange::new(start, range.end.clone()));
-        let mut scan = client.scan(
-            options
-                .at(at_ts)
-                .limit_rows((limit - entries.len()) as u64)
-                .limit_bytes(SCAN_BYTES),
-        );
+        let options = ScanOptions::within(KeyRange::new(start, range.end.clone()))
+            .at(at_ts)
+            .limit_rows((limit - entries.len()) as u64)
+            .limit_bytes(SCAN_BYTES);
+        let mut scan = client.scan(options);
         while let Some(row) = scan.next().await.transpose()? {
+            // Skip the other keys of a folder that has been listed.
             if next.as_ref().is_none_or(|next| row.key < next) {
                 continue;
             }
@@ -89,7 +98,11 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
                 next = Some(key_after(&row.key));
             }
         }
-        next = next.filter(|next| scan.more() && range.contains(next));
+
+        let is_in_range = next.as_ref().is_some_and(|next| range.contains(next));
+        if !scan.more() || !is_in_range {
+            next = None;
+        }
     }
     Ok(json!({ "at_ts": at_ts.0, "entries": entries, "next": next.as_deref().map(key_text) }))
 }
@@ -102,6 +115,8 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
     let record = client.get_at(&key, at_ts).await?;
     // With escapes, the value can be six times as long in JSON.
     kvorum_memory::charge(7 * record.as_ref().map_or(0, |record| record.value.len()))?;
+
+    // Each version leads to the previous one, which was current just before its commit.
     let mut versions = Vec::new();
     let mut next = record.clone();
     while let Some(version) = next.take() {
@@ -146,6 +161,7 @@ pub async fn write(request: &ApiRequest) -> Result<Value> {
         0 => Expect::Absent,
         ts => Expect::CommitTs(Timestamp(ts)),
     };
+
     let write = async {
         match client
             .compare_and_swap(&key, expect, body.value.map(Bytes::from))

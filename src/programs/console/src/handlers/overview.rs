@@ -27,21 +27,36 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
     );
     let sample = sample?;
     let report = cached.report.as_ref();
+    // The current interval is incomplete, so all rates end before it.
     let end_unix_ms = sample.unix_ms - sample.unix_ms % INTERVAL_MS;
     let placed = |record: &NodeRecord| report.and_then(|report| report.node(record.id.0));
+
     // The console can notice a failure before the nodes do. Until then, it must not call any of them safe to stop.
     let has_new_failure = sample
         .unreachable()
         .any(|node| placed(node).is_none_or(|node| node.down_ms.is_none()));
-    let node = |(record, reply): &(NodeRecord, Result<NodeSample>)| {
-        node_json(record, reply, placed(record), end_unix_ms, has_new_failure)
-    };
+    let mut nodes = Vec::new();
+    for (record, reply) in &sample.nodes {
+        nodes.push(node_json(
+            record,
+            reply,
+            placed(record),
+            end_unix_ms,
+            has_new_failure,
+        ));
+    }
+
+    let (cluster_id, _) = cluster.node.members()?;
+    let tolerated_failures = sample
+        .replies()
+        .filter_map(|reply| reply.tolerated_failures)
+        .min();
     Ok(json!({
-        "cluster_id": cluster.node.members()?.0.to_string(),
+        "cluster_id": cluster_id.to_string(),
         "served_by": cluster.node.record().id.0,
-        "tolerated_failures": sample.replies().filter_map(|reply| reply.tolerated_failures).min(),
+        "tolerated_failures": tolerated_failures,
         "backup_age_ms": sample.backup_age_ms(),
-        "nodes": sample.nodes.iter().map(node).collect::<Value>(),
+        "nodes": nodes,
         "shards": report.map(|report| report.placement.shards.len()),
         "traffic": traffic_json(&sample, end_unix_ms, seconds),
         "problems": problems::of_cluster(&sample, &cached),
@@ -55,27 +70,20 @@ fn node_json(
     end_unix_ms: u64,
     has_new_failure: bool,
 ) -> Value {
-    let state = match (reply, placed.map(v1::PlacedNode::state)) {
-        (Err(error), _) if error.kind == ErrorKind::Unavailable => "unreachable",
-        (Err(_), _) => "unknown",
-        (Ok(_), Some(v1::NodeState::Draining)) => "draining",
-        (Ok(_), Some(v1::NodeState::Decommissioning | v1::NodeState::Lost)) => "decommissioning",
-        (Ok(sample), _) if sample.problems.iter().all(|problem| problem.is_warning) => "serving",
-        (Ok(_), _) => "not ready",
-    };
+    let state = node_state(reply, placed);
     let sample = reply.as_ref().ok();
-    let last = sample.map(|sample| {
-        let last = sample
-            .traffic
-            .iter()
-            .rfind(|interval| interval.start_unix_ms + INTERVAL_MS == end_unix_ms);
-        last.cloned().unwrap_or_default()
-    });
-    let running = placed.filter(|placed| placed.down_ms.is_none() && state != "unreachable");
-    let executed = [TrafficClass::Read, TrafficClass::Write, TrafficClass::Other];
-    let stop_check = sample
-        .and_then(|sample| sample.stop_check.as_ref())
-        .filter(|check| check.is_err() || !has_new_failure);
+    let last = sample.map(|sample| last_interval(&sample.traffic, end_unix_ms));
+
+    // The placement driver's figures for a node that is down are out of date.
+    let running = match placed {
+        Some(placed) if placed.down_ms.is_none() && state != "unreachable" => Some(placed),
+        _ => None,
+    };
+    let stop_check = match sample.and_then(|sample| sample.stop_check.as_ref()) {
+        Some(Ok(_)) if has_new_failure => None,
+        check => check,
+    };
+
     json!({
         "id": record.id.0,
         "address": record.grpc_addr,
@@ -83,7 +91,7 @@ fn node_json(
         "version": record.version,
         "state": state,
         "uptime_s": sample.map(|sample| sample.uptime_s),
-        "requests_per_s": last.as_ref().map(|last| executed.iter().map(|class| last.per_s(*class)).sum::<f64>()),
+        "requests_per_s": last.as_ref().map(executed_per_s),
         "p99_ms": last.and_then(|last| last.quantile_ms(0.99)),
         "errors_per_s": sample.map(|sample| errors_per_s(&sample.traffic, end_unix_ms)),
         "cpu_cores": sample.and_then(|sample| sample.cpu_cores),
@@ -98,6 +106,35 @@ fn node_json(
     })
 }
 
+fn node_state(reply: &Result<NodeSample>, placed: Option<&v1::PlacedNode>) -> &'static str {
+    let sample = match reply {
+        Ok(sample) => sample,
+        Err(error) if error.kind == ErrorKind::Unavailable => return "unreachable",
+        Err(_) => return "unknown",
+    };
+    match placed.map(v1::PlacedNode::state) {
+        Some(v1::NodeState::Draining) => "draining",
+        Some(v1::NodeState::Decommissioning | v1::NodeState::Lost) => "decommissioning",
+        _ if sample.problems.iter().all(|problem| problem.is_warning) => "serving",
+        _ => "not ready",
+    }
+}
+
+/// Returns the interval that ends at `end_unix_ms`. It is empty if the node has recorded none.
+fn last_interval(traffic: &[TrafficInterval], end_unix_ms: u64) -> TrafficInterval {
+    traffic
+        .iter()
+        .rfind(|interval| interval.start_unix_ms + INTERVAL_MS == end_unix_ms)
+        .cloned()
+        .unwrap_or_default()
+}
+
+fn executed_per_s(interval: &TrafficInterval) -> f64 {
+    interval.per_s(TrafficClass::Read)
+        + interval.per_s(TrafficClass::Write)
+        + interval.per_s(TrafficClass::Other)
+}
+
 fn failures_per_s(interval: &TrafficInterval) -> f64 {
     interval.per_s(TrafficClass::Failed) + interval.per_s(TrafficClass::Rejected)
 }
@@ -106,10 +143,11 @@ fn failures_per_s(interval: &TrafficInterval) -> f64 {
 fn errors_per_s(traffic: &[TrafficInterval], end_unix_ms: u64) -> f64 {
     let recent = end_unix_ms.saturating_sub(RECENT_S * 1000)..end_unix_ms;
     let mut sum = TrafficInterval::default();
-    traffic
-        .iter()
-        .filter(|interval| recent.contains(&interval.start_unix_ms))
-        .for_each(|interval| sum.add(interval));
+    for interval in traffic {
+        if recent.contains(&interval.start_unix_ms) {
+            sum.add(interval);
+        }
+    }
     failures_per_s(&sum) / (RECENT_S * 1000 / INTERVAL_MS) as f64
 }
 
@@ -120,16 +158,20 @@ fn traffic_json(sample: &ClusterSample, end_unix_ms: u64, seconds: u64) -> Value
         .map(|reply| reply.uptime_s)
         .max()
         .unwrap_or_default();
-    let starts = (1..=seconds.min(known_s) * 1000 / INTERVAL_MS)
-        .map(|age| end_unix_ms.saturating_sub(age * INTERVAL_MS));
-    let mut sums: BTreeMap<u64, TrafficInterval> = starts
-        .map(|start| (start, TrafficInterval::default()))
-        .collect();
+    let intervals = seconds.min(known_s) * 1000 / INTERVAL_MS;
+
+    // Begin with empty intervals, so that times without requests also have a point.
+    let mut sums = BTreeMap::new();
+    for age in 1..=intervals {
+        let start_unix_ms = end_unix_ms.saturating_sub(age * INTERVAL_MS);
+        sums.insert(start_unix_ms, TrafficInterval::default());
+    }
     for interval in sample.replies().flat_map(|reply| &reply.traffic) {
         if let Some(sum) = sums.get_mut(&interval.start_unix_ms) {
             sum.add(interval);
         }
     }
+
     let point = |(start_unix_ms, sum): (u64, TrafficInterval)| {
         json!({
             "unix_ms": start_unix_ms + INTERVAL_MS,

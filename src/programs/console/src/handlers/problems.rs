@@ -36,21 +36,20 @@ pub struct ConsoleProblem {
 
 impl From<FoundProblem> for ConsoleProblem {
     fn from(found: FoundProblem) -> Self {
-        let mut sentence = found.message;
-        if let Some(first) = sentence.get_mut(..1) {
+        let mut message = found.message;
+        if let Some(first) = message.get_mut(..1) {
             first.make_ascii_uppercase();
         }
-        let cause = found
-            .cause
-            .map(|cause| format!(": {cause}"))
-            .unwrap_or_default();
-        let severity = if found.is_critical { critical } else { warning };
-        severity(
-            found.topic,
-            format!("{sentence}{cause}."),
-            &found.command,
-            found.document,
-        )
+        if let Some(cause) = found.cause {
+            message += &format!(": {cause}");
+        }
+        message.push('.');
+
+        if found.is_critical {
+            critical(found.topic, message, &found.command, found.document)
+        } else {
+            warning(found.topic, message, &found.command, found.document)
+        }
     }
 }
 
@@ -84,6 +83,7 @@ pub fn of_cluster(sample: &ClusterSample, cached: &CachedReport) -> Vec<ConsoleP
             .into_iter()
             .map(ConsoleProblem::from),
     );
+
     if let Some(error) = &cached.error {
         let message = format!("The state of the shards can't be read: {}.", error.message);
         problems.push(critical("shards", message, "status", HEALTH_CHECKS));
@@ -94,6 +94,7 @@ pub fn of_cluster(sample: &ClusterSample, cached: &CachedReport) -> Vec<ConsoleP
             &sample.unreachable().map(|node| node.id.0).collect(),
         ));
     }
+
     problems.sort_by_key(|problem| problem.severity != "critical");
     problems
 }
@@ -107,30 +108,22 @@ fn of_nodes(sample: &ClusterSample) -> Vec<ConsoleProblem> {
         );
         problems.push(critical("nodes", message, "cluster nodes", REPLACE_NODE));
     }
-    for (node, reply) in sample
-        .nodes
-        .iter()
-        .filter_map(|(node, reply)| Some((node.id, reply.as_ref().ok()?)))
-    {
-        // Unreachable nodes are already listed.
-        for problem in reply
-            .problems
-            .iter()
-            .filter(|problem| problem.kind != ProblemKind::NodeDown.name())
-        {
+
+    for (node, reply) in &sample.nodes {
+        let Ok(reply) = reply else { continue };
+        for problem in &reply.problems {
+            // Unreachable nodes are already listed.
+            if problem.kind == ProblemKind::NodeDown.name() {
+                continue;
+            }
             let document = format!("docs/runbooks/{}.md", problem.runbook);
-            let state = if problem.is_warning {
-                ""
+            if problem.is_warning {
+                let message = format!("Node {}: {}.", node.id, problem.message);
+                problems.push(warning("nodes", message, "doctor", &document));
             } else {
-                " is not ready"
-            };
-            let severity = if problem.is_warning {
-                warning
-            } else {
-                critical
-            };
-            let message = format!("Node {node}{state}: {}.", problem.message);
-            problems.push(severity("nodes", message, "doctor", &document));
+                let message = format!("Node {} is not ready: {}.", node.id, problem.message);
+                problems.push(critical("nodes", message, "doctor", &document));
+            }
         }
     }
     problems
@@ -154,59 +147,67 @@ fn overloaded_nodes(sample: &ClusterSample) -> Vec<u64> {
 /// Shows which shards are affected by the nodes' problems `no_quorum`, `replica_stopped`, `node_down` and `catching_up`.
 /// New checks belong in [`checks`], so that `kvorum doctor` has them too.
 fn of_shards(report: &ShardsReport, unreachable: &BTreeSet<u64>) -> Vec<ConsoleProblem> {
-    let down = |shard: &v1::PlacedShard| {
-        shard
-            .voters
+    let mut without_majority = Vec::new();
+    let mut without_leader = Vec::new();
+    let mut with_stopped = Vec::new();
+    let mut with_unreachable = Vec::new();
+    let mut with_lagging = Vec::new();
+    for shard in &report.placement.shards {
+        let voters = &shard.voters;
+
+        // Without a majority, a missing leader and unreachable replicas are not worth mentioning.
+        let down = voters
             .iter()
             .filter(|node| unreachable.contains(node))
-            .count()
-    };
-    let has_majority = |shard: &v1::PlacedShard| 2 * down(shard) < shard.voters.len();
-    let has_stopped = |shard: &v1::PlacedShard| {
-        shard
-            .voters
-            .iter()
-            .any(|node| report.has_stopped(shard, *node))
-    };
-    let lags = |shard: &v1::PlacedShard| {
-        shard
-            .voters
+            .count();
+        if 2 * down >= voters.len() {
+            without_majority.push(shard.id);
+        } else {
+            if shard.leader == 0 {
+                without_leader.push(shard.id);
+            }
+            if down > 0 {
+                with_unreachable.push(shard.id);
+            }
+        }
+
+        if voters.iter().any(|node| report.has_stopped(shard, *node)) {
+            with_stopped.push(shard.id);
+        }
+        if voters
             .iter()
             .any(|node| report.lag_entries(shard, *node) > 0)
-    };
-    let matching = |what: &str, matches: &dyn Fn(&v1::PlacedShard) -> bool| {
-        let ids: Vec<u64> = report
-            .placement
-            .shards
-            .iter()
-            .filter(|shard| matches(shard))
-            .map(|shard| shard.id)
-            .collect();
-        match ids[..] {
-            [] => None,
-            [id] => Some(format!("Shard {id} has {what}.")),
-            _ => Some(format!("{} shards have {what}.", ids.len())),
+        {
+            with_lagging.push(shard.id);
         }
-    };
-    let found = [
-        matching("no majority of reachable replicas", &|shard| {
-            !has_majority(shard)
-        })
-        .map(|message| critical("shards", message, "status", REPLACE_NODE)),
-        matching("no leader", &|shard| {
-            shard.leader == 0 && has_majority(shard)
-        })
-        .map(|message| critical("shards", message, "status", HEALTH_CHECKS)),
-        matching("a replica that has stopped after a fault", &has_stopped)
-            .map(|message| critical("shards", message, "status", HEALTH_CHECKS)),
-        matching("a replica on an unreachable node", &|shard| {
-            down(shard) > 0 && has_majority(shard)
-        })
-        .map(|message| warning("shards", message, "status --watch", REPLACE_NODE)),
-        matching("a replica that lags behind its leader", &lags)
-            .map(|message| warning("shards", message, "status", HEALTH_CHECKS)),
-    ];
-    found.into_iter().flatten().collect()
+    }
+
+    let mut problems = Vec::new();
+    if let Some(message) = shards_have(&without_majority, "no majority of reachable replicas") {
+        problems.push(critical("shards", message, "status", REPLACE_NODE));
+    }
+    if let Some(message) = shards_have(&without_leader, "no leader") {
+        problems.push(critical("shards", message, "status", HEALTH_CHECKS));
+    }
+    if let Some(message) = shards_have(&with_stopped, "a replica that has stopped after a fault") {
+        problems.push(critical("shards", message, "status", HEALTH_CHECKS));
+    }
+    if let Some(message) = shards_have(&with_unreachable, "a replica on an unreachable node") {
+        problems.push(warning("shards", message, "status --watch", REPLACE_NODE));
+    }
+    if let Some(message) = shards_have(&with_lagging, "a replica that lags behind its leader") {
+        problems.push(warning("shards", message, "status", HEALTH_CHECKS));
+    }
+    problems
+}
+
+/// Returns a sentence such as "Shard 3 has no leader.", or `None` if there are no such shards.
+fn shards_have(ids: &[u64], what: &str) -> Option<String> {
+    match ids {
+        [] => None,
+        [id] => Some(format!("Shard {id} has {what}.")),
+        _ => Some(format!("{} shards have {what}.", ids.len())),
+    }
 }
 
 fn lag_of(last: Option<&LagPoint>) -> Lag {
@@ -222,13 +223,8 @@ fn lag_of(last: Option<&LagPoint>) -> Lag {
 
 /// Returns the problems of the consumers, indexes and sagas that the caller may read.
 pub async fn of_applications(request: &ApiRequest) -> Result<Value> {
-    let can_read = |scope| {
-        request
-            .caller
-            .user
-            .permissions
-            .allows_any(AccessLevel::Read, scope)
-    };
+    let permissions = &request.caller.user.permissions;
+    let can_read = |scope| permissions.allows_any(AccessLevel::Read, scope);
     let client = request.caller.client().await?;
     let lags = request.cluster.lag(RECENT_LAG_S).await?;
     let lag = |source| lag_of(lags.get(&source).and_then(|points| points.last()));
@@ -270,6 +266,7 @@ pub async fn of_applications(request: &ApiRequest) -> Result<Value> {
             Some(paused.sagas.len())
         };
     }
+
     let problems: Vec<ConsoleProblem> = checks::of_applications(&facts)
         .into_iter()
         .map(ConsoleProblem::from)

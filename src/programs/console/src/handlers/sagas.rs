@@ -40,6 +40,7 @@ impl NewestSagas {
             .as_ref()
             .map(|(unix_ms, _)| unix_ms.saturating_add(1));
         let lists = lists(caller, &filter).await?;
+
         let mut found = Self {
             sagas: BTreeMap::new(),
             has_more: false,
@@ -49,14 +50,16 @@ impl NewestSagas {
             for mut list in lists {
                 while let Some(saga) = list.next().await? {
                     let position = (saga.created_unix_ms, saga.id.clone());
-                    if filter
+                    let is_older = before.as_ref().is_none_or(|before| position < *before);
+                    let has_attributes = filter
                         .attributes
                         .iter()
-                        .all(|(name, value)| saga.attributes.get(name) == Some(value))
-                        && before.as_ref().is_none_or(|before| position < *before)
-                    {
+                        .all(|(name, value)| saga.attributes.get(name) == Some(value));
+                    if is_older && has_attributes {
                         found.sagas.insert(position, saga);
                     }
+
+                    // Once the page is full, sagas that are older than all on it no longer matter.
                     if found.sagas.len() > limit
                         && let Some(((unix_ms, _), _)) = found.sagas.pop_first()
                     {
@@ -67,15 +70,11 @@ impl NewestSagas {
             }
             Ok::<_, Error>(())
         };
-        let is_partial = tokio::time::timeout(SEARCH_TIMEOUT, search)
-            .await
-            .ok()
-            .transpose()?
-            .is_none();
-        Ok(Self {
-            is_partial,
-            ..found
-        })
+        match tokio::time::timeout(SEARCH_TIMEOUT, search).await {
+            Ok(searched) => searched?,
+            Err(_) => found.is_partial = true,
+        }
+        Ok(found)
     }
 }
 
@@ -85,6 +84,7 @@ async fn lists(caller: &AdmittedCall, filter: &v1::SagaFilter) -> Result<Vec<Sag
     if caller.user.permissions.allows_all(Read, GrantScope::Saga) {
         return Ok(vec![client.connection().sagas(filter.clone())]);
     }
+
     let names: BTreeSet<String> = match non_empty(&filter.name) {
         Some(name) => [name.to_owned()].into(),
         None => client
@@ -106,19 +106,21 @@ async fn lists(caller: &AdmittedCall, filter: &v1::SagaFilter) -> Result<Vec<Sag
 }
 
 fn parse_filter(request: &ApiRequest) -> Result<v1::SagaFilter> {
-    let attribute = non_empty(request.text("attribute")).map(|text| {
-        let pair = text
-            .split_once('=')
-            .map(|(name, value)| (name.to_owned(), value.to_owned()));
-        pair.ok_or_else(|| Error::invalid(format!("invalid attribute {text:?}: give NAME=VALUE")))
-    });
-    Ok(v1::SagaFilter {
+    let mut filter = v1::SagaFilter {
         status: request.text("status").to_owned(),
         name: request.text("name").to_owned(),
         id_contains: request.text("search").to_owned(),
-        attributes: attribute.transpose()?.into_iter().collect(),
         ..Default::default()
-    })
+    };
+    if let Some(text) = non_empty(request.text("attribute")) {
+        let Some((name, value)) = text.split_once('=') else {
+            return Err(Error::invalid(format!(
+                "invalid attribute {text:?}: give NAME=VALUE"
+            )));
+        };
+        filter.attributes.insert(name.to_owned(), value.to_owned());
+    }
+    Ok(filter)
 }
 
 /// Parses the start time and the ID of the last saga of the previous page.

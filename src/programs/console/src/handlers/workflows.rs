@@ -84,6 +84,8 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
         .into_iter()
         .filter_map(|one| Some(one.namespace_info?.name))
         .collect();
+
+    // Without a namespace in the request, show the default one, or else the first that the caller may read.
     let preferred = names
         .iter()
         .find(|name| *name == DEFAULT_NAMESPACE)
@@ -91,6 +93,7 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
     let namespace = non_empty(request.text("namespace"))
         .or(preferred.map(String::as_str))
         .unwrap_or(DEFAULT_NAMESPACE);
+
     let list = service::ListWorkflowExecutionsRequest {
         namespace: namespace.to_owned(),
         page_size: request.number("limit", 1..=200, 50)? as i32,
@@ -125,6 +128,8 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
     let described: service::DescribeWorkflowExecutionResponse =
         read(request, "DescribeWorkflowExecution", describe).await?;
     let info = described.workflow_execution_info.unwrap_or_default();
+
+    // Read the history only if it has grown.
     let mut page = service::GetWorkflowExecutionHistoryResponse::default();
     if request.number("known_events", 0..=u64::MAX, 0)? < info.history_length.unsigned_abs() {
         let history = service::GetWorkflowExecutionHistoryRequest {
@@ -136,14 +141,14 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
         };
         page = read(request, "GetWorkflowExecutionHistory", history).await?;
     }
-    let can_end = matches!(
+
+    let is_open = matches!(
         info.status(),
         WorkflowExecutionStatus::Running | WorkflowExecutionStatus::Paused
-    ) && request.caller.user.permissions.allows(
-        AccessLevel::Write,
-        GrantScope::Namespace,
-        namespace,
     );
+    let permissions = &request.caller.user.permissions;
+    let can_end =
+        is_open && permissions.allows(AccessLevel::Write, GrantScope::Namespace, namespace);
     Ok(json!({
         "workflow": summary_json(&info),
         "now_unix_ms": kvorum_member::measurements::now_unix_ms(),
@@ -180,6 +185,7 @@ pub async fn control(request: &ApiRequest) -> Result<Value> {
     let identity = request
         .user()
         .map_or("console".to_owned(), |user| format!("{user} (console)"));
+
     let send = async {
         let sent = match action.as_str() {
             "cancel" => {
