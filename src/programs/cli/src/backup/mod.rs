@@ -186,10 +186,10 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
             };
             show::created(context, &created)?;
         }
-        Command::List(location) => show::list(
-            context,
-            &kvorum_backup_tool::list(&location.open(false)?).await?,
-        )?,
+        Command::List(location) => {
+            let entries = kvorum_backup_tool::list(&location.open(false)?).await?;
+            show::list(context, &entries)?;
+        }
         Command::Verify(location) => return verify(context, &location.open(false)?).await,
         Command::Restore {
             location,
@@ -243,18 +243,21 @@ async fn abandon_restore(
     prefix: Option<String>,
     is_confirmed: bool,
 ) -> Result<Exit, CliError> {
-    let which = prefix.as_ref().map_or(
-        "all keys, sagas, workflows, indexes and leases".to_owned(),
-        |prefix| format!("all keys with the prefix {prefix}"),
-    );
+    let which = match &prefix {
+        Some(prefix) => format!("all keys with the prefix {prefix}"),
+        None => "all keys, sagas, workflows, indexes and leases".to_owned(),
+    };
     let prefix = prefix
         .map(|prefix| crate::input::prefix(prefix.as_ref(), context.hex))
         .transpose()?;
     let client = context.client().await?;
+
+    // Ask for the confirmation only if there is a restore to abandon.
     let backup = kvorum_backup_tool::unfinished_restore(&client, prefix.as_ref()).await?;
     if !is_confirmed && !crate::confirm::deletion(&which)? {
         return Ok(Exit::Negative);
     }
+
     let has_deleted =
         kvorum_backup_tool::abandon_restore(&client, prefix.as_ref(), &progress_bars()).await?;
     let which = if has_deleted {
@@ -272,6 +275,7 @@ async fn verify(context: &CliContext, location: &BackupLocation) -> Result<Exit,
         return Err(Error::invalid("the location contains no backups").into());
     }
     let problems = kvorum_backup_tool::verify(location, &entries, &progress_bars()).await?;
+
     let text = if problems.is_empty() {
         format!(
             "all backups are complete and intact ({} checked)",
@@ -299,7 +303,11 @@ fn create_key(context: &CliContext, path: &Path) -> Result<(), CliError> {
             .open(path)?;
         writeln!(file, "{}", EncryptionKey::generate())?;
         file.sync_all()?;
-        std::fs::File::open(path.canonicalize()?.parent().unwrap_or(path))?.sync_all()
+
+        // Make the file's name durable, too. Without the key, the backups can't be read.
+        let absolute = path.canonicalize()?;
+        let directory = absolute.parent().unwrap_or(path);
+        std::fs::File::open(directory)?.sync_all()
     };
     write().map_err(|error| file_error(path, "create", &error))?;
     let text = format!(

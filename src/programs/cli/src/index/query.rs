@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use itertools::{Itertools, chain};
+use itertools::Itertools;
 use serde_json::json;
 
 use super::show::{dead_letter_json, dead_letters_text};
@@ -125,6 +125,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
                 "invalid --page-token: it is not hexadecimal: {error}"
             ))
         })?;
+
     let request = kvorum_protocol::v1::IndexQuery {
         search: args.search.clone().unwrap_or_default(),
         filter: args.filter.clone(),
@@ -144,6 +145,8 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         .query(&args.name)
         .with_message(request)
         .at_least(args.at_least.unwrap_or_default());
+
+    // --at-least replaces the wait for the latest writes.
     let freshness = if args.stale || args.at_least.is_some() {
         Freshness::Stale
     } else {
@@ -165,6 +168,8 @@ async fn print_pages(
             .limit(remaining.min(PAGE_LIMIT))
             .page()
             .await?;
+
+        // All pages have the same plan, so show it only before the first.
         if args.explain && remaining == args.limit {
             for line in &page.explain {
                 match context.output {
@@ -177,6 +182,7 @@ async fn print_pages(
             print(&mut out, context, item)?;
         }
         out.flush()?;
+
         remaining = remaining.saturating_sub(u32::try_from(page.items.len()).unwrap_or(u32::MAX));
         if remaining > 0
             && let Some(next) = &page.next
@@ -197,22 +203,24 @@ async fn print_pages(
 fn print(out: &mut impl Write, context: &CliContext, item: &QueryItem) -> Result<(), CliError> {
     match context.output {
         OutputFormat::Text => {
-            let key = item.key.as_ref().map(|key| output::key(key, context.hex));
-            let parts = PARTS
+            let mut columns = Vec::new();
+            if let Some(key) = &item.key {
+                columns.push(output::key(key, context.hex));
+            }
+            let mut parts = PARTS
                 .iter()
-                .flat_map(|name| part_texts(name, item.json.get(*name)))
-                .join("\t");
-            let value = item
-                .value
-                .as_ref()
-                .map(|value| output::line_bytes(value, context.hex));
-            writeln!(out, "{}", chain!(key, [parts], value).join("\t"))?;
+                .flat_map(|name| part_texts(name, item.json.get(*name)));
+            columns.push(parts.join("\t"));
+            if let Some(value) = &item.value {
+                columns.push(output::line_bytes(value, context.hex));
+            }
+            writeln!(out, "{}", columns.join("\t"))?;
         }
         OutputFormat::Json => {
-            let row = item
-                .key
-                .as_ref()
-                .map_or(json!({}), |key| objects::key(key, context.hex));
+            let row = match &item.key {
+                Some(key) => objects::key(key, context.hex),
+                None => json!({}),
+            };
             let row = row.with_some_bytes("value", &item.value, context.hex);
             writeln!(out, "{}", objects::with_exact(row, item.json.clone()))?;
         }
