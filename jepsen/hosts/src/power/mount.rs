@@ -161,7 +161,8 @@ impl PowerDisk {
         // Retry while the file system is busy. A process that is just being started may still hold copies of
         // its parent's open files.
         let give_up_at = Instant::now() + UNMOUNT_TIMEOUT;
-        while let Err(error) = unmount(&self.path, UnmountFlags::empty()) {
+        // `FORCE` ends the session even if another mount namespace has a copy of this mount. Such a copy can outlive the run.
+        while let Err(error) = unmount(&self.path, UnmountFlags::FORCE) {
             if error != Errno::BUSY || Instant::now() >= give_up_at {
                 // Detaching the file system frees the path immediately. Don't wait for the session's thread,
                 // because it only ends when the last file is closed.
@@ -518,5 +519,32 @@ mod tests {
         disk.restore(1).expect("the power is restored");
         assert_eq!(std::fs::read(&path).expect("the file exists"), b"SYNCed");
         assert!(disk.syncs() >= 4);
+    }
+
+    #[test]
+    #[ignore = "needs root: run scripts/test --all"]
+    fn as_root_a_copy_of_the_mount_in_another_namespace_does_not_block_the_unmount() {
+        use std::io::Read;
+        use std::process::{Command, Stdio};
+
+        let dir = tempfile::tempdir().expect("a directory");
+        let disk = PowerDisk::mount(dir.path(), 1 << 20).expect("a mounted disk");
+        let mut other = Command::new("unshare")
+            .args(["--mount", "sh", "-c", "echo; exec sleep 120"])
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("unshare starts");
+        let mut output = other.stdout.take().expect("a pipe");
+        output.read_exact(&mut [0]).expect("the namespace exists");
+
+        disk.cut_power();
+        disk.restore(0).expect("the power is restored");
+        std::fs::write(dir.path().join("file"), b"data").expect("the write succeeds");
+        drop(disk);
+
+        let status = other.try_wait().expect("the status is known");
+        assert_eq!(status, None, "the unmount has waited for the other process");
+        other.kill().expect("the process is killed");
+        other.wait().expect("the process ends");
     }
 }
