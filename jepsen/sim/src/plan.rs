@@ -155,6 +155,7 @@ impl SeedPlan {
             pick(rng, &["primary:4500:5", "primary:300:20"]).to_owned(),
         );
         let parameters = Parameters {
+            existing: None,
             workload,
             nemeses: random_faults(request.seed, rng),
             named: Vec::new(),

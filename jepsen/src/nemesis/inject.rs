@@ -34,6 +34,16 @@ pub struct InjectedFault {
     pub no_progress: Option<String>,
 }
 
+impl InjectedFault {
+    /// Returns a short name for charts.
+    pub fn label(&self) -> &str {
+        match self.nemesis {
+            Nemesis::Command => &self.what,
+            nemesis => nemesis.name(),
+        }
+    }
+}
+
 /// Injects the faults of a schedule, and returns them in the order of their start. Times in the schedule
 /// count from this call. If the future is dropped, faults remain active until the cluster is healed.
 ///

@@ -5,6 +5,7 @@
 
 mod clock_faults;
 mod clocks;
+mod commands;
 mod context;
 mod incidents;
 mod inject;
@@ -23,6 +24,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 pub use clock_faults::ClockFaults;
+pub use commands::{CommandFault, CommandInjector};
 pub use context::{FaultContext, FaultSimulator, NodeList, had_no_target, no_target};
 pub use inject::{InjectedFault, inject};
 pub use permanent_fault::{NO_PROGRESS, is_liveness_probe};
@@ -113,6 +115,8 @@ pub enum Nemesis {
     NarrowLinks,
     PermutedAddresses,
     Proxy,
+    /// Only on an existing cluster: a [`CommandFault`].
+    Command,
 }
 
 /// What a fault requires from the machine.
@@ -229,6 +233,7 @@ impl Nemesis {
             Self::NarrowLinks => "narrow-links",
             Self::PermutedAddresses => "permuted-addresses",
             Self::Proxy => "proxy",
+            Self::Command => "command",
         }
     }
 
@@ -288,6 +293,7 @@ impl Nemesis {
             Self::TimeLeap => {
                 "advance all wall clocks permanently, so that old versions are deleted"
             }
+            Self::Command => "run the user's commands",
             Self::Suspend => "suspend a machine together with its monotonic clock",
             Self::DiskErrors => "make random writes and syncs fail",
             Self::StopWhenReady => {

@@ -332,6 +332,7 @@ fn action(nemesis: Nemesis, params: &ScheduleParams, rng: &mut SmallRng) -> Faul
             seed: rng.random(),
             stalls_leader: true,
         },
+        Nemesis::Command => unreachable!("the user's commands have their own schedule"),
         Nemesis::Split => FaultAction::Split { seed: rng.random() },
         Nemesis::Merge => FaultAction::Merge { seed: rng.random() },
         Nemesis::CrashAtStep

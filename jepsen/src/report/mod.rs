@@ -4,7 +4,8 @@ pub mod html;
 mod results;
 
 pub use results::{
-    CrashReport, FORMAT, LatencySummary, OutcomeCounts, Parameters, RunResults, latencies,
+    CrashReport, ExistingCluster, FORMAT, LatencySummary, OutcomeCounts, Parameters, RunResults,
+    latencies,
 };
 
 #[cfg(test)]

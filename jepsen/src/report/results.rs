@@ -49,6 +49,21 @@ pub struct Parameters {
     pub upgrade_from: Option<PathBuf>,
     /// Additional environment variables of the nodes.
     pub environment: Vec<(String, String)>,
+    /// The cluster, if the run has not started it. `nodes` is then the number of its endpoints, and `shards` and `server`
+    /// are unknown, and empty.
+    #[serde(default)]
+    pub existing: Option<ExistingCluster>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ExistingCluster {
+    pub endpoints: Vec<String>,
+    /// `kvorum` or `etcd`.
+    pub api: String,
+    /// The prefix of all keys of the run.
+    pub prefix: String,
+    /// Whether reads used etcd's serializable level, which is not linearizable.
+    pub has_serializable_reads: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
@@ -257,7 +272,7 @@ pub(crate) mod tests {
         results.findings.push(Anomaly {
             name: "crash".into(),
             explanation: "node 1".into(),
-            ops: vec![],
+            ..Anomaly::default()
         });
         results.conclude();
         assert_eq!(results.valid, Validity::Invalid);
@@ -309,6 +324,7 @@ pub(crate) mod tests {
                 server: "kvorum".into(),
                 upgrade_from: None,
                 environment: vec![],
+                existing: None,
             },
             began_unix_ms: 0,
             verdict,

@@ -344,8 +344,7 @@ mod tests {
     fn anomaly(name: &str) -> Anomaly {
         Anomaly {
             name: name.to_owned(),
-            explanation: String::new(),
-            ops: Vec::new(),
+            ..Anomaly::default()
         }
     }
 

@@ -120,7 +120,7 @@ mod tests {
     use crate::history::{Function, Op, OpValue};
     use crate::hosts::Capabilities;
     use crate::report::sample;
-    use crate::run::{TestRun, write_results};
+    use crate::run::{TestRun, initial_results, write_results};
 
     fn run_in(directory: &Path) -> TestRun {
         let unavailable = || Err("not in tests".to_owned());
@@ -141,7 +141,7 @@ mod tests {
     #[test]
     fn the_history_of_an_interrupted_run_can_be_checked() {
         let home = tempfile::tempdir().unwrap();
-        write_results(home.path(), &run_in(home.path()).initial_results()).unwrap();
+        write_results(home.path(), &initial_results(&sample().parameters)).unwrap();
         let lines = [
             r#"{"process":1,"type":"invoke","f":"read","key":"r","value":null}"#,
             r#"{"process":1,"type":"ok","f":"read","key":"r","value":7}"#,

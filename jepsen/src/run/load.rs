@@ -5,20 +5,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use kvorum::Client;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
 use super::corruption::Corruption;
+use super::target::{LoadTarget, Session};
 use super::{RunProgress, left};
 use crate::check::Anomaly;
 use crate::history::{Op, OpType, Recorder};
-use crate::hosts::{HarnessError, Result, TestCluster};
+use crate::hosts::{HarnessError, Result};
 use crate::nemesis::ClockFaults;
 use crate::report::Parameters;
-use crate::workload::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest};
+use crate::workload::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest, served_by};
 
 /// How long a client still waits for a response after the deadline of a request. It then abandons the
 /// request. The outcome of an abandoned write is unknown.
@@ -43,7 +44,7 @@ pub(super) struct ClientLoad {
 }
 
 struct LoadShared {
-    cluster: Arc<TestCluster>,
+    target: LoadTarget,
     workload: Arc<dyn Workload>,
     recorder: Arc<Recorder>,
     level: WorkloadReadLevel,
@@ -55,6 +56,8 @@ struct LoadShared {
     next_slot: Mutex<Instant>,
     corruption: Corruption,
     clock_faults: Arc<ClockFaults>,
+    /// Makes the clients of the workload stop after their current request.
+    interrupt: CancellationToken,
 }
 
 /// A client. It uses a new process number after each request with an unknown outcome.
@@ -66,24 +69,25 @@ struct LoadClient {
     requests: SmallRng,
     /// Chooses the node for each new connection, and how long the connection is used.
     connections: SmallRng,
-    client: Option<Client>,
+    session: Option<Session>,
     /// The node that the client contacts first.
     node: usize,
     renew_at: Instant,
     level: WorkloadReadLevel,
-    /// The latest commit timestamp of the writes through `client`.
+    /// The latest commit timestamp of the writes through `session`.
     own_commit: Option<u64>,
 }
 
 impl ClientLoad {
     pub(super) fn new(
         parameters: &Parameters,
-        cluster: &Arc<TestCluster>,
+        target: LoadTarget,
         workload: &Arc<dyn Workload>,
         recorder: &Arc<Recorder>,
+        interrupt: CancellationToken,
     ) -> Self {
         let inner = LoadShared {
-            cluster: Arc::clone(cluster),
+            target,
             workload: Arc::clone(workload),
             recorder: Arc::clone(recorder),
             level: parameters.read_level,
@@ -94,6 +98,7 @@ impl ClientLoad {
             next_slot: Mutex::new(Instant::now()),
             corruption: Corruption::default(),
             clock_faults: Arc::default(),
+            interrupt,
         };
         Self {
             inner: Arc::new(inner),
@@ -260,7 +265,7 @@ impl LoadClient {
             process: inner.recorder.new_process(),
             requests,
             connections,
-            client: None,
+            session: None,
             node: 0,
             renew_at: Instant::now(),
             level: inner.level,
@@ -274,9 +279,18 @@ impl LoadClient {
             if slot >= until {
                 return Ok(());
             }
-            tokio::time::sleep(left(slot)).await;
-            let cluster = Arc::clone(&self.inner.cluster);
-            let _admitted = cluster.admit_request().await;
+            let wait = tokio::time::sleep(left(slot));
+            if self
+                .inner
+                .interrupt
+                .run_until_cancelled(wait)
+                .await
+                .is_none()
+            {
+                return Ok(());
+            }
+            let shared = Arc::clone(&self.inner);
+            let _admitted = shared.target.admit_request().await;
             if self.connected().await.is_err() {
                 continue;
             }
@@ -322,7 +336,7 @@ impl LoadClient {
 
     /// Executes a request and records it.
     async fn execute(&mut self, request: &WorkloadRequest) -> Result<RequestOutcome> {
-        let client = self.connected().await?;
+        let session = self.connected().await?;
         let request = &self
             .inner
             .workload
@@ -331,7 +345,7 @@ impl LoadClient {
         let invoke = Op {
             key: request.key.clone(),
             staleness_ms: level.staleness_ms(request, &self.inner.clock_faults),
-            node: Some(format!("n{}", self.node + 1)),
+            node: matches!(session, Session::Kvorum(_)).then(|| format!("n{}", self.node + 1)),
             ..Op::invoke(self.process, request.f, request.value.clone())
         };
         let began = self
@@ -340,8 +354,13 @@ impl LoadClient {
             .record(invoke.clone())
             .map_err(unwritten)?;
         let invoked_at = tokio::time::Instant::now();
-        let performed = self.inner.workload.perform(&client, request, level);
-        let outcome = match tokio::time::timeout(self.inner.deadline + GRACE, performed).await {
+        let performed = match &session {
+            Session::Kvorum(client) => self.inner.workload.perform(client, request, level),
+            Session::Etcd(workload) => Box::pin(workload.perform_request(request)),
+        };
+        let performed = tokio::time::timeout(self.inner.deadline + GRACE, performed);
+        let served = served_by::observe(performed).await;
+        let outcome = match served.result {
             Ok(outcome) => outcome,
             Err(_) => RequestOutcome::abandoned(request, "no response long after the deadline"),
         };
@@ -353,11 +372,11 @@ impl LoadClient {
             .inner
             .workload
             .with_clock_gain(request, outcome, clock_gain);
-        let ended = self
-            .inner
-            .recorder
-            .record(outcome.clone().complete(&invoke))
-            .map_err(unwritten)?;
+        let completion = Op {
+            node: served.nodes,
+            ..outcome.clone().complete(&invoke)
+        };
+        let ended = self.inner.recorder.record(completion).map_err(unwritten)?;
         self.inner
             .corruption
             .note(request, &outcome, [began, ended]);
@@ -375,30 +394,35 @@ impl LoadClient {
         Ok(outcome)
     }
 
-    /// Returns the current client, or a new one if the lifetime of its connections is over.
-    async fn connected(&mut self) -> Result<Client> {
-        let now = Instant::now();
-        if let Some(client) = self.client.clone().filter(|_| now < self.renew_at) {
-            return Ok(client);
+    /// Returns the current session, or a new one if its lifetime is over.
+    async fn connected(&mut self) -> Result<Session> {
+        if let Some(session) = &self.session
+            && Instant::now() < self.renew_at
+        {
+            return Ok(session.clone());
         }
-        let first = self.connections.random_range(0..self.inner.cluster.len());
-        let connect = self.inner.cluster.client(first, CONNECT_TIMEOUT);
-        match (connect.await, &self.client) {
-            (Ok(client), _) => {
-                self.renew_at = Instant::now()
-                    + self
-                        .connections
-                        .random_range(CONNECTION_LIFETIME.0..CONNECTION_LIFETIME.1);
-                (self.node, self.own_commit) = (first, None);
-                let client = client
-                    .with_deadline(self.inner.deadline)
-                    .with_read_policy(self.inner.level.policy());
-                Ok(self.client.insert(client).clone())
-            }
-            // Keep the old client, because it may still reach some nodes.
-            (Err(_), Some(client)) => Ok(client.clone()),
-            (Err(error), None) => Err(error.into()),
+
+        let target = &self.inner.target;
+        let first = self.connections.random_range(0..target.entry_points());
+        let mut session = match target.connect(first, CONNECT_TIMEOUT).await {
+            Ok(session) => session,
+            // Keep the old session, because it may still reach some nodes.
+            Err(error) => return self.session.clone().ok_or(error.into()),
+        };
+        if let Session::Kvorum(client) = &mut session {
+            *client = client
+                .with_deadline(self.inner.deadline)
+                .with_read_policy(self.inner.level.policy());
         }
+
+        let lifetime = self
+            .connections
+            .random_range(CONNECTION_LIFETIME.0..CONNECTION_LIFETIME.1);
+        self.renew_at = Instant::now() + lifetime;
+        self.node = first;
+        self.own_commit = None;
+        self.session = Some(session.clone());
+        Ok(session)
     }
 }
 

@@ -9,22 +9,25 @@ pub mod bugs;
 mod caveats;
 mod checking;
 mod corruption;
+mod existing;
 mod load;
 mod monitor;
 mod progress;
 mod readiness;
 mod result_files;
 mod subscribers;
+mod target;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::BufWriter;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use kvorum_protocol::v1::PlacementSettings;
 use kvorum_protocol::v1::change_placement_request::What;
+use tokio_util::sync::CancellationToken;
 
 use crate::check::{Anomaly, CheckResult, Validity};
 use crate::history::{History, Recorder};
@@ -40,6 +43,7 @@ use crate::report::{CrashReport, FORMAT, Parameters, RunResults, latencies};
 use crate::workload::{self, SagaWorkers, Workload};
 
 pub use checking::{check, check_again, exit_code, read};
+pub use existing::{Access, ExistingRun};
 pub use progress::RunProgress;
 pub use result_files::write;
 
@@ -48,6 +52,7 @@ use monitor::ReplicaMonitor;
 use readiness::ReadinessMonitor;
 use result_files::write_results;
 use subscribers::Subscribers;
+use target::LoadTarget;
 
 /// How long the nodes may take to bootstrap a cluster, even on a busy machine.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -147,7 +152,7 @@ impl TestRun {
             source,
         })?;
         // Write `results.json` before the run starts, because `--check` needs it if the run is interrupted.
-        write_results(&self.directory, &self.initial_results())?;
+        write_results(&self.directory, &initial_results(&self.parameters))?;
         progress.phase("starting nodes");
         let hosts = Arc::new(RealHosts::start(self.settings())?);
         let upgrade = |old| RollingUpgrade {
@@ -189,62 +194,20 @@ impl TestRun {
         setup: RunSetup,
         progress: &RunProgress,
     ) -> Result<(RunResults, Arc<History>)> {
-        let initial_results = self.initial_results();
-        let output = self.perform(setup, progress).await?;
-        progress.phase("checking the history");
-        let (counts, latencies) = latencies(&output.history);
-        let workload = self.parameters.workload;
-        let history = Arc::new(output.history);
-        let verdict = {
-            let history = Arc::clone(&history);
-            kvorum_platform::spawn_blocking(move || checking::check(workload, &history)).await
-        };
-        let missing = self.missing();
-        let mut results = RunResults {
-            // Even if the checker has failed, report the other findings, such as crashed nodes.
-            verdict: match verdict {
-                Ok(verdict) => verdict?,
-                Err(error) => unchecked(format!("The checker failed: {error}.")),
-            },
-            findings: output.observations.findings,
-            caveats: [
-                output.observations.caveats,
-                caveats::caveats(&self.parameters, &missing, &output.faults),
-            ]
-            .concat(),
-            notes: [
-                output.observations.notes,
-                caveats::notes(&self.parameters, &missing, &output.faults),
-            ]
-            .concat(),
-            counts,
-            latencies,
-            faults: output.faults,
-            crashes: output.crashes,
-            ..initial_results
-        };
-        results.conclude();
-        Ok((results, history))
-    }
+        let initial = initial_results(&self.parameters);
+        let mut output = self.perform(setup, progress).await?;
 
-    /// Returns the results to report if the run is interrupted.
-    fn initial_results(&self) -> RunResults {
-        RunResults {
-            format: FORMAT,
-            valid: Validity::Unknown,
-            parameters: self.parameters.clone(),
-            began_unix_ms: unix_ms(),
-            verdict: unchecked(
-                "The run was interrupted before its history was checked.".to_owned(),
-            ),
-            findings: Vec::new(),
-            caveats: vec![INTERRUPTED.to_owned()],
-            notes: Vec::new(),
-            counts: BTreeMap::new(),
-            latencies: BTreeMap::new(),
-            faults: Vec::new(),
-            crashes: Vec::new(),
-        }
+        let missing = self.missing();
+        let observations = &mut output.observations;
+        observations
+            .caveats
+            .extend(caveats::caveats(&self.parameters, &missing, &output.faults));
+        observations
+            .notes
+            .extend(caveats::notes(&self.parameters, &missing, &output.faults));
+
+        progress.phase("checking the history");
+        check_output(initial, output).await
     }
 
     /// Executes the run, except for the check of its history. After the clients have started, most errors of
@@ -252,7 +215,7 @@ impl TestRun {
     async fn perform(&self, setup: RunSetup, progress: &RunProgress) -> Result<RunOutput> {
         let cluster = self.bootstrap(&setup).await?;
         let recorder = Arc::new(if setup.writes_history {
-            self.recorder()?
+            open_recorder(&self.directory)?
         } else {
             Recorder::in_memory()
         });
@@ -262,7 +225,14 @@ impl TestRun {
             Duration::from_millis(self.parameters.deadline_ms),
             self.parameters.seed,
         )?;
-        let load = ClientLoad::new(&self.parameters, &cluster, &workload, &recorder);
+        let target = LoadTarget::Own(Arc::clone(&cluster));
+        let load = ClientLoad::new(
+            &self.parameters,
+            target,
+            &workload,
+            &recorder,
+            CancellationToken::new(),
+        );
         load.open().await?;
         let mut subscribers = Subscribers::start(&self.parameters, &cluster, &workload, &recorder);
         let saga_workers = workload.saga_workers(&cluster, &recorder, self.parameters.seed);
@@ -317,20 +287,7 @@ impl TestRun {
         }
         let crashes = Self::finish(&cluster, &recorder, &mut observations).await;
         drop(load);
-        let ops = match Arc::try_unwrap(recorder) {
-            Ok(recorder) => recorder.finish().map_err(|source| HarnessError::Io {
-                what: "write the history".into(),
-                source,
-            })?,
-            Err(recorder) => {
-                observations
-                    .caveats
-                    .push("a client was still running after the end of the workload".into());
-                recorder.since(0)
-            }
-        };
-        let history = History::new(ops)
-            .map_err(|error| HarnessError::Other(format!("the history is invalid: {error}")))?;
+        let history = finish_history(recorder, &mut observations)?;
         Ok(RunOutput {
             history,
             faults,
@@ -675,18 +632,84 @@ impl TestRun {
             can_isolate: self.capabilities.namespaces.is_ok() && self.parameters.nodes > 1,
         })
     }
+}
 
-    fn recorder(&self) -> Result<Recorder> {
-        let file = |name: &str| {
-            let path = self.directory.join(name);
-            let made = File::create(&path).map(BufWriter::new);
-            made.map_err(|source| HarnessError::Io {
-                what: format!("create {}", path.display()),
-                source,
-            })
-        };
-        Ok(Recorder::new(file("history.edn")?, file("history.jsonl")?))
+/// Returns the results to report if the run is interrupted.
+fn initial_results(parameters: &Parameters) -> RunResults {
+    RunResults {
+        format: FORMAT,
+        valid: Validity::Unknown,
+        parameters: parameters.clone(),
+        began_unix_ms: unix_ms(),
+        verdict: unchecked("The run was interrupted before its history was checked.".to_owned()),
+        findings: Vec::new(),
+        caveats: vec![INTERRUPTED.to_owned()],
+        notes: Vec::new(),
+        counts: BTreeMap::new(),
+        latencies: BTreeMap::new(),
+        faults: Vec::new(),
+        crashes: Vec::new(),
     }
+}
+
+fn open_recorder(directory: &Path) -> Result<Recorder> {
+    let file = |name: &str| {
+        let path = directory.join(name);
+        let made = File::create(&path).map(BufWriter::new);
+        made.map_err(|source| HarnessError::Io {
+            what: format!("create {}", path.display()),
+            source,
+        })
+    };
+    Ok(Recorder::new(file("history.edn")?, file("history.jsonl")?))
+}
+
+fn finish_history(recorder: Arc<Recorder>, observations: &mut Observations) -> Result<History> {
+    let ops = match Arc::try_unwrap(recorder) {
+        Ok(recorder) => recorder.finish().map_err(|source| HarnessError::Io {
+            what: "write the history".into(),
+            source,
+        })?,
+        Err(recorder) => {
+            observations
+                .caveats
+                .push("a client was still running after the end of the workload".into());
+            recorder.since(0)
+        }
+    };
+    History::new(ops)
+        .map_err(|error| HarnessError::Other(format!("the history is invalid: {error}")))
+}
+
+/// Checks the history of a run, and completes its results.
+async fn check_output(
+    initial: RunResults,
+    output: RunOutput,
+) -> Result<(RunResults, Arc<History>)> {
+    let (counts, latencies) = latencies(&output.history);
+    let workload = initial.parameters.workload;
+    let history = Arc::new(output.history);
+    let verdict = {
+        let history = Arc::clone(&history);
+        kvorum_platform::spawn_blocking(move || checking::check(workload, &history)).await
+    };
+    let mut results = RunResults {
+        // Even if the checker has failed, report the other findings, such as crashed nodes.
+        verdict: match verdict {
+            Ok(verdict) => verdict?,
+            Err(error) => unchecked(format!("The checker failed: {error}.")),
+        },
+        findings: output.observations.findings,
+        caveats: output.observations.caveats,
+        notes: output.observations.notes,
+        counts,
+        latencies,
+        faults: output.faults,
+        crashes: output.crashes,
+        ..initial
+    };
+    results.conclude();
+    Ok((results, history))
 }
 
 /// Returns the result for a history that could not be checked.
@@ -715,7 +738,7 @@ pub fn finding(name: &str, explanation: String) -> Anomaly {
     Anomaly {
         name: name.to_owned(),
         explanation,
-        ops: Vec::new(),
+        ..Anomaly::default()
     }
 }
 

@@ -12,6 +12,9 @@ use crate::report::{RunResults, html};
 pub fn write(directory: &Path, results: &RunResults, history: &History) -> Result<()> {
     write_results(directory, results)?;
     checking::export_registers(directory, results.parameters.workload, history)?;
+    if let Some(image) = html::anomaly_image(results, history) {
+        put(&directory.join("anomaly.svg"), &image)?;
+    }
     put(
         &directory.join("report.html"),
         &html::page(results, history),

@@ -16,7 +16,7 @@ use rand::rngs::SmallRng;
 
 use super::expiring_lists;
 use super::outcome::number;
-use super::{RequestOutcome, Rotation, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
+use super::{KeySpace, RequestOutcome, Rotation, Workload, WorkloadReadLevel, WorkloadRequest};
 use crate::history::{Function, MicroOp, OpValue, ReadValue};
 
 const ACTIVE_LISTS: usize = 6;
@@ -25,6 +25,7 @@ const APPENDS_PER_LIST: u32 = 32;
 const MAX_STEPS_PER_TXN: usize = 4;
 
 pub struct AppendWorkload {
+    keys: KeySpace,
     lists: Mutex<Rotation>,
     is_locking: bool,
     /// Whether the final reads have begun.
@@ -32,13 +33,14 @@ pub struct AppendWorkload {
 }
 
 impl AppendWorkload {
-    pub fn new(is_locking: bool) -> Self {
+    pub fn new(keys: KeySpace, is_locking: bool) -> Self {
         let active = if is_locking {
             LOCKED_LISTS
         } else {
             ACTIVE_LISTS
         };
         Self {
+            keys,
             lists: Mutex::new(Rotation::new(active, APPENDS_PER_LIST)),
             is_locking,
             has_ended: AtomicBool::new(false),
@@ -94,12 +96,12 @@ impl Workload for AppendWorkload {
     }
 
     fn hot_key(&self) -> String {
-        stored(&self.lists.lock().hot().to_string())
+        stored(&self.keys, &self.lists.lock().hot().to_string())
     }
 }
 
-pub(super) fn stored(list: &str) -> String {
-    bucket_key(&format!("l{list}"))
+pub(super) fn stored(keys: &KeySpace, list: &str) -> String {
+    keys.key(&format!("l{list}"))
 }
 
 async fn perform(
@@ -118,7 +120,8 @@ async fn perform(
     if workload.has_ended.load(Ordering::Relaxed) {
         for step in steps {
             if expires(step) {
-                expiring_lists::check_marker_deleted(client, &stored(step.key())).await?;
+                expiring_lists::check_marker_deleted(client, &stored(&workload.keys, step.key()))
+                    .await?;
             }
         }
     }
@@ -136,7 +139,7 @@ async fn perform(
     let done = transaction.run(|txn| async move {
         // The later reads then use the timestamp or the locks of one call for all keys.
         if steps.len() > 1 && rand::random_ratio(1, 3) {
-            let keys = steps.iter().map(|step| stored(step.key()));
+            let keys = steps.iter().map(|step| stored(&workload.keys, step.key()));
             if is_locking {
                 txn.get_many_for_update(keys).await?;
             } else {
@@ -146,7 +149,7 @@ async fn perform(
         let mut seen = Vec::with_capacity(steps.len());
         for step in steps {
             let locks = is_locking && rand::random_ratio(4, 5);
-            seen.push(take(&txn, step, locks, expires(step)).await?);
+            seen.push(take(&txn, &workload.keys, step, locks, expires(step)).await?);
         }
         Ok(seen)
     });
@@ -164,8 +167,14 @@ async fn read_locked(txn: &Txn, key: &str) -> Result<Option<Record>, Error> {
     txn.get_for_update(key).await
 }
 
-async fn take(txn: &Txn, step: &MicroOp, locks: bool, expires: bool) -> Result<MicroOp, Error> {
-    let key = stored(step.key());
+async fn take(
+    txn: &Txn,
+    keys: &KeySpace,
+    step: &MicroOp,
+    locks: bool,
+    expires: bool,
+) -> Result<MicroOp, Error> {
+    let key = stored(keys, step.key());
     let current = if locks {
         read_locked(txn, &key).await?
     } else {

@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 
 use futures::future::BoxFuture;
-use kvorum::client::Record;
+use kvorum::client::{ReadAt, Record};
 use kvorum::{Client, Error, ErrorKind};
 use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::outcome::{number, one_by_one};
 use super::read_level::get_many;
-use super::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
+use super::{KeySpace, RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest};
 use crate::history::{Function, OpValue};
 
 const ACCOUNTS: u32 = 8;
@@ -19,7 +19,9 @@ const OPENING_BALANCE: i64 = 50;
 const MAX_AMOUNT: i64 = 20;
 const INSUFFICIENT_BALANCE: &str = "insufficient balance";
 
-pub struct BankWorkload;
+pub struct BankWorkload {
+    pub keys: KeySpace,
+}
 
 impl Workload for BankWorkload {
     fn opening(&self) -> Vec<WorkloadRequest> {
@@ -57,9 +59,11 @@ impl Workload for BankWorkload {
     ) -> BoxFuture<'a, RequestOutcome> {
         Box::pin(async move {
             let done = match &request.value {
-                OpValue::Map(balances) => open(client, balances).await,
-                OpValue::Transfer { from, to, amount } => transfer(client, from, to, *amount).await,
-                _ => read(client, level).await,
+                OpValue::Map(balances) => open(client, &self.keys, balances).await,
+                OpValue::Transfer { from, to, amount } => {
+                    transfer(client, &self.keys, from, to, *amount).await
+                }
+                _ => read(client, &self.keys, level).await,
             };
             match done {
                 Err(error)
@@ -82,7 +86,7 @@ impl Workload for BankWorkload {
     }
 
     fn hot_key(&self) -> String {
-        bucket_key(&account(0))
+        self.keys.key(&account(0))
     }
 }
 
@@ -98,19 +102,29 @@ fn accounts() -> impl Iterator<Item = String> {
 /// and transfers. The history then repeats the value of the request.
 type BankResult = Result<(Option<OpValue>, Option<u64>), Error>;
 
-async fn open(client: &Client, balances: &BTreeMap<String, i64>) -> BankResult {
+async fn open(
+    client: &Client,
+    key_space: &KeySpace,
+    balances: &BTreeMap<String, i64>,
+) -> BankResult {
     let opened = client.transact(|txn| async move {
         for (account, amount) in balances {
-            txn.put(bucket_key(account), amount.to_string())?;
+            txn.put(key_space.key(account), amount.to_string())?;
         }
         Ok(())
     });
     Ok((None, Some(opened.await?.commit_ts.0)))
 }
 
-async fn transfer(client: &Client, from: &str, to: &str, amount: i64) -> BankResult {
-    let from = &bucket_key(from);
-    let to = &bucket_key(to);
+async fn transfer(
+    client: &Client,
+    key_space: &KeySpace,
+    from: &str,
+    to: &str,
+    amount: i64,
+) -> BankResult {
+    let from = &key_space.key(from);
+    let to = &key_space.key(to);
     let transferred = client.transact(|txn| async move {
         let balances_of_both = txn.get_many([from, to]).await?;
         let [payer, payee] = [
@@ -143,8 +157,8 @@ fn balance(record: Option<&Option<Record>>) -> Result<i64, Error> {
     }
 }
 
-async fn read(client: &Client, level: WorkloadReadLevel) -> BankResult {
-    let keys: Vec<String> = accounts().map(|account| bucket_key(&account)).collect();
+async fn read(client: &Client, key_space: &KeySpace, level: WorkloadReadLevel) -> BankResult {
+    let keys: Vec<String> = accounts().map(|account| key_space.key(&account)).collect();
     let keys = &keys;
     let (records, at) = match rand::random_range(0..3) {
         _ if !level.is_linearizable() => {
@@ -152,7 +166,7 @@ async fn read(client: &Client, level: WorkloadReadLevel) -> BankResult {
             (values.records, values.at_ts)
         }
         0 => {
-            let values = client.get_many(keys).await?;
+            let values = get_many(client, keys, ReadAt::Latest).await?;
             (values.records, values.at_ts)
         }
         1 => {

@@ -9,7 +9,7 @@ use rand::rngs::SmallRng;
 
 use super::outcome::number;
 use super::read_level::get_many;
-use super::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
+use super::{KeySpace, RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest};
 use crate::history::{Function, OpValue};
 
 const ACTIVE_COUNTERS: u32 = 4;
@@ -18,12 +18,19 @@ const ACTIVE_COUNTERS: u32 = 4;
 const REQUESTS: u32 = 1200;
 const MAX_DELTA: i64 = 5;
 
-#[derive(Default)]
 pub struct CounterWorkload {
+    keys: KeySpace,
     requests: Mutex<u32>,
 }
 
 impl CounterWorkload {
+    pub fn new(keys: KeySpace) -> Self {
+        Self {
+            keys,
+            requests: Mutex::default(),
+        }
+    }
+
     fn generation(&self) -> u32 {
         *self.requests.lock() / REQUESTS
     }
@@ -54,8 +61,8 @@ impl Workload for CounterWorkload {
         Box::pin(async move {
             let counter = request.key.as_deref().unwrap_or_default();
             let done = match request.value {
-                OpValue::Int(delta) => add(client, counter, delta).await,
-                _ => read(client, counter, level).await,
+                OpValue::Int(delta) => add(client, &self.keys, counter, delta).await,
+                _ => read(client, &self.keys, counter, level).await,
             };
             RequestOutcome::of(request, done)
         })
@@ -69,7 +76,7 @@ impl Workload for CounterWorkload {
     }
 
     fn hot_key(&self) -> String {
-        bucket_key(&counter(self.generation() * ACTIVE_COUNTERS))
+        self.keys.key(&counter(self.generation() * ACTIVE_COUNTERS))
     }
 }
 
@@ -79,12 +86,17 @@ fn counter(number: u32) -> String {
 
 /// Returns the two keys that store a counter. The value of the counter is the sum of both keys. The keys are
 /// usually in different shards.
-fn halves(counter: &str) -> [String; 2] {
-    [bucket_key(counter), bucket_key(&format!("{counter}.more"))]
+fn halves(keys: &KeySpace, counter: &str) -> [String; 2] {
+    [keys.key(counter), keys.key(&format!("{counter}.more"))]
 }
 
-async fn add(client: &Client, counter: &str, delta: i64) -> Result<(OpValue, Option<u64>), Error> {
-    let [first, second] = &halves(counter);
+async fn add(
+    client: &Client,
+    keys: &KeySpace,
+    counter: &str,
+    delta: i64,
+) -> Result<(OpValue, Option<u64>), Error> {
+    let [first, second] = &halves(keys, counter);
     // Small deltas are added outside a transaction. Large deltas are split between both keys, in a
     // transaction without reads.
     let commit_ts = if delta > MAX_DELTA / 2 {
@@ -101,10 +113,11 @@ async fn add(client: &Client, counter: &str, delta: i64) -> Result<(OpValue, Opt
 
 async fn read(
     client: &Client,
+    keys: &KeySpace,
     counter: &str,
     level: WorkloadReadLevel,
 ) -> Result<(OpValue, Option<u64>), Error> {
-    let records = get_many(client, &halves(counter), level.read_at(client).await?).await?;
+    let records = get_many(client, &halves(keys, counter), level.read_at(client).await?).await?;
     let value = |record: Option<Record>| record.map_or(Ok(0), |record| number(&record.value));
     let values = records
         .records

@@ -9,7 +9,56 @@ const BUCKETS: u32 = 256;
 /// Returns the stored form of a key. It begins with a bucket number, which is a hash of the key. This
 /// distributes consecutive keys over all shards.
 pub fn bucket_key(key: &str) -> String {
-    format!("{:02x}/{key}", hash(key) % BUCKETS)
+    KeySpace::default().key(key)
+}
+
+/// Where a run stores its keys. The default is the whole key space, for a cluster that belongs to the run.
+///
+/// ```text
+/// kvorum-jepsen/   4f   /   9c01e2a7/   r17
+/// prefix           bucket   tag         name
+/// ```
+///
+/// The bucket follows the prefix, so that the same shard boundaries divide the keys of all runs. The tag keeps a
+/// delayed write of an earlier run away from the keys of this one.
+#[derive(Clone, Default, Debug)]
+pub struct KeySpace {
+    prefix: String,
+    tag: String,
+}
+
+impl KeySpace {
+    /// Returns a key space with a random tag.
+    pub fn under(prefix: &str) -> Self {
+        Self {
+            prefix: prefix.to_owned(),
+            tag: format!("{:08x}/", rand::random::<u32>()),
+        }
+    }
+
+    pub fn prefix(&self) -> &str {
+        &self.prefix
+    }
+
+    /// Returns the stored key for a name.
+    pub fn key(&self, name: &str) -> String {
+        self.key_in(&bucket(name), name)
+    }
+
+    /// Returns the stored key for a name, in a bucket of the caller's choice.
+    pub fn key_in(&self, bucket: &str, name: &str) -> String {
+        format!("{}{bucket}/{}{name}", self.prefix, self.tag)
+    }
+
+    /// Returns the name in a stored key, or `None` if the key doesn't belong to this run.
+    pub fn name<'a>(&self, key: &'a str) -> Option<&'a str> {
+        let (_bucket, rest) = key.strip_prefix(&self.prefix)?.split_once('/')?;
+        rest.strip_prefix(&self.tag)
+    }
+}
+
+fn bucket(name: &str) -> String {
+    format!("{:02x}", hash(name) % BUCKETS)
 }
 
 /// Returns the split keys that distribute the buckets evenly over `shards` shards.
@@ -116,6 +165,21 @@ mod tests {
             used.keys().all(|number| *number < rotation.count())
                 && rotation.hot() + 2 >= rotation.count() - 1
         );
+    }
+
+    #[test]
+    fn a_key_space_recognises_only_its_own_keys() {
+        let own = KeySpace::under("tests/");
+        let key = own.key("r1");
+        assert!(key.starts_with("tests/"));
+        assert_eq!(own.name(&key), Some("r1"));
+
+        let earlier_run = KeySpace {
+            tag: "earlier/".into(),
+            ..own.clone()
+        };
+        assert_eq!(own.name(&earlier_run.key("r1")), None);
+        assert_eq!(own.name(&bucket_key("r1")), None);
     }
 
     #[test]

@@ -13,16 +13,25 @@ use rand::seq::SliceRandom;
 
 use super::outcome::{number, one_by_one};
 use super::read_level::get_many;
-use super::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
+use super::{KeySpace, RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest};
 use crate::history::{Function, MicroOp, OpValue, ReadValue};
 
 const KEYS_PER_GROUP: usize = 3;
 const ACTIVE_GROUPS: usize = 3;
 const READS_PER_GROUP: u32 = 8;
 
-#[derive(Default)]
 pub struct LongForkWorkload {
+    keys: KeySpace,
     state: Mutex<LongForkState>,
+}
+
+impl LongForkWorkload {
+    pub fn new(keys: KeySpace) -> Self {
+        Self {
+            keys,
+            state: Mutex::default(),
+        }
+    }
 }
 
 #[derive(Default)]
@@ -78,7 +87,9 @@ impl Workload for LongForkWorkload {
         request: &'a WorkloadRequest,
         level: WorkloadReadLevel,
     ) -> BoxFuture<'a, RequestOutcome> {
-        Box::pin(async move { RequestOutcome::of(request, perform(client, request, level).await) })
+        Box::pin(async move {
+            RequestOutcome::of(request, perform(client, &self.keys, request, level).await)
+        })
     }
 
     fn final_reads(&self) -> Vec<WorkloadRequest> {
@@ -88,7 +99,7 @@ impl Workload for LongForkWorkload {
     }
 
     fn hot_key(&self) -> String {
-        bucket_key(&key(
+        self.keys.key(&key(
             self.state
                 .lock()
                 .active
@@ -113,6 +124,7 @@ fn read_all(group: u32, members: &[usize]) -> WorkloadRequest {
 
 async fn perform(
     client: &Client,
+    key_space: &KeySpace,
     request: &WorkloadRequest,
     level: WorkloadReadLevel,
 ) -> Result<(OpValue, Option<u64>), Error> {
@@ -123,10 +135,10 @@ async fn perform(
         )));
     };
     if let [MicroOp::Write { key, value }] = &steps[..] {
-        let written = client.put(bucket_key(key), value.to_string()).await?;
+        let written = client.put(key_space.key(key), value.to_string()).await?;
         return Ok((request.value.clone(), Some(written.commit_ts.0)));
     }
-    let keys: Vec<String> = steps.iter().map(|step| bucket_key(step.key())).collect();
+    let keys: Vec<String> = steps.iter().map(|step| key_space.key(step.key())).collect();
     // A client can read several keys at a single snapshot in two ways: with a multi-key read or with a
     // transaction. Test both ways.
     let (records, at) = if !level.is_linearizable() || rand::random() {

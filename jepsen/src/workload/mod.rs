@@ -1,6 +1,6 @@
 //! Workloads: generators of client requests and the code that executes them.
 //!
-//! Each run uses a new workload and an empty store. A seeded random number generator determines the requests.
+//! Each run uses a new workload and an empty [`KeySpace`]. A seeded random number generator determines the requests.
 //! To add a workload, implement [`Workload`] and add it to [`WorkloadKind`].
 
 mod append;
@@ -20,6 +20,7 @@ mod read_level;
 mod register;
 mod saga;
 mod sdk;
+pub mod served_by;
 mod set;
 mod temporal;
 mod unique;
@@ -37,8 +38,9 @@ use kvorum_types::codec::keyspace;
 use rand::rngs::SmallRng;
 use serde::{Deserialize, Serialize};
 
+pub use etcd::{EtcdOptions, EtcdWorkload};
 pub use events::recorded_event;
-pub use keys::{Rotation, bucket_key, split_keys};
+pub use keys::{KeySpace, Rotation, bucket_key, split_keys};
 pub use outcome::RequestOutcome;
 pub use read_level::WorkloadReadLevel;
 pub use saga::{SagaWorkers, definition as saga_definition};
@@ -334,23 +336,47 @@ impl WorkloadKind {
         }
     }
 
-    /// Creates the workload for a run.
+    /// Returns whether the workload can run on a cluster with other data. The others create indexes, definitions of sagas
+    /// or workflows, read all keys, or need this checkout.
+    pub const fn stays_under_prefix(self) -> bool {
+        !matches!(
+            self,
+            Self::Changelog
+                | Self::Index
+                | Self::Unique
+                | Self::Saga
+                | Self::Temporal
+                | Self::Python
+        )
+    }
+
+    /// Creates the workload for a cluster that belongs to the run.
     pub fn make(self) -> Box<dyn Workload> {
+        self.make_in(KeySpace::default())
+    }
+
+    /// Creates the workload for a key space. If that has a prefix, the workload must
+    /// [stay under it](Self::stays_under_prefix).
+    pub fn make_in(self, keys: KeySpace) -> Box<dyn Workload> {
+        assert!(
+            keys.prefix().is_empty() || self.stays_under_prefix(),
+            "the workload {self} would write outside the prefix"
+        );
         match self {
-            Self::Register => Box::new(register::RegisterWorkload::with_expiries()),
-            Self::Set => Box::new(set::SetWorkload::default()),
-            Self::Counter => Box::new(counter::CounterWorkload::default()),
-            Self::Bank => Box::new(bank::BankWorkload),
-            Self::Append => Box::new(append::AppendWorkload::new(false)),
-            Self::Locking => Box::new(append::AppendWorkload::new(true)),
-            Self::LongFork => Box::new(long_fork::LongForkWorkload::default()),
-            Self::WriteSkew => Box::new(write_skew::WriteSkewWorkload::default()),
-            Self::Monotonic => Box::new(monotonic::MonotonicWorkload),
+            Self::Register => Box::new(register::RegisterWorkload::with_expiries(keys)),
+            Self::Set => Box::new(set::SetWorkload::new(keys)),
+            Self::Counter => Box::new(counter::CounterWorkload::new(keys)),
+            Self::Bank => Box::new(bank::BankWorkload { keys }),
+            Self::Append => Box::new(append::AppendWorkload::new(keys, false)),
+            Self::Locking => Box::new(append::AppendWorkload::new(keys, true)),
+            Self::LongFork => Box::new(long_fork::LongForkWorkload::new(keys)),
+            Self::WriteSkew => Box::new(write_skew::WriteSkewWorkload::new(keys)),
+            Self::Monotonic => Box::new(monotonic::MonotonicWorkload { keys }),
             Self::Changelog => Box::new(changelog::ChangelogWorkload::default()),
             Self::Index => Box::new(index::IndexWorkload::default()),
             Self::Unique => Box::new(unique::UniqueWorkload::default()),
             Self::Saga => Box::new(saga::SagaWorkload::default()),
-            Self::Etcd => Box::new(etcd::EtcdWorkload::default()),
+            Self::Etcd => Box::new(EtcdWorkload::new(keys)),
             Self::Temporal => Box::new(temporal::TemporalWorkload::default()),
             Self::Python => Box::new(python::PythonWorkload::default()),
         }

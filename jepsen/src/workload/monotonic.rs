@@ -7,12 +7,14 @@ use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::outcome::number;
-use super::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
+use super::{KeySpace, RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest};
 use crate::history::{Function, OpValue};
 
 const KEYS: u32 = 8;
 
-pub struct MonotonicWorkload;
+pub struct MonotonicWorkload {
+    pub keys: KeySpace,
+}
 
 impl Workload for MonotonicWorkload {
     fn next(&self, rng: &mut SmallRng) -> WorkloadRequest {
@@ -31,7 +33,7 @@ impl Workload for MonotonicWorkload {
         _: WorkloadReadLevel,
     ) -> BoxFuture<'a, RequestOutcome> {
         Box::pin(async move {
-            let stored = bucket_key(request.key.as_deref().unwrap_or_default());
+            let stored = self.keys.key(request.key.as_deref().unwrap_or_default());
             let done = match request.value {
                 OpValue::Int(delta) => add(client, &stored, delta).await,
                 _ => read(client, &stored).await,
@@ -47,7 +49,7 @@ impl Workload for MonotonicWorkload {
     }
 
     fn hot_key(&self) -> String {
-        bucket_key("m0")
+        self.keys.key("m0")
     }
 }
 
@@ -59,6 +61,7 @@ async fn add(client: &Client, stored: &str, delta: i64) -> Result<(OpValue, Opti
 
 async fn read(client: &Client, stored: &str) -> Result<(OpValue, Option<u64>), Error> {
     let values = client.get_many([stored]).await?;
+    super::served_by::report_replicas(&values.read_info);
     let record = values.records.into_iter().next().flatten();
     let value = record.map(|record| number(&record.value)).transpose()?;
     Ok((OpValue::register(value), Some(values.at_ts.0)))

@@ -140,33 +140,37 @@ pub async fn get_many(
     keys: &[String],
     at: ReadAt,
 ) -> Result<GetManyResult, Error> {
-    match at {
-        ReadAt::Latest => client.get_many(keys).await,
-        ReadAt::Snapshot(at) => client.get_many_at(keys, at).await,
+    let values = match at {
+        ReadAt::Latest => client.get_many(keys).await?,
+        ReadAt::Snapshot(at) => client.get_many_at(keys, at).await?,
         ReadAt::Bounded { max_staleness_ms } => {
             client
                 .bounded(Duration::from_millis(max_staleness_ms))
                 .get_many(keys)
-                .await
+                .await?
         }
-    }
+    };
+    super::served_by::report_replicas(&values.read_info);
+    Ok(values)
 }
 
-/// Scans all rows. Returns the rows and the timestamp of the scan.
+/// Scans all rows of a key space. Returns the rows and the timestamp of the scan.
 ///
 /// # Errors
 ///
 /// Returns the store's error.
 pub async fn scan_all(
     client: &Client,
+    keys: &super::KeySpace,
     at: ReadAt,
 ) -> Result<(Vec<(String, Record)>, Option<Timestamp>), Error> {
+    let all = ScanOptions::prefix(keys.prefix());
     let mut rows = match at {
-        ReadAt::Latest => client.scan(ScanOptions::all()),
-        ReadAt::Snapshot(at) => client.scan(ScanOptions::all().at(at)),
+        ReadAt::Latest => client.scan(all),
+        ReadAt::Snapshot(at) => client.scan(all.at(at)),
         ReadAt::Bounded { max_staleness_ms } => client
             .bounded(Duration::from_millis(max_staleness_ms))
-            .scan(ScanOptions::all()),
+            .scan(all),
     };
     let mut found = Vec::new();
     while let Some(row) = rows.next().await {

@@ -12,7 +12,7 @@ use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::outcome::number;
-use super::{RequestOutcome, Rotation, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
+use super::{KeySpace, RequestOutcome, Rotation, Workload, WorkloadReadLevel, WorkloadRequest};
 use crate::check::expires;
 use crate::history::{Function, OpValue};
 
@@ -25,6 +25,7 @@ const REQUESTS_PER_KEY: u32 = 150;
 const TIME_TO_LIVE: Expiry = Expiry::After { ttl_ms: 20 };
 
 pub struct RegisterWorkload {
+    keys: KeySpace,
     state: Mutex<RegisterState>,
 }
 
@@ -39,25 +40,23 @@ struct RegisterState {
     expiries: HashMap<i64, Expiry>,
 }
 
-impl Default for RegisterWorkload {
-    fn default() -> Self {
-        let keys = Rotation::new(ACTIVE_KEYS, REQUESTS_PER_KEY);
+impl RegisterWorkload {
+    pub fn new(keys: KeySpace) -> Self {
         let state = RegisterState {
-            keys,
+            keys: Rotation::new(ACTIVE_KEYS, REQUESTS_PER_KEY),
             next_value: 0,
             seen: HashMap::new(),
             has_expiries: false,
             expiries: HashMap::new(),
         };
         Self {
+            keys,
             state: Mutex::new(state),
         }
     }
-}
 
-impl RegisterWorkload {
-    pub fn with_expiries() -> Self {
-        let workload = Self::default();
+    pub fn with_expiries(keys: KeySpace) -> Self {
+        let workload = Self::new(keys);
         workload.state.lock().has_expiries = true;
         workload
     }
@@ -138,7 +137,7 @@ impl Workload for RegisterWorkload {
     ) -> BoxFuture<'a, RequestOutcome> {
         Box::pin(async move {
             let key = request.key.as_deref().unwrap_or_default();
-            let performed = perform(client, request, &bucket_key(key), level).await;
+            let performed = perform(client, request, &self.keys.key(key), level).await;
             let outcome = match performed.and_then(|outcome| self.check_expiry(outcome)) {
                 Ok(outcome) => outcome,
                 Err(error) => RequestOutcome::of_error(request, &error),
@@ -156,7 +155,7 @@ impl Workload for RegisterWorkload {
     }
 
     fn hot_key(&self) -> String {
-        bucket_key(&register(self.state.lock().keys.hot()))
+        self.keys.key(&register(self.state.lock().keys.hot()))
     }
 }
 
@@ -190,6 +189,7 @@ async fn perform(
     match &request.value {
         OpValue::Nil => {
             let read = client.read(stored, level.read_at(client).await?).await?;
+            super::served_by::report_replicas(&read.read_info);
             if let (Some(record), Some(info)) = (&read.record, &read.read_info) {
                 check_unexpired(record.expiry, info.at_ts)?;
             }

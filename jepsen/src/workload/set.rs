@@ -9,20 +9,27 @@ use rand::rngs::SmallRng;
 
 use super::outcome::number;
 use super::read_level::scan_all;
-use super::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest};
+use super::{KeySpace, RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest};
 use crate::history::{Function, OpValue};
 
-/// The key prefixes over which a set is distributed. Each prefix is in a different shard if there are at
+/// The buckets over which a set is distributed. Each bucket is in a different shard if there are at
 /// least four shards.
-const PREFIXES: [&str; 4] = ["20", "60", "a0", "e0"];
+const BUCKETS: [&str; 4] = ["20", "60", "a0", "e0"];
 const ELEMENTS_PER_SET: i64 = 200;
 
-#[derive(Default)]
 pub struct SetWorkload {
+    keys: KeySpace,
     added: Mutex<i64>,
 }
 
 impl SetWorkload {
+    pub fn new(keys: KeySpace) -> Self {
+        Self {
+            keys,
+            added: Mutex::default(),
+        }
+    }
+
     fn newest(&self) -> i64 {
         (*self.added.lock() - 1).max(0) / ELEMENTS_PER_SET
     }
@@ -60,9 +67,9 @@ impl Workload for SetWorkload {
         Box::pin(async move {
             let set = request.key.as_deref().unwrap_or_default();
             let done = match request.value {
-                OpValue::Int(element) => add(client, set, element).await,
-                _ if level.is_linearizable() => scan(client, set).await,
-                _ => scan_outside_txn(client, set, level).await,
+                OpValue::Int(element) => add(client, &self.keys, set, element).await,
+                _ if level.is_linearizable() => scan(client, &self.keys, set).await,
+                _ => scan_outside_txn(client, &self.keys, set, level).await,
             };
             RequestOutcome::of(request, done)
         })
@@ -75,7 +82,7 @@ impl Workload for SetWorkload {
     }
 
     fn hot_key(&self) -> String {
-        stored(&set(self.newest()), *self.added.lock())
+        stored(&self.keys, &set(self.newest()), *self.added.lock())
     }
 }
 
@@ -83,16 +90,19 @@ fn set(number: i64) -> String {
     format!("s{number}")
 }
 
-fn stored(set: &str, element: i64) -> String {
-    format!(
-        "{}/{set}/{element}",
-        PREFIXES[element.rem_euclid(PREFIXES.len() as i64) as usize]
-    )
+fn stored(keys: &KeySpace, set: &str, element: i64) -> String {
+    let bucket = BUCKETS[element.rem_euclid(BUCKETS.len() as i64) as usize];
+    keys.key_in(bucket, &format!("{set}/{element}"))
 }
 
-async fn add(client: &Client, set: &str, element: i64) -> Result<(OpValue, Option<u64>), Error> {
+async fn add(
+    client: &Client,
+    keys: &KeySpace,
+    set: &str,
+    element: i64,
+) -> Result<(OpValue, Option<u64>), Error> {
     let written = client
-        .put(stored(set, element), element.to_string())
+        .put(stored(keys, set, element), element.to_string())
         .await?;
     Ok((OpValue::Int(element), Some(written.commit_ts.0)))
 }
@@ -101,12 +111,14 @@ async fn add(client: &Client, set: &str, element: i64) -> Result<(OpValue, Optio
 /// different snapshots. Elements of other sets are ignored.
 async fn scan_outside_txn(
     client: &Client,
+    keys: &KeySpace,
     set: &str,
     level: WorkloadReadLevel,
 ) -> Result<(OpValue, Option<u64>), Error> {
-    let (rows, at) = scan_all(client, level.read_at(client).await?).await?;
-    let part = format!("/{set}/");
-    let found = rows.into_iter().filter(|(key, _)| key.contains(&part));
+    let (rows, at) = scan_all(client, keys, level.read_at(client).await?).await?;
+    let prefix = format!("{set}/");
+    let is_element = |key: &str| keys.name(key).is_some_and(|name| name.starts_with(&prefix));
+    let found = rows.into_iter().filter(|(key, _)| is_element(key));
     let mut elements = found
         .map(|(_, record)| number(&record.value))
         .collect::<Result<Vec<_>, _>>()?;
@@ -114,12 +126,16 @@ async fn scan_outside_txn(
     Ok((OpValue::List(elements), at.map(|at| at.0)))
 }
 
-async fn scan(client: &Client, set: &str) -> Result<(OpValue, Option<u64>), Error> {
+async fn scan(
+    client: &Client,
+    keys: &KeySpace,
+    set: &str,
+) -> Result<(OpValue, Option<u64>), Error> {
     let scanned = client.read_only(|txn| async move {
         let mut elements = Vec::new();
-        for prefix in PREFIXES {
+        for bucket in BUCKETS {
             let rows = txn
-                .scan(ScanOptions::prefix(format!("{prefix}/{set}/")))
+                .scan(ScanOptions::prefix(keys.key_in(bucket, &format!("{set}/"))))
                 .collect_rows()
                 .await?;
             for row in rows {

@@ -8,13 +8,14 @@ use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::outcome::number;
-use super::{RequestOutcome, Rotation, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
+use super::{KeySpace, RequestOutcome, Rotation, Workload, WorkloadReadLevel, WorkloadRequest};
 use crate::history::{Function, MicroOp, OpValue, ReadValue};
 
 const ACTIVE_PAIRS: usize = 3;
 const REQUESTS_PER_PAIR: u32 = 40;
 
 pub struct WriteSkewWorkload {
+    keys: KeySpace,
     state: Mutex<WriteSkewState>,
 }
 
@@ -23,9 +24,10 @@ struct WriteSkewState {
     next_value: i64,
 }
 
-impl Default for WriteSkewWorkload {
-    fn default() -> Self {
+impl WriteSkewWorkload {
+    pub fn new(keys: KeySpace) -> Self {
         Self {
+            keys,
             state: Mutex::new(WriteSkewState {
                 pairs: Rotation::new(ACTIVE_PAIRS, REQUESTS_PER_PAIR),
                 next_value: 0,
@@ -53,7 +55,9 @@ impl Workload for WriteSkewWorkload {
         request: &'a WorkloadRequest,
         _: WorkloadReadLevel,
     ) -> BoxFuture<'a, RequestOutcome> {
-        Box::pin(async move { RequestOutcome::of(request, perform(client, request).await) })
+        Box::pin(
+            async move { RequestOutcome::of(request, perform(client, &self.keys, request).await) },
+        )
     }
 
     fn final_reads(&self) -> Vec<WorkloadRequest> {
@@ -64,7 +68,7 @@ impl Workload for WriteSkewWorkload {
     }
 
     fn hot_key(&self) -> String {
-        bucket_key(&key(self.state.lock().pairs.hot(), false))
+        self.keys.key(&key(self.state.lock().pairs.hot(), false))
     }
 }
 
@@ -81,6 +85,7 @@ fn read_both(pair: u32, second_first: bool) -> Vec<MicroOp> {
 
 async fn perform(
     client: &Client,
+    keys: &KeySpace,
     request: &WorkloadRequest,
 ) -> Result<(OpValue, Option<u64>), Error> {
     let OpValue::Txn(steps) = &request.value else {
@@ -94,7 +99,7 @@ async fn perform(
         for step in steps {
             match step {
                 MicroOp::Read { key, .. } => {
-                    let current = txn.get(bucket_key(key)).await?;
+                    let current = txn.get(keys.key(key)).await?;
                     let value = current.map(|record| number(&record.value)).transpose()?;
                     seen.push(MicroOp::Read {
                         key: key.clone(),
@@ -102,7 +107,7 @@ async fn perform(
                     });
                 }
                 MicroOp::Write { key, value } => {
-                    txn.put(bucket_key(key), value.to_string())?;
+                    txn.put(keys.key(key), value.to_string())?;
                     seen.push(step.clone());
                 }
                 MicroOp::Append { .. } | MicroOp::Add { .. } | MicroOp::Delete { .. } => {

@@ -34,7 +34,7 @@ pub use index::{
 pub use long_fork::LongForkChecker;
 pub use monotonic::MonotonicChecker;
 pub use register::{RegisterChecker, expires};
-pub use result::{Anomaly, CheckResult, Validity};
+pub use result::{Anomaly, CheckResult, Culprit, CycleLink, Validity};
 pub use saga::SagaChecker;
 pub use set::SetChecker;
 pub use temporal::TemporalChecker;

@@ -25,7 +25,7 @@ pub enum Validity {
 }
 
 /// Behavior that a correct store never shows.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Anomaly {
     /// The name, such as `G-single-realtime`.
     pub name: String,
@@ -33,6 +33,49 @@ pub struct Anomaly {
     pub explanation: String,
     /// The indexes of the history entries that prove the anomaly.
     pub ops: Vec<u64>,
+    /// The operation whose result is impossible, if the checker can name it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub culprit: Option<Culprit>,
+    /// If the anomaly is a cycle, its transactions in order. The last one must come before the first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cycle: Vec<CycleLink>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Culprit {
+    /// The index of the operation's invocation.
+    pub op: u64,
+    /// A short sentence.
+    pub why: String,
+}
+
+/// A transaction in a cycle, and why it must come before the next one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CycleLink {
+    /// The index of the transaction's invocation.
+    pub op: u64,
+    /// `ww`, `wr`, `rw` or `real time`.
+    pub dependency: String,
+    pub why: String,
+}
+
+/// The proof of an anomaly. Each field becomes the field of [`Anomaly`] with the same name.
+#[derive(Default)]
+pub(crate) struct Evidence {
+    pub ops: Vec<u64>,
+    pub explanation: String,
+    pub culprit: Option<Culprit>,
+    pub cycle: Vec<CycleLink>,
+}
+
+impl From<(Vec<u64>, String)> for Evidence {
+    fn from((ops, explanation): (Vec<u64>, String)) -> Self {
+        Self {
+            ops,
+            explanation,
+            ..Self::default()
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,36 +120,46 @@ impl Findings {
         }
     }
 
-    /// Adds an anomaly. `explain` returns the indexes of the history entries that prove it, and the
+    /// Adds an anomaly. `explain` returns its [`Evidence`], or only the indexes of the history entries and the
     /// explanation. After [`MAX_EXPLAINED`] anomalies with the same name, `explain` is no longer called.
-    pub(crate) fn anomaly(
+    pub(crate) fn anomaly<E: Into<Evidence>>(
         &mut self,
         name: &'static str,
-        explain: impl FnOnce() -> (Vec<u64>, String),
+        explain: impl FnOnce() -> E,
     ) {
         assert!(
             self.names.contains(&name),
             "{name} is not in the list of this checker's anomalies"
         );
-        self.push(name, explain);
+        self.push(name, || explain().into());
     }
 
     /// Adds the anomaly that two checkers have opposite verdicts. No history causes it while both are correct.
     pub(crate) fn disagreement(&mut self, explanation: String) {
-        self.push("checkers-disagree", || (Vec::new(), explanation));
+        self.push("checkers-disagree", || Evidence {
+            explanation,
+            ..Evidence::default()
+        });
     }
 
-    fn push(&mut self, name: &str, explain: impl FnOnce() -> (Vec<u64>, String)) {
+    fn push(&mut self, name: &str, explain: impl FnOnce() -> Evidence) {
         let count = self.stats.entry(format!("anomaly {name}")).or_insert(0);
         *count += 1;
         if *count <= MAX_EXPLAINED {
-            let (mut ops, explanation) = explain();
+            let Evidence {
+                mut ops,
+                explanation,
+                culprit,
+                cycle,
+            } = explain();
             ops.sort_unstable();
             ops.dedup();
             self.anomalies.push(Anomaly {
                 name: name.to_owned(),
                 explanation,
                 ops,
+                culprit,
+                cycle,
             });
         }
     }

@@ -339,7 +339,7 @@ pub struct Op {
     /// The commit or snapshot timestamp that the store returned. For index queries, the watermark of the
     /// result.
     pub timestamp: Option<u64>,
-    /// The node that the client contacts first.
+    /// In an invocation, the node that the client contacts first. In a completion, the nodes that have answered, if known.
     pub node: Option<String>,
     /// The maximum staleness of a read, in milliseconds. The read may return a value that became outdated at
     /// most this long before the read was invoked.

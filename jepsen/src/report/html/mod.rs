@@ -1,6 +1,8 @@
 //! `report.html`: a self-contained page that supports light and dark mode.
 
 mod anomalies;
+mod cycle;
+mod operations;
 mod plots;
 mod scale;
 mod text;
@@ -11,6 +13,7 @@ use std::fmt::Write;
 use super::{CrashReport, RunResults};
 use crate::check::Validity;
 use crate::history::History;
+pub use anomalies::anomaly_image;
 use scale::Scale;
 use text::{escaped, seconds};
 

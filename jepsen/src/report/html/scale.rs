@@ -100,7 +100,7 @@ impl Scale {
             let x = self.x(fault.begin_ns);
             let end = self.x(fault.end_ns);
             // Leave room for the name of the fault. A letter is at most seven pixels wide.
-            let needed = end.max(x + 7.0 * fault.nemesis.name().len() as f64);
+            let needed = end.max(x + 7.0 * fault.label().len() as f64);
             let row = rows.iter().position(|free| *free <= x).unwrap_or_else(|| {
                 rows.push(0.0);
                 rows.len() - 1
@@ -115,7 +115,7 @@ impl Scale {
                     y + 11.0,
                     (end - x).max(1.0),
                     y + 9.0,
-                    fault.nemesis
+                    escaped(fault.label())
                 ),
             );
         }

@@ -2,9 +2,10 @@
 
 use super::*;
 use crate::check::Anomaly;
-use crate::history::{Function, Op, OpValue};
+use crate::history::{Function, Op, OpValue, jsonl};
 use crate::nemesis::{InjectedFault, Nemesis};
 use crate::report::results::tests::sample;
+use crate::workload::WorkloadKind;
 
 /// Returns a write, a stale read, and a write with an unknown outcome.
 fn history() -> History {
@@ -19,7 +20,10 @@ fn history() -> History {
         write.clone(),
         write.ok(OpValue::Int(1)),
         read.clone(),
-        read.ok(OpValue::Nil),
+        Op {
+            node: Some("node 3".into()),
+            ..read.ok(OpValue::Nil)
+        },
         lost.clone(),
         lost.info("late"),
     ];
@@ -38,6 +42,7 @@ fn invalid() -> RunResults {
         name: "stale-read".into(),
         explanation: "the read began & missed it".into(),
         ops: vec![0, 1, 2, 3],
+        ..Anomaly::default()
     });
     results.faults.push(InjectedFault {
         nemesis: Nemesis::Kill,
@@ -72,6 +77,36 @@ fn anomalies_are_shown_with_their_operations_and_the_page_is_self_contained() {
     }
     // Only the operations that prove the anomaly are marked in the timeline.
     assert_eq!(page.matches(" mark\"").count(), 2);
+}
+
+/// Checks a handwritten history, and returns the picture of its anomaly.
+fn image_of(workload: WorkloadKind, history: &History) -> String {
+    let mut results = sample();
+    results.verdict = crate::run::check(workload, history).unwrap();
+    anomaly_image(&results, history).expect("an anomaly with operations")
+}
+
+#[test]
+fn the_stale_read_is_marked_with_its_node() {
+    let image = image_of(WorkloadKind::Register, &history());
+    let (before, marked) = image.split_once("class=\"frame\"").unwrap();
+    assert!(before.contains("write &lt;r&gt; 1"), "{image}");
+    for words in [
+        "read &lt;r&gt; nil",
+        "the register held 1",
+        "Answered by node 3.",
+    ] {
+        assert!(marked.contains(words), "{words:?} is not in {marked}");
+    }
+}
+
+#[test]
+fn a_cycle_is_a_graph_with_a_reason_for_each_edge() {
+    let file = std::fs::read("tests/histories/append/refuse-G1c.jsonl").unwrap();
+    let image = image_of(WorkloadKind::Append, &jsonl::read(&file[..]).unwrap());
+    for element in ["class=\"box\"", "class=\"edge\"", ">wr: "] {
+        assert_eq!(image.matches(element).count(), 2, "{element} in {image}");
+    }
 }
 
 #[test]

@@ -20,6 +20,24 @@ pub(super) fn escaped(text: &str) -> String {
     escaped_text
 }
 
+pub(super) fn shortened(text: &str, max_chars: usize) -> String {
+    match text.char_indices().nth(max_chars) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    }
+}
+
+/// Adds a line of text to an SVG image. `y` is its baseline.
+pub(super) fn label(svg: &mut String, class: &str, x: f64, y: f64, text: &str) {
+    super::put(
+        svg,
+        format_args!(
+            "<text class=\"{class}\" x=\"{x}\" y=\"{y}\">{}</text>",
+            escaped(text)
+        ),
+    );
+}
+
 /// Converts a time from nanoseconds to seconds, with three decimal places.
 pub(super) fn seconds(ns: u64) -> String {
     format!("{:.3}", ns as f64 / 1e9)
@@ -40,10 +58,7 @@ pub(super) fn describe(call: &ClientCall<'_>) -> String {
         Some(response) => shown(response),
         None => format!("{} ({})", shown(call.argument()), call.outcome().name()),
     };
-    let value = match value.char_indices().nth(VALUE_CHARS) {
-        Some((end, _)) => format!("{}…", &value[..end]),
-        None => value,
-    };
+    let value = shortened(&value, VALUE_CHARS);
     let key = if call.key().is_empty() {
         String::new()
     } else {

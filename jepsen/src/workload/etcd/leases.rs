@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use kvorum::Error;
 use kvorum_etcd::pb::compare::TargetUnion;
 use kvorum_etcd::pb::lease_client::LeaseClient;
@@ -14,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::connection::{EtcdNodes, equals, put, revision};
 use crate::history::OpValue;
-use crate::workload::{RequestOutcome, bucket_key};
+use crate::workload::RequestOutcome;
 
 const TTL_S: i64 = 2;
 /// The pause before and after the renewal. Together, both are longer than the time to live.
@@ -39,7 +38,7 @@ async fn grant(nodes: &EtcdNodes) -> Result<i64, Error> {
 pub async fn lease(nodes: &EtcdNodes) -> Result<RequestOutcome, Error> {
     let mut renewed_at = Instant::now();
     let id = grant(nodes).await?;
-    let keys = ["a", "b"].map(|name| bucket_key(&format!("{name}{id}")));
+    let keys = ["a", "b"].map(|name| nodes.keys.key(&format!("{name}{id}")));
     nodes
         .write_if(Vec::new(), keys.iter().map(|key| put(key, 0, id)).collect())
         .await?;
@@ -86,11 +85,11 @@ pub fn with_clock_gain(result: &OpValue, gain: Duration) -> RequestOutcome {
 
 /// Succeeds when no key has a lease any more.
 pub async fn wait_until_expired(nodes: &EtcdNodes) -> Result<RequestOutcome, Error> {
-    let zero = Bytes::from_static(&[0]);
+    let [key, range_end] = nodes.all_keys();
     let all = nodes
         .range(RangeRequest {
-            key: zero.clone(),
-            range_end: zero,
+            key,
+            range_end,
             ..Default::default()
         })
         .await?;
@@ -122,7 +121,7 @@ pub async fn lock(nodes: &EtcdNodes) -> Result<RequestOutcome, Error> {
 
 async fn hold_lock(nodes: &EtcdNodes, lease: i64) -> Result<RequestOutcome, Error> {
     let request = pb::LockRequest {
-        name: bucket_key("lock").into(),
+        name: nodes.keys.key("lock").into(),
         lease,
     };
     let locked = nodes
@@ -133,7 +132,7 @@ async fn hold_lock(nodes: &EtcdNodes, lease: i64) -> Result<RequestOutcome, Erro
         .await?
         .ok_or_else(|| Error::unavailable("the lease has expired"))?;
     let token = own.create_revision;
-    let counter = bucket_key("counter");
+    let counter = nodes.keys.key("counter");
     let read = nodes.get_number(&counter).await?.unwrap_or_default();
     if rand::random_bool(HOLDER_PAUSE_CHANCE) {
         sleep(HOLDER_PAUSE).await;

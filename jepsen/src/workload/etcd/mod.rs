@@ -17,9 +17,10 @@ use rand::rngs::SmallRng;
 use tokio::sync::{Mutex, Semaphore};
 
 use super::register::RegisterWorkload;
-use super::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
+use super::{KeySpace, RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest, split_keys};
 use crate::history::{Function, OpValue};
 use crate::hosts::{HarnessError, TestCluster};
+pub use connection::EtcdOptions;
 use connection::{EtcdNodes, equals, put};
 use ranges::{ITEMS, ItemKeys};
 use watches::ResumingWatcher;
@@ -35,7 +36,10 @@ fn watcher_arguments() -> [OpValue; 4] {
 }
 
 pub struct EtcdWorkload {
+    keys: KeySpace,
     registers: RegisterWorkload,
+    /// Whether the workload has no ranges, watches, leases and locks.
+    has_only_registers: bool,
     nodes: OnceLock<(EtcdNodes, ItemKeys)>,
     watchers: [(OpValue, Mutex<ResumingWatcher>); 4],
     /// Requests for locks and leases take seconds. These limits leave enough clients for the registers.
@@ -43,24 +47,78 @@ pub struct EtcdWorkload {
     lease_permits: Semaphore,
 }
 
-impl Default for EtcdWorkload {
-    fn default() -> Self {
+impl EtcdWorkload {
+    pub fn new(keys: KeySpace) -> Self {
         Self {
-            registers: RegisterWorkload::default(),
+            registers: RegisterWorkload::new(keys.clone()),
+            keys,
+            has_only_registers: false,
             nodes: OnceLock::new(),
             watchers: watcher_arguments().map(|argument| (argument, Mutex::default())),
             lock_permits: Semaphore::new(3),
             lease_permits: Semaphore::new(2),
         }
     }
-}
 
-impl EtcdWorkload {
-    async fn execute(&self, request: &WorkloadRequest) -> Result<RequestOutcome, Error> {
-        let (nodes, items) = self
-            .nodes
+    /// Returns the workload `register`, through etcd's API.
+    pub fn registers(keys: KeySpace) -> Self {
+        Self {
+            has_only_registers: true,
+            ..Self::new(keys)
+        }
+    }
+
+    /// Prepares the connections to a cluster that the run has not started.
+    pub fn connect_to(&self, options: EtcdOptions, deadline: Duration) -> Result<(), Error> {
+        self.connect_with(options, deadline, &split_keys(2))
+    }
+
+    fn connect_with(
+        &self,
+        options: EtcdOptions,
+        deadline: Duration,
+        split_keys: &[String],
+    ) -> Result<(), Error> {
+        let nodes = EtcdNodes::new(options, self.keys.clone(), deadline)?;
+        self.nodes
+            .get_or_init(|| (nodes, ItemKeys::new(split_keys)));
+        Ok(())
+    }
+
+    fn connected(&self) -> Result<&(EtcdNodes, ItemKeys), Error> {
+        self.nodes
             .get()
-            .ok_or_else(|| Error::invalid("the workload is not connected"))?;
+            .ok_or_else(|| Error::invalid("the workload is not connected"))
+    }
+
+    /// Writes the key `claim` if there is no key under the prefix. Returns whether it was written.
+    pub async fn claim(&self, claim: &str) -> Result<bool, Error> {
+        let (nodes, _) = self.connected()?;
+        let Some(revision) = nodes.claim(claim).await? else {
+            return Ok(false);
+        };
+        for (_, watcher) in &self.watchers {
+            watcher.lock().await.start_at(revision);
+        }
+        Ok(true)
+    }
+
+    /// Deletes all keys under the prefix.
+    pub async fn delete_all(&self) -> Result<(), Error> {
+        let (nodes, _) = self.connected()?;
+        nodes.delete_all().await
+    }
+
+    /// Like [`Workload::perform`], which needs a client for kvorum's API.
+    pub async fn perform_request(&self, request: &WorkloadRequest) -> RequestOutcome {
+        match self.execute(request).await {
+            Ok(outcome) => outcome,
+            Err(error) => RequestOutcome::of_error(request, &error),
+        }
+    }
+
+    async fn execute(&self, request: &WorkloadRequest) -> Result<RequestOutcome, Error> {
+        let (nodes, items) = self.connected()?;
         let skipped = || Error::unavailable("skipped, because enough clients are doing this");
         match request.f {
             Function::Consume => {
@@ -70,7 +128,7 @@ impl EtcdWorkload {
                     .filter(|(argument, _)| *argument == request.value)
                     .find_map(|(_, watcher)| watcher.try_lock().ok());
                 free.ok_or_else(skipped)?
-                    .consume(nodes, items.bounds(&request.value))
+                    .consume(nodes, items.bounds(nodes, &request.value))
                     .await
             }
             Function::Fill | Function::Delete | Function::Count => {
@@ -87,7 +145,7 @@ impl EtcdWorkload {
             Function::List => leases::wait_until_expired(nodes).await,
             _ => {
                 let key = request.key.as_deref().unwrap_or_default();
-                let outcome = register(nodes, &bucket_key(key), &request.value).await?;
+                let outcome = register(nodes, &self.keys.key(key), &request.value).await?;
                 self.registers.note(key, &outcome);
                 Ok(outcome)
             }
@@ -140,16 +198,17 @@ impl Workload for EtcdWorkload {
         deadline: Duration,
         _: u64,
     ) -> Result<(), HarnessError> {
-        self.nodes.get_or_init(|| {
-            (
-                EtcdNodes::new(&cluster.etcd_addresses(), deadline),
-                ItemKeys::new(cluster.split_keys()),
-            )
-        });
-        Ok(())
+        let options = EtcdOptions {
+            addresses: cluster.etcd_addresses(),
+            ..EtcdOptions::default()
+        };
+        Ok(self.connect_with(options, deadline, cluster.split_keys())?)
     }
 
     fn next(&self, rng: &mut SmallRng) -> WorkloadRequest {
+        if self.has_only_registers {
+            return self.registers.next(rng);
+        }
         match rng.random_range(0..100) {
             0..12 => {
                 let (argument, _) = &self.watchers[rng.random_range(0..self.watchers.len())];
@@ -170,14 +229,13 @@ impl Workload for EtcdWorkload {
         request: &'a WorkloadRequest,
         _: WorkloadReadLevel,
     ) -> BoxFuture<'a, RequestOutcome> {
-        Box::pin(async {
-            self.execute(request)
-                .await
-                .unwrap_or_else(|error| RequestOutcome::of_error(request, &error))
-        })
+        Box::pin(self.perform_request(request))
     }
 
     fn final_reads(&self) -> Vec<WorkloadRequest> {
+        if self.has_only_registers {
+            return self.registers.final_reads();
+        }
         let watches = watcher_arguments().map(|argument| (Function::Consume, argument));
         [
             (Function::Count, ranges::argument(0..ITEMS)),

@@ -11,7 +11,7 @@ use rand::rngs::SmallRng;
 
 use super::connection::{EtcdNodes, put, revision};
 use crate::history::{Function, OpValue};
-use crate::workload::{RequestOutcome, WorkloadRequest};
+use crate::workload::{KeySpace, RequestOutcome, WorkloadRequest};
 
 pub const ITEMS: i64 = 512;
 /// etcd's limit for the operations in a transaction.
@@ -65,21 +65,21 @@ impl ItemKeys {
     }
 
     /// Other keys have a slash after their bucket, so none of them is between two items.
-    fn key(&self, item: i64) -> String {
+    fn key(&self, keys: &KeySpace, item: i64) -> String {
         let (bucket, mark) = if item < ITEMS / 2 {
             (self.bucket - 1, '~')
         } else {
             (self.bucket, '-')
         };
-        format!("{bucket:02x}{mark}/i{item:03}")
+        keys.key_in(&format!("{bucket:02x}{mark}"), &format!("i{item:03}"))
     }
 
     /// Returns `key` and `range_end` for the argument of a request. Without an argument, they cover all keys.
-    pub fn bounds(&self, argument: &OpValue) -> [Bytes; 2] {
-        ["from", "to"].map(|name| match argument {
-            OpValue::Nil => Bytes::from_static(&[0]),
-            _ => self.key(argument.field(name)).into(),
-        })
+    pub fn bounds(&self, nodes: &EtcdNodes, argument: &OpValue) -> [Bytes; 2] {
+        if *argument == OpValue::Nil {
+            return nodes.all_keys();
+        }
+        ["from", "to"].map(|name| self.key(&nodes.keys, argument.field(name)).into())
     }
 
     pub async fn perform(
@@ -87,13 +87,13 @@ impl ItemKeys {
         nodes: &EtcdNodes,
         request: &WorkloadRequest,
     ) -> Result<RequestOutcome, Error> {
-        let [key, range_end] = self.bounds(&request.value);
+        let [key, range_end] = self.bounds(nodes, &request.value);
         let (keys, at) = match request.f {
             Function::Fill => {
                 let [from, to, value] =
                     ["from", "to", "value"].map(|name| request.value.field(name));
                 let puts = (from..to)
-                    .map(|item| put(&self.key(item), value, 0))
+                    .map(|item| put(&self.key(&nodes.keys, item), value, 0))
                     .collect();
                 (
                     to - from,

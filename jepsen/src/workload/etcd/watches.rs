@@ -10,8 +10,8 @@ use tonic::Streaming;
 
 use super::connection::{EtcdNodes, revision};
 use crate::history::{OpValue, RecordedChange, RecordedEvent};
-use crate::workload::RequestOutcome;
 use crate::workload::outcome::number;
+use crate::workload::{KeySpace, RequestOutcome};
 
 const RESUME_CHANCE: f64 = 0.1;
 
@@ -34,7 +34,11 @@ fn send(requests: &UnboundedSender<WatchRequest>, request: RequestUnion) {
 }
 
 /// Adds the events of one response. If a revision is split over two responses, the checker reports it as reordered.
-fn record(response: &WatchResponse, events: &mut Vec<RecordedEvent>) -> Result<(), Error> {
+fn record(
+    keys: &KeySpace,
+    response: &WatchResponse,
+    events: &mut Vec<RecordedEvent>,
+) -> Result<(), Error> {
     let kvs: Vec<_> = response
         .events
         .iter()
@@ -44,9 +48,8 @@ fn record(response: &WatchResponse, events: &mut Vec<RecordedEvent>) -> Result<(
         let mut changes = Vec::new();
         for kv in kvs {
             let key = String::from_utf8_lossy(&kv.key);
-            if let Some((_, key)) = key
-                .split_once('/')
-                .filter(|(_, key)| key.starts_with(['r', 'i']))
+            if let Some(key) = keys.name(&key)
+                && key.starts_with(['r', 'i'])
             {
                 // A deleted key has the version 0.
                 let value = (kv.version > 0).then(|| number(&kv.value)).transpose()?;
@@ -73,6 +76,11 @@ fn record(response: &WatchResponse, events: &mut Vec<RecordedEvent>) -> Result<(
 }
 
 impl ResumingWatcher {
+    /// Skips the cluster's history before `revision`, when the run's keys didn't exist yet.
+    pub fn start_at(&mut self, revision: i64) {
+        self.oldest = revision;
+    }
+
     /// Requests a progress notification. Returns the previous position as a `Progress` event, the events and periodic
     /// notifications since then, and the requested notification, unless an error occurred before it.
     pub async fn consume(
@@ -108,7 +116,7 @@ impl ResumingWatcher {
                     "the watch was cancelled: {response:?}"
                 )));
             }
-            record(&response, &mut events)?;
+            record(&nodes.keys, &response, &mut events)?;
             if response.watch_id == -1 {
                 self.after = revision(response.header);
                 self.call = Some((requests, responses));

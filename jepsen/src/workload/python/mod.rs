@@ -8,6 +8,7 @@ use kvorum::Client;
 use rand::rngs::SmallRng;
 use serde_json::json;
 
+use super::KeySpace;
 use super::append::{AppendWorkload, stored};
 use super::sdk::{self, SdkProgram};
 use super::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest};
@@ -22,7 +23,7 @@ pub struct PythonWorkload {
 impl Default for PythonWorkload {
     fn default() -> Self {
         Self {
-            lists: AppendWorkload::new(false),
+            lists: AppendWorkload::new(KeySpace::default(), false),
             program: OnceLock::new(),
         }
     }
@@ -105,7 +106,7 @@ fn encode(step: &MicroOp) -> serde_json::Value {
     } else {
         None
     };
-    json!([stored(step.key()), appended])
+    json!([stored(&KeySpace::default(), step.key()), appended])
 }
 
 fn completed(step: &MicroOp, list: Vec<i64>) -> MicroOp {

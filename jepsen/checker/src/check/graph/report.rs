@@ -1,7 +1,7 @@
 //! Reporting of cycles, with an explanation of each dependency.
 
 use super::{CYCLES, CycleEdge, DependencyKind, Graph, find_cycles};
-use crate::check::result::Findings;
+use crate::check::result::{CycleLink, Evidence, Findings};
 use crate::check::show;
 use crate::history::ClientCall;
 
@@ -68,13 +68,12 @@ pub(crate) fn report<'h, C: Fn(u32) -> &'h ClientCall<'h>>(
     }
 }
 
-/// Returns the indexes of a cycle's history entries, and an explanation in which the transactions are named
-/// T1, T2 and so on.
+/// Explains a cycle. Its transactions are named T1, T2 and so on.
 fn explain<'h, C: Fn(u32) -> &'h ClientCall<'h>>(
     cycle: &[CycleEdge],
     nodes: &GraphNodes<'_, '_, C>,
     describe: &impl Fn(&CycleStep<'_>) -> String,
-) -> (Vec<u64>, String) {
+) -> Evidence {
     let name = |node: u32| {
         let index = cycle
             .iter()
@@ -89,6 +88,7 @@ fn explain<'h, C: Fn(u32) -> &'h ClientCall<'h>>(
         lines.push(format!("{} = {}", name(hop.from), show::call(call)));
         ops.extend(call.indexes());
     }
+    let mut links = Vec::new();
     for hop in cycle {
         let a = &name(hop.from);
         let b = &name(hop.to);
@@ -113,7 +113,23 @@ fn explain<'h, C: Fn(u32) -> &'h ClientCall<'h>>(
             }
         };
         lines.push(format!("{a} must come before {b}: {why}."));
+        let dependency = match hop.class {
+            DependencyKind::Ww => "ww",
+            DependencyKind::Wr => "wr",
+            DependencyKind::Rw => "rw",
+            DependencyKind::Realtime => "real time",
+        };
+        links.push(CycleLink {
+            op: (nodes.call)(hop.from).invoke.index,
+            dependency: dependency.to_owned(),
+            why,
+        });
     }
     lines.push("Therefore T1 must come before itself.".to_owned());
-    (ops, lines.join("\n"))
+    Evidence {
+        ops,
+        explanation: lines.join("\n"),
+        culprit: None,
+        cycle: links,
+    }
 }

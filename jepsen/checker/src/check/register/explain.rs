@@ -3,18 +3,19 @@
 use super::model::{RegisterAction, RegisterModel, RegisterOp, ValueId};
 use super::search::DeadEnd;
 use super::show;
+use crate::check::result::{Culprit, Evidence};
 use crate::history::ClientCall;
 
 /// The maximum number of concurrent operations that an explanation shows.
 const OPEN_SHOWN: usize = 8;
 
-/// Explains why a key is not linearizable. Returns the indexes of the relevant history entries, and the text.
+/// Explains why a key is not linearizable.
 pub(super) fn stuck(
     key: &str,
     calls: &[ClientCall<'_>],
     register: &RegisterModel,
     stuck: &DeadEnd,
-) -> (Vec<u64>, String) {
+) -> Evidence {
     let call = |position: &usize| &calls[register.steps[*position].call];
     let certain = register
         .steps
@@ -32,7 +33,10 @@ pub(super) fn stuck(
             .map(|position| format!("  {}", show::call(call(position)))),
     );
     let Some(blocked) = stuck.blocked else {
-        return (Vec::new(), lines.join("\n"));
+        return Evidence {
+            explanation: lines.join("\n"),
+            ..Evidence::default()
+        };
     };
     lines.push(format!(
         "Then the register holds {}. This operation cannot take effect before it completes:",
@@ -60,12 +64,20 @@ pub(super) fn stuck(
         .chain([&blocked])
         .flat_map(|position| call(position).indexes())
         .collect();
+    let mut why = format!(
+        "Before it completed, the register held {}.",
+        value(register, stuck.state)
+    );
     if let Some((first, second)) = overwritten(register, &register.steps[blocked]) {
         lines.push(format!(
             "The value was overwritten before the operation started:\n  {}\n  {}",
             show::call(&calls[first.call]),
             show::call(&calls[second.call])
         ));
+        why = format!(
+            "Its value is from #{}, which #{} had overwritten before it began.",
+            calls[first.call].invoke.index, calls[second.call].invoke.index
+        );
         ops.extend(
             calls[first.call]
                 .indexes()
@@ -73,7 +85,15 @@ pub(super) fn stuck(
                 .chain(calls[second.call].indexes()),
         );
     }
-    (ops, lines.join("\n"))
+    Evidence {
+        ops,
+        explanation: lines.join("\n"),
+        culprit: Some(Culprit {
+            op: call(&blocked).invoke.index,
+            why,
+        }),
+        cycle: Vec::new(),
+    }
 }
 
 fn value(register: &RegisterModel, id: ValueId) -> String {

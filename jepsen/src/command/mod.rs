@@ -1,6 +1,7 @@
 //! The `kvorum-jepsen` command line.
 
-use std::future::Future;
+mod existing;
+
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime};
@@ -9,13 +10,16 @@ use anstream::{eprintln, println};
 use clap::{Parser, ValueEnum};
 use comfy_table::{Table, presets};
 use kvorum_jepsen::check::Validity;
-use kvorum_jepsen::hosts::{self, Capabilities, HarnessError, Result};
+use kvorum_jepsen::hosts::{self, Capabilities, HarnessError, IoContext, Result};
 use kvorum_jepsen::nemesis::{self, Nemesis};
 use kvorum_jepsen::report::{Parameters, RunResults};
 use kvorum_jepsen::run::bugs::{ATTEMPTS, BUG_CASES, BugCase, CONTROLS, NO_BUG};
 use kvorum_jepsen::run::{self, RunProgress, TestRun};
 use kvorum_jepsen::workload::{WorkloadKind, WorkloadReadLevel};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::sync::CancellationToken;
+
+use existing::ExistingArgs;
 
 /// Test the correctness of kvorum under faults
 ///
@@ -101,9 +105,14 @@ struct Args {
     /// Output format
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     output: ResultFormat,
+    #[command(flatten)]
+    existing: ExistingArgs,
 }
 
 const EXAMPLES: &str = "Examples:
+  kvorum-jepsen --endpoints 127.0.0.1:7400 --seconds 20
+  kvorum-jepsen --endpoints db1:7400,db2:7400 --tls-ca ca.crt --user tester --faults faults.toml --all
+  kvorum-jepsen --endpoints etcd1:2379,etcd2:2379,etcd3:2379 --etcd
   kvorum-jepsen --list
   kvorum-jepsen --workload register --nemesis kill --seconds 20
   kvorum-jepsen --workload append --nemesis partition,kill --nodes 5 --seed 7 --out run-7
@@ -117,6 +126,9 @@ The results include report.html (open this first), results.json, the log of each
 the history as history.edn and history.jsonl. Elle can read history.edn, and Knossos registers.edn.
 
 Exit code: 0 valid, 1 invalid, 2 unknown (the run failed, or the history proves too little).";
+
+/// How long a run may take to remove its nodes after a signal.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The environment variable that selects an injected bug.
 const BUG_VARIABLE: &str = "KVORUM_BUG";
@@ -139,7 +151,7 @@ pub fn main() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return failed(&format!("cannot start the async runtime: {error}")),
     };
-    let done = runtime.block_on(until_signal(dispatch(&args)));
+    let done = runtime.block_on(until_signal(&args));
     // If a run was interrupted, this drops the tasks of the run. Dropping them removes the processes,
     // networks and mounts of the run.
     runtime.shutdown_timeout(Duration::from_secs(30));
@@ -154,22 +166,98 @@ fn failed(why: &str) -> ExitCode {
     ExitCode::from(2)
 }
 
-/// Returns the result of `work`. If the process receives a signal first, returns the exit code for this
-/// signal.
-async fn until_signal(work: impl Future<Output = Result<u8>>) -> Result<u8> {
-    let signals = |kind| {
-        signal(kind).map_err(|source| HarnessError::Io {
-            what: "watch for signals".into(),
-            source,
-        })
-    };
+/// Runs the command until it ends, or until a signal arrives.
+async fn until_signal(args: &Args) -> Result<u8> {
+    let signals = |kind| signal(kind).context(|| "watch for signals".into());
     let mut terminate = signals(SignalKind::terminate())?;
     let mut interrupt = signals(SignalKind::interrupt())?;
-    tokio::select! {
-        done = work => done,
-        _ = terminate.recv() => Ok(143),
-        _ = interrupt.recv() => Ok(130),
+    let signalled = async move {
+        tokio::select! {
+            _ = terminate.recv() => 143,
+            _ = interrupt.recv() => 130,
+        }
+    };
+
+    if args.existing.is_selected() {
+        // The run must undo its fault and delete its keys, so it is not dropped, even if the terminal is closed.
+        let mut hangup = signals(SignalKind::hangup())?;
+        let stop = CancellationToken::new();
+        let stopper = stop.clone();
+        tokio::spawn(async move {
+            tokio::select! {
+                _ = signalled => {}
+                _ = hangup.recv() => {}
+            }
+            stopper.cancel();
+            eprintln!("interrupted: undoing the active fault, and deleting the keys of the run");
+        });
+        return test_existing(args, &stop).await;
     }
+
+    // A separate task receives the signal even while the run blocks its thread in a system call.
+    let signalled = tokio::spawn(async move {
+        let code = signalled.await;
+        std::thread::spawn(move || {
+            std::thread::sleep(EXIT_TIMEOUT);
+            eprintln!("error: the cleanup hangs; the next run removes what is left");
+            std::process::exit(code.into());
+        });
+        code
+    });
+    tokio::select! {
+        done = dispatch(args) => done,
+        Ok(code) = signalled => Ok(code),
+    }
+}
+
+/// Runs one workload, or all that are possible, on an existing cluster.
+async fn test_existing(args: &Args, stop: &CancellationToken) -> Result<u8> {
+    let mut workloads = args.existing.workloads();
+    if args.all {
+        workloads.retain(|workload| supports(*workload, args.read_level));
+    } else {
+        workloads = vec![args.workload.unwrap_or(workloads[0])];
+        check_read_level(workloads[0], args.read_level)?;
+    }
+    let home = directory(args, if args.all { "all" } else { workloads[0].name() })?;
+    let seed = args.seed.unwrap_or_else(seed_of_now);
+
+    let mut done = Vec::new();
+    for (workload, more) in workloads.into_iter().zip(0..) {
+        let directory = if args.all {
+            home.join(workload.name())
+        } else {
+            home.clone()
+        };
+        let run = args.existing.plan(
+            parameters(args, workload, seed.wrapping_add(more)),
+            directory,
+        )?;
+        let progress = RunProgress::new(workload.name());
+        let outcome = run.execute(&progress, stop).await;
+        progress.done();
+
+        let results = outcome?;
+        print(&results, &run.directory, args.output);
+        // After an anomaly or a caveat, the cluster may be damaged, or a fault may still be active.
+        let must_stop = results.valid != Validity::Valid;
+        done.push(results);
+        if must_stop {
+            break;
+        }
+    }
+    if args.all && args.output == ResultFormat::Text {
+        println!(
+            "\n{}\nseed {seed}; results are in {}",
+            table(&done),
+            home.display()
+        );
+    }
+    let codes: Vec<u8> = done
+        .iter()
+        .map(|results| run::exit_code(results.valid))
+        .collect();
+    Ok(worst(&codes))
 }
 
 async fn dispatch(args: &Args) -> Result<u8> {
@@ -200,11 +288,7 @@ async fn dispatch(args: &Args) -> Result<u8> {
             WorkloadKind::ALL.map(WorkloadKind::name).join("|")
         ))
     })?;
-    if !supports(workload, args.read_level) {
-        return Err(HarnessError::Other(format!(
-            "the workload {workload} reads at its own timestamps; use a linearizable level with --reads"
-        )));
-    }
+    check_read_level(workload, args.read_level)?;
     let run = plan(
         args,
         &capabilities,
@@ -215,6 +299,15 @@ async fn dispatch(args: &Args) -> Result<u8> {
     let results = execute(&run).await?;
     print(&results, &run.directory, args.output);
     Ok(run::exit_code(results.valid))
+}
+
+fn check_read_level(workload: WorkloadKind, level: WorkloadReadLevel) -> Result<()> {
+    if supports(workload, level) {
+        return Ok(());
+    }
+    Err(HarnessError::Other(format!(
+        "the workload {workload} reads at its own timestamps; use a linearizable level with --reads"
+    )))
 }
 
 fn supports(workload: WorkloadKind, level: WorkloadReadLevel) -> bool {
@@ -438,6 +531,27 @@ async fn execute(run: &TestRun) -> Result<RunResults> {
     outcome
 }
 
+/// Returns the parameters of a run, without its faults and its program.
+fn parameters(args: &Args, workload: WorkloadKind, seed: u64) -> Parameters {
+    Parameters {
+        workload,
+        nemeses: Vec::new(),
+        named: Vec::new(),
+        seconds: args.seconds,
+        nodes: args.nodes as usize,
+        rate: args.rate,
+        clients: args.clients as usize,
+        seed,
+        shards: args.shards,
+        deadline_ms: args.deadline,
+        read_level: args.read_level,
+        server: PathBuf::new(),
+        upgrade_from: None,
+        environment: args.environment.clone(),
+        existing: None,
+    }
+}
+
 fn plan(
     args: &Args,
     capabilities: &Capabilities,
@@ -462,24 +576,15 @@ fn plan(
     };
     let run = TestRun {
         parameters: Parameters {
-            workload,
             nemeses: nemesis::parse(names).map_err(HarnessError::Other)?,
             named: nemesis::named(names).map_err(HarnessError::Other)?,
-            seconds: args.seconds,
-            nodes: args.nodes as usize,
-            rate: args.rate,
-            clients: args.clients as usize,
-            seed,
-            shards: args.shards,
-            deadline_ms: args.deadline,
-            read_level: args.read_level,
             server: find(&args.server, "--server")?,
             upgrade_from: args
                 .upgrade_from
                 .as_deref()
                 .map(|old| find(old, "--upgrade-from"))
                 .transpose()?,
-            environment: args.environment.clone(),
+            ..parameters(args, workload, seed)
         },
         directory,
         capabilities: capabilities.clone(),
@@ -573,8 +678,13 @@ fn print(results: &RunResults, directory: &Path, output: ResultFormat) {
     }
     let parameters = &results.parameters;
     let total = results.total();
+    let nodes = if parameters.existing.is_some() {
+        "endpoints"
+    } else {
+        "nodes"
+    };
     println!(
-        "{}: {} (seed {}, {} s, {} nodes): {} operations ok, {} failed, {} unknown; {}; {}",
+        "{}: {} (seed {}, {} s, {} {nodes}): {} operations ok, {} failed, {} unknown; {}; {}",
         parameters.workload,
         label(results.valid),
         parameters.seed,
