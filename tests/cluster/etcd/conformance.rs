@@ -3,7 +3,7 @@
 //! A step is `METHOD REQUEST => EXPECTED`. Messages are in YAML, with text in place of bytes. The response must have
 //! the fields of `EXPECTED`, or the call must fail with the given code and text. `*` at the end of the text matches
 //! anything. If kvorum differs from etcd, the next line contains kvorum's result, and names the row of the table of
-//! differences in docs/guides/etcd.md.
+//! differences in docs/reference/etcd-api.md.
 //!
 //! One test also compares which fields are present in the responses of the two servers: see `presence.rs`.
 //!
@@ -37,7 +37,7 @@ use crate::security::RawCodec;
 use crate::support::TIMEOUT;
 
 const CASES: &str = include_str!("conformance.txt");
-pub const DOCUMENT: &str = include_str!("../../../docs/guides/etcd.md");
+pub const DOCUMENT: &str = include_str!("../../../docs/reference/etcd-api.md");
 
 /// The response to each successful step, by a description of the step. For `Event`, it is the event.
 pub type StepResponses = BTreeMap<String, DynamicMessage>;
@@ -356,7 +356,7 @@ pub async fn run_case(
             let row = row.split('"').nth(1).expect("the name of a difference");
             assert!(
                 DOCUMENT.contains(&format!("\n| {row} |")),
-                "docs/guides/etcd.md doesn't list the difference {row}"
+                "docs/reference/etcd-api.md doesn't list the difference {row}"
             );
             expected = if is_kvorum { own } else { expected };
         }

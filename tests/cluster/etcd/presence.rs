@@ -71,7 +71,7 @@ fn assert_documented(server: &str, own: &StepResponses, other: &StepResponses) {
     let listed: BTreeSet<&str> = rows.filter_map(|row| row.split('`').nth(1)).collect();
     assert!(
         found.keys().map(String::as_str).eq(listed.iter().copied()),
-        "only {server} sends {found:#?}, but docs/guides/etcd.md lists {listed:#?}"
+        "only {server} sends {found:#?}, but docs/reference/etcd-api.md lists {listed:#?}"
     );
 }
 

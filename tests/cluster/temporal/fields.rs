@@ -14,8 +14,8 @@ type ListedField = (&'static str, &'static str);
 const OCCASIONAL: [&str; 2] = ["poller_scaling_decision", "backlog_count_hint"];
 
 fn listed_fields() -> BTreeSet<ListedField> {
-    let guide = include_str!("../../../docs/guides/temporal.md");
-    let (_, table) = guide.split_once("\n| Set only by ").expect("the table");
+    let reference = include_str!("../../../docs/reference/temporal-api.md");
+    let (_, table) = reference.split_once("\n| Set only by ").expect("the table");
     let rows = table.lines().skip(2).take_while(|line| !line.is_empty());
     rows.flat_map(|row| {
         let cells = Vec::from_iter(row.split('|').map(str::trim));

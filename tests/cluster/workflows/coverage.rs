@@ -1,4 +1,4 @@
-//! docs/guides/temporal.md must state correctly for each call of Temporal's API whether kvorum supports it.
+//! docs/reference/temporal-api.md must state correctly for each call of Temporal's API whether kvorum supports it.
 
 use kvorum_temporal_server::{METHODS, api};
 use prost_reflect::{DescriptorPool, MethodDescriptor};
@@ -31,7 +31,7 @@ pub fn all_calls() -> Vec<(String, MethodDescriptor)> {
 
 #[test]
 fn the_documentation_lists_every_call_with_its_state() {
-    let (_, table) = include_str!("../../../docs/guides/temporal.md")
+    let (_, table) = include_str!("../../../docs/reference/temporal-api.md")
         .split_once("\n## All calls")
         .expect("the section");
     let (supported, unsupported) = table
