@@ -8,6 +8,7 @@ Each SVG file ends with a hash of its inputs, so the check needs neither Node.js
 import hashlib
 import json
 import os
+import pathlib
 import shutil
 import subprocess
 import sys
@@ -39,34 +40,43 @@ def find_browser():
     sys.exit("error: rendering diagrams needs Chromium: run scripts/setup --browser, or set CHROMIUM to its path")
 
 
-def render(source):
-    picture = source.with_suffix(".svg")
+def run_renderer(sources, directory):
+    """Writes the pictures to out-1.svg, out-2.svg and so on. They share one Markdown file, so Chromium starts once."""
+    blocks = [f"```mermaid\n{read(source)}```\n" for source in sources]
+    (directory / "in.md").write_text("\n".join(blocks), encoding="utf-8")
+
     # Chromium's sandbox doesn't work as root.
     arguments = ["--no-sandbox"] if os.geteuid() == 0 else []
+    (directory / "browser.json").write_text(json.dumps({"executablePath": find_browser(), "args": arguments}))
 
-    with tempfile.NamedTemporaryFile("w", suffix=".json") as browser:
-        json.dump({"executablePath": find_browser(), "args": arguments}, browser)
-        browser.flush()
-        command = ["npx", "--yes", RENDERER, "--quiet", "--input", source, "--output", picture]
-        command += ["--configFile", CONFIG, "--puppeteerConfigFile", browser.name]
-        # With its own background, a picture is also legible on a dark page.
-        command += ["--backgroundColor", "white"]
-        result = subprocess.run(command, env={**os.environ, "PUPPETEER_SKIP_DOWNLOAD": "1"}, check=False)
-    if result.returncode != 0:
-        sys.exit(f"error: can't render {source.relative_to(ROOT)}: see the message above")
+    command = ["npx", "--yes", RENDERER, "--quiet", "--input", "in.md", "--output", "out.md"]
+    command += ["--configFile", CONFIG, "--puppeteerConfigFile", "browser.json"]
+    # With its own background, a picture is also legible on a dark page.
+    command += ["--backgroundColor", "white"]
+    environment = {**os.environ, "PUPPETEER_SKIP_DOWNLOAD": "1"}
+    if subprocess.run(command, cwd=directory, env=environment, check=False).returncode != 0:
+        sys.exit("error: can't render the diagrams, and no picture was changed: see the message above")
 
-    svg = read(picture)
-    if "<foreignObject" in svg:
-        sys.exit(f"error: {picture.relative_to(ROOT)} contains HTML, which some viewers omit: use plain labels")
-    picture.write_text(f"{svg}\n{stamp(source)}\n", encoding="utf-8")
+
+def render(sources):
+    with tempfile.TemporaryDirectory() as name:
+        directory = pathlib.Path(name)
+        run_renderer(sources, directory)
+        for number, source in enumerate(sources, 1):
+            svg = read(directory / f"out-{number}.svg")
+            if "<foreignObject" in svg:
+                sys.exit(f"error: the picture of {source.name} has HTML, which some viewers omit: use plain labels")
+            source.with_suffix(".svg").write_text(f"{svg}\n{stamp(source)}\n", encoding="utf-8")
 
 
 def main(action):
     outdated = [source for source in sorted(DIRECTORY.glob("*.mmd")) if not is_current(source)]
+    if not outdated:
+        return
+
     if action == "render":
-        for source in outdated:
-            render(source)
-    elif outdated:
+        render(outdated)
+    else:
         pictures = [source.with_suffix(".svg").relative_to(ROOT) for source in outdated]
         sys.exit("\n".join(f"error: {picture} is out of date: run scripts/docs diagrams" for picture in pictures))
 

@@ -49,7 +49,7 @@ def metric_labels():
         for name in re.findall(r'metric: Some\("(kvorum_\w+)"\)', text):
             labels[name].add("code")
     # `set_replica` sets a list of gauges in a loop.
-    for name in re.findall(r'\("(kvorum_replica_\w+)",', read("src/programs/server/src/http/gauges.rs")):
+    for name in re.findall(r'\(\s*"(kvorum_replica_\w+)",', read("src/programs/server/src/http/gauges.rs")):
         labels[name].add("shard")
     return labels
 
