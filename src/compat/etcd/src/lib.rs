@@ -1,5 +1,5 @@
 //! etcd's v3 API, over gRPC and JSON. Each call is translated into calls of kvorum's client library, so every node
-//! serves all shards. docs/guides/etcd.md lists the differences from etcd.
+//! serves all shards. docs/reference/etcd-api.md lists the differences from etcd.
 //!
 //! ```text
 //! http -> methods -> txn, watch, lease, locks, auth, cluster -> kvorum_client::Client
