@@ -9,6 +9,9 @@
 //!                 ^ no shard truncates its history beyond the oldest active protection
 //! ```
 //!
+//! Requests can be delayed, reordered and repeated. So none of them moves a protection back, shortens it, or replaces a
+//! recorded gap with an older one.
+//!
 //! [protected timestamps]: https://www.cockroachlabs.com/docs/stable/architecture/storage-layer#protected-timestamps
 
 use std::collections::BTreeMap;
@@ -41,6 +44,11 @@ impl OwnerKind {
             return None;
         }
         Self::from_name(owner.split_once('/')?.0)
+    }
+
+    /// Returns the owner of this kind with the given name.
+    pub fn owner(self, name: &str) -> String {
+        format!("{}/{name}", self.name())
     }
 }
 
@@ -102,7 +110,8 @@ impl ProtectedTimestamps {
         &self.0
     }
 
-    /// Creates a protection, or extends an active one. A delayed request therefore never exposes any history.
+    /// Creates a protection at `ts`. An active protection keeps its timestamp, and is only extended. An inactive one is
+    /// [advanced](Self::advance).
     ///
     /// # Errors
     ///
@@ -120,17 +129,17 @@ impl ProtectedTimestamps {
                  backup/, schedule/, index/ or sink/. Nothing was changed"
             )));
         };
-        if let Some(old) = self.0.get_mut(owner)
-            && old.state(now) == ProtectionState::Active
-        {
-            old.ts = old.ts.min(ts);
-            old.expires = old.expires.max(expires);
+        if let Some(old) = self.0.get(owner) {
+            let is_active = old.state(now) == ProtectionState::Active;
+            let new_ts = if is_active { old.ts } else { ts };
+            self.advance(owner, new_ts, expires);
             return Ok(());
         }
+
         let others = self
             .0
             .keys()
-            .filter(|other| *other != owner && OwnerKind::of(other) == Some(kind));
+            .filter(|other| OwnerKind::of(other) == Some(kind));
         if others.count() >= MAX_PER_KIND {
             return Err(Error::unavailable(format!(
                 "the cluster already has {MAX_PER_KIND} protected timestamps of the kind {}, which is the limit. Nothing \
@@ -150,20 +159,26 @@ impl ProtectedTimestamps {
         Ok(())
     }
 
-    /// Renews a protection if it exists. A revoked one becomes active only if it moves forward.
+    /// Extends a protection to `expires` and moves it forward to `ts`, if it exists. A revoked one becomes active only if it
+    /// moves forward.
     pub fn advance(&mut self, owner: &str, ts: Timestamp, expires: Timestamp) {
         let Some(protection) = self.0.get_mut(owner) else {
             return;
         };
-        protection.expires = expires;
+        protection.expires = protection.expires.max(expires);
         if ts > protection.ts {
             protection.ts = ts;
             protection.is_revoked = false;
         }
     }
 
+    /// Records that the backups of a schedule omit the time between `after` and `before`, unless this gap or a later one is
+    /// already recorded.
     pub fn record_gap(&mut self, owner: &str, after: Timestamp, before: Timestamp, now: Timestamp) {
-        if let Some(protection) = self.0.get_mut(owner) {
+        let Some(protection) = self.0.get_mut(owner) else {
+            return;
+        };
+        if protection.gap.is_none_or(|known| known.before < before) {
             protection.gap = Some(RecordedGap {
                 after,
                 before,
@@ -263,10 +278,60 @@ mod tests {
         assert_eq!(all.oldest(NOW), None);
     }
 
+    /// The requests of an owner's earlier work, which ended at the timestamp 8.
+    const DELAYED_REQUESTS: [fn(&mut ProtectedTimestamps, &str); 5] = [
+        |all, owner| {
+            all.protect(owner, Timestamp(5), Timestamp(60), NOW)
+                .unwrap()
+        },
+        |all, owner| all.advance(owner, Timestamp(8), Timestamp(60)),
+        |all, owner| all.record_gap(owner, Timestamp(1), Timestamp(5), Timestamp(55)),
+        |all, owner| all.release(owner, Timestamp(8)),
+        |all, _| all.revoke(Timestamp(8)),
+    ];
+
+    #[test]
+    fn no_delayed_request_of_earlier_work_changes_a_protection() {
+        for kind in OwnerKind::ALL {
+            for is_revoked in [false, true] {
+                let owner = kind.owner("a");
+                let mut expected = protected_at_10(&owner);
+                expected.record_gap(&owner, Timestamp(8), Timestamp(10), NOW);
+                if is_revoked {
+                    expected.revoke(Timestamp(10));
+                }
+
+                // No single request changes anything, so no sequence of them does.
+                for (number, request) in DELAYED_REQUESTS.iter().enumerate() {
+                    let mut all = expected.clone();
+                    request(&mut all, &owner);
+                    assert_eq!(all, expected, "request {number}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_repeated_report_of_a_gap_does_not_prolong_its_warning() {
+        let mut all = protected_at_10("schedule/a");
+        all.record_gap("schedule/a", Timestamp(8), Timestamp(10), NOW);
+        let expected = all.clone();
+        all.record_gap("schedule/a", Timestamp(8), Timestamp(10), EXPIRY);
+        assert_eq!(all, expected);
+    }
+
+    #[test]
+    fn new_work_reactivates_a_revoked_protection() {
+        let mut all = protected_at_10("backup/a");
+        all.revoke(Timestamp(10));
+        all.protect("backup/a", Timestamp(20), EXPIRY, NOW).unwrap();
+        assert_eq!(all.oldest(NOW), Some(Timestamp(20)));
+    }
+
     #[test]
     fn every_kind_ends_with_its_expiry_or_a_revocation() {
         for kind in OwnerKind::ALL {
-            let owner = format!("{}/a", kind.name());
+            let owner = kind.owner("a");
             let mut all = protected_at_10(&owner);
             assert_eq!(all.oldest(EXPIRY), None);
             all.revoke(Timestamp(9));

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Duration, Instant, timeout_at};
 
 use crate::internal_rows::{InternalRows, local_rows};
-use kvorum_changelog::protection::ProtectedTimestamps;
+use kvorum_changelog::protection::{OwnerKind, ProtectedTimestamps};
 use kvorum_platform::reached;
 use kvorum_protocol::v1::protection_request::Action;
 use kvorum_protocol::{v1, validate};
@@ -139,7 +139,7 @@ fn apply(
 pub async fn release_sink(rows: &InternalRows, name: &str, deadline: Instant) -> Result<()> {
     validate::name("a consumer", name)?;
     let release = |all: &mut ProtectedTimestamps, now| {
-        all.release(&format!("sink/{name}"), now);
+        all.release(&OwnerKind::Sink.owner(name), now);
         Ok(())
     };
     change(rows, deadline, &release).await.map(drop)
