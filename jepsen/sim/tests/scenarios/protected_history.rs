@@ -244,6 +244,25 @@ fn the_protection_of_a_dead_schedule_is_revoked_before_any_disk_is_full() {
 }
 
 #[test]
+fn renewals_of_protections_start_no_garbage_collection() {
+    run(|| async {
+        let cluster = Scenario::start(1).await;
+        let client = cluster.client().await;
+        let mut protection = client.connection().protection("backup/a".into());
+        protection.begin().await.expect("protected");
+
+        cluster.machines[0].take_work();
+        for _ in 0..30 {
+            let now = client.timestamp().await.expect("a timestamp");
+            protection.advance(now, None).await.expect("renewed");
+            sleep(2 * SECOND).await;
+        }
+        let passes = cluster.machines[0].take_work()["gc_passes"];
+        assert!(passes <= 3, "{passes} passes in a minute");
+    });
+}
+
+#[test]
 fn an_index_build_outlasts_the_retention_and_a_restart() {
     run(|| async {
         let cluster = start(1).await;

@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::compaction::Compactor;
-use super::protected_history;
+use super::protected_history::{self, ProtectionsView};
 use kvorum_member::config::ChangelogRetention;
 use kvorum_member::member::Member;
 use kvorum_platform::AlignedTimer;
@@ -66,8 +66,22 @@ pub async fn run(
         let Some(member) = member.upgrade() else {
             return;
         };
-        if let Err(error) = advance_safe_points(&member, changelog, &mut checked).await {
+        let known = ProtectionsView::read(&member).await;
+        if let Err(error) = &known {
+            tracing::debug!(%error, "can't read the protected timestamps; retrying");
+        }
+
+        // A pass visits all replicas, and owners renew their protections often. So only the timer starts one.
+        if is_tick
+            && let Ok(known) = &known
+            && let Err(error) = advance_safe_points(&member, changelog, known, &mut checked).await
+        {
             tracing::debug!(%error, "can't advance the safe points; retrying");
+        }
+        if let Ok(known) = &known
+            && let Err(error) = protected_history::update_gaps(&member, known).await
+        {
+            tracing::debug!(%error, "can't check the backup schedules for gaps; retrying");
         }
         if is_tick && let Err(error) = compactor.publish(&member).await {
             tracing::warn!(%error, "can't sync the safe points; no old data is deleted until the next attempt");
@@ -86,12 +100,14 @@ struct CheckedShard {
 async fn advance_safe_points(
     member: &Member,
     changelog: ChangelogRetention,
+    known: &ProtectionsView,
     checked: &mut HashMap<ShardId, CheckedShard>,
 ) -> Result<()> {
+    kvorum_platform::count_work("gc_passes", 1);
     let checked_before = std::mem::take(checked);
     let estimate = estimated_now(member);
     // This value may be outdated. It only avoids useless advances, which would wake the shards.
-    let protected = protected_history::review(member, changelog, estimate)
+    let protected = protected_history::revoke_oversized(member, changelog, known)
         .await?
         .unwrap_or(Timestamp::MAX);
     let retention_ms = as_ms(changelog.time).max(limits::RETENTION_MS);

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
+use super::gc::estimated_now;
 use kvorum_changelog::protection::{ProtectedTimestamps, ScheduleGap};
 use kvorum_health::disk_space::DiskUsage;
 use kvorum_health::{Problem, ProblemKind};
@@ -18,28 +19,42 @@ use kvorum_rows::shard_history;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{KeyRange, Result, ShardId, Timestamp};
 
-/// Revokes the protections for which this node has no space, and updates its problems and metrics. Returns the oldest
-/// protected timestamp, which may be outdated. Wakes the system shard only if something has to change.
-pub async fn review(
+/// The protections as this node knows them. They may be outdated.
+pub struct ProtectionsView {
+    protections: ProtectedTimestamps,
+    /// An estimate of the cluster's time.
+    now: Timestamp,
+}
+
+impl ProtectionsView {
+    /// Reads the protections without waking the system shard.
+    pub async fn read(member: &Member) -> Result<Self> {
+        // A node that needs no timestamps learns only from its replicas that the cluster's time has moved ahead.
+        let mut now = estimated_now(member);
+        for group in member.multiraft().groups() {
+            now = now.max(group.state().closed);
+        }
+
+        let protections = if member.replicas().of(ShardId::SYSTEM).is_some() {
+            member.protections.applied.borrow().clone()
+        } else {
+            member
+                .call_system_leader(CALL, &ProtectionsCall::ReadApplied)
+                .await?
+        };
+        Ok(Self { protections, now })
+    }
+}
+
+/// Revokes the protections for which this node has no space, and updates its metrics. Returns the oldest protected
+/// timestamp that remains. Wakes the system shard only for a revocation.
+pub async fn revoke_oversized(
     member: &Member,
     changelog: ChangelogRetention,
-    estimated_now: Timestamp,
+    known: &ProtectionsView,
 ) -> Result<Option<Timestamp>> {
-    // A node that needs no timestamps learns only from its replicas that the cluster's time has moved ahead.
-    let closed = member
-        .multiraft()
-        .groups()
-        .iter()
-        .map(|group| group.state().closed)
-        .max();
-    let now = estimated_now.max(closed.unwrap_or_default());
-    let mut protections = if member.replicas().of(ShardId::SYSTEM).is_some() {
-        member.protections.applied.borrow().clone()
-    } else {
-        member
-            .call_system_leader(CALL, &ProtectionsCall::ReadApplied)
-            .await?
-    };
+    let now = known.now;
+    let mut protections = known.protections.clone();
     let disk_limit_bytes = member
         .disk
         .own()
@@ -76,7 +91,7 @@ pub async fn review(
     if oldest.is_none() {
         set_metrics(Duration::ZERO, 0);
     }
-    update_gaps(member, &protections, now).await?;
+
     Ok(oldest)
 }
 
@@ -139,7 +154,9 @@ async fn history_after(member: &Member, ts: Timestamp) -> Result<HistorySize> {
     run_blocking("measuring the protected history", measure).await
 }
 
-async fn update_gaps(member: &Member, known: &ProtectedTimestamps, now: Timestamp) -> Result<()> {
+/// Updates the gaps that this node reports. Wakes the system shard only if they seem to have changed.
+pub async fn update_gaps(member: &Member, known: &ProtectionsView) -> Result<()> {
+    let now = known.now;
     let replicas = member
         .replicas()
         .overlapping(&keyspace::user_range(&KeyRange::all()));
@@ -148,7 +165,7 @@ async fn update_gaps(member: &Member, known: &ProtectedTimestamps, now: Timestam
         .map(|replica| replica.group().state().truncated)
         .max()
         .unwrap_or_default();
-    if known.gaps(truncated, now) == *member.protections.gaps.lock() {
+    if known.protections.gaps(truncated, now) == *member.protections.gaps.lock() {
         return Ok(());
     }
     // The schedule may have advanced, and this node has applied only the truncation that followed.
