@@ -5,17 +5,22 @@
 
 use std::time::Duration;
 
-/// With this many halvings, the largest range has [`MIN_RANGE_BYTES`].
+/// With this many halvings, the largest range of 64 MiB has [`MIN_RANGE_BYTES`].
 const MAX_LEVEL: u32 = 13;
+/// A range of this size needs half a second at 128 kbit/s. Smaller ones would mostly wait for their round trip and sync.
 const MIN_RANGE_BYTES: u64 = 8 * 1024;
-/// One step is undone after this many quick ranges. This limits the share of the ranges that are lost by trying.
+/// One halving is undone after this many quick ranges. If the larger range is then lost, it has cost at most an eighth of
+/// what these ranges have delivered.
 const QUICK_RANGES: u32 = 16;
-/// The longest time for which either side of a copy waits for the other.
+/// The longest time for which either side of a copy waits for the other. The largest range needs this long at 0.9 Mbit/s.
+/// On slower links, it times out, and the ranges shrink.
 pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(super) struct LinkBackoff {
+    /// How often the ranges are halved, and the timeouts doubled.
     level: u32,
+    /// The number of quick ranges at this level.
     quick_ranges: u32,
 }
 
@@ -37,14 +42,18 @@ impl LinkBackoff {
         };
     }
 
-    /// A range is quick if one of twice the size would arrive within half the timeout.
+    /// Records a range that has arrived. It is quick if a range of the next lower level, which has twice the size, would
+    /// need less than half of that level's timeout.
     pub fn record_range(&mut self, took: Duration, usual_timeout: Duration) {
-        self.quick_ranges += u32::from(took * 4 < self.timeout(usual_timeout));
+        let lower = Self {
+            level: self.level.saturating_sub(1),
+            quick_ranges: 0,
+        };
+        if took * 2 < lower.timeout(usual_timeout) / 2 {
+            self.quick_ranges += 1;
+        }
         if self.quick_ranges == QUICK_RANGES {
-            *self = Self {
-                level: self.level.saturating_sub(1),
-                quick_ranges: 0,
-            };
+            *self = lower;
         }
     }
 }
@@ -63,5 +72,22 @@ mod tests {
         assert_eq!(link.timeout(second), MAX_TIMEOUT);
         (0..MAX_LEVEL * QUICK_RANGES).for_each(|_| link.record_range(second / 10, second));
         assert_eq!(link, LinkBackoff::default());
+    }
+
+    #[test]
+    fn on_a_steady_link_ranges_grow_only_while_they_need_less_than_half_of_the_timeout() {
+        let usual_timeout = Duration::from_secs(2);
+        for bytes_per_s in (10..30).flat_map(|shift| [2_u64 << shift, 3 << shift]) {
+            let mut link = LinkBackoff::default();
+            (0..MAX_LEVEL).for_each(|_| link.record_interruption());
+            for _ in 0..=MAX_LEVEL * QUICK_RANGES {
+                let took = Duration::from_millis(1000 * link.range_bytes(64 << 20) / bytes_per_s);
+                assert!(
+                    took <= link.timeout(usual_timeout) / 2,
+                    "{link:?} at {bytes_per_s} bytes/s"
+                );
+                link.record_range(took, usual_timeout);
+            }
+        }
     }
 }
