@@ -7,7 +7,7 @@ use kvorum_member::config::NodeConfig;
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::{
     ChangePlacementRequest, GetPlacementReply, GetPlacementRequest, MoveReplica, NodeState,
-    PlacedShard, SetNodeState,
+    PlacedShard, PlacementSettings, SetNodeState,
 };
 use kvorum_sim_hosts::LinkBehavior;
 use tokio::time::sleep;
@@ -368,6 +368,55 @@ fn a_move_repeats_at_most_a_tenth_after_a_kill_of_the_old_replica() {
 #[test]
 fn a_move_repeats_at_most_a_tenth_after_a_kill_of_all_nodes() {
     run(|| interrupt_move(Victim::AllNodes));
+}
+
+#[test]
+fn a_shard_is_repaired_while_an_interrupted_copy_waits_for_its_receiver() {
+    run(|| async {
+        let mut cluster = LoadedCluster::start(800, |config| {
+            config.timing.snapshot_range_bytes = 1024;
+            config.timing.snapshot_bytes_per_s = 200 << 10;
+            config.timing.snapshot_stall = 300 * SECOND;
+        })
+        .await;
+        let leaving = cluster.prepare_move().await.from;
+        cluster.nodes.add_node();
+        cluster.nodes.wait_until_ready().await;
+
+        // The move would replace the leader of the system shard, but the third node is lost.
+        let from = cluster.placed(0).await.leader;
+        let to = RECEIVER as u64 + 1;
+        cluster
+            .change(What::MoveReplica(MoveReplica {
+                shard: cluster.shard,
+                from,
+                to,
+            }))
+            .await;
+        sleep(2 * SECOND).await;
+        cluster.nodes.kill(RECEIVER);
+        cluster.nodes.kill(machine_of(leaving));
+        sleep(3 * SECOND).await;
+        let lost = SetNodeState {
+            node: leaving,
+            state: NodeState::Lost.into(),
+        };
+        cluster.change(What::NodeState(lost)).await;
+        let resumed = PlacementSettings {
+            max_moves: Some(2),
+            ..Default::default()
+        };
+        cluster.change(What::Settings(resumed)).await;
+
+        // The copy would wait for five minutes.
+        let repair = MoveReplica {
+            shard: cluster.shard,
+            from: leaving,
+            to: 5,
+        };
+        let repaired = tokio::time::timeout(60 * SECOND, cluster.wait_until_moved(repair));
+        repaired.await.expect("repaired");
+    });
 }
 
 /// Moves a shard that usually is a single range. All links to the receiver are narrow.

@@ -2,16 +2,21 @@
 //!
 //! The rules that begin a move can't decide this. Most of them wait while a node is down, and none knows an operator's
 //! choice. They would discard a copy that is almost complete. So the driver stores each move before it begins.
+//!
+//! The *receiver* is the node that gets the new replica. While it is down, the move waits, and only a repair of the shard
+//! can begin.
 
 use serde::{Deserialize, Serialize};
 
 use super::cluster::{ClusterLoad, why_replace};
-use super::replicas::{ReplicaChange, next_repair};
+use super::replicas::{REDUNDANCY_RULES, ReplicaChange, next_repair};
 use super::{ClusterView, PlacementPolicy, PlacementReason, PlacementShard};
 use kvorum_types::NodeId;
 
-/// How long a move waits for its receiver. A larger copy is worth a longer wait, up to the grace period.
+/// A move waits at least this long for its receiver. That covers the restart of a process.
 const MIN_WAIT_MS: u64 = 30_000;
+/// A larger copy is worth a longer wait, up to the grace period. This is the time for repeating the copy at 1 MiB/s, so
+/// waiting is the cheaper choice even on a slow link.
 const WAIT_MS_PER_MIB: u64 = 1000;
 
 /// A change that adds a replica.
@@ -41,6 +46,22 @@ pub fn is_move_unfinished(
         && shard.failed.is_none_or(|failed| failed.add != Some(add))
         && why_replace(receiver, policy).is_none()
         && receiver.down_ms.is_none_or(|down_ms| down_ms <= wait_ms)
+}
+
+/// Returns the repair that goes ahead of an unfinished move, because the move waits for its receiver. A repair of the
+/// replica that the move itself replaces doesn't count: it would only repeat the copy on another node.
+pub(super) fn preempting_repair(
+    cluster: &ClusterLoad<'_>,
+    shard: &PlacementShard,
+) -> Option<ReplicaChange> {
+    let waiting = shard.last_move?;
+    if shard.is_joint || cluster.is_alive(waiting.add) {
+        return None;
+    }
+    REDUNDANCY_RULES
+        .iter()
+        .filter_map(|rule| rule(cluster, shard))
+        .find(|repair| repair.remove != waiting.remove)
 }
 
 /// Returns the rest of an unfinished move, or `None` while its receiver is down.

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use super::boundaries::{self, Merge};
 use super::cluster::{ClusterLoad, majority};
 use super::leaders;
-use super::moves::{continuation, is_move_unfinished};
+use super::moves::{continuation, is_move_unfinished, preempting_repair};
 use super::replicas::{RULES, ReplicaChange, even_out, share_load};
 use super::{
     ClusterView, OperatorState, PlacementAction, PlacementDecision, PlacementPolicy,
@@ -79,7 +79,7 @@ struct Planner<'a> {
     cluster: ClusterLoad<'a>,
     /// The shards that can get a decision. Shards that tolerate the fewest failures come first.
     shards: Vec<&'a PlacementShard>,
-    /// The shards with an unfinished move. No other change of their replicas begins.
+    /// The shards with an unfinished move. Only a repair can change their replicas in another way.
     moving: Vec<ShardId>,
     /// The number of shards whose replicas are being changed, or will be changed by `decisions`.
     changes: usize,
@@ -146,6 +146,12 @@ impl<'a> Planner<'a> {
                 && self.is_possible(shard, &change)
             {
                 self.change(shard, &change);
+            }
+            if self.changes < self.max_changes
+                && let Some(repair) = preempting_repair(&self.cluster, shard)
+                && self.is_possible(shard, &repair)
+            {
+                self.change(shard, &repair);
             }
         }
         for rule in RULES {

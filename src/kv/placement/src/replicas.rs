@@ -35,6 +35,15 @@ pub(super) const RULES: [ReplicaRule; 10] = [
     relieve_disks,
 ];
 
+/// Those of the [`RULES`] that give a shard back a working replica.
+pub(super) const REDUNDANCY_RULES: [ReplicaRule; 5] = [
+    replace_lost,
+    replace_diverged,
+    replace_crowded,
+    replace_down,
+    add_missing,
+];
+
 /// Returns the change that a shard needs apart from an interrupted one.
 pub(super) fn next_repair(
     cluster: &ClusterLoad<'_>,

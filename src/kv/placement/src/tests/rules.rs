@@ -98,6 +98,39 @@ fn a_move_is_given_up_only_if_its_receiver_refuses_leaves_or_stays_down() {
 }
 
 #[test]
+fn a_repair_goes_ahead_of_a_move_that_waits_for_its_receiver() {
+    let moved = "1: move a replica from node 2 to node 5";
+    for (second_node, properties, reason) in [
+        ("2 lost", "", "the data of node 2 is lost"),
+        ("2 down=400", "", "node 2 has not replied for 400 s"),
+        (
+            "2",
+            "diverged=2",
+            "the replica on node 2 differs from the other replicas",
+        ),
+        (
+            "2",
+            "crowded=2",
+            "node 2 has no space for a snapshot next to its outdated replica",
+        ),
+    ] {
+        let nodes = format!("1, {second_node}, 3, 4 down=10, 5");
+        let shard = format!("1* 2 3 +4 3>4 {properties}");
+        check(&nodes, &[&shard], &[&format!("{moved}: {reason}")]);
+
+        let paused = PlacementPolicy {
+            max_moves: 0,
+            ..PlacementPolicy::default()
+        };
+        assert_eq!(decisions_with(paused, &nodes, &[&shard]), [""; 0]);
+    }
+    let added = "1: add a replica on node 5: the number of replicas is 2 instead of 3";
+    check("1, 3, 4 down=10, 5", &["1* 3 +4 3>4"], &[added]);
+    // The move is itself the repair.
+    check("1, 2, 3 lost, 4 down=10, 5", &["1* 2 3 +4 3>4"], &[]);
+}
+
+#[test]
 fn learners_of_interrupted_changes_are_promoted_or_removed() {
     let down = "1: move a replica from node 3 to node 5: node 3 has not replied for 400 s";
     check("1, 2, 3 down=400, 4, 5", &["1* 2 3 +5"], &[down]);

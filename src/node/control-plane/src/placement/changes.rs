@@ -13,7 +13,7 @@ use super::load::{ShardLoad, ShardLoads};
 use super::{merge, split};
 use crate::leadership_transfer::transfer_to_any;
 use kvorum_member::member::{Member, upgrade};
-use kvorum_multiraft::{CopyPhase, Group};
+use kvorum_multiraft::Group;
 use kvorum_placement::{FailedChange, MAX_BUSY_PERCENT, MAX_READS_PER_S, PlacementAction};
 use kvorum_platform::reached;
 use kvorum_platform::task;
@@ -27,8 +27,8 @@ const VOTER_LAG_ENTRIES: u64 = 500;
 const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// If the load of a shard could not be divided, the next attempt is made after this time.
 const HOT_PAUSE: Duration = Duration::from_secs(120);
-/// The leader stops waiting if the node with the new replica is disconnected for this long, and no interrupted copy is
-/// waiting for it. The placement driver then decides whether the move continues.
+/// The leader stops waiting if the node with the new replica is disconnected for this long, so that the shard can be
+/// repaired. An interrupted copy keeps waiting, and the placement driver decides whether the move continues.
 const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(10);
 /// A change is abandoned after this number of failed snapshot transfers to a connected node, without progress in between.
 const MAX_FAILED_SNAPSHOTS: u64 = 20;
@@ -452,8 +452,7 @@ async fn wait_until_caught_up(member: &Weak<Member>, group: &Group, node: NodeId
             earlier_failures = group.failed_snapshots(node);
         }
         most_copied_bytes = most_copied_bytes.max(copied_bytes);
-        let can_resume = copy.is_some_and(|copy| copy.phase != CopyPhase::Waiting);
-        if connected.elapsed() >= DISCONNECTED_TIMEOUT && !can_resume {
+        if connected.elapsed() >= DISCONNECTED_TIMEOUT {
             return Err(Error::unavailable(format!(
                 "node {node} has been disconnected for {DISCONNECTED_TIMEOUT:?}, so it can't receive a replica"
             )));
