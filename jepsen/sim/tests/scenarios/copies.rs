@@ -6,10 +6,11 @@ use kvorum_client::Client;
 use kvorum_member::config::NodeConfig;
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::{
-    ChangePlacementRequest, GetPlacementReply, GetPlacementRequest, MoveReplica, NodeState,
-    PlacedShard, PlacementSettings, SetNodeState,
+    ChangePlacementRequest, CompactRequest, GetPlacementReply, GetPlacementRequest, MoveReplica,
+    NodeState, PlacedShard, PlacementSettings, SetNodeState,
 };
 use kvorum_sim_hosts::LinkBehavior;
+use kvorum_types::Timestamp;
 use tokio::time::sleep;
 
 use crate::support::{SECOND, Scenario, run};
@@ -153,6 +154,22 @@ impl LoadedCluster {
         self.take_sent_bytes();
         self.nodes.start_node(2);
         self.nodes.wait_until_ready().await;
+        self.wait_until_caught_up().await;
+        self.take_sent_bytes()
+    }
+
+    /// Reads a key from the replica of a node.
+    async fn commit_ts_on(&self, at: usize, key: &'static str) -> Timestamp {
+        let client = self.nodes.client_of(at).await;
+        client
+            .get(key)
+            .await
+            .expect("read")
+            .expect("it exists")
+            .commit_ts
+    }
+
+    async fn wait_until_caught_up(&self) {
         let applied_index = |at: usize| {
             let mut replicas = self.nodes.probes().remove(at).status.replicas;
             replicas.retain(|replica| {
@@ -166,7 +183,6 @@ impl LoadedCluster {
         while applied_index(2) < applied_index(0) {
             sleep(SECOND / 10).await;
         }
-        self.take_sent_bytes()
     }
 
     /// Adds a node, and returns a move to it from a node that is neither the sender nor the placement driver.
@@ -279,6 +295,71 @@ fn a_follower_without_its_log_receives_at_most_a_tenth_of_the_shard() {
             );
             assert!(sent_bytes <= (KEYS * VALUE_BYTES / 10) as u64);
         }
+    });
+}
+
+#[test]
+fn a_comparison_is_throttled_and_a_new_sender_repeats_at_most_a_tenth_of_it() {
+    const SHARD_BYTES: u64 = (KEYS * VALUE_BYTES) as u64;
+    run(|| async {
+        let cluster = LoadedCluster::start(KEYS, |config| {
+            config.timing.log_keep_age = 10 * SECOND;
+            config.timing.snapshot_range_bytes = 1024;
+            // A comparison reads four times as fast, and needs about 30 seconds.
+            config.timing.snapshot_bytes_per_s = 64 << 10;
+        })
+        .await;
+        cluster.drain(3).await;
+        cluster.nodes.kill(2);
+        cluster.write(0..1).await;
+        for at in [0, 1] {
+            let mut service = cluster.nodes.service(at).await;
+            service
+                .compact(CompactRequest { shard: None })
+                .await
+                .expect("the log is purged");
+        }
+        cluster.take_sent_bytes();
+        cluster.nodes.start_node(2);
+
+        sleep(15 * SECOND).await;
+        let copy = cluster.placement().await.copies.remove(0);
+        assert!(
+            (30..70).contains(&(100 * copy.copied_bytes / copy.total_bytes)),
+            "{copy:?}"
+        );
+        // This key is in a range that has already been compared.
+        cluster.write(1000..1001).await;
+        let sender = machine_of(copy.from_node);
+        cluster.nodes.kill(sender);
+        cluster.nodes.start_node(sender);
+        cluster.nodes.wait_until_ready().await;
+        cluster.wait_until_caught_up().await;
+
+        let read_bytes: Vec<u64> = cluster
+            .nodes
+            .machines
+            .iter()
+            .map(|machine| {
+                machine
+                    .take_work()
+                    .remove("snapshot_read_bytes")
+                    .unwrap_or(0)
+            })
+            .collect();
+        eprintln!(
+            "the nodes have read {read_bytes:?} bytes of {}",
+            copy.total_bytes
+        );
+        assert!(copy.total_bytes >= SHARD_BYTES);
+        // A range that differs is read twice: for its hashes, and for its rows.
+        let limit_bytes = copy.total_bytes * 11 / 10 + 2 * copy.total_bytes / 32;
+        assert!(read_bytes[0] + read_bytes[1] <= limit_bytes);
+        assert!(read_bytes[2] <= limit_bytes);
+        assert_eq!(
+            cluster.commit_ts_on(2, "n01000").await,
+            cluster.commit_ts_on(0, "n01000").await
+        );
     });
 }
 

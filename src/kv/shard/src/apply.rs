@@ -56,7 +56,7 @@ pub struct StateChange {
 /// The beginning of an encoded entry. The encoded rows follow it.
 #[derive(Serialize, Deserialize)]
 #[allow(clippy::large_enum_variant, reason = "nearly all entries are writes")]
-enum EntryHead<'c> {
+pub(super) enum EntryHead<'c> {
     Writes(Cow<'c, StateChange>, Option<PackedHead>),
     RaiseCeiling(Timestamp),
 }

@@ -15,6 +15,7 @@
 //! | --- | --- |
 //! | `evaluate`, `apply` | the entry points for the leader, and for all replicas |
 //! | `entry_rows` | the encoding of rows in a log entry |
+//! | `entry_summary` | what a log entry writes |
 //! | `budget`, `range_validation` | limits for the work of a command, and how commands stay within them |
 //! | `command`, `context` | the checks and the dispatch of a command, and the state that it sees |
 //! | `single`, `counter`, `batch`, `expiry` | commands without a transaction |
@@ -40,6 +41,7 @@ mod context;
 mod count;
 mod counter;
 mod entry_rows;
+mod entry_summary;
 mod evaluate;
 mod expiry;
 mod garbage;
@@ -68,6 +70,7 @@ pub use command::ShardCommand;
 pub use constraints::WriteConstraints;
 pub use count::{CountPage, CountedSpan, CountedSpans, KeyCounter, SPAN_KEYS};
 pub use entry_rows::EntryRows;
+pub use entry_summary::EntrySummary;
 pub use evaluate::{CommandResult, CommandWrapper, EvaluatedBatch, Evaluator};
 pub use garbage::GarbageTotals;
 pub use gc::may_drop;

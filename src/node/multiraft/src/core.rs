@@ -144,6 +144,7 @@ impl RaftCore {
                 transport: Arc::clone(&env.transport),
                 snapshot_sender: Arc::clone(&env.snapshot_sender),
                 group: shard,
+                log: Arc::clone(&log),
                 positions: log_positions(&log_store, &replica),
             };
             let config = env.timing.raft_config(elect)?;

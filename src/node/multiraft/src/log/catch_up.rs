@@ -171,6 +171,11 @@ impl CatchUpLogs {
                 );
                 continue;
             }
+            // A running member that lacks purged entries is receiving a copy. If this replica has to continue that copy,
+            // the later entries show which ranges have changed.
+            if heartbeats.contains_key(node) && group.env.transport.is_connected(*node) {
+                member.has_through = member.has_through.max(purged_index);
+            }
             let after = member.has_through;
             let size_bytes = core.log.bytes_after(after);
             if (purged_index..applied_index).contains(&after)

@@ -25,6 +25,7 @@ use super::append_start::{LogProber, SlowStart};
 use super::append_stream::{AppendResult, send_before, stream_appends, unreachable};
 use super::send_times::LogPositions;
 use super::snapshot_transfer::SnapshotSender;
+use crate::log::reader::Log;
 use crate::transport::{CallError, FrameKind, PeerLink, Transport};
 use crate::{LogId, SnapshotData, TypeConfig};
 use kvorum_types::codec;
@@ -39,6 +40,7 @@ pub(crate) struct NetworkFactory {
     pub transport: Arc<Transport>,
     pub snapshot_sender: Arc<SnapshotSender>,
     pub group: ShardId,
+    pub log: Arc<Log>,
     pub positions: LogPositions,
 }
 
@@ -273,7 +275,7 @@ impl NetSnapshot<TypeConfig> for PeerNetwork {
         let sender = &self.local.snapshot_sender;
         let group = self.local.group;
         tokio::select! {
-            sent = sender.send(self.target, group, vote, snapshot) => sent.map_err(|error| {
+            sent = sender.send(self.target, &self.local.log, vote, snapshot) => sent.map_err(|error| {
                 sender.count_failure(group, self.target);
                 StreamingError::Unreachable(Unreachable::from_string(error))
             }),

@@ -9,8 +9,10 @@ use tokio::time::{Duration, Instant};
 use tonic::{Status, Streaming};
 
 use super::link_backoff::MAX_TIMEOUT;
+use super::received_ranges::ReceivedRanges;
 use super::snapshot_transfer::{
-    CHUNKS_WAITING, CompareReply, MAX_RANGE_BYTES, OfferReply, RangeBase, SnapshotRequest,
+    CHUNKS_WAITING, CompareReply, EarlierRange, MAX_RANGE_BYTES, OfferReply, RangeBase,
+    SnapshotRequest,
 };
 use crate::core::Env;
 use crate::disk_budget::SpaceBackoff;
@@ -20,7 +22,7 @@ use crate::storage::kept_ranges::KeptRanges;
 use crate::storage::snapshot::{ReceivedSnapshot, SnapshotData, check_group};
 use crate::storage::snapshot_delta::{RangeBounds, RangeSummary, ReusedBlocks, ReusedRows};
 use crate::storage::snapshot_ranges::{RowPosition, SnapshotRange, SnapshotSpans, list_digest};
-use crate::storage::staged_ranges::{self, RangeReceiver};
+use crate::storage::staged_ranges::{self, RangeReceiver, StagedRanges};
 use crate::transport::{LocalIdentity, refusal};
 use crate::{AppliedRecord, Group, Vote};
 use kvorum_platform::{AlignedTimer, reached, task, thread};
@@ -38,7 +40,10 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state of a replica between the calls of a sender.
 pub(crate) struct IncomingCopy {
+    /// The kept ranges of the current snapshot.
     kept: KeptRanges,
+    /// The ranges of all snapshots since the last installation.
+    received: ReceivedRanges,
     /// The time of the last call, or of the start of the replica.
     called_at: Instant,
     /// The applied index at that time.
@@ -49,6 +54,7 @@ impl IncomingCopy {
     pub fn new(applied_index: u64) -> Self {
         Self {
             kept: KeptRanges::default(),
+            received: ReceivedRanges::default(),
             called_at: Instant::now(),
             applied_index,
         }
@@ -181,6 +187,12 @@ async fn next_chunk(
     }
 }
 
+/// The rows that the receiver has from some position up to `limit`.
+struct BoundedBase {
+    base: RangeBase,
+    limit: RowPosition,
+}
+
 struct SnapshotCall {
     group: Arc<Group>,
     /// The applied record of the snapshot.
@@ -222,29 +234,52 @@ impl SnapshotCall {
         let mut earlier: Vec<SnapshotRange> = staged.keys().chain(kept.ranges()).cloned().collect();
         earlier.retain(|range| range.end <= *start);
         earlier.sort();
-        let earlier_digest = list_digest(&earlier);
-        let base = if self.group.has_data() {
+        let BoundedBase { base, limit } = self.base_at(start, &staged);
+        Ok(OfferReply {
+            earlier_digest: list_digest(&earlier),
+            base,
+            limit,
+        })
+    }
+
+    /// Returns the rows that this node has at a position. They end at the next bound of a staged or kept range, so that
+    /// a new sender divides its snapshot at the same places.
+    fn base_at(&self, start: &RowPosition, staged: &StagedRanges) -> BoundedBase {
+        let replica = self.group.replica().applied();
+        let has_data = self.group.has_data();
+        let incoming = self.group.incoming_copy.lock();
+        let earlier = |range: &SnapshotRange| EarlierRange {
+            range: range.clone(),
+            snapshot_at: incoming.received.snapshot_of(range),
+        };
+
+        let mut limit = RowPosition::end();
+        if let Some(next) = staged_ranges::next_after(staged, start) {
+            if next.start <= *start {
+                return BoundedBase {
+                    base: RangeBase::Staged(earlier(next)),
+                    limit: next.end.clone(),
+                };
+            }
+            limit = next.start.clone();
+        }
+        if let Some(next) = incoming.received.next_kept(start, &self.applied, &replica)
+            && next.end <= limit
+        {
+            if next.start <= *start {
+                return BoundedBase {
+                    base: RangeBase::Kept(earlier(next)),
+                    limit: next.end.clone(),
+                };
+            }
+            limit = next.start.clone();
+        }
+        let base = if has_data {
             RangeBase::Replica
         } else {
             RangeBase::Nothing
         };
-        Ok(match staged_ranges::next_after(&staged, start) {
-            None => OfferReply {
-                earlier_digest,
-                base,
-                limit: RowPosition::end(),
-            },
-            Some(next) if next.start > *start => OfferReply {
-                earlier_digest,
-                base,
-                limit: next.start.clone(),
-            },
-            Some(next) => OfferReply {
-                earlier_digest,
-                base: RangeBase::Staged(next.clone()),
-                limit: next.end.clone(),
-            },
-        })
+        BoundedBase { base, limit }
     }
 
     /// Returns the valid kept ranges before a position, and forgets all others.
@@ -258,6 +293,14 @@ impl SnapshotCall {
     fn compare(self, range: &SnapshotRange) -> Result<CompareReply> {
         let engine = &**self.group.engine();
         let staged = staged_ranges::view_at(engine, self.group.id(), &range.start)?;
+        if staged.is_none() {
+            // The replica may already have been compared with the same range of an earlier snapshot.
+            let replica = self.group.replica().applied();
+            if self.was_kept(range, &replica) && self.try_keep(range, &replica) {
+                return Ok(CompareReply::Kept);
+            }
+        }
+
         let base = staged.unwrap_or_else(|| engine.view());
         let max_bytes = MAX_BASE_FACTOR * range.size_bytes.clamp(1, MAX_RANGE_BYTES);
         let bounds = RangeBounds {
@@ -273,17 +316,31 @@ impl SnapshotCall {
         // Only the store has an applied record. It is read from the same view, so it describes the compared rows.
         if summary.range == *range
             && let Some(replica) = AppliedRecord::read(&*base, self.group.id())?
-            && self
-                .group
-                .incoming_copy
-                .lock()
-                .kept
-                .try_add(&replica, &self.applied, range)
+            && self.try_keep(range, &replica)
         {
-            reached("snapshot_rows_kept");
             return Ok(CompareReply::Kept);
         }
         Ok(CompareReply::BlockHashes(summary.block_hashes))
+    }
+
+    fn was_kept(&self, range: &SnapshotRange, replica: &AppliedRecord) -> bool {
+        let incoming = self.group.incoming_copy.lock();
+        incoming
+            .received
+            .next_kept(&range.start, &self.applied, replica)
+            == Some(range)
+    }
+
+    /// Notes that the replica has the rows of a range. Returns `false` if they can't stay in place.
+    fn try_keep(&self, range: &SnapshotRange, replica: &AppliedRecord) -> bool {
+        let mut incoming = self.group.incoming_copy.lock();
+        if !incoming.kept.try_add(replica, &self.applied, range) {
+            return false;
+        }
+        incoming.received.record_kept(range, &self.applied, replica);
+        drop(incoming);
+        reached("snapshot_rows_kept");
+        true
     }
 
     async fn receive_range(
@@ -340,7 +397,14 @@ impl SnapshotCall {
             }
             reached("snapshot_chunk_staged");
             if let Some(range) = chunk.range {
-                return receiver.finish(codec::decode_message(&range, "a range of a snapshot")?);
+                let range: SnapshotRange = codec::decode_message(&range, "a range of a snapshot")?;
+                receiver.finish(range.clone())?;
+                self.group
+                    .incoming_copy
+                    .lock()
+                    .received
+                    .record_staged(&range, &self.applied);
+                return Ok(());
             }
         }
         let shard = self.group.id();
@@ -446,7 +510,7 @@ impl SnapshotCall {
         };
         let installed = core.raft.install_full_snapshot(vote, snapshot).await;
         let response = installed.map_err(not_running)?;
-        group.incoming_copy.lock().kept = KeptRanges::default();
+        *group.incoming_copy.lock() = IncomingCopy::new(group.applied_index());
         if response.vote != vote {
             tracing::info!(shard = %group.id(), "rejected a snapshot from an old leader");
         }

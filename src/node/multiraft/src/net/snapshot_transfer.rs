@@ -9,7 +9,8 @@
 //! ```
 //!
 //! After an interruption, the sender keeps its view and repeats the offer, so only one range is sent again. A sender
-//! with another view compares all rows, and sends those that differ (see docs/decisions/replication/snapshots.md).
+//! with another view skips the ranges that [have not changed](super::changed_keys), compares the others, and sends the
+//! rows that differ (see docs/decisions/replication/snapshots.md).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,9 +26,11 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
+use super::changed_keys::ChangedKeys;
 use super::link_backoff::{LinkBackoff, MAX_TIMEOUT};
 use super::snapshot_copies::{CopyPhase, ReplicaCopies, ReplicaCopy};
 use super::snapshot_reader::SnapshotReader;
+use crate::log::reader::Log;
 use crate::storage::snapshot::{SnapshotData, SnapshotSource};
 use crate::storage::snapshot_delta::{
     BlockCursor, BlockSet, RangeBounds, RangeSummary, ReusedBlocks, row_bytes,
@@ -37,7 +40,7 @@ use crate::storage::snapshot_ranges::{
 };
 use crate::storage::state_machine::GroupSnapshot;
 use crate::transport::{MAX_MESSAGE_BYTES, PeerChannel, Transport};
-use crate::{Timing, TypeConfig, Vote};
+use crate::{LogId, Timing, TypeConfig, Vote};
 use kvorum_pacing::{Backoff, RateLimiter};
 use kvorum_platform::reached;
 use kvorum_protocol::internal::v1;
@@ -55,6 +58,9 @@ pub(super) const CHUNKS_WAITING: usize = 4;
 /// The size of a range is that of its snapshot divided by this number, within limits.
 const RANGES_PER_SNAPSHOT: u64 = 32;
 pub(super) const MAX_RANGE_BYTES: u64 = 64 * 1024 * 1024;
+/// Comparisons may read this multiple of `Timing::snapshot_bytes_per_s`. Unlike sent rows, compared ones are neither
+/// transferred, nor written twice by the receiver.
+const COMPARISON_RATE_FACTOR: f64 = 4.0;
 /// The longest time for which an interrupted transfer keeps its view.
 const MAX_INTERRUPTION: Duration = Duration::from_secs(300);
 
@@ -91,8 +97,19 @@ pub(super) struct OfferReply {
 #[derive(Serialize, Deserialize)]
 pub(super) enum RangeBase {
     Nothing,
+    /// The rows of its outdated replica, which have not been compared.
     Replica,
-    Staged(SnapshotRange),
+    /// A range that it has received from an earlier snapshot.
+    Staged(EarlierRange),
+    /// A range in which its replica was equal to an earlier snapshot.
+    Kept(EarlierRange),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct EarlierRange {
+    pub range: SnapshotRange,
+    /// The last entry of the snapshot from which the range came, if the receiver still knows it.
+    pub snapshot_at: Option<LogId>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -125,6 +142,8 @@ pub(crate) struct SnapshotSender {
     permits: Arc<Semaphore>,
     /// Counts the KiB of all transfers, so that they leave disk and network bandwidth for clients.
     throttle: Mutex<RateLimiter>,
+    /// Counts the KiB that all transfers read for comparisons. The receivers read in step with the sender.
+    comparison_throttle: Mutex<RateLimiter>,
     stall: Duration,
     pub copies: ReplicaCopies,
     /// The number of failed transfers, for each group and receiver.
@@ -134,11 +153,13 @@ pub(crate) struct SnapshotSender {
 
 impl SnapshotSender {
     pub fn new(transport: Arc<Transport>, timing: &Timing) -> Self {
+        let kib_per_s = timing.snapshot_bytes_per_s.max(1) as f64 / 1024.0;
         Self {
             transport,
             permits: Arc::new(Semaphore::new(SENDS_AT_A_TIME)),
-            throttle: Mutex::new(RateLimiter::new(
-                timing.snapshot_bytes_per_s.max(1) as f64 / 1024.0,
+            throttle: Mutex::new(RateLimiter::new(kib_per_s, 1)),
+            comparison_throttle: Mutex::new(RateLimiter::new(
+                kib_per_s * COMPARISON_RATE_FACTOR,
                 1,
             )),
             stall: timing.snapshot_stall,
@@ -161,10 +182,11 @@ impl SnapshotSender {
     pub async fn send(
         &self,
         to: NodeId,
-        group: ShardId,
+        log: &Arc<Log>,
         vote: Vote,
         snapshot: GroupSnapshot,
     ) -> Result<SnapshotResponse<TypeConfig>> {
+        let group = log.group;
         let SnapshotData::Source(source) = snapshot.snapshot else {
             return Err(Error::invalid(
                 "can't send a received snapshot: it has to be installed",
@@ -178,7 +200,7 @@ impl SnapshotSender {
             to,
             snapshot.meta.last_log_id.map_or(0, |last| last.index),
         );
-        let sending = Box::pin(self.transfer(to, group, vote, source, &copy));
+        let sending = Box::pin(self.transfer(to, log, vote, source, &copy));
         let Some(sent) = copy.overtaken.run_until_cancelled(sending).await else {
             return Err(Error::unavailable(
                 "the log entries after the snapshot are no longer kept",
@@ -192,11 +214,12 @@ impl SnapshotSender {
     async fn transfer(
         &self,
         to: NodeId,
-        group: ShardId,
+        log: &Arc<Log>,
         vote: Vote,
         source: SnapshotSource,
         copy: &ReplicaCopy,
     ) -> Result<Bytes> {
+        let group = log.group;
         let permit = Arc::clone(&self.permits).acquire_owned().await;
         let permit = permit.map_err(|_| Error::unavailable("the node is shutting down"))?;
         tracing::info!(shard = %group, %to, "sending a snapshot");
@@ -220,6 +243,7 @@ impl SnapshotSender {
             engine,
             spans,
             reader: Some(reader),
+            changed_keys: ChangedKeys::new(Arc::clone(log), applied),
             confirmed: Vec::new(),
             busy_time: Duration::ZERO,
             interrupted: None,
@@ -237,6 +261,7 @@ struct Transfer<'a> {
     spans: SnapshotSpans,
     /// `None` when the receiver has all ranges.
     reader: Option<SnapshotReader>,
+    changed_keys: ChangedKeys,
     /// The first ranges of the snapshot, which the receiver has synced or kept.
     confirmed: Vec<SnapshotRange>,
     /// The time that these ranges have taken.
@@ -388,7 +413,7 @@ impl Transfer<'_> {
 
     /// Chooses the end of the next range, and returns the range when the receiver has it.
     async fn next_range(
-        &self,
+        &mut self,
         channel: &PeerChannel,
         reader: &SnapshotReader,
         offer: &OfferReply,
@@ -398,29 +423,90 @@ impl Transfer<'_> {
             limit: offer.limit.clone(),
             max_bytes: self.range_bytes(),
         };
-        match &offer.base {
+        let earlier = match &offer.base {
             RangeBase::Nothing => return self.send_range(channel, reader, bounds, None).await,
-            RangeBase::Staged(staged) if staged.start == bounds.start => {
-                // The range keeps its bounds even if it has grown a little.
-                let max_bytes = 2 * staged.size_bytes.clamp(bounds.max_bytes, MAX_RANGE_BYTES);
-                let whole = reader
-                    .summarize(RangeBounds {
-                        max_bytes,
-                        ..bounds.clone()
-                    })
-                    .await?;
-                if whole.range == *staged || bugs::on(Bug::StaleSnapshotRangeKept) {
-                    reached("snapshot_range_kept");
-                    return Ok(staged.clone());
-                }
-                if whole.range.size_bytes <= bounds.max_bytes * 5 / 4 {
-                    return self.send_difference(channel, reader, whole).await;
-                }
+            RangeBase::Staged(earlier) | RangeBase::Kept(earlier)
+                if earlier.range.start == bounds.start =>
+            {
+                earlier
             }
-            RangeBase::Staged(_) | RangeBase::Replica => {}
+            RangeBase::Staged(_) | RangeBase::Kept(_) | RangeBase::Replica => {
+                let summary = self.summarize(reader, bounds).await?;
+                return self.send_difference(channel, reader, summary).await;
+            }
+        };
+        let is_staged = matches!(offer.base, RangeBase::Staged(_));
+
+        // The log may show that the receiver's range is still right. The receiver must confirm a kept one.
+        if let Some(snapshot_at) = earlier.snapshot_at
+            && self
+                .changed_keys
+                .is_unchanged(&earlier.range, snapshot_at)
+                .await?
+            && (is_staged
+                || matches!(
+                    self.compare(channel, &earlier.range).await?,
+                    CompareReply::Kept
+                ))
+        {
+            reached("snapshot_range_skipped");
+            return Ok(earlier.range.clone());
         }
-        self.send_difference(channel, reader, reader.summarize(bounds).await?)
-            .await
+
+        // Otherwise, read the range with its earlier bounds, so that the digests can be equal.
+        let max_bytes = 2 * earlier
+            .range
+            .size_bytes
+            .clamp(bounds.max_bytes, MAX_RANGE_BYTES);
+        let mut summary = self
+            .summarize(
+                reader,
+                RangeBounds {
+                    max_bytes,
+                    ..bounds.clone()
+                },
+            )
+            .await?;
+        let is_equal = summary.range == earlier.range;
+        if is_staged && (is_equal || bugs::on(Bug::StaleSnapshotRangeKept)) {
+            reached("snapshot_range_kept");
+            return Ok(earlier.range.clone());
+        }
+
+        // A changed range keeps its bounds unless it is much larger than usual.
+        if !is_equal && summary.range.size_bytes > bounds.max_bytes * 5 / 4 {
+            summary = self.summarize(reader, bounds).await?;
+        }
+        self.send_difference(channel, reader, summary).await
+    }
+
+    /// Reads a range for a comparison, and then waits for as long as the node's rate requires.
+    async fn summarize(
+        &self,
+        reader: &SnapshotReader,
+        bounds: RangeBounds,
+    ) -> Result<RangeSummary> {
+        let began = Instant::now();
+        let summary = reader.summarize(bounds).await?;
+        let size_kib = summary.range.size_bytes.div_ceil(1024) as u32;
+        let pause = self
+            .sender
+            .comparison_throttle
+            .lock()
+            .reserve(size_kib, began.into_std());
+        tokio::time::sleep_until(began + pause).await;
+        Ok(summary)
+    }
+
+    async fn compare(
+        &self,
+        channel: &PeerChannel,
+        range: &SnapshotRange,
+    ) -> TransferResult<CompareReply> {
+        let request = SnapshotRequest::Compare(range.clone());
+        let reply = self.ask(channel, request, MAX_TIMEOUT).await?;
+        reached("snapshot_range_compared");
+        Ok(reply)
     }
 
     /// Sends the blocks of a range that the receiver's base lacks.
@@ -434,15 +520,7 @@ impl Transfer<'_> {
             range,
             block_hashes,
         } = summary;
-        let reply = self
-            .ask(
-                channel,
-                SnapshotRequest::Compare(range.clone()),
-                MAX_TIMEOUT,
-            )
-            .await?;
-        reached("snapshot_range_compared");
-        let CompareReply::BlockHashes(base_hashes) = reply else {
+        let CompareReply::BlockHashes(base_hashes) = self.compare(channel, &range).await? else {
             return Ok(range);
         };
         let bounds = RangeBounds {

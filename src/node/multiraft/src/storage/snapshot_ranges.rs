@@ -245,6 +245,7 @@ impl SnapshotSpans {
             }
         }
         metrics::counter!("kvorum_snapshot_read_bytes_total").increment(read_bytes);
+        kvorum_platform::count_work("snapshot_read_bytes", read_bytes);
         Ok(chunk)
     }
 }

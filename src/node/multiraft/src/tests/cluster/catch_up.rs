@@ -66,6 +66,15 @@ impl Cluster {
         tokio::time::sleep(3 * self.timing.log_keep_age).await;
     }
 
+    async fn purge_logs(&self) {
+        for multiraft in [1, 2].map(|id| self.multiraft(node(id))) {
+            multiraft
+                .shrink_log(multiraft.groups(), u64::MAX)
+                .await
+                .expect("shrinks");
+        }
+    }
+
     async fn expire_old_versions(&self) {
         let now = self.leader(None).await.0.state().closed;
         self.execute_all(vec![Operation::AdvanceSafePoint {
@@ -283,4 +292,55 @@ async fn garbage_collection_of_the_receiver_during_the_copy_loses_and_leaks_noth
     });
     assert!(cluster.return_follower(true).await > 0);
     collector.await.expect("no panic");
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn a_new_sender_notices_each_kind_of_change_in_the_compared_ranges() {
+    for value_bytes in [INLINE_BYTES, SEPARATE_BYTES] {
+        for is_log_purged in [false, true] {
+            let timing = Timing {
+                snapshot_bytes_per_s: 16 * 1024,
+                ..timing()
+            };
+            let mut cluster = Cluster::with_keys(timing, value_bytes).await;
+            cluster.stop_follower().await;
+            cluster.execute_all(puts(0..1, value_bytes)).await;
+            cluster.purge_logs().await;
+            cluster.start_node(ABSENT).await;
+            let (leader, _) = cluster.leader(None).await;
+            eventually("half of the comparison", async || {
+                let copies = leader.copies();
+                copies
+                    .iter()
+                    .any(|copy| copy.copied_bytes > copy.total_bytes / 2)
+            })
+            .await;
+
+            cluster.multiraft(ABSENT).faults().block(node(1));
+            cluster.multiraft(ABSENT).faults().block(node(2));
+            cluster
+                .execute_all(puts([1, 50].into_iter(), value_bytes + 1))
+                .await;
+            cluster.execute_all(deletions(100..101)).await;
+            cluster
+                .execute_all(vec![put_operation(&(key(150) + "+"), value_bytes)])
+                .await;
+            let sender = leader.node();
+            drop(leader);
+            cluster.stop_node(sender).await;
+            cluster.start_node(sender).await;
+            cluster.leader(None).await;
+            if is_log_purged {
+                cluster.purge_logs().await;
+            }
+
+            cluster.multiraft(ABSENT).faults().heal();
+            cluster.converge().await;
+            assert!(
+                cluster.collect_garbage(node(1)) == cluster.collect_garbage(ABSENT),
+                "the replicas differ"
+            );
+            cluster.stop().await;
+        }
+    }
 }
