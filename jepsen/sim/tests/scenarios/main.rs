@@ -7,6 +7,7 @@ mod copies;
 mod cut_links;
 mod deadlines;
 mod fairness;
+mod full_followers;
 mod growth;
 mod narrow_links;
 mod operation_costs;

@@ -5,7 +5,7 @@
 //! spare space    on a disk of 100 GiB
 //! below 10 GiB   low: a warning
 //! below 2 GiB    full: writes that need space are refused, unless the other replicas are a majority
-//! below 1 GiB    the node stores entries only for shards that need it; the rest is for deletions and compactions
+//! below 1 GiB    the node stores new data only for shards that need it; the rest is for deletions and compactions
 //! from 2.25 GiB  a full disk accepts writes again
 //! ```
 

@@ -4,14 +4,18 @@
 //! An entry is written twice: to the log, and to the store. A snapshot needs its space once, and that of one more range
 //! while it is installed.
 
+use openraft::EntryPayload;
 use parking_lot::Mutex;
 use tokio::time::{Duration, Instant};
 
 use kvorum_raft_log::entry::{LogEntry, counted_bytes};
+use kvorum_shard::EntrySummary;
 use kvorum_types::{Error, Result};
 
 /// Smaller appends are always accepted, so that elections, leases and administration work on a full disk.
 pub(crate) const SMALL_APPEND_BYTES: u64 = 64 * 1024;
+/// Entries that no shard is waiting for leave this much space, so that the node can still flush and compact.
+const FLOOR_BYTES: u64 = 4 << 20;
 /// A refusal is reported for this long. The leader repeats its request sooner.
 const REFUSAL_TTL: Duration = Duration::from_secs(3);
 
@@ -22,7 +26,7 @@ pub enum DiskPressure {
     Normal,
     /// The node leads only the shards for which no other majority has space.
     Full,
-    /// The node also stores entries only for these shards.
+    /// For the other shards, the node also stores only entries that add no data, such as deletions.
     Exhausted,
 }
 
@@ -41,6 +45,7 @@ struct BudgetState {
     margin_bytes: u64,
     /// When entries were last refused, and the number of missing bytes.
     refusal: Option<(Instant, u64)>,
+    installations: u64,
 }
 
 impl BudgetState {
@@ -60,6 +65,16 @@ impl BudgetState {
         }
         self.left_bytes = Some(left_bytes - size_bytes);
         Ok(())
+    }
+}
+
+/// A malformed entry counts as data. It fails when it is applied.
+fn stores_data(entry: &LogEntry) -> bool {
+    match &entry.payload {
+        EntryPayload::Normal(payload) => {
+            EntrySummary::of(&payload.0).map_or(true, |summary| summary.stores_data)
+        }
+        EntryPayload::Blank | EntryPayload::Membership(_) => false,
     }
 }
 
@@ -91,6 +106,25 @@ impl DiskBudget {
         };
         state.refusal = Some((Instant::now(), missing_bytes));
         Err(out_of_space(missing_bytes))
+    }
+
+    /// Takes the space for entries on an [exhausted](DiskPressure::Exhausted) disk, if their shard has a majority without
+    /// this node. The remaining space is only for entries that add no data, because deletions are the way to free it.
+    /// Returns whether the entries may be stored.
+    pub fn admit_deletions(&self, entries: &[LogEntry]) -> bool {
+        if entries.iter().any(stores_data) {
+            return false;
+        }
+        let size_bytes = 2 * entries.iter().map(counted_bytes).sum::<u64>();
+        self.0
+            .lock()
+            .take(size_bytes, size_bytes + FLOOR_BYTES)
+            .is_ok()
+    }
+
+    /// The number of installations of snapshots that have ended since the node started.
+    pub fn installations(&self) -> u64 {
+        self.0.lock().installations
     }
 
     pub fn set(&self, available_bytes: Option<u64>, margin_bytes: u64) {
@@ -163,7 +197,9 @@ pub(super) struct SnapshotReservation<'a> {
 
 impl Drop for SnapshotReservation<'_> {
     fn drop(&mut self) {
-        self.budget.0.lock().held_bytes -= self.size_bytes;
+        let mut state = self.budget.0.lock();
+        state.held_bytes -= self.size_bytes;
+        state.installations += 1;
     }
 }
 

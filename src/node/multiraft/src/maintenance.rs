@@ -32,6 +32,11 @@ impl MultiRaft {
         self.env.disk_budget.missing_bytes()
     }
 
+    /// The number of snapshots that this node has installed, or has tried to install, since it started.
+    pub fn snapshot_installations(&self) -> u64 {
+        self.env.disk_budget.installations()
+    }
+
     /// The size of the entries that are in the log, but have yet to be written to the store.
     pub fn unapplied_bytes(&self) -> u64 {
         self.active_groups()

@@ -610,7 +610,7 @@ impl MultiRaft {
     }
 
     /// Serves the `Snapshot` RPC of the node service: one step of the transfer of a snapshot. With `is_disk_full`, only
-    /// transfers that have already begun are accepted.
+    /// transfers that have already begun, or that shrink a replica, are accepted.
     ///
     /// # Errors
     ///

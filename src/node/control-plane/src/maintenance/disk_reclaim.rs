@@ -17,6 +17,7 @@ use kvorum_member::disk_space::is_majority;
 use kvorum_member::member::Member;
 use kvorum_multiraft::Group;
 use kvorum_replica::peer_call::{CallKind, PeerCall};
+use kvorum_rows::engine::Engine;
 use kvorum_rows::mvcc::{self, OldVersions};
 use kvorum_rows::shard_history;
 use kvorum_types::{Error, KeyRange, Operation, Result, ShardId, Timestamp};
@@ -80,10 +81,24 @@ pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
     }
 }
 
+/// One compaction of the whole store, in steps of a replica.
+struct CompactionSweep {
+    /// The sweep begins again if this changes, because rows may then have been deleted behind it.
+    replicas: ReplicaSet,
+    /// The key at which the sweep continues, or `None` if it is complete.
+    next: Option<Bytes>,
+}
+
+/// Changes when the node gains or loses a replica, or replaces one with a snapshot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ReplicaSet {
+    count: usize,
+    snapshot_installations: u64,
+}
+
 struct DiskReclaimer {
     compactor: Arc<Compactor>,
-    /// The number of replicas when the sweep began, and the key at which it continues, or `None` if it is complete.
-    sweep: Option<(usize, Option<Bytes>)>,
+    sweep: Option<CompactionSweep>,
     follow_up_until: Instant,
 }
 
@@ -110,8 +125,10 @@ impl DiskReclaimer {
             .zip(old)
             .filter_map(|(group, old)| Some((group, old?)))
             .collect();
-        if Instant::now() >= self.follow_up_until {
-            // All replicas would lose the history. That is justified only if the shard refuses writes.
+        // All replicas would lose the history. That is justified if the shard refuses writes, or if the keys were deleted.
+        if Instant::now() >= self.follow_up_until
+            && !self.can_deletions_free_disk(usage, &ranges).await?
+        {
             let with_space = member.disk.nodes_with_space(member.multiraft());
             old.retain(|(group, _)| !is_majority(&with_space, &group.state().descriptor));
         }
@@ -129,6 +146,16 @@ impl DiskReclaimer {
             self.discard(member, old).await?;
         }
         shrink_log(member).await
+    }
+
+    /// Returns whether the old versions of deleted keys make up for the missing space. A version frees up to twice its
+    /// size, because its earlier row may not have been compacted yet.
+    async fn can_deletions_free_disk(&self, usage: DiskUsage, ranges: &[KeyRange]) -> Result<bool> {
+        let ranges = ranges.to_vec();
+        let measure = move |engine: &dyn Engine| mvcc::deleted_bytes(&*engine.view(), &ranges);
+        let deleted_bytes = self.compactor.on_engine(measure).await?;
+        let missing_bytes = usage.resume_bytes().saturating_sub(usage.spare_bytes());
+        Ok(2 * deleted_bytes > missing_bytes)
     }
 
     /// Returns the usage of the disk if old versions may be discarded.
@@ -173,19 +200,27 @@ impl DiskReclaimer {
         if member.disk.own().level != DiskLevel::Full {
             return Ok(());
         }
-        let sweep = self
-            .sweep
-            .clone()
-            .filter(|(replicas, _)| *replicas == ranges.len());
-        let Some(start) = sweep.map_or(Some(Bytes::new()), |(_, next)| next) else {
+        let replicas = ReplicaSet {
+            count: ranges.len(),
+            snapshot_installations: member.multiraft().snapshot_installations(),
+        };
+        let next = match &self.sweep {
+            Some(sweep) if sweep.replicas == replicas => sweep.next.clone(),
+            _ => Some(Bytes::new()),
+        };
+        let Some(start) = next else {
             return Ok(());
         };
+
         let end = ranges
             .iter()
             .map(|range| &range.start)
             .find(|next| **next > start)
             .cloned();
-        self.sweep = Some((ranges.len(), end.clone()));
+        self.sweep = Some(CompactionSweep {
+            replicas,
+            next: end.clone(),
+        });
         self.compactor
             .compact_keys(member, &KeyRange::new(start, end), 0)
             .await

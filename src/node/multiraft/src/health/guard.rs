@@ -74,6 +74,9 @@ impl Group {
             && self.env.disk_budget.pressure() == crate::DiskPressure::Exhausted
             && self.has_majority_among(&self.env.healthier_nodes())
         {
+            if self.env.disk_budget.admit_deletions(&request.entries) {
+                return Ok(());
+            }
             return Err(Error::unavailable(format!(
                 "the disk of node {} is full, and shard {} has a majority without it: free or add disk space",
                 self.node(),

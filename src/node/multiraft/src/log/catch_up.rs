@@ -171,6 +171,13 @@ impl CatchUpLogs {
                 );
                 continue;
             }
+            // A member with a full disk refuses its backlog. Later deletions can reach it only in a copy.
+            if heartbeats
+                .get(node)
+                .is_some_and(|heartbeat| heartbeat.is_disk_full)
+            {
+                continue;
+            }
             // A running member that lacks purged entries is receiving a copy. If this replica has to continue that copy,
             // the later entries show which ranges have changed.
             if heartbeats.contains_key(node) && group.env.transport.is_connected(*node) {

@@ -213,7 +213,7 @@ impl SnapshotCall {
         // Check the range now, because the transfer can take a long time. It is checked again before the installation.
         check_free(engine, shard, state.stored_range(), state.closed)?;
         let staged = staged_ranges::of_group(engine, shard)?;
-        if is_disk_full && staged.is_empty() {
+        if is_disk_full && staged.is_empty() && !self.shrinks_replica(remaining_bytes) {
             return Err(Error::unavailable(
                 "the disk of this node is too full for a snapshot",
             ));
@@ -240,6 +240,19 @@ impl SnapshotCall {
             base,
             limit,
         })
+    }
+
+    /// Whether a snapshot of this size frees space. The sizes are estimates, so it must be clearly smaller than the replica.
+    fn shrinks_replica(&self, snapshot_bytes: u64) -> bool {
+        self.group.has_data() && snapshot_bytes < self.replica_bytes() / 10 * 9
+    }
+
+    /// Estimates the disk space of the outdated replica, including its history.
+    fn replica_bytes(&self) -> u64 {
+        let engine = &**self.group.engine();
+        let state = self.group.state();
+        mvcc::approximate_bytes(engine, state.stored_range())
+            + state.spans().history_bytes(engine, Timestamp::ZERO)
     }
 
     /// Returns the rows that this node has at a position. They end at the next bound of a staged or kept range, so that
@@ -432,13 +445,8 @@ impl SnapshotCall {
             .space_backoff
             .lock()
             .record_failure(Instant::now());
-        let engine = &**self.group.engine();
-        let state = self.group.state();
-        let old_bytes = || {
-            mvcc::approximate_bytes(engine, state.stored_range())
-                + state.spans().history_bytes(engine, Timestamp::ZERO)
-        };
-        let is_crowded = missing_bytes > 0 && self.group.has_data() && missing_bytes <= old_bytes();
+        let is_crowded =
+            missing_bytes > 0 && self.group.has_data() && missing_bytes <= self.replica_bytes();
         *self.group.crowded_at.lock() = is_crowded.then(|| self.group.applied_index());
         if !is_crowded {
             return self.give_up(error);

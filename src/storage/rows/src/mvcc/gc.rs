@@ -125,6 +125,29 @@ pub struct OldVersions {
     pub newest: Timestamp,
 }
 
+/// Returns the size of the old versions whose keys are deleted, within the sorted `ranges`. Reads the whole history.
+///
+/// # Errors
+///
+/// Errors of the engine, and `Corrupt` if a row is malformed.
+pub fn deleted_bytes(view: &dyn View, ranges: &[KeyRange]) -> Result<u64> {
+    let mut size_bytes = 0;
+    for row in view.scan(Family::History, &KeyRange::all(), Direction::Forward) {
+        let (row, raw) = row?;
+        let Some((_, key)) = history_entry(&row) else {
+            continue;
+        };
+        let earlier = &ranges[..ranges.partition_point(|range| range.start <= key)];
+        if earlier.last().is_some_and(|range| range.contains(key))
+            && let Some(current) = view.get(Family::Current, key)?
+            && row::is_tombstone(&current)?
+        {
+            size_bytes += (row.len() + row::VersionRow::decode(raw)?.stored_bytes()) as u64;
+        }
+    }
+    Ok(size_bytes)
+}
+
 /// Returns the old versions in each of the sorted `ranges`, or `None` if a range has none. Reads the whole history.
 ///
 /// # Errors
