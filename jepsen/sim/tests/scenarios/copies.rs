@@ -13,7 +13,7 @@ use kvorum_sim_hosts::LinkBehavior;
 use kvorum_types::Timestamp;
 use tokio::time::sleep;
 
-use crate::support::{SECOND, Scenario, run};
+use crate::support::{SECOND, Scenario, run, run_with_tick};
 
 const KEYS: usize = 8000;
 const VALUE_BYTES: usize = 1000;
@@ -253,6 +253,45 @@ async fn miss_log(changes_leader: bool) {
     let sent_bytes = cluster.catch_up().await;
     eprintln!("{sent_bytes} bytes were sent for 400,000 bytes of values");
     assert!(sent_bytes <= 2 * 400_000);
+}
+
+#[test]
+#[ignore = "slow: run scripts/test --full"]
+fn with_default_settings_a_follower_that_misses_21_000_puts_receives_at_most_twice_their_log() {
+    const PUTS: usize = 21_000;
+    run_with_tick(SECOND / 500, || async {
+        let cluster = LoadedCluster::start(KEYS, |config| config.timing = Default::default()).await;
+        cluster.drain(3).await;
+        cluster.nodes.kill(2);
+
+        // Each put has 20 bytes, so they have 0.4 MiB in all.
+        let remaining = cluster.nodes.machines[0];
+        remaining.take_work();
+        for number in 0..PUTS {
+            let key = format!("n{:05}+{number:05}", number % KEYS);
+            cluster.client.put(key, vec![7; 8]).await.expect("written");
+        }
+        let log_bytes = remaining.take_work()["log_bytes"];
+
+        sleep(3 * SECOND).await;
+        cluster.take_sent_bytes();
+        cluster.nodes.start_node(2);
+        cluster.nodes.wait_until_ready().await;
+        cluster.wait_until_caught_up().await;
+        let work: Vec<_> = cluster
+            .nodes
+            .machines
+            .iter()
+            .map(|machine| machine.take_work())
+            .collect();
+        let sent_bytes: u64 = work.iter().map(|work| work["bytes"]).sum();
+        eprintln!("{sent_bytes} bytes were sent for a log of {log_bytes} bytes");
+        assert!(sent_bytes <= 2 * log_bytes);
+        assert!(
+            work.iter()
+                .all(|work| !work.contains_key("snapshot_read_bytes"))
+        );
+    });
 }
 
 #[test]

@@ -75,7 +75,7 @@ fn stores_data(row: &BatchEntry) -> Result<bool> {
     match family {
         Family::Current if is_data_key => Ok(!mvcc::is_tombstone(value)?),
         Family::Lock if is_data_key => {
-            Ok(lock_row::staged_value(value).is_some_and(|staged| !staged.is_empty()))
+            Ok(lock_row::staged_value(value).is_some())
         }
         _ => Ok(false),
     }

@@ -85,6 +85,7 @@ impl LogWriterStatus {
         self.syncs.fetch_add(u64::from(sync), Ordering::Relaxed);
         metrics::counter!("kvorum_log_syncs_total").increment(u64::from(sync));
         kvorum_platform::count_work("entries", entries as u64);
+        kvorum_platform::count_work("log_bytes", size_bytes);
         kvorum_platform::count_work("syncs", u64::from(sync));
     }
 }
