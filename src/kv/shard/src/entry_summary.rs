@@ -74,9 +74,7 @@ fn stores_data(row: &BatchEntry) -> Result<bool> {
     let is_data_key = matches!(key[..], [keyspace::USER | keyspace::SAGA, ..]);
     match family {
         Family::Current if is_data_key => Ok(!mvcc::is_tombstone(value)?),
-        Family::Lock if is_data_key => {
-            Ok(lock_row::staged_value(value).is_some())
-        }
+        Family::Lock if is_data_key => Ok(lock_row::staged_value(value).is_some()),
         _ => Ok(false),
     }
 }

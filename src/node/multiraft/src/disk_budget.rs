@@ -1,8 +1,12 @@
 //! Keeps replication from filling the disk. Refusing the writes of clients is not enough: a follower that is behind
 //! still receives the writes that were accepted earlier.
 //!
+//! The node sets the *budget* after each measurement of its disk, and entries and snapshots take their space from it.
 //! An entry is written twice: to the log, and to the store. A snapshot needs its space once, and that of one more range
 //! while it is installed.
+//!
+//! The last part of the budget is the *margin*. Only uncommitted entries may use it, because their shard may be waiting
+//! for this node. Committed entries and snapshots are the *backlog*, and can wait.
 
 use openraft::EntryPayload;
 use parking_lot::Mutex;
@@ -41,11 +45,16 @@ struct BudgetState {
     left_bytes: Option<u64>,
     /// The space that is held for the installation of snapshots.
     held_bytes: u64,
-    /// The part of `left_bytes` that is only for uncommitted entries, because their shard may be waiting for this node.
+    /// The part of `left_bytes` that the backlog must leave.
     margin_bytes: u64,
-    /// When entries were last refused, and the number of missing bytes.
-    refusal: Option<(Instant, u64)>,
+    last_refusal: Option<SpaceRefusal>,
     installations: u64,
+}
+
+#[derive(Clone, Copy)]
+struct SpaceRefusal {
+    at: Instant,
+    missing_bytes: u64,
 }
 
 impl BudgetState {
@@ -54,12 +63,12 @@ impl BudgetState {
         let Some(left_bytes) = self.left_bytes else {
             return Ok(());
         };
-        let cautious_bytes = if backlog_bytes > 0 {
-            backlog_bytes + self.margin_bytes
-        } else {
-            0
-        };
-        let needed_bytes = size_bytes.max(cautious_bytes) + self.held_bytes;
+        let mut needed_bytes = size_bytes;
+        if backlog_bytes > 0 {
+            needed_bytes = needed_bytes.max(backlog_bytes + self.margin_bytes);
+        }
+        needed_bytes += self.held_bytes;
+
         if needed_bytes > left_bytes {
             return Err(needed_bytes - left_bytes);
         }
@@ -104,7 +113,10 @@ impl DiskBudget {
         let Err(missing_bytes) = state.take(2 * size_bytes, 2 * backlog_bytes) else {
             return Ok(());
         };
-        state.refusal = Some((Instant::now(), missing_bytes));
+        state.last_refusal = Some(SpaceRefusal {
+            at: Instant::now(),
+            missing_bytes,
+        });
         Err(out_of_space(missing_bytes))
     }
 
@@ -127,9 +139,11 @@ impl DiskBudget {
         self.0.lock().installations
     }
 
+    /// Replaces the budget with a new measurement. `None` removes the limit.
     pub fn set(&self, available_bytes: Option<u64>, margin_bytes: u64) {
         let mut state = self.0.lock();
-        (state.left_bytes, state.margin_bytes) = (available_bytes, margin_bytes);
+        state.left_bytes = available_bytes;
+        state.margin_bytes = margin_bytes;
     }
 
     /// Returns `None` if the space is unknown.
@@ -145,11 +159,13 @@ impl DiskBudget {
         self.0.lock().pressure = pressure;
     }
 
+    /// Returns the space that was missing for recently refused entries, or 0.
     pub fn missing_bytes(&self) -> u64 {
-        let refusal = self.0.lock().refusal;
-        refusal
-            .filter(|(at, _)| at.elapsed() < REFUSAL_TTL)
-            .map_or(0, |(_, missing_bytes)| missing_bytes)
+        let last_refusal = self.0.lock().last_refusal;
+        match last_refusal {
+            Some(refusal) if refusal.at.elapsed() < REFUSAL_TTL => refusal.missing_bytes,
+            _ => 0,
+        }
     }
 
     /// Returns by how much `size_bytes` exceeds the space that snapshots may use.
@@ -214,7 +230,8 @@ pub(super) struct SpaceBackoff {
 
 impl SpaceBackoff {
     pub fn record_failure(&mut self, now: Instant) {
-        (self.failures, self.failed_at) = (self.failures.saturating_add(1), Some(now));
+        self.failures = self.failures.saturating_add(1);
+        self.failed_at = Some(now);
     }
 
     /// Returns `Unavailable` during the pause. `missing_bytes` is the space that is missing according to the estimate.
@@ -222,24 +239,28 @@ impl SpaceBackoff {
         let Some(failed_at) = self.failed_at else {
             return Ok(());
         };
-        let (first_s, max_s): (u64, u64) = if missing_bytes > 0 {
-            (60, 3600)
+        let wait_s = self
+            .pause_s(missing_bytes)
+            .saturating_sub((now - failed_at).as_secs());
+        if wait_s == 0 {
+            return Ok(());
+        }
+        if missing_bytes > 0 {
+            return Err(out_of_space(missing_bytes));
+        }
+        Err(Error::unavailable(format!(
+            "the last snapshot didn't fit on the receiver's disk, and the next attempt is in {wait_s} s: free or add \
+             disk space"
+        )))
+    }
+
+    /// The pause doubles with each failure. It is longer if the estimate says that the snapshot still won't fit.
+    fn pause_s(&self, missing_bytes: u64) -> u64 {
+        let factor = 2_u64.saturating_pow(self.failures - 1);
+        if missing_bytes > 0 {
+            factor.saturating_mul(60).min(3600)
         } else {
-            (1, 600)
-        };
-        let pause_s = first_s
-            .saturating_mul(2_u64.saturating_pow(self.failures - 1))
-            .min(max_s);
-        match (
-            pause_s.saturating_sub((now - failed_at).as_secs()),
-            missing_bytes,
-        ) {
-            (0, _) => Ok(()),
-            (wait_s, 0) => Err(Error::unavailable(format!(
-                "the last snapshot didn't fit on the receiver's disk, and the next attempt is in {wait_s} s: free or add \
-                 disk space"
-            ))),
-            _ => Err(out_of_space(missing_bytes)),
+            factor.min(600)
         }
     }
 }

@@ -17,13 +17,15 @@ impl LogCacheBudget {
 
     pub(crate) fn part_bytes(&self) -> u64 {
         // One clone belongs to the node.
-        *self.0 / (Arc::strong_count(&self.0) as u64 - 1).max(1)
+        let open_logs = Arc::strong_count(&self.0) as u64 - 1;
+        *self.0 / open_logs.max(1)
     }
 }
 
-struct CachedEntry {
-    entry: LogEntry,
-    end_position: u64,
+pub(crate) struct CachedEntry {
+    pub entry: LogEntry,
+    /// The position in the log at which the entry ends, in bytes.
+    pub end_position: u64,
     /// The number of the append that added the entry.
     sequence: u64,
 }
@@ -52,11 +54,9 @@ impl LogCache {
         self.entries.front().map(|cached| cached.entry.log_id.index)
     }
 
-    /// Returns the entry at an index, and the position in the log at which the entry ends, in bytes.
-    pub(crate) fn get(&self, index: u64) -> Option<(&LogEntry, u64)> {
+    pub(crate) fn get(&self, index: u64) -> Option<&CachedEntry> {
         let offset = index.checked_sub(self.first_index()?)?;
-        let cached = self.entries.get(usize::try_from(offset).ok()?)?;
-        Some((&cached.entry, cached.end_position))
+        self.entries.get(usize::try_from(offset).ok()?)
     }
 
     /// Appends an entry. Its index must follow that of the last cached entry.
@@ -88,6 +88,7 @@ impl LogCache {
         }
     }
 
+    /// Removes the entry at `index`, and all later ones.
     pub(crate) fn truncate_from(&mut self, index: u64) {
         while self
             .entries
@@ -100,6 +101,7 @@ impl LogCache {
         }
     }
 
+    /// Removes the entry at `index`, and all earlier ones.
     pub(crate) fn purge_to(&mut self, index: u64) {
         while self.first_index().is_some_and(|first| first <= index) {
             self.pop_front();
@@ -156,7 +158,9 @@ mod tests {
         cache.flushed(14);
         assert_eq!(cache.first_index(), Some(12), "three of 100 bytes fit");
         assert_eq!(
-            cache.get(13).map(|(entry, end)| (entry.log_id.index, end)),
+            cache
+                .get(13)
+                .map(|cached| (cached.entry.log_id.index, cached.end_position)),
             Some((13, 1300))
         );
         assert!(cache.get(11).is_none() && cache.get(15).is_none());

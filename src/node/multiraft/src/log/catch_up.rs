@@ -26,7 +26,8 @@ use kvorum_types::{NodeId, ShardId};
 
 /// The backlogs take at most this part of the space that would be free without them. Their files can be twice as large.
 const DISK_DIVISOR: u64 = 8;
-/// One entry is allowed for this much of `Timing::log_caches_bytes`. It takes about twice as much in the index of the log.
+/// The backlogs may have one entry for this many bytes of `Timing::log_caches_bytes`. The index of the log is in memory, and
+/// needs about twice as many bytes for each entry.
 const CACHE_BYTES_PER_ENTRY: u64 = 64;
 /// A replica that counts as up to date lags by less than this multiple of `Timing::health_limit`.
 const LAG_FACTOR: u32 = 3;
@@ -51,11 +52,12 @@ impl BacklogBudget {
         backlogs.sort_by_key(|(_, backlog)| backlog.size_bytes);
         let mut admitted: BTreeMap<ShardId, Backlog> = BTreeMap::new();
         for (shard, backlog) in backlogs {
-            let smaller = admitted.get(&shard);
-            let added_entries = backlog
-                .entries
-                .saturating_sub(smaller.map_or(0, |smaller| smaller.entries));
-            let added_bytes = backlog.size_bytes - smaller.map_or(0, |smaller| smaller.size_bytes);
+            let mut added_entries = backlog.entries;
+            let mut added_bytes = backlog.size_bytes;
+            if let Some(smaller) = admitted.get(&shard) {
+                added_entries = added_entries.saturating_sub(smaller.entries);
+                added_bytes -= smaller.size_bytes;
+            }
             if added_entries <= self.entries && added_bytes <= self.size_bytes {
                 self.entries -= added_entries;
                 self.size_bytes -= added_bytes;
@@ -68,6 +70,7 @@ impl BacklogBudget {
 
 /// An estimate of how much of the log another member has.
 struct MemberPosition {
+    /// The member has the entries up to this index.
     has_through: u64,
     /// The index that this replica had applied at `sampled_at`.
     sampled_index: u64,
@@ -77,6 +80,8 @@ struct MemberPosition {
 }
 
 impl MemberPosition {
+    /// Notes that the member says it is up to date. It then lags by less than `max_lag`, so it has the entries that this
+    /// replica had applied that long ago.
     fn record_up_to_date(&mut self, purged_index: u64, applied_index: u64, max_lag: Duration) {
         self.has_through = self.has_through.max(purged_index);
         if self.sampled_at.elapsed() >= max_lag {
@@ -87,9 +92,11 @@ impl MemberPosition {
     }
 }
 
+/// The backlogs of all groups of a node.
 #[derive(Default)]
 pub(super) struct CatchUpLogs {
     groups: BTreeMap<ShardId, BTreeMap<NodeId, MemberPosition>>,
+    /// The total size of the backlogs that are being kept.
     kept_bytes: u64,
 }
 
@@ -103,13 +110,13 @@ impl CatchUpLogs {
         for group in groups {
             self.observe(group, &heartbeats);
         }
+
+        // The backlogs of all groups compete for one budget.
         let mut backlogs = Vec::new();
         for (shard, members) in &self.groups {
-            backlogs.extend(
-                members
-                    .values()
-                    .filter_map(|member| Some((*shard, member.backlog?))),
-            );
+            for backlog in members.values().filter_map(|member| member.backlog) {
+                backlogs.push((*shard, backlog));
+            }
         }
         let admitted = self.budget(env).admit(backlogs);
         for group in groups {
@@ -131,6 +138,7 @@ impl CatchUpLogs {
         }
     }
 
+    /// Updates the position and the backlog of each other member of a group.
     fn observe(&mut self, group: &Group, heartbeats: &RecentHeartbeats) {
         let core = group.core();
         let metrics = core.metrics();
@@ -139,6 +147,8 @@ impl CatchUpLogs {
             .log
             .bounds()
             .map_or(applied_index, |(first, _)| first.saturating_sub(1));
+        let max_lag = group.env.timing.health_limit() * LAG_FACTOR;
+
         let membership = metrics.membership_config.membership();
         let members = self.groups.entry(group.id()).or_default();
         members.retain(|node, _| membership.get_node(node).is_some());
@@ -153,41 +163,37 @@ impl CatchUpLogs {
                 backlog: None,
             });
             member.backlog = None;
-            if let Some(matched) = metrics
+            let heartbeat = heartbeats.get(node);
+            let is_running = heartbeat.is_some() && group.env.transport.is_connected(*node);
+            let is_up_to_date =
+                heartbeat.is_some_and(|heartbeat| heartbeat.is_up_to_date(group.id()));
+
+            // Only a leader knows the exact position.
+            let matched = metrics
                 .replication
                 .as_ref()
-                .and_then(|nodes| *nodes.get(node)?)
-            {
+                .and_then(|nodes| *nodes.get(node)?);
+            if let Some(matched) = matched {
                 member.has_through = matched.index;
-            } else if group.env.transport.is_connected(*node)
-                && heartbeats
-                    .get(node)
-                    .is_some_and(|heartbeat| heartbeat.is_up_to_date(group.id()))
-            {
-                member.record_up_to_date(
-                    purged_index,
-                    applied_index,
-                    group.env.timing.health_limit() * LAG_FACTOR,
-                );
+            } else if is_running && is_up_to_date {
+                member.record_up_to_date(purged_index, applied_index, max_lag);
                 continue;
             }
+
             // A member with a full disk refuses its backlog. Later deletions can reach it only in a copy.
-            if heartbeats
-                .get(node)
-                .is_some_and(|heartbeat| heartbeat.is_disk_full)
-            {
+            if heartbeat.is_some_and(|heartbeat| heartbeat.is_disk_full) {
                 continue;
             }
             // A running member that lacks purged entries is receiving a copy. If this replica has to continue that copy,
             // the later entries show which ranges have changed.
-            if heartbeats.contains_key(node) && group.env.transport.is_connected(*node) {
+            if is_running {
                 member.has_through = member.has_through.max(purged_index);
             }
+
             let after = member.has_through;
             let size_bytes = core.log.bytes_after(after);
-            if (purged_index..applied_index).contains(&after)
-                && is_cheaper_than_copy(group, size_bytes)
-            {
+            let is_in_log = (purged_index..applied_index).contains(&after);
+            if is_in_log && is_cheaper_than_copy(group, size_bytes) {
                 member.backlog = Some(Backlog {
                     after,
                     entries: applied_index - after,

@@ -1,4 +1,4 @@
-//! Periodic purging of applied log entries by size, count and age.
+//! Periodically *purges* the logs: deletes their oldest applied entries when they exceed a size, a count or an age.
 //!
 //! The limit for the size applies to the whole node. The groups share the files of the log, so they are all purged up to
 //! the same place in these files. Only the smallest logs are spared, because their entries are cheap to copy, and can save
@@ -34,6 +34,7 @@ const CEILING_FACTOR: u64 = 4;
 struct PurgeSchedule {
     /// The total size of all writes to the log at the last purge.
     written_bytes: u64,
+    /// The next purge waits for this number of checks, unless much is written.
     checks_to_skip: u32,
 }
 
@@ -78,6 +79,8 @@ pub(crate) async fn purge_logs(registry: Arc<GroupRegistry>) {
         // Compare the monotonic clock with the wall clock regularly. Otherwise, their normal drift could add
         // up, and look as if the machine had been suspended.
         env.awake_for();
+
+        // The limit for the size concerns all groups. The other limits are checked only for the groups of this scan.
         let segments = &env.writer.segments;
         let written_bytes = env.writer.status.bytes.load(Ordering::Relaxed);
         let is_too_large =
@@ -93,12 +96,16 @@ pub(crate) async fn purge_logs(registry: Arc<GroupRegistry>) {
         } else {
             HashMap::new()
         };
+
         let mut due = Vec::new();
         for group in groups {
             let target = targets.get(&group.id()).copied();
-            due.extend(purge_index(&group, &mut marks, target).map(|index| (group, index)));
+            if let Some(index) = purge_index(&group, &mut marks, target) {
+                due.push((group, index));
+            }
         }
         purge(env, due).await;
+
         if segments.size_bytes() > timing.log_keep_bytes
             && !env.closing.is_cancelled()
             && let Err(error) = change_files(env, SegmentLog::finish_cleaning).await
@@ -118,29 +125,30 @@ fn targets_by_size(groups: &[Arc<Group>], env: &Env) -> HashMap<ShardId, u64> {
     logs.sort_unstable_by_key(|(size_bytes, group)| (*size_bytes, group.id()));
     let limit_bytes = env.timing.log_keep_bytes;
     let mut total_bytes = 0;
-    let large = logs.into_iter().skip_while(|(size_bytes, _)| {
-        total_bytes += *size_bytes;
-        total_bytes <= limit_bytes / 16
-    });
-    let targets = large.filter_map(|(_, group)| {
+    let mut targets = HashMap::new();
+    for (size_bytes, group) in logs {
+        total_bytes += size_bytes;
+        if total_bytes <= limit_bytes / 16 {
+            continue;
+        }
         let point = |kept_bytes: u64| env.writer.segments.purge_point(group.id(), kept_bytes);
-        Some((
-            group.id(),
-            size_target(point, limit_bytes, last_unneeded(group, env))?,
-        ))
-    });
-    targets.collect()
+        if let Some(target) = size_target(point, limit_bytes, last_unneeded(group, env)) {
+            targets.insert(group.id(), target);
+        }
+    }
+    targets
 }
 
-/// Keeps the entries after `unneeded`, up to the ceiling. `point` is the group's [`SegmentLog::purge_point`].
+/// Returns the index up to which a group is purged for the size. The entries after `unneeded` are kept, up to the ceiling.
+/// `point` is the group's [`SegmentLog::purge_point`]. `None` stands for no entry, and is less than any index.
 fn size_target(
     point: impl Fn(u64) -> Option<u64>,
     limit_bytes: u64,
     unneeded: Option<u64>,
 ) -> Option<u64> {
-    point(limit_bytes / 3)
-        .min(unneeded)
-        .max(point(limit_bytes.saturating_mul(CEILING_FACTOR)))
+    let usual = point(limit_bytes / 3);
+    let at_ceiling = point(limit_bytes.saturating_mul(CEILING_FACTOR));
+    usual.min(unneeded).max(at_ceiling)
 }
 
 /// Runs `change` on a blocking thread. If it fails, the node shuts down.
@@ -159,6 +167,8 @@ pub(crate) async fn purge(env: &Arc<Env>, due: Vec<(Arc<Group>, u64)>) {
     let warn = |group: &Group, error: Error| {
         tracing::warn!(shard = %group.id(), error = %error.message, "failed to purge the log");
     };
+
+    // openraft purges only entries that a snapshot contains.
     let mut registered = Vec::new();
     for (group, index) in due {
         match group.register_snapshot(index).await {
@@ -175,12 +185,13 @@ pub(crate) async fn purge(env: &Arc<Env>, due: Vec<(Arc<Group>, u64)>) {
     reached("rows_synced");
     for (group, index) in registered {
         tracing::debug!(shard = %group.id(), index, "purging the log");
-        let purged = if synced.is_ok() {
-            group.purge_log(index).await
-        } else {
-            synced.clone()
+        let purged = match &synced {
+            Ok(()) => group.purge_log(index).await,
+            Err(error) => Err(error.clone()),
         };
-        purged.unwrap_or_else(|error| warn(&group, error));
+        if let Err(error) = purged {
+            warn(&group, error);
+        }
         reached("log_purged");
     }
 }
@@ -196,6 +207,8 @@ fn purge_index(
     let timing = &group.env.timing;
     let applied = core.replica.applied().index();
     let (first, _) = core.log.bounds()?;
+
+    // The limits for the count and the age can raise the target.
     if applied.saturating_sub(first) >= timing.log_keep_entries {
         target = target.max(Some(applied - timing.log_keep_entries / 2));
     }
@@ -210,32 +223,35 @@ fn purge_index(
             applied,
         };
     }
+
+    // Copies and absent members can lower it.
     let for_copies = group.env.snapshot_sender.copies.purge_limit(group);
-    let limit = for_copies
-        .into_iter()
-        .chain(*group.catch_up_after.lock())
-        .fold(applied, u64::min);
-    target
-        .map(|index| index.min(limit))
-        .filter(|index| *index >= first)
+    let for_absent = *group.catch_up_after.lock();
+    let index = target?
+        .min(applied)
+        .min(for_copies.unwrap_or(u64::MAX))
+        .min(for_absent.unwrap_or(u64::MAX));
+    (index >= first).then_some(index)
 }
 
 /// Returns the last index in the log that neither this replica nor a connected follower needs.
 pub(crate) fn last_unneeded(group: &Group, env: &Env) -> Option<u64> {
     let core = group.core();
     let (first, _) = core.log.bounds()?;
-    let metrics = core.metrics();
-    let connected = metrics
-        .replication
-        .iter()
-        .flatten()
-        .filter(|(node, _)| env.transport.is_connected(**node));
-    // A follower that is further behind needs a snapshot anyway.
-    let replicated = connected
-        .filter_map(|(_, id)| id.map(|id| id.index))
-        .filter(|index| index + 1 >= first);
-    let limits = replicated.chain(env.snapshot_sender.copies.purge_limit(group));
-    Some(limits.fold(core.replica.applied().index(), u64::min)).filter(|index| *index >= first)
+    let mut last = core.replica.applied().index();
+    for (node, matched) in core.metrics().replication.unwrap_or_default() {
+        // A follower that lacks purged entries needs a snapshot anyway.
+        if let Some(matched) = matched
+            && matched.index + 1 >= first
+            && env.transport.is_connected(node)
+        {
+            last = last.min(matched.index);
+        }
+    }
+    if let Some(for_copies) = env.snapshot_sender.copies.purge_limit(group) {
+        last = last.min(for_copies);
+    }
+    (last >= first).then_some(last)
 }
 
 #[cfg(test)]

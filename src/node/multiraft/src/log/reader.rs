@@ -1,8 +1,11 @@
-//! Reads of a group's log: the newest entries from memory, older ones from the segments.
+//! Reads a group's log: the newest entries from memory, older ones from the segment files.
+//!
+//! An entry has an *index*, which counts entries, and a *position*, which counts the bytes of all entries up to its end. The
+//! difference of two positions gives the size of a part of the log without reading it.
 
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -46,6 +49,7 @@ pub(crate) struct LogState {
 }
 
 impl LogState {
+    /// Returns the index that the next entry will have.
     pub(crate) fn end(&self) -> u64 {
         self.last
             .map_or(self.first, |last| last.index + 1)
@@ -85,9 +89,10 @@ impl Log {
             first,
             last,
         } = segments.summary(group);
-        let first_index = first.map_or(purged.map_or(0, |purged| purged.index + 1), |first| {
-            first.log_id.index
-        });
+        let first_index = match first {
+            Some(first) => first.log_id.index,
+            None => purged.map_or(0, |purged| purged.index + 1),
+        };
         let start_position = match first {
             Some(first) => {
                 let entry = segments.read(group, first.log_id.index)?;
@@ -135,14 +140,12 @@ impl Log {
                 self.group
             )));
         }
-        let fits = last.is_some_and(|last| last.index >= applied.index)
-            && self
-                .segments
-                .entry(self.group, applied.index)
-                .is_none_or(|stored| stored.log_id == applied);
-        if fits {
+        let reaches_applied = last.is_some_and(|last| last.index >= applied.index);
+        let stored = self.segments.entry(self.group, applied.index);
+        if reaches_applied && stored.is_none_or(|stored| stored.log_id == applied) {
             return Ok(());
         }
+
         tracing::info!(group = %self.group, ?last, %applied, "purging the log up to the applied entry");
         // The log must not be purged before the applied rows are on disk. This empty write syncs them.
         // The replica of a shard that was just split off needs this, too: its log is empty.
@@ -189,9 +192,10 @@ impl Log {
         (state.first < state.end()).then(|| (state.first, state.end() - 1))
     }
 
+    /// Returns the position at which the entry at `index` ends, unless the log doesn't contain it.
     pub(crate) fn position(&self, index: u64) -> Option<u64> {
-        if let Some((_, position)) = self.state.lock().cache.get(index) {
-            return Some(position);
+        if let Some(cached) = self.state.lock().cache.get(index) {
+            return Some(cached.end_position);
         }
         self.segments
             .entry(self.group, index)
@@ -204,7 +208,7 @@ impl Log {
         if !(state.first..state.end()).contains(&index) {
             return None;
         }
-        let cached = state.cache.get(index).map(|(entry, _)| entry.log_id);
+        let cached = state.cache.get(index).map(|cached| cached.entry.log_id);
         drop(state);
         cached.or_else(|| {
             self.segments
@@ -216,33 +220,27 @@ impl Log {
     /// If the entries from `start` up to but excluding `end` are large, waits until the node has the memory to apply
     /// one read of them.
     async fn reserve_for_apply(&self, start: u64, end: u64) -> Option<BytePermit> {
-        let (start_position, end) = {
-            let state = self.state.lock();
-            (state.start_position, end.min(state.end()))
-        };
-        let from = start
-            .checked_sub(1)
-            .and_then(|before| self.position(before))
-            .unwrap_or(start_position);
-        let size_bytes = self.position(end.checked_sub(1)?)?.saturating_sub(from);
+        let first_position = self.state.lock().start_position;
+        let last_index = end.min(self.state.lock().end()).checked_sub(1)?;
+        let start_position = self.position_before(start).unwrap_or(first_position);
+        let size_bytes = self.position(last_index)?.saturating_sub(start_position);
         if size_bytes < LARGE_ENTRIES_BYTES {
             return None;
         }
-        Some(
-            self.large_applies
-                .get()?
-                .acquire(size_bytes.min(MAX_READ_BYTES))
-                .await,
-        )
+        let semaphore = self.large_applies.get()?;
+        Some(semaphore.acquire(size_bytes.min(MAX_READ_BYTES)).await)
+    }
+
+    /// Returns the position at which the entry at `index` begins, if the log contains the entry before it.
+    fn position_before(&self, index: u64) -> Option<u64> {
+        self.position(index.checked_sub(1)?)
     }
 
     /// Returns an entry without the bytes of its [`Payload`]. A membership stays complete, because openraft uses it.
     fn placeholder(&self, index: u64) -> Result<LogEntry> {
         let empty = EntryPayload::Normal(Payload(Bytes::new()));
         // The positions usually show that the entry has a payload, so it need not be read.
-        if let Some(start) = index
-            .checked_sub(1)
-            .and_then(|before| self.position(before))
+        if let Some(start) = self.position_before(index)
             && self.position(index) > Some(start + entry::HEAD_BYTES)
             && let Some(log_id) = self.id_at(index)
         {
@@ -272,6 +270,7 @@ impl Log {
             let mut entries = Vec::new().into_iter();
             let mut permit = None;
             for (LogEntry { log_id, .. }, responder) in placeholders {
+                // Read the next entries when those in memory are used up.
                 if entries.len() == 0 {
                     drop(permit.take());
                     permit = self.reserve_for_apply(log_id.index, end).await;
@@ -284,14 +283,15 @@ impl Log {
         }
     }
 
+    /// Notes that the appends up to the number `sequence` are on disk, so that their entries can leave the cache.
     pub(crate) fn flushed(&self, sequence: u64) {
+        let budget_bytes = self
+            .cache_budget
+            .get()
+            .map_or(u64::MAX, LogCacheBudget::part_bytes);
         let cache = &mut self.state.lock().cache;
         cache.flushed(sequence);
-        cache.shrink_to(
-            self.cache_budget
-                .get()
-                .map_or(u64::MAX, LogCacheBudget::part_bytes),
-        );
+        cache.shrink_to(budget_bytes);
     }
 
     /// Removes the entries up to and including `upto` from memory. The caller must then remove the entries
@@ -317,48 +317,37 @@ impl Log {
     /// reach `limit_bytes`. Entries that have been purged or not been appended yet are omitted.
     pub(crate) fn read(&self, start: u64, end: u64, limit_bytes: u64) -> Result<Vec<LogEntry>> {
         loop {
-            let (start, cached_from, changes, tail) = {
-                let state = self.state.lock();
-                let start = start.max(state.first);
-                let end = end.min(state.end());
-                if start >= end {
-                    return Ok(Vec::new());
-                }
-                let cached_from = state.cache.first_index().unwrap_or(end).clamp(start, end);
-                let cached = |index| {
-                    Ok(state
-                        .cache
-                        .get(index)
-                        .ok_or_else(|| self.hole(index))?
-                        .0
-                        .clone())
-                };
-                (
-                    start,
-                    cached_from,
-                    state.changes,
-                    take_bytes((cached_from..end).map(cached), limit_bytes)?,
-                )
-            };
-            if start == cached_from {
-                return Ok(tail);
+            let state = self.state.lock();
+            let changes = state.changes;
+            let start = start.max(state.first);
+            let end = end.min(state.end());
+            if start >= end {
+                return Ok(Vec::new());
             }
-            let stored = |index| {
-                Ok(self
-                    .segments
-                    .read(self.group, index)?
-                    .ok_or_else(|| self.hole(index))?
-                    .entry)
+
+            // The newest entries are in the cache.
+            let cached_from = state.cache.first_index().unwrap_or(end).clamp(start, end);
+            let read_cached = |index| match state.cache.get(index) {
+                Some(cached) => Ok(cached.entry.clone()),
+                None => Err(self.hole(index)),
             };
-            match take_bytes(
-                (start..cached_from)
-                    .map(stored)
-                    .chain(tail.into_iter().map(Ok)),
-                limit_bytes,
-            ) {
-                // The log was purged or truncated during the read, so read again.
-                Err(_) if self.state.lock().changes != changes => {}
-                result => return result,
+            let cached = take_bytes((cached_from..end).map(read_cached), limit_bytes)?;
+            drop(state);
+            if start == cached_from {
+                return Ok(cached);
+            }
+
+            // The older ones are read from disk, without the lock.
+            let read_stored = |index| match self.segments.read(self.group, index)? {
+                Some(stored) => Ok(stored.entry),
+                None => Err(self.hole(index)),
+            };
+            let stored = (start..cached_from).map(read_stored);
+            let result = take_bytes(stored.chain(cached.into_iter().map(Ok)), limit_bytes);
+
+            // After an error, read again if the log was purged or truncated in the meantime.
+            if result.is_ok() || self.state.lock().changes == changes {
+                return result;
             }
         }
     }
@@ -387,7 +376,7 @@ fn take_bytes(
     Ok(taken)
 }
 
-fn bounds_of(range: &impl RangeBounds<u64>) -> (u64, u64) {
+fn indexes_of(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
         Bound::Excluded(start) => start.saturating_add(1),
@@ -398,7 +387,7 @@ fn bounds_of(range: &impl RangeBounds<u64>) -> (u64, u64) {
         Bound::Excluded(end) => *end,
         Bound::Unbounded => u64::MAX,
     };
-    (start, end)
+    start..end
 }
 
 /// openraft's read access to a group's log.
@@ -410,7 +399,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
         &mut self,
         range: RB,
     ) -> Result<Vec<LogEntry>, io::Error> {
-        let (start, end) = bounds_of(&range);
+        let Range { start, end } = indexes_of(&range);
         self.0.read(start, end, u64::MAX).map_err(io::Error::other)
     }
 
@@ -440,7 +429,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let log = &self.0;
-        let (start, end) = bounds_of(&range);
+        let Range { start, end } = indexes_of(&range);
         let retained = log
             .bounds()
             .map_or(0..0, |(first, last)| start.max(first)..end.min(last + 1));

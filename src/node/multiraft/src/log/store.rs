@@ -1,4 +1,7 @@
-//! openraft's log storage for one group. All writes go through the node's shared log writer.
+//! openraft's log storage for one group.
+//!
+//! A change takes effect in memory at once, and is queued for the node's shared [`LogWriter`]. *Truncating* removes the
+//! newest entries, which conflict with a new leader's. *Purging* removes the oldest, which have been applied.
 
 use std::io;
 use std::sync::Arc;
@@ -68,6 +71,7 @@ impl LogStore {
         let mut state = self.log.state.lock();
         for entry in entries {
             let index = entry.log_id.index;
+            // A log that has never had an entry can begin at any index.
             if state.last.is_none() && state.first == 0 {
                 state.first = index;
             }
@@ -91,6 +95,7 @@ impl LogStore {
         }
         let last_index = state.end().saturating_sub(1);
         drop(state);
+
         let done = WriteCompletion::Appended {
             log: self.log.clone(),
             sequence: self.sequence,
@@ -101,25 +106,28 @@ impl LogStore {
         Ok(())
     }
 
+    /// Removes the entries after `last`, or with `None`, all entries.
     fn truncate_to(&mut self, last: Option<LogId>) {
-        let (first, end, purged) = {
-            let state = self.log.state.lock();
-            (state.first, state.end(), state.purged)
-        };
-        let from = last.map_or(first, |last| last.index + 1).max(first);
-        if from >= end {
+        let state = self.log.state.lock();
+        let from = last.map_or(0, |last| last.index + 1).max(state.first);
+        if from >= state.end() {
             return;
         }
-        let position = if from > first {
+        let keeps_entries = from > state.first;
+        drop(state);
+
+        // This lookup takes the lock itself.
+        let position = if keeps_entries {
             self.log.position(from - 1)
         } else {
             None
         };
+
         let mut state = self.log.state.lock();
         state.changes += 1;
         state.cache.truncate_from(from);
         state.end_position = position.unwrap_or(state.start_position);
-        state.last = if from > first { last } else { purged };
+        state.last = if keeps_entries { last } else { state.purged };
         if state.last.is_none() {
             state.first = 0;
         }

@@ -39,6 +39,7 @@ use kvorum_types::{Error, Result};
 /// No more writes are added to a record when its payloads have reached this size.
 const RECORD_BYTES: u64 = 8 * 1024 * 1024;
 
+/// What happens when a write is on disk, or has failed.
 pub(crate) enum WriteCompletion {
     /// Marks entries as flushed in the group's cache, then notifies openraft.
     Appended {
@@ -56,6 +57,7 @@ enum WriterMessage {
     Stop,
 }
 
+/// The totals of all writes, and the error that has stopped the writer.
 #[derive(Default, Debug)]
 pub(crate) struct LogWriterStatus {
     pub records: AtomicU64,
@@ -165,10 +167,11 @@ impl LogWriter {
         self.push(vec![change], None);
     }
 
+    /// Queues changes. With `done`, they are synced.
     pub(crate) fn push(&self, changes: Vec<LogChange>, done: Option<WriteCompletion>) {
-        if let Err(WriterMessage::Write(_, Some(done))) =
-            self.queue.send(WriterMessage::Write(changes, done))
-        {
+        let queued = self.queue.send(WriterMessage::Write(changes, done));
+        // A stopped writer returns the message.
+        if let Err(WriterMessage::Write(_, Some(done))) = queued {
             done.complete(&Err(stopped()));
         }
     }
@@ -217,6 +220,7 @@ impl WriteCompletion {
     }
 }
 
+/// The loop of the writer's thread.
 async fn run(
     mut queue: ThreadInbox<WriterMessage>,
     segments: Arc<SegmentLog>,
@@ -238,6 +242,7 @@ async fn run(
                 None
             };
         }
+
         let sync = !completions.is_empty() && !bugs::on(Bug::AcknowledgeBeforeSync);
         let began = Instant::now();
         let pending = segments
@@ -252,6 +257,7 @@ async fn run(
         if sync {
             metrics::histogram!("kvorum_log_sync_duration_seconds").record(began.elapsed());
         }
+
         if let Err(error) = &result {
             status.report(error);
         }

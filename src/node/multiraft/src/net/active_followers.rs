@@ -52,13 +52,16 @@ impl ActiveFollowers {
         state
             .acknowledged
             .retain(|node, _| *node != follower && voters.contains(node));
+
+        // The leader is part of the majority, so half of the voters are enough among the followers.
         let faster = state
             .acknowledged
             .values()
             .filter(|other| **other >= entry)
             .count();
-        let is_spare =
-            may_wait && faster >= voters.len() / 2 && entry.index >= state.paused_until_index;
+        let others_suffice = faster >= voters.len() / 2;
+        let is_paused = entry.index < state.paused_until_index;
+        let is_spare = may_wait && others_suffice && !is_paused;
         if !is_spare {
             state.acknowledged.insert(follower, entry);
         }

@@ -29,6 +29,7 @@ use kvorum_types::ShardId;
 /// A smaller request is not worth further round trips.
 const MIN_PROBED_BYTES: u64 = 8 * 1024;
 
+/// Asks a follower which entries it has.
 pub(super) struct LogProber<'a> {
     pub connection: &'a Arc<PeerConnection>,
     pub group: ShardId,
@@ -48,8 +49,9 @@ impl LogProber<'_> {
         if let Err(rejection) = self.probe(request.vote, request.prev_log_id).await? {
             return Ok(Some(rejection));
         }
+
+        // A binary search for the first entry that the follower lacks. Usually, this is the very first one.
         let mut unknown = 0..request.entries.len();
-        // Usually, the follower lacks even the first entry.
         let mut position = 0;
         while !unknown.is_empty() {
             let probed = Some(request.entries[position].log_id);
@@ -92,6 +94,7 @@ impl LogProber<'_> {
 /// Splits requests into pieces of about a quarter of what the stream has sent before.
 #[derive(Default)]
 pub(super) struct SlowStart {
+    /// The size of the entries in all earlier pieces.
     sent_bytes: u64,
 }
 

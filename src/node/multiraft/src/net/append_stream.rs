@@ -10,6 +10,9 @@
 //! from openraft   entry 7   commit 7   entry 8              commit 8
 //! sent            entry 7   (held)     entry 8, commit 7    (held) ... commit 8
 //! ```
+//!
+//! While the other followers are enough for a majority, a follower is [*spare*](super::active_followers). Its requests then
+//! wait until a [batch](super::send_times) has formed.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -40,11 +43,13 @@ pub(super) type AppendRequest = AppendEntriesRequest<TypeConfig>;
 
 struct InFlightRequest {
     size_bytes: usize,
+    /// The last entry that the follower has once it has accepted the request.
     last: Option<LogId>,
     entries: usize,
     _permit: Option<BytePermit>,
 }
 
+/// The requests of a stream that have no response yet, and the commit-only request that is being held.
 #[derive(Default)]
 struct AppendWindow {
     in_flight: VecDeque<InFlightRequest>,
@@ -60,7 +65,10 @@ impl AppendWindow {
     /// Returns the entries of the oldest request. Omits probes and commits, whose responses don't show how fast the
     /// follower is.
     fn oldest_entries(&self) -> Option<SentEntries> {
-        let oldest = self.in_flight.front().filter(|_| self.matched)?;
+        if !self.matched {
+            return None;
+        }
+        let oldest = self.in_flight.front()?;
         Some(SentEntries {
             last: oldest.last?,
             mean_bytes: oldest.size_bytes.checked_div(oldest.entries)?,
@@ -105,21 +113,21 @@ impl AppendWindow {
             _permit: permit,
         });
         self.in_flight_bytes += size_bytes;
-        let [last_index, commit_index] =
-            [last, request.leader_commit.min(last)].map(|id| id.map_or(0, |id| id.index));
+
+        // A follower commits only the entries that it has.
+        let committed = request.leader_commit.min(last);
         self.sent = SentPosition {
-            last_index,
-            commit_index,
+            last_index: last.map_or(0, |id| id.index),
+            commit_index: committed.map_or(0, |id| id.index),
         };
     }
 
     /// Records a successful response to the oldest request.
     fn record_acknowledged(&mut self) {
         self.matched = true;
-        self.in_flight_bytes -= self
-            .in_flight
-            .pop_front()
-            .map_or(0, |answered| answered.size_bytes);
+        if let Some(answered) = self.in_flight.pop_front() {
+            self.in_flight_bytes -= answered.size_bytes;
+        }
     }
 }
 
@@ -153,7 +161,8 @@ async fn with_permit(
 /// Sends the requests of `input` through `call` and yields the responses in the same order. Ends after the
 /// last response or the first error. A large request holds a permit of `large_appends` until its response arrives.
 pub(crate) fn stream_appends<S>(
-    (follower, mut call): (NodeId, AppendCall),
+    follower: NodeId,
+    mut call: AppendCall,
     mut input: S,
     positions: LogPositions,
     large_appends: ByteSemaphore,
@@ -167,41 +176,46 @@ where
         let mut input_ended = false;
         let mut timer: transport::StallTimer = call.stall_timer(stall);
         let mut held_since = Instant::now();
-        // Runs while the follower is spare.
+        // Runs while the follower is spare, and ends when its next batch is due.
         let mut batch = std::pin::pin!(Fuse::terminated());
-        // Responses must be received while a large request waits, because they return the permits that it needs.
-        let mut waiting = std::pin::pin!(Fuse::terminated());
+        // Runs while a large request waits for its permit. Responses are received meanwhile, because they return permits.
+        let mut large_request = std::pin::pin!(Fuse::terminated());
+
         while !(input_ended && window.is_idle()) {
+            let is_waiting = !batch.is_terminated() || !large_request.is_terminated();
+            let takes_input = window.has_capacity() && !input_ended && !is_waiting;
             let mut permit = None;
-            let takes_input = window.has_capacity() && !input_ended && waiting.is_terminated() && batch.is_terminated();
+
+            // Wait for the next event. Some events result in a request to send.
             let to_send = tokio::select! {
                 biased;
                 answer = call.recv(), if !window.in_flight.is_empty() => {
                     timer.restart();
                     let answer = decode_result(answer);
-                    let ended = !matches!(answer, Ok(Ok(_)));
-                    let acknowledged = window.oldest_entries().filter(|_| !ended && batch.is_terminated());
-                    if let Some(limits) = acknowledged.and_then(|entries| positions.next_batch(follower, entries)) {
-                        batch.set(positions.end_of_batch(limits, window.sent).fuse());
-                    }
-                    if ended {
+                    let is_accepted = matches!(answer, Ok(Ok(_)));
+                    if !is_accepted {
                         yield answer;
                         return;
+                    }
+                    if batch.is_terminated()
+                        && let Some(entries) = window.oldest_entries()
+                        && let Some(limits) = positions.next_batch(follower, entries)
+                    {
+                        batch.set(positions.end_of_batch(limits, window.sent).fuse());
                     }
                     window.record_acknowledged();
                     yield answer;
                     continue;
                 }
                 () = &mut batch, if !batch.is_terminated() => None,
-                (request, acquired) = &mut waiting, if !waiting.is_terminated() => {
+                (request, acquired) = &mut large_request, if !large_request.is_terminated() => {
                     permit = Some(acquired);
                     Some(request)
                 }
                 request = input.next(), if takes_input => match request {
                     Some(request) => {
-                        let now = window.offer(request);
                         held_since = Instant::now();
-                        now
+                        window.offer(request)
                     }
                     None => {
                         input_ended = true;
@@ -216,16 +230,20 @@ where
             };
             let Some(request) = to_send else { continue };
             if permit.is_none() && entries_bytes(&request) >= LARGE_ENTRIES_BYTES {
-                waiting.set(with_permit(request, &large_appends).fuse());
+                large_request.set(with_permit(request, &large_appends).fuse());
                 continue;
             }
+
+            // The timer measures the time for which the oldest request has had no response.
             let body = encode(&request);
             if window.in_flight.is_empty() {
                 timer.restart();
             }
             window.record_sent(&request, body.len(), permit);
             drop(request);
-            if let Err(error) = send_before(async { call.stall_timer(stall).expired().await }, call.send(body)).await {
+
+            let send_timeout = async { call.stall_timer(stall).expired().await };
+            if let Err(error) = send_before(send_timeout, call.send(body)).await {
                 yield Err(error);
                 return;
             }

@@ -17,9 +17,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use openraft::EntryPayload;
 
+use super::snapshot_protocol::EarlierRange;
+use crate::AppliedRecord;
 use crate::log::reader::Log;
-use crate::storage::snapshot_ranges::SnapshotRange;
-use crate::{AppliedRecord, LogId};
 use kvorum_platform::task;
 use kvorum_rows::engine::Family;
 use kvorum_shard::EntrySummary;
@@ -51,9 +51,12 @@ impl ChangedKeys {
         }
     }
 
-    /// Returns whether a range of the snapshot that ended with the entry `earlier` is certainly still right.
-    pub async fn is_unchanged(&mut self, range: &SnapshotRange, earlier: LogId) -> Result<bool> {
-        let Some(keys) = range.keys_within(Family::Current) else {
+    /// Returns whether the log proves that a range of an earlier snapshot is still right.
+    pub async fn is_unchanged(&mut self, received: &EarlierRange) -> Result<bool> {
+        let Some(keys) = received.range.keys_within(Family::Current) else {
+            return Ok(false);
+        };
+        let Some(earlier) = received.snapshot_at else {
             return Ok(false);
         };
         let Some(last) = self.snapshot.last_log_id else {

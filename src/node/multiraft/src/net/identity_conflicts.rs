@@ -1,4 +1,8 @@
-//! Evidence that a process is not the node that the others expect: a copy of a node, or a node of another cluster.
+//! Evidence that a process is not the node that the others expect.
+//!
+//! A *duplicate* is a second process that runs on a copy of a node's data directory. A *foreign caller* is a node of another
+//! cluster that expects one of its members at this node's address. The transport refuses both, and records them here, so
+//! that the health checks can report them.
 
 use std::collections::BTreeMap;
 use std::sync::{LazyLock, OnceLock};
@@ -64,8 +68,14 @@ pub struct ForeignCallers {
     pub addresses: Vec<String>,
 }
 
+struct RefusedCopy {
+    copy: DuplicateNode,
+    at: Instant,
+}
+
 struct ForeignCaller {
     address: String,
+    /// `None` if the caller is reported until this node stops.
     expires: Option<Instant>,
 }
 
@@ -74,9 +84,11 @@ struct ForeignCaller {
 pub struct IdentityConflicts {
     /// The cluster that this one has replaced on purpose. Its callers are not recorded.
     predecessor: Option<ClusterId>,
+    /// When this process created its cluster, if it did.
     founded: OnceLock<Instant>,
-    last_copy: Mutex<Option<(DuplicateNode, Instant)>>,
+    last_copy: Mutex<Option<RefusedCopy>>,
     callers: Mutex<BTreeMap<(ClusterId, NodeId), ForeignCaller>>,
+    /// Set when another node has found that this process is a duplicate.
     own_refusal: SetOnce<Error>,
 }
 
@@ -97,16 +109,17 @@ impl IdentityConflicts {
         if self.recent_duplicate().as_ref() != Some(&copy) {
             tracing::warn!("refused a copy of a node: {copy}");
         }
-        *self.last_copy.lock() = Some((copy, Instant::now()));
+        *self.last_copy.lock() = Some(RefusedCopy {
+            copy,
+            at: Instant::now(),
+        });
     }
 
     /// Returns the last copy that was refused in the past minute.
     pub fn recent_duplicate(&self) -> Option<DuplicateNode> {
-        self.last_copy
-            .lock()
-            .clone()
-            .filter(|(_, at)| at.elapsed() < COPY_REPORTED_FOR)
-            .map(|(copy, _)| copy)
+        let last_copy = self.last_copy.lock();
+        let last = last_copy.as_ref()?;
+        (last.at.elapsed() < COPY_REPORTED_FOR).then(|| last.copy.clone())
     }
 
     pub(crate) fn record_own_refusal(&self, error: Error) {
@@ -126,7 +139,10 @@ impl IdentityConflicts {
         let expires = is_established.then(|| Instant::now() + CALLER_REPORTED_FOR);
         let mut callers = self.callers.lock();
         if let Some(known) = callers.get_mut(&(cluster, node)) {
-            known.expires = known.expires.and(expires);
+            // A caller without an expiry never gets one.
+            if known.expires.is_some() {
+                known.expires = expires;
+            }
         } else if callers.len() < MAX_CALLERS && Some(cluster) != self.predecessor {
             callers.insert(
                 (cluster, node),
@@ -141,7 +157,11 @@ impl IdentityConflicts {
     /// Returns the callers from the other cluster that has the most callers.
     pub(crate) fn foreign_callers(&self) -> Option<ForeignCallers> {
         // Every request calls this, and there are hardly ever such callers.
-        let mut callers = Some(self.callers.lock()).filter(|callers| !callers.is_empty())?;
+        let mut callers = self.callers.lock();
+        if callers.is_empty() {
+            return None;
+        }
+
         callers.retain(|_, caller| {
             caller
                 .expires

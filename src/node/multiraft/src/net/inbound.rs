@@ -1,12 +1,14 @@
 //! Dispatches the frames that other nodes send: Raft requests go to their Raft group, and all other calls go
 //! to the node's call handler.
+//!
+//! A *probe* is the first request of an append stream. With it, the leader checks whether the follower has an entry.
 
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use futures::{Stream, StreamExt};
 use openraft::raft::{AppendEntriesRequest, AppendError};
 use parking_lot::Mutex;
 
@@ -14,7 +16,7 @@ use super::append_stream::encode_response;
 use crate::confirmation::vote_queries;
 use crate::registry::{GroupRegistry, request, stopped};
 use crate::transport::{AppendRequests, FrameHandler, FrameKind, HandlerError, HandlerResult};
-use crate::{LogId, TypeConfig, health, hibernation};
+use crate::{Group, LogId, TypeConfig, health, hibernation};
 use kvorum_types::{Error, NodeId};
 
 impl FrameHandler for GroupRegistry {
@@ -45,59 +47,79 @@ impl FrameHandler for GroupRegistry {
             Ok(group) => group,
             Err(failure) => return futures::stream::iter([Err(failure.into())]).boxed(),
         };
-        // The error of the first request that can't be decoded or is refused. The input ends at this request. The
-        // responses to all earlier requests are sent before the error.
-        let failure = Arc::new(Mutex::new(None));
-        let input = (requests, Arc::clone(&group), Arc::clone(&failure));
-        let decoded = futures::stream::unfold(input, |(mut requests, group, failure)| async {
-            let checked =
-                request(&requests.recv().await?, "an append request").and_then(|request| {
-                    group
-                        .check_append(&request)
-                        .map(|()| request)
-                        .map_err(HandlerError::Refused)
-                });
-            match checked {
-                Ok(request) => Some((request, (requests, group, failure))),
-                Err(error) => {
-                    *failure.lock() = Some(error);
-                    None
+        let notes = Arc::new(StreamNotes::default());
+        let checked = checked_requests(Arc::clone(&group), requests, Arc::clone(&notes));
+        let responses = group.core().raft.stream_append(checked);
+
+        let response_notes = Arc::clone(&notes);
+        let encoded = responses.map(move |response| {
+            let mut response = response.map_err(stopped)?;
+            match &mut response {
+                Ok(_) => group.receive_from_leader(),
+                // The leader must see the entry for which it has asked, not the replacement.
+                Err(AppendError::Conflict { log_id, .. }) => {
+                    if let Some(probed) = response_notes.replaced_probe.get() {
+                        *log_id = *probed;
+                    }
                 }
+                Err(_) => {}
             }
+            Ok(Bytes::from(encode_response(response)))
         });
-        let replica = Arc::clone(&group);
-        let probed = Arc::new(OnceLock::new());
-        let conflict = Arc::clone(&probed);
-        // Only the first request can be a probe. The others follow entries that may not be stored yet.
-        let decoded =
-            decoded
-                .enumerate()
-                .map(move |(position, request)| match request.prev_log_id {
-                    Some(id) if position == 0 && replica.has_other_entry(id) => {
-                        beyond_log(request, *probed.get_or_init(|| id))
-                    }
-                    _ => request,
-                });
-        let answers = group
-            .core()
-            .raft
-            .stream_append(decoded)
-            .map(move |mut answer| {
-                match (&mut answer, conflict.get()) {
-                    (Ok(Ok(_)), _) => group.receive_from_leader(),
-                    (Ok(Err(AppendError::Conflict { log_id, .. })), Some(probed)) => {
-                        *log_id = *probed
-                    }
-                    _ => {}
-                }
-                answer
-                    .map(|result| Bytes::from(encode_response(result)))
-                    .map_err(stopped)
-            });
-        let end = futures::stream::once(async move { failure.lock().take() })
-            .filter_map(|error| futures::future::ready(error.map(Err)));
-        answers.chain(end).boxed()
+
+        // The responses to all earlier requests are sent before the error.
+        let failure = futures::stream::once(async move { notes.failure.lock().take() });
+        let last = failure.filter_map(|error| futures::future::ready(error.map(Err)));
+        encoded.chain(last).boxed()
     }
+}
+
+/// What the requests of an append stream leave for its responses.
+#[derive(Default)]
+struct StreamNotes {
+    /// The entry for which the leader has probed, if Raft got a [replacement](beyond_log) of that request.
+    replaced_probe: OnceLock<LogId>,
+    /// The error of the request at which the stream has ended.
+    failure: Mutex<Option<HandlerError>>,
+}
+
+/// Decodes and checks the requests for Raft. Ends at the first one that is malformed or refused.
+fn checked_requests(
+    group: Arc<Group>,
+    mut requests: AppendRequests,
+    notes: Arc<StreamNotes>,
+) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static {
+    async_stream::stream! {
+        let mut is_first = true;
+        while let Some(body) = requests.recv().await {
+            let mut request = match check_request(&group, body) {
+                Ok(request) => request,
+                Err(error) => {
+                    *notes.failure.lock() = Some(error);
+                    return;
+                }
+            };
+
+            // Only the first request can be a probe. The others follow entries that may not be stored yet.
+            if is_first && let Some(probed) = request.prev_log_id && group.has_other_entry(probed) {
+                notes.replaced_probe.get_or_init(|| probed);
+                request = beyond_log(request, probed);
+            }
+            is_first = false;
+            yield request;
+        }
+    }
+}
+
+fn check_request(
+    group: &Group,
+    body: Bytes,
+) -> Result<AppendEntriesRequest<TypeConfig>, HandlerError> {
+    let decoded = request(&body, "an append request")?;
+    group
+        .check_append(&decoded)
+        .map_err(HandlerError::Refused)?;
+    Ok(decoded)
 }
 
 /// Replaces a conflicting probe with one that Raft rejects without deleting entries.

@@ -1,4 +1,13 @@
 //! Raft's messages and snapshots between nodes, on top of the transport.
+//!
+//! | Topic | Modules |
+//! | --- | --- |
+//! | the calls of openraft, and their answers | `network`, `inbound` |
+//! | sending entries | `append_start`, `append_stream`, `active_followers`, `send_times` |
+//! | the messages about snapshots | `snapshot_protocol` |
+//! | sending snapshots | `snapshot_transfer`, `snapshot_reader`, `snapshot_copies`, `changed_keys`, `link_backoff` |
+//! | receiving snapshots | `snapshot_server`, `received_ranges` |
+//! | the other nodes | `peers`, `identity_conflicts` |
 
 pub(super) mod active_followers;
 mod append_start;
@@ -12,6 +21,7 @@ pub(super) mod peers;
 mod received_ranges;
 pub(super) mod send_times;
 pub(super) mod snapshot_copies;
+mod snapshot_protocol;
 mod snapshot_reader;
 pub(crate) mod snapshot_server;
 pub(super) mod snapshot_transfer;

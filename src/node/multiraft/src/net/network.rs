@@ -1,4 +1,7 @@
-//! openraft's network interface: requests from one replica to another of the same group.
+//! Implements openraft's network traits, through which a replica calls the other replicas of its group.
+//!
+//! Votes, heartbeats and transfers of the leadership are single calls. Entries go through an
+//! [append stream](super::append_stream), and snapshots through the node's [`SnapshotSender`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +38,7 @@ use kvorum_types::{NodeId, ShardId};
 /// The factor is large because a follower syncs the entries to disk before it responds.
 const STALL_FACTOR: u32 = 8;
 
+/// Creates the clients of one replica.
 #[derive(Clone)]
 pub(crate) struct NetworkFactory {
     pub transport: Arc<Transport>,
@@ -69,6 +73,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     }
 }
 
+/// The client for one other replica.
 pub(crate) struct PeerNetwork {
     local: NetworkFactory,
     link: Arc<PeerLink>,
@@ -81,6 +86,7 @@ pub(crate) struct PeerNetwork {
 }
 
 impl PeerNetwork {
+    /// Makes a single call, and decodes its response.
     async fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
         kind: FrameKind,
@@ -95,29 +101,20 @@ impl PeerNetwork {
             option.soft_ttl()
         };
         let body = Bytes::from(codec::encode_message(request));
-        match self
-            .local
-            .transport
+        let transport = &self.local.transport;
+        let answer = transport
             .call(self.target, kind, self.local.group.0, body, timeout)
-            .await
-        {
-            // The handshake for this very call may have shown that the node must not be elected.
-            Ok(_)
-                if self
-                    .local
-                    .transport
-                    .identity
-                    .rollback_detector
-                    .damage
-                    .is_quarantined() =>
-            {
-                Err(unreachable("this node has damaged data"))
-            }
+            .await;
+
+        // The handshake for this very call may have shown that this node must not be elected.
+        let damage = &transport.identity.rollback_detector.damage;
+        match answer {
+            Ok(_) if damage.is_quarantined() => Err(unreachable("this node has damaged data")),
             Ok(answer) => {
                 codec::decode_message(&answer, "a response from another node").map_err(unreachable)
             }
             Err(CallError::Timeout { timeout, .. }) => {
-                let id = self.local.transport.identity.node.id;
+                let id = transport.identity.node.id;
                 Err(RPCError::Timeout(Timeout {
                     action,
                     id,
@@ -185,6 +182,8 @@ impl PeerNetwork {
             let Some(mut first) = input.next().await else { return };
             let connection = self.link.connection(option.soft_ttl()).await.map_err(unreachable)?;
             let stall = option.soft_ttl() * STALL_FACTOR;
+
+            // Find out which entries of the first request the follower lacks.
             let prober = LogProber { connection: &connection, group: self.local.group, stall };
             if let Some(rejection) = Box::pin(prober.trim(&mut first)).await? {
                 let answer = Ok(Err(rejection));
@@ -193,14 +192,17 @@ impl PeerNetwork {
                 yield answer;
                 return;
             }
+
+            // Open the stream, and begin it with small requests.
             let timeout = tokio::time::sleep(option.soft_ttl());
             let call = send_before(timeout, connection.open_append(self.local.group.0)).await?;
-            let input = futures::stream::iter([first]).chain(input);
             let mut slow_start = SlowStart::default();
-            let input = input.flat_map(move |request| futures::stream::iter(slow_start.split(request)));
+            let requests = futures::stream::iter([first]).chain(input);
+            let pieces = requests.flat_map(move |request| futures::stream::iter(slow_start.split(request)));
+
             let positions = self.local.positions.clone();
             let large_appends = self.link.large_appends.clone();
-            let answers = stream_appends((self.target, call), input, positions, large_appends, stall);
+            let answers = stream_appends(self.target, call, pieces, positions, large_appends, stall);
             let mut answers = std::pin::pin!(answers);
             while let Some(answer) = answers.next().await {
                 self.delay_repeated_conflict(&answer, stall).await;

@@ -111,10 +111,12 @@ impl AddressBook {
     /// In a cluster of three or more nodes, the callers must outnumber the members. A few forgotten nodes of an
     /// earlier cluster therefore can't disturb it.
     pub fn foreign_cluster(&self) -> Option<ForeignCallers> {
-        self.identity_conflicts.foreign_callers().filter(|callers| {
-            let members = self.records.read().len() + 1;
-            members < 3 || callers.addresses.len() > members
-        })
+        let callers = self.identity_conflicts.foreign_callers()?;
+        let members = self.records.read().len() + 1;
+        if members >= 3 && callers.addresses.len() <= members {
+            return None;
+        }
+        Some(callers)
     }
 
     /// Makes the next attempt to connect to a known peer use `address`.
@@ -238,23 +240,23 @@ impl AddressBook {
             Some(known) if known == record => return Ok(()),
             _ => {}
         }
+
         // Sync new store ids and addresses, which are rare. If a crash lost the store id of a peer, this node
         // could no longer detect that the peer was wiped. If it lost the address, this node could not find
         // the peer.
-        let moved = book.get(&record.id).is_none_or(|known| {
-            (&known.grpc_addr, &known.http_addr) != (&record.grpc_addr, &record.http_addr)
-        });
-        let durability = if moved {
-            Durability::Synced
-        } else {
+        let known = book.get(&record.id);
+        let has_moved = known.is_some_and(|known| known.grpc_addr != record.grpc_addr);
+        let has_same_addresses =
+            !has_moved && known.is_some_and(|known| known.http_addr == record.http_addr);
+        let durability = if has_same_addresses {
             Durability::Buffered
+        } else {
+            Durability::Synced
         };
+
         // If a member takes over the address of another member, that member has moved, too. Only a new node at a
         // known address is a sign that a node was wiped.
-        if book
-            .get(&record.id)
-            .is_some_and(|known| known.grpc_addr != record.grpc_addr)
-        {
+        if has_moved {
             book.values_mut()
                 .filter(|other| other.grpc_addr == record.grpc_addr)
                 .for_each(forget_address);
@@ -286,14 +288,13 @@ mod tests {
     use kvorum_types::{ErrorKind, StoreId};
 
     fn peer(id: u64, address: &str) -> NodeRecord {
-        let (http_addr, zone, version) = Default::default();
         NodeRecord {
             id: NodeId(id),
             store: StoreId(id.into()),
             grpc_addr: address.into(),
-            http_addr,
-            zone,
-            version,
+            http_addr: String::new(),
+            zone: String::new(),
+            version: String::new(),
         }
     }
 

@@ -63,8 +63,11 @@ pub(super) struct SentEntries {
 /// When the next batch of a spare follower ends.
 #[derive(Clone, Copy)]
 pub(super) struct SpareLimits {
+    /// The latest end of the batch.
     due: Instant,
+    /// The maximum number of entries in the batch.
     entries: usize,
+    /// The batch ends early if the other replicas need longer than this for an entry.
     hedge_delay: Duration,
 }
 
@@ -90,7 +93,7 @@ impl LogPositions {
     ) -> Option<SpareLimits> {
         let limits = SpareLimits::new(acknowledged.mean_bytes);
         let applied_index = self.applied.borrow().index;
-        // With an index, readers need every other entry.
+        // While a secondary index reads the changelog, every second entry is needed. So the last two entries count.
         let is_needed = *self.needed_index.borrow() >= applied_index.saturating_sub(1);
         let may_wait = !is_needed && limits.entries > 1;
         self.followers
@@ -106,26 +109,23 @@ impl LogPositions {
             mut needed_index,
             followers,
         } = self.clone();
-        let late_entry = async {
+        // Follows the new entries until the batch is full, or until one of them is not applied in time.
+        let full_or_late = async {
             for index in (sent.last_index + 1..).take(limits.entries) {
                 if last_index.wait_for(|last| *last >= index).await.is_err() {
                     return;
                 }
-                if timeout(
-                    limits.hedge_delay,
-                    applied.wait_for(|applied| applied.index >= index),
-                )
-                .await
-                .is_err()
-                {
-                    return followers.pause(index);
+                let is_applied = applied.wait_for(|applied| applied.index >= index);
+                if timeout(limits.hedge_delay, is_applied).await.is_err() {
+                    followers.pause(index);
+                    return;
                 }
             }
         };
         tokio::select! {
             biased;
             _ = needed_index.wait_for(|needed| *needed > sent.commit_index) => {}
-            () = late_entry => {}
+            () = full_or_late => {}
             () = sleep_until(limits.due) => {}
         }
     }

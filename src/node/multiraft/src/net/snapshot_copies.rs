@@ -2,7 +2,8 @@
 //!
 //! If the entries after a snapshot were purged during its transfer, the receiver would need another snapshot. While
 //! clients write, this could repeat forever. So they are kept until the receiver has caught up, or until they are larger
-//! than both the snapshot and `Timing::snapshot_log_bytes`. A full disk lowers this limit.
+//! than both the snapshot and `Timing::snapshot_log_bytes`. A full disk lowers this limit. A copy whose
+//! entries exceed the limit is *overtaken*, and begins again.
 
 use std::sync::Arc;
 
@@ -48,11 +49,37 @@ pub(super) struct CopyState {
     /// The size of the snapshot, as far as it is known.
     pub size_bytes: u64,
     /// When the receiver installed the snapshot, or last accepted a part of its backlog. `None` during the transfer.
-    pub advanced: Option<Instant>,
+    pub advanced_at: Option<Instant>,
     /// The entries after this index are kept.
     kept_after: u64,
 }
 
+impl CopyState {
+    /// Releases the entries that the receiver has accepted since its installation.
+    fn follow_receiver(&mut self, group: &Group) {
+        let core = group.core();
+        let replication = core.metrics().replication.unwrap_or_default();
+        let Some(Some(matched)) = replication.get(&self.progress.to) else {
+            return;
+        };
+        if matched.index <= self.kept_after {
+            return;
+        }
+        self.kept_after = matched.index;
+
+        // A purge would keep a smaller backlog anyway.
+        let timing = &group.env.timing;
+        let backlog_entries = group.applied_index().saturating_sub(matched.index);
+        let backlog_bytes = core.log.bytes_after(matched.index);
+        if backlog_entries > timing.log_keep_entries / 2
+            || backlog_bytes > timing.log_keep_bytes / 3
+        {
+            self.advanced_at = Some(Instant::now());
+        }
+    }
+}
+
+/// One copy, from the start of its transfer until its receiver has caught up.
 pub(super) struct ReplicaCopy {
     group: ShardId,
     pub state: Mutex<CopyState>,
@@ -61,35 +88,21 @@ pub(super) struct ReplicaCopy {
 }
 
 impl ReplicaCopy {
+    /// Returns the index after which the receiver needs the log. Gives up the copy and returns `None` if that is too much.
     fn purge_limit(&self, group: &Group) -> Option<u64> {
-        let core = group.core();
-        let timing = &group.env.timing;
         let mut state = self.state.lock();
-        let to = state.progress.to;
-        let replicated = core
-            .metrics()
-            .replication
-            .and_then(|nodes| nodes.get(&to).copied().flatten());
-        if state.advanced.is_some()
-            && let Some(index) = replicated
-                .map(|id| id.index)
-                .filter(|index| *index > state.kept_after)
-        {
-            state.kept_after = index;
-            // A purge would keep a smaller backlog anyway.
-            if group.applied_index().saturating_sub(index) > timing.log_keep_entries / 2
-                || core.log.bytes_after(index) > timing.log_keep_bytes / 3
-            {
-                state.advanced = Some(Instant::now());
-            }
+        let is_installed = state.advanced_at.is_some();
+        if is_installed {
+            state.follow_receiver(group);
         }
-        let kept_bytes = core.log.bytes_after(state.kept_after);
-        let limit_bytes = timing.snapshot_log_bytes.max(state.size_bytes);
+
+        let kept_bytes = group.core().log.bytes_after(state.kept_after);
+        let limit_bytes = group.env.timing.snapshot_log_bytes.max(state.size_bytes);
         if kept_bytes <= limit_bytes {
             return Some(state.kept_after);
         }
         tracing::warn!(
-            shard = %self.group, %to, kept_bytes, limit_bytes,
+            shard = %self.group, to = %state.progress.to, kept_bytes, limit_bytes,
             "too much was written during a copy, so it must be repeated: raise --snapshot-mib-per-s, or write less"
         );
         self.overtaken.cancel();
@@ -97,7 +110,7 @@ impl ReplicaCopy {
     }
 }
 
-/// A running transfer holds a second reference to its copy.
+/// All copies of a node. A running transfer holds a second reference to its copy.
 #[derive(Default)]
 pub(crate) struct ReplicaCopies(Mutex<Vec<Arc<ReplicaCopy>>>);
 
@@ -114,7 +127,7 @@ impl ReplicaCopies {
         let state = Mutex::new(CopyState {
             progress,
             size_bytes: 0,
-            advanced: None,
+            advanced_at: None,
             kept_after,
         });
         let copy = Arc::new(ReplicaCopy {
@@ -139,12 +152,11 @@ impl ReplicaCopies {
 
     /// Gives up the copies of a group that keep more than `max_bytes` of its log.
     pub fn release_log(&self, group: &Group, max_bytes: u64) {
-        for copy in self
-            .0
-            .lock()
+        let copies = self.0.lock();
+        let needed = copies
             .iter()
-            .filter(|copy| copy.group == group.id() && is_needed(copy))
-        {
+            .filter(|copy| copy.group == group.id() && is_needed(copy));
+        for copy in needed {
             let kept_bytes = copy
                 .purge_limit(group)
                 .map_or(0, |index| group.core().log.bytes_after(index));
@@ -163,17 +175,18 @@ impl ReplicaCopies {
         let copies = self.0.lock();
         let running = copies
             .iter()
-            .filter(|copy| copy.group == group && Arc::strong_count(*copy) > 1);
+            .filter(|copy| copy.group == group && is_running(copy));
         running.map(|copy| copy.state.lock().progress).collect()
     }
 }
 
+fn is_running(copy: &Arc<ReplicaCopy>) -> bool {
+    Arc::strong_count(copy) > 1
+}
+
+/// Whether the log must still be kept for a copy.
 fn is_needed(copy: &Arc<ReplicaCopy>) -> bool {
-    let is_running = Arc::strong_count(copy) > 1;
-    let is_catching_up = copy
-        .state
-        .lock()
-        .advanced
-        .is_some_and(|at| at.elapsed() < KEEP_LOG_AFTER);
-    (is_running || is_catching_up) && !copy.overtaken.is_cancelled()
+    let advanced_at = copy.state.lock().advanced_at;
+    let is_catching_up = advanced_at.is_some_and(|at| at.elapsed() < KEEP_LOG_AFTER);
+    (is_running(copy) || is_catching_up) && !copy.overtaken.is_cancelled()
 }

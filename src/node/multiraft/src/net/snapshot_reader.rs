@@ -1,4 +1,7 @@
-//! The thread that holds the view of a snapshot while it is sent. A view can't move between threads.
+//! Reads the rows of a snapshot while it is sent.
+//!
+//! All rows must come from one view of the store, and a view can't move between threads. So a thread holds the view, and
+//! runs the reads that the transfer sends to it.
 
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
@@ -18,37 +21,48 @@ type ReadJob = Box<dyn FnOnce(&SnapshotView<'_>) + Send>;
 #[derive(Clone)]
 pub(super) struct SnapshotReader(mpsc::Sender<ReadJob>);
 
+/// A reader, and the description of the snapshot in its view.
+pub(super) struct OpenedSnapshot {
+    pub reader: SnapshotReader,
+    pub applied: AppliedRecord,
+    pub spans: SnapshotSpans,
+}
+
 fn ended() -> Error {
     Error::unavailable("the thread that reads the snapshot has ended")
 }
 
 impl SnapshotReader {
-    /// Opens the snapshot that the leader `under` sends to a node. `permit` is held for as long as the view.
+    /// Opens the snapshot that `leader` sends to the node `to`. `permit` is held for as long as the view.
     pub async fn open(
         source: SnapshotSource,
-        under: LeaderId,
+        leader: LeaderId,
         to: NodeId,
         permit: OwnedSemaphorePermit,
-    ) -> Result<(Self, AppliedRecord, SnapshotSpans)> {
-        let (requests, mut waiting) = mpsc::channel::<ReadJob>(1);
-        let (announce, opened) = oneshot::channel::<Result<(AppliedRecord, SnapshotSpans)>>();
-        // A result can't be delivered if the transfer has been cancelled.
+    ) -> Result<OpenedSnapshot> {
+        let (jobs, mut waiting_jobs) = mpsc::channel::<ReadJob>(1);
+        let (announce, opened) = oneshot::channel();
         thread::spawn_blocking_future(move || async move {
             let _permit = permit;
-            let snapshot = source
+            // If the transfer has been cancelled, nobody receives the announcement.
+            let view = source
                 .check_includes(to)
-                .and_then(|()| source.open(Some(under)));
-            let head = snapshot
-                .as_ref()
-                .map(|snapshot| (snapshot.applied.clone(), snapshot.spans.clone()));
-            let _ = announce.send(head.map_err(Error::clone));
-            let Ok(snapshot) = snapshot else { return };
-            while let Some(job) = waiting.recv().await {
+                .and_then(|()| source.open(Some(leader)));
+            let snapshot = match view {
+                Ok(snapshot) => snapshot,
+                Err(error) => return drop(announce.send(Err(error))),
+            };
+            drop(announce.send(Ok(OpenedSnapshot {
+                reader: Self(jobs),
+                applied: snapshot.applied.clone(),
+                spans: snapshot.spans.clone(),
+            })));
+
+            while let Some(job) = waiting_jobs.recv().await {
                 job(&snapshot);
             }
         });
-        let (applied, spans) = opened.await.map_err(|_| ended())??;
-        Ok((Self(requests), applied, spans))
+        opened.await.map_err(|_| ended())?
     }
 
     /// Reads one chunk; see [`SnapshotSpans::read`].
@@ -67,11 +81,13 @@ impl SnapshotReader {
         .await
     }
 
+    /// Computes the digest of a range, and the hashes of its blocks.
     pub async fn summarize(&self, bounds: RangeBounds) -> Result<RangeSummary> {
         self.run(move |snapshot| RangeSummary::read(&snapshot.spans, &*snapshot.view, bounds))
             .await
     }
 
+    /// Runs `read` on the thread of the view.
     async fn run<T: Send + 'static>(
         &self,
         read: impl FnOnce(&SnapshotView<'_>) -> Result<T> + Send + 'static,

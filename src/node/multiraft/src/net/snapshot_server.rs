@@ -1,4 +1,8 @@
-//! Receives the snapshots that other nodes send. `snapshot_transfer` describes the protocol.
+//! Receives the snapshots that other nodes send. [`snapshot_protocol`](super::snapshot_protocol) describes the messages,
+//! and defines the terms.
+//!
+//! Each message is a call of its own, and a shard handles one at a time. Between the calls, the staged ranges are on disk,
+//! and an [`IncomingCopy`] has the remaining state.
 
 use std::sync::Arc;
 
@@ -10,7 +14,7 @@ use tonic::{Status, Streaming};
 
 use super::link_backoff::MAX_TIMEOUT;
 use super::received_ranges::ReceivedRanges;
-use super::snapshot_transfer::{
+use super::snapshot_protocol::{
     CHUNKS_WAITING, CompareReply, EarlierRange, MAX_RANGE_BYTES, OfferReply, RangeBase,
     SnapshotRequest,
 };
@@ -27,8 +31,9 @@ use crate::transport::{LocalIdentity, refusal};
 use crate::{AppliedRecord, Group, Vote};
 use kvorum_platform::{AlignedTimer, reached, task, thread};
 use kvorum_protocol::internal::v1;
+
 use kvorum_rows::mvcc;
-use kvorum_types::{ClusterId, Error, ErrorKind, Result, Timestamp, codec};
+use kvorum_types::{ClusterId, Error, ErrorKind, Result, ShardId, Timestamp, codec};
 
 /// The staged ranges of a replica that applies the log again are discarded this long after the last call of a sender.
 const STAGED_TTL: Duration = Duration::from_secs(15 * 60);
@@ -116,13 +121,13 @@ pub async fn receive(
         codec::decode_message(&head.request, "the request of a snapshot").map_err(aborted)?;
     let shard = group.id();
     check_group(shard, &applied).map_err(aborted)?;
-    if !matches!(request, SnapshotRequest::Range { .. })
-        && next_chunk(&group, &mut chunks).await?.is_some()
-    {
+    let has_rows = matches!(request, SnapshotRequest::Range { .. });
+    if !has_rows && next_chunk(&group, &mut chunks).await?.is_some() {
         return Err(Status::aborted(
             "only a range of a snapshot can have several chunks",
         ));
     }
+
     let Some(lock) = group.env.rows.receiving.try_lock(shard) else {
         return Err(Status::resource_exhausted(format!(
             "shard {shard} is already receiving a snapshot"
@@ -143,19 +148,17 @@ pub async fn receive(
             remaining_bytes,
         } => {
             let offer = move || call.offer(&start, remaining_bytes, is_disk_full);
-            codec::encode_message(
-                &task::run_blocking("listing staged ranges", offer)
-                    .await
-                    .map_err(aborted)?,
-            )
+            let reply = task::run_blocking("listing staged ranges", offer).await;
+            codec::encode_message(&reply.map_err(aborted)?)
         }
         SnapshotRequest::Compare(range) => {
-            let compared =
-                task::run_blocking("comparing a range", move || call.compare(&range)).await;
-            codec::encode_message(&compared.unwrap_or_else(|error| {
+            let compare = move || call.compare(&range);
+            let compared = task::run_blocking("comparing a range", compare).await;
+            let reply = compared.unwrap_or_else(|error| {
                 tracing::warn!(%shard, %error, "can't compare a range of a snapshot; requesting all of its rows");
                 CompareReply::BlockHashes(Vec::new())
-            }))
+            });
+            codec::encode_message(&reply)
         }
         SnapshotRequest::Range {
             remaining_bytes,
@@ -174,11 +177,8 @@ async fn next_chunk(
     chunks: &mut Streaming<v1::SnapshotChunk>,
 ) -> Result<Option<v1::SnapshotChunk>, Status> {
     // A chunk can take long on a slow link. Pings detect a dead sender.
-    match group
-        .closing
-        .run_until_cancelled(tokio::time::timeout(MAX_TIMEOUT, chunks.message()))
-        .await
-    {
+    let received = tokio::time::timeout(MAX_TIMEOUT, chunks.message());
+    match group.closing.run_until_cancelled(received).await {
         Some(Ok(chunk)) => chunk,
         Some(Err(_)) => Err(Status::deadline_exceeded(format!(
             "no chunk received for {MAX_TIMEOUT:?}"
@@ -193,14 +193,17 @@ struct BoundedBase {
     limit: RowPosition,
 }
 
+/// One call of a sender.
 struct SnapshotCall {
     group: Arc<Group>,
     /// The applied record of the snapshot.
     applied: AppliedRecord,
+    /// Excludes other calls for the shard.
     lock: OwnedMutexGuard<()>,
 }
 
 impl SnapshotCall {
+    /// Checks that this node can take the snapshot, and describes its base at `start`.
     fn offer(
         self,
         start: &RowPosition,
@@ -213,11 +216,14 @@ impl SnapshotCall {
         // Check the range now, because the transfer can take a long time. It is checked again before the installation.
         check_free(engine, shard, state.stored_range(), state.closed)?;
         let staged = staged_ranges::of_group(engine, shard)?;
-        if is_disk_full && staged.is_empty() && !self.shrinks_replica(remaining_bytes) {
+        let has_begun = !staged.is_empty();
+        if is_disk_full && !has_begun && !self.shrinks_replica(remaining_bytes) {
             return Err(Error::unavailable(
                 "the disk of this node is too full for a snapshot",
             ));
         }
+
+        // After a snapshot has run out of space, the next one must wait.
         let missing_bytes = self.group.env.disk_budget.excess_bytes(remaining_bytes);
         if missing_bytes == 0 {
             *self.group.crowded_at.lock() = None;
@@ -227,9 +233,12 @@ impl SnapshotCall {
             .space_backoff
             .lock()
             .check(missing_bytes, Instant::now());
-        allowed.or_else(|error| self.give_up(error))?;
+        if let Err(error) = allowed {
+            self.give_up(error)?;
+        }
         reached("snapshot_offered");
 
+        // The digest of the earlier ranges shows the sender whether this node has lost any.
         let kept = self.kept_before(start);
         let mut earlier: Vec<SnapshotRange> = staged.keys().chain(kept.ranges()).cloned().collect();
         earlier.retain(|range| range.end <= *start);
@@ -303,6 +312,7 @@ impl SnapshotCall {
         kept.clone()
     }
 
+    /// Compares a range with the base, and keeps it if it is equal and in the store.
     fn compare(self, range: &SnapshotRange) -> Result<CompareReply> {
         let engine = &**self.group.engine();
         let staged = staged_ranges::view_at(engine, self.group.id(), &range.start)?;
@@ -321,11 +331,9 @@ impl SnapshotCall {
             limit: range.end.clone(),
             max_bytes,
         };
-        let summary = RangeSummary::read(
-            &SnapshotSpans::new(&*base, &self.applied.state)?,
-            &*base,
-            bounds,
-        )?;
+        let spans = SnapshotSpans::new(&*base, &self.applied.state)?;
+        let summary = RangeSummary::read(&spans, &*base, bounds)?;
+
         // Only the store has an applied record. It is read from the same view, so it describes the compared rows.
         if summary.range == *range
             && let Some(replica) = AppliedRecord::read(&*base, self.group.id())?
@@ -356,6 +364,7 @@ impl SnapshotCall {
         true
     }
 
+    /// Passes the chunks of a range to a thread that stages them.
     async fn receive_range(
         self,
         mut chunks: Streaming<v1::SnapshotChunk>,
@@ -386,6 +395,7 @@ impl SnapshotCall {
         }
     }
 
+    /// Merges the received rows with the reused ones, and stages the result. Blocks.
     async fn stage(
         self,
         mut chunks: mpsc::Receiver<v1::SnapshotChunk>,
@@ -397,16 +407,13 @@ impl SnapshotCall {
         let mut reused = reused.map(|blocks| self.open_base(blocks)).transpose()?;
         while let Some(chunk) = chunks.recv().await {
             self.take_space(chunk.encoded_len(), missing_bytes)?;
-            // `None` stands for the end of the range, which follows all reused rows.
-            let end = chunk.range.is_some().then_some(None);
-            for received in chunk.rows.into_iter().map(Some).chain(end) {
-                while let Some(reused) = &mut reused
-                    && let Some(row) = reused.next_before(received.as_ref())?
-                {
-                    self.take_space(row.encoded_len(), missing_bytes)?;
-                    receiver.rows(&[row])?;
-                }
-                receiver.rows(received.as_slice())?;
+            for row in chunk.rows {
+                self.stage_reused(&mut receiver, &mut reused, Some(&row), missing_bytes)?;
+                receiver.rows(&[row])?;
+            }
+            let is_last_chunk = chunk.range.is_some();
+            if is_last_chunk {
+                self.stage_reused(&mut receiver, &mut reused, None, missing_bytes)?;
             }
             reached("snapshot_chunk_staged");
             if let Some(range) = chunk.range {
@@ -424,6 +431,24 @@ impl SnapshotCall {
         Err(Error::unavailable(format!(
             "the snapshot of shard {shard} is incomplete: the stream ended early"
         )))
+    }
+
+    /// Stages the reused rows that sort before the `received` one, or with `None`, all that remain.
+    fn stage_reused(
+        &self,
+        receiver: &mut RangeReceiver<'_>,
+        reused: &mut Option<ReusedRows<'_>>,
+        received: Option<&v1::SnapshotRow>,
+        missing_bytes: u64,
+    ) -> Result<()> {
+        let Some(reused) = reused else {
+            return Ok(());
+        };
+        while let Some(row) = reused.next_before(received)? {
+            self.take_space(row.encoded_len(), missing_bytes)?;
+            receiver.rows(&[row])?;
+        }
+        Ok(())
     }
 
     fn open_base(&self, blocks: ReusedBlocks) -> Result<ReusedRows<'_>> {
@@ -445,6 +470,8 @@ impl SnapshotCall {
             .space_backoff
             .lock()
             .record_failure(Instant::now());
+
+        // A crowded replica asks the placement driver to remove it, because the snapshot fits only in its place.
         let is_crowded =
             missing_bytes > 0 && self.group.has_data() && missing_bytes <= self.replica_bytes();
         *self.group.crowded_at.lock() = is_crowded.then(|| self.group.applied_index());
@@ -464,7 +491,7 @@ impl SnapshotCall {
         Err(error)
     }
 
-    /// Returns openraft's encoded response.
+    /// Checks that the ranges form the snapshot, and hands it to Raft. Returns openraft's encoded response.
     async fn install(self, vote: Vote, digest: u128) -> Result<Vec<u8>, Status> {
         let kept = self.kept_before(&RowPosition::end());
         let Self {
@@ -474,42 +501,37 @@ impl SnapshotCall {
         } = self;
         group.check_snapshot(vote, &applied).map_err(aborted)?;
         let core = group.core();
+
         // The reply to an earlier call may have been lost. openraft then only checks the vote.
-        let (mut received, _space) = if applied.last_log_id <= core.replica.applied().last_log_id {
-            (ReceivedSnapshot::without_rows(applied), None)
+        let is_applied = applied.last_log_id <= core.replica.applied().last_log_id;
+        let mut received;
+        let _held_space;
+        if is_applied {
+            received = ReceivedSnapshot::without_rows(applied);
         } else {
             let keeps_rows = !kept.ranges().is_empty();
             let assemble = move |env: &Env| {
-                ReceivedSnapshot::assemble(&*env.engine, applied, kept, digest)?
-                    .reserve(&*env.engine, &env.rows.reserved_ranges)
+                let received = ReceivedSnapshot::assemble(&*env.engine, applied, kept, digest)?;
+                received.reserve(&*env.engine, &env.rows.reserved_ranges)
             };
-            let received = group
+            let assembled = group
                 .env
                 .run_blocking("checking a snapshot", assemble)
-                .await
-                .map_err(aborted)?;
+                .await;
+            received = assembled.map_err(aborted)?;
+
+            // Entries that wait in Raft's queues would change the kept rows after the check, and fail the installation.
             if keeps_rows {
-                // Entries that wait in Raft's queues would be applied after this check, and the installation would then fail.
-                let committed = core
-                    .raft
-                    .with_raft_state(|state| state.local_committed().copied())
-                    .await;
-                if let Some(committed) = committed.map_err(not_running)? {
-                    group
-                        .wait_applied(committed.index, APPLY_TIMEOUT)
-                        .await
-                        .map_err(aborted)?;
-                }
+                wait_until_committed_is_applied(&group).await?;
             }
             received
                 .check_kept(&core.replica.applied())
                 .map_err(aborted)?;
-            let space = group
-                .env
-                .disk_budget
-                .hold(received.largest_staged_bytes.min(MAX_RANGE_BYTES));
-            (received, Some(space.map_err(aborted)?))
-        };
+
+            let range_bytes = received.largest_staged_bytes.min(MAX_RANGE_BYTES);
+            _held_space = group.env.disk_budget.hold(range_bytes).map_err(aborted)?;
+        }
+
         received.lock = Some(lock);
         *group.space_backoff.lock() = SpaceBackoff::default();
         let snapshot = Snapshot {
@@ -526,16 +548,26 @@ impl SnapshotCall {
     }
 }
 
+async fn wait_until_committed_is_applied(group: &Group) -> Result<(), Status> {
+    let core = group.core();
+    let committed = core
+        .raft
+        .with_raft_state(|state| state.local_committed().copied())
+        .await;
+    if let Some(committed) = committed.map_err(not_running)? {
+        group
+            .wait_applied(committed.index, APPLY_TIMEOUT)
+            .await
+            .map_err(aborted)?;
+    }
+    Ok(())
+}
+
 /// Discards the staged ranges of removed replicas and abandoned transfers, until the node shuts down.
 pub(crate) async fn discard_abandoned(registry: Arc<GroupRegistry>) {
     let mut timer = AlignedTimer::new(STAGED_CHECK_INTERVAL);
-    while registry
-        .env
-        .closing
-        .run_until_cancelled(timer.tick())
-        .await
-        .is_some()
-    {
+    let closing = &registry.env.closing;
+    while closing.run_until_cancelled(timer.tick()).await.is_some() {
         if registry.is_complete()
             && let Err(error) = check_staged(&registry).await
         {
@@ -544,17 +576,14 @@ pub(crate) async fn discard_abandoned(registry: Arc<GroupRegistry>) {
     }
 }
 
+/// One round of [`discard_abandoned`].
 pub(crate) async fn check_staged(registry: &GroupRegistry) -> Result<()> {
     let env = &registry.env;
     let list = |env: &Env| staged_ranges::by_group(&*env.engine);
     let staged = env.run_blocking("listing staged ranges", list).await?;
     for shard in staged.into_keys() {
-        if registry.group(shard).is_none_or(|group| {
-            group
-                .incoming_copy
-                .lock()
-                .is_abandoned(group.applied_index())
-        }) && let Some(_lock) = env.rows.receiving.try_lock(shard)
+        if !needs_staged_ranges(registry, shard)
+            && let Some(_lock) = env.rows.receiving.try_lock(shard)
         {
             let discard = move |env: &Env| staged_ranges::discard(&*env.engine, shard, |_| true);
             env.run_blocking("discarding staged ranges", discard)
@@ -562,4 +591,12 @@ pub(crate) async fn check_staged(registry: &GroupRegistry) -> Result<()> {
         }
     }
     Ok(())
+}
+
+fn needs_staged_ranges(registry: &GroupRegistry, shard: ShardId) -> bool {
+    let Some(group) = registry.group(shard) else {
+        return false;
+    };
+    let incoming = group.incoming_copy.lock();
+    !incoming.is_abandoned(group.applied_index())
 }

@@ -1,16 +1,9 @@
-//! Sends snapshots to other nodes, over dedicated connections.
+//! Sends snapshots to other nodes, over dedicated connections. [`snapshot_protocol`](super::snapshot_protocol) describes
+//! the messages, and defines the terms.
 //!
-//! ```text
-//! sender                                     receiver
-//! Offer, with a position            ──▶      describes its base there: a staged range, its old replica, or nothing
-//! Compare, with a range's digest    ──▶      keeps its equal rows, or returns the hashes of their blocks
-//! Range, with the missing blocks    ──▶      adds the reused blocks, and verifies and syncs the range
-//! Install, after the last range     ──▶      checks that it has all ranges, and installs them
-//! ```
-//!
-//! After an interruption, the sender keeps its view and repeats the offer, so only one range is sent again. A sender
-//! with another view skips the ranges that [have not changed](super::changed_keys), compares the others, and sends the
-//! rows that differ (see docs/decisions/replication/snapshots.md).
+//! A *transfer* reads all rows from one view of the store, and sends them range by range. After an interruption, it keeps
+//! its view and connects again, so only one range is sent again. A sender with another view skips the ranges that
+//! [have not changed](super::changed_keys), compares the others, and sends the rows that differ.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +13,6 @@ use bytes::Bytes;
 use openraft::raft::SnapshotResponse;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -29,18 +21,22 @@ use tonic::Code;
 use super::changed_keys::ChangedKeys;
 use super::link_backoff::{LinkBackoff, MAX_TIMEOUT};
 use super::snapshot_copies::{CopyPhase, ReplicaCopies, ReplicaCopy};
-use super::snapshot_reader::SnapshotReader;
+use super::snapshot_protocol::{
+    CHUNKS_WAITING, CompareReply, EarlierRange, MAX_RANGE_BYTES, OfferReply, RangeBase,
+    SnapshotRequest,
+};
+use super::snapshot_reader::{OpenedSnapshot, SnapshotReader};
 use crate::log::reader::Log;
 use crate::storage::snapshot::{SnapshotData, SnapshotSource};
 use crate::storage::snapshot_delta::{
     BlockCursor, BlockSet, RangeBounds, RangeSummary, ReusedBlocks, row_bytes,
 };
 use crate::storage::snapshot_ranges::{
-    RangeHasher, RowChunk, RowPosition, SnapshotRange, SnapshotSpans, list_digest,
+    RangeHasher, RowPosition, SnapshotRange, SnapshotSpans, list_digest,
 };
 use crate::storage::state_machine::GroupSnapshot;
 use crate::transport::{MAX_MESSAGE_BYTES, PeerChannel, Transport};
-use crate::{LogId, Timing, TypeConfig, Vote};
+use crate::{Timing, TypeConfig, Vote};
 use kvorum_pacing::{Backoff, RateLimiter};
 use kvorum_platform::reached;
 use kvorum_protocol::internal::v1;
@@ -49,79 +45,21 @@ use kvorum_rows::engine::SharedEngine;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result, ShardId, codec};
 
-kvorum_types::messages!(snapshot: (SnapshotRequest, OfferReply, CompareReply, SnapshotRange, SnapshotResponse<TypeConfig>));
-
 /// The maximum number of snapshots that a node sends at the same time. The view of each keeps write buffers in memory.
 const SENDS_AT_A_TIME: usize = 2;
-/// The maximum number of chunks that are buffered between the disk and the connection.
-pub(super) const CHUNKS_WAITING: usize = 4;
 /// The size of a range is that of its snapshot divided by this number, within limits.
 const RANGES_PER_SNAPSHOT: u64 = 32;
-pub(super) const MAX_RANGE_BYTES: u64 = 64 * 1024 * 1024;
+
 /// Comparisons may read this multiple of `Timing::snapshot_bytes_per_s`. Unlike sent rows, compared ones are neither
 /// transferred, nor written twice by the receiver.
 const COMPARISON_RATE_FACTOR: f64 = 4.0;
 /// The longest time for which an interrupted transfer keeps its view.
 const MAX_INTERRUPTION: Duration = Duration::from_secs(300);
 
-/// What a call of the `Snapshot` RPC asks for. `remaining_bytes` estimates the disk space for the next range, all later
-/// ones, and the installation.
-#[derive(Serialize, Deserialize)]
-pub(crate) enum SnapshotRequest {
-    Offer {
-        start: RowPosition,
-        remaining_bytes: u64,
-    },
-    Compare(SnapshotRange),
-    /// The rows of one range follow, except for the reused ones.
-    Range {
-        remaining_bytes: u64,
-        reused: Option<ReusedBlocks>,
-    },
-    /// `digest` is the [`list_digest`] of all ranges. The reply is openraft's response.
-    Install {
-        digest: u128,
-    },
-}
-
-#[derive(Serialize, Deserialize)]
-pub(super) struct OfferReply {
-    /// The [`list_digest`] of the receiver's ranges before the offered position.
-    pub earlier_digest: u128,
-    pub base: RangeBase,
-    /// The end of the base. No range may cross it.
-    pub limit: RowPosition,
-}
-
-/// The rows that a receiver already has.
-#[derive(Serialize, Deserialize)]
-pub(super) enum RangeBase {
-    Nothing,
-    /// The rows of its outdated replica, which have not been compared.
-    Replica,
-    /// A range that it has received from an earlier snapshot.
-    Staged(EarlierRange),
-    /// A range in which its replica was equal to an earlier snapshot.
-    Kept(EarlierRange),
-}
-
-#[derive(Serialize, Deserialize)]
-pub(super) struct EarlierRange {
-    pub range: SnapshotRange,
-    /// The last entry of the snapshot from which the range came, if the receiver still knows it.
-    pub snapshot_at: Option<LogId>,
-}
-
-#[derive(Serialize, Deserialize)]
-pub(super) enum CompareReply {
-    /// The replica has the rows of the range, and keeps them.
-    Kept,
-    BlockHashes(Vec<u64>),
-}
-
 enum TransferError {
     /// The receiver is still working on another call for this shard.
     Busy(Error),
+    /// The connection has broken or stalled.
     Interrupted(Error),
     /// The receiver could not assemble a range from the reused blocks.
     BaseChanged(Error),
@@ -137,6 +75,7 @@ impl From<Error> for TransferError {
 
 type TransferResult<T> = Result<T, TransferError>;
 
+/// Sends the snapshots of all groups of a node, within shared limits.
 pub(crate) struct SnapshotSender {
     transport: Arc<Transport>,
     permits: Arc<Semaphore>,
@@ -144,10 +83,12 @@ pub(crate) struct SnapshotSender {
     throttle: Mutex<RateLimiter>,
     /// Counts the KiB that all transfers read for comparisons. The receivers read in step with the sender.
     comparison_throttle: Mutex<RateLimiter>,
+    /// See `Timing::snapshot_stall`.
     stall: Duration,
     pub copies: ReplicaCopies,
     /// The number of failed transfers, for each group and receiver.
     failures: Mutex<HashMap<(ShardId, NodeId), u64>>,
+    /// The size of ranges and the timeouts for each receiver.
     links: Mutex<HashMap<NodeId, LinkBackoff>>,
 }
 
@@ -195,11 +136,10 @@ impl SnapshotSender {
         if !self.transport.is_connected(to) {
             return Err(Error::unavailable(format!("node {to} is not connected")));
         }
-        let copy = self.copies.begin(
-            group,
-            to,
-            snapshot.meta.last_log_id.map_or(0, |last| last.index),
-        );
+
+        // The log after the snapshot is kept while the copy is registered. If it grows too large, the copy is cancelled.
+        let last_index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
+        let copy = self.copies.begin(group, to, last_index);
         let sending = Box::pin(self.transfer(to, log, vote, source, &copy));
         let Some(sent) = copy.overtaken.run_until_cancelled(sending).await else {
             return Err(Error::unavailable(
@@ -207,7 +147,7 @@ impl SnapshotSender {
             ));
         };
         let reply = sent?;
-        copy.state.lock().advanced = Some(Instant::now());
+        copy.state.lock().advanced_at = Some(Instant::now());
         codec::decode_message(&reply, "the response to a snapshot")
     }
 
@@ -225,8 +165,11 @@ impl SnapshotSender {
         tracing::info!(shard = %group, %to, "sending a snapshot");
         let engine = Arc::clone(&source.engine);
         let identity = &self.transport.identity;
-        let (reader, applied, spans) =
-            SnapshotReader::open(source, vote.leader_id, to, permit).await?;
+        let OpenedSnapshot {
+            reader,
+            applied,
+            spans,
+        } = SnapshotReader::open(source, vote.leader_id, to, permit).await?;
         let head = v1::SnapshotHead {
             cluster_id: identity.cluster.to_string(),
             from_node: identity.node.id.0,
@@ -246,7 +189,7 @@ impl SnapshotSender {
             changed_keys: ChangedKeys::new(Arc::clone(log), applied),
             confirmed: Vec::new(),
             busy_time: Duration::ZERO,
-            interrupted: None,
+            interrupted_at: None,
         };
         transfer.run().await
     }
@@ -256,6 +199,7 @@ impl SnapshotSender {
 struct Transfer<'a> {
     sender: &'a SnapshotSender,
     copy: &'a ReplicaCopy,
+    /// The header of each call.
     head: v1::SnapshotHead,
     engine: SharedEngine,
     spans: SnapshotSpans,
@@ -267,56 +211,67 @@ struct Transfer<'a> {
     /// The time that these ranges have taken.
     busy_time: Duration,
     /// The time of the first error since the last progress.
-    interrupted: Option<Instant>,
+    interrupted_at: Option<Instant>,
 }
 
 impl Transfer<'_> {
-    /// Returns the reply to the installation. After an interruption, waits for about as long as a new transfer would
-    /// need to reach the same point.
+    /// Repeats [`attempt`](Self::attempt) until it succeeds or waiting is pointless. Returns the reply to the installation.
     async fn run(mut self) -> Result<Bytes> {
         let stall = self.sender.stall;
         let mut backoff = Backoff::from_millis(50, 400);
         loop {
             let began = Instant::now();
-            let (error, phase, limit) = match self.attempt().await {
+            let failure = match self.attempt().await {
                 Ok(reply) => return Ok(reply),
-                Err(TransferError::Failed(error) | TransferError::BaseChanged(error)) => {
-                    return Err(error);
-                }
-                Err(TransferError::Interrupted(error)) if self.confirmed.is_empty() => {
-                    return Err(error);
-                }
-                Err(TransferError::Interrupted(error)) => {
-                    (error, CopyPhase::Interrupted, self.busy_time.max(stall))
-                }
-                Err(TransferError::Busy(error)) => (error, CopyPhase::Waiting, MAX_INTERRUPTION),
+                Err(failure) => failure,
             };
-            // The time in which the receiver was installing the snapshot doesn't count.
-            if self.reader.is_none() && (phase == CopyPhase::Waiting || began.elapsed() > stall) {
-                self.interrupted = None;
+            let is_busy = matches!(failure, TransferError::Busy(_));
+            let error = match failure {
+                TransferError::Busy(error) => error,
+                TransferError::Interrupted(error) if !self.confirmed.is_empty() => error,
+                // A transfer without a confirmed range has nothing to lose.
+                TransferError::Interrupted(error)
+                | TransferError::BaseChanged(error)
+                | TransferError::Failed(error) => {
+                    return Err(error);
+                }
+            };
+
+            // The time in which the receiver was installing the snapshot doesn't count as an interruption.
+            let is_installing = self.reader.is_none();
+            if is_installing && (is_busy || began.elapsed() > stall) {
+                self.interrupted_at = None;
             }
-            if self.interrupted.is_none() && phase == CopyPhase::Interrupted {
+            if self.interrupted_at.is_none() && !is_busy {
                 tracing::info!(shard = self.head.group, to = self.head.to_node, %error, "a snapshot was interrupted");
             }
-            if self.interrupted.get_or_insert_with(Instant::now).elapsed()
-                >= limit.min(MAX_INTERRUPTION)
-            {
+
+            // Wait for a lost receiver about as long as a new transfer would need to reach the same point.
+            let max_wait = if is_busy {
+                MAX_INTERRUPTION
+            } else {
+                self.busy_time.max(stall).min(MAX_INTERRUPTION)
+            };
+            let interrupted_at = *self.interrupted_at.get_or_insert_with(Instant::now);
+            if interrupted_at.elapsed() >= max_wait {
                 return Err(error);
             }
-            self.publish(phase);
+            self.publish(if is_busy {
+                CopyPhase::Waiting
+            } else {
+                CopyPhase::Interrupted
+            });
             tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 
+    /// Reads or changes the state of the link to the receiver.
     fn with_link<T>(&self, act: impl FnOnce(&mut LinkBackoff) -> T) -> T {
-        act(self
-            .sender
-            .links
-            .lock()
-            .entry(NodeId(self.head.to_node))
-            .or_default())
+        let mut links = self.sender.links.lock();
+        act(links.entry(NodeId(self.head.to_node)).or_default())
     }
 
+    /// Sends the remaining ranges over one new connection, and has the receiver install the snapshot.
     async fn attempt(&mut self) -> TransferResult<Bytes> {
         let transport = &self.sender.transport;
         let ping_timeout = self.with_link(|link| link.timeout(transport.ping_timeout()));
@@ -324,15 +279,16 @@ impl Transfer<'_> {
             .connect_dedicated(NodeId(self.head.to_node), ping_timeout)
             .await;
         let channel = connected.map_err(TransferError::Interrupted)?;
+
         if let Some(reader) = self.reader.clone() {
             self.send_ranges(&channel, &reader).await?;
             self.reader = None;
         }
-        self.publish(CopyPhase::Installing);
+
         // This call has no timeout, because its duration depends on the size. Pings detect a dead receiver.
-        let (_, chunks) = self.open_stream(&SnapshotRequest::Install {
-            digest: list_digest(&self.confirmed),
-        });
+        self.publish(CopyPhase::Installing);
+        let digest = list_digest(&self.confirmed);
+        let (_, chunks) = self.open_stream(&SnapshotRequest::Install { digest });
         call(channel, chunks).await
     }
 
@@ -341,12 +297,15 @@ impl Transfer<'_> {
         RowPosition::after(&self.confirmed)
     }
 
+    /// Estimates the disk space that the receiver still needs: for the unsent ranges, and for installing one range.
     fn remaining_bytes(&self) -> u64 {
-        self.spans
-            .disk_bytes(&*self.engine, &self.position(), &RowPosition::end())
-            + self.range_bytes()
+        let unsent_bytes =
+            self.spans
+                .disk_bytes(&*self.engine, &self.position(), &RowPosition::end());
+        unsent_bytes + self.range_bytes()
     }
 
+    /// Makes a call without rows, and decodes its reply.
     async fn ask<T: DeserializeOwned>(
         &self,
         channel: &PeerChannel,
@@ -354,13 +313,12 @@ impl Transfer<'_> {
         timeout: Duration,
     ) -> TransferResult<T> {
         let (_, chunks) = self.open_stream(&request);
-        let reply = tokio::time::timeout(timeout, Box::pin(call(channel.clone(), chunks))).await;
-        Ok(codec::decode_message(
-            &reply.map_err(|_| stalled(timeout))??,
-            "a reply about a snapshot",
-        )?)
+        let replied = tokio::time::timeout(timeout, Box::pin(call(channel.clone(), chunks))).await;
+        let reply = replied.map_err(|_| stalled(timeout))??;
+        Ok(codec::decode_message(&reply, "a reply about a snapshot")?)
     }
 
+    /// Asks which rows the receiver has at the current position.
     async fn offer(&self, channel: &PeerChannel) -> TransferResult<OfferReply> {
         let request = SnapshotRequest::Offer {
             start: self.position(),
@@ -391,6 +349,7 @@ impl Transfer<'_> {
         if !self.confirmed.is_empty() {
             reached("snapshot_resumed");
         }
+
         while self.position() < RowPosition::end() {
             self.publish(CopyPhase::Sending);
             let began = Instant::now();
@@ -401,12 +360,13 @@ impl Transfer<'_> {
             if matches!(range, Err(TransferError::Interrupted(_))) {
                 self.with_link(LinkBackoff::record_interruption);
             }
+
             self.confirmed.push(range?);
             self.with_link(|link| {
                 link.record_range(began.elapsed(), self.sender.transport.ping_timeout())
             });
             self.busy_time += began.elapsed();
-            self.interrupted = None;
+            self.interrupted_at = None;
         }
         Ok(())
     }
@@ -423,42 +383,66 @@ impl Transfer<'_> {
             limit: offer.limit.clone(),
             max_bytes: self.range_bytes(),
         };
-        let earlier = match &offer.base {
+        match &offer.base {
             RangeBase::Nothing => return self.send_range(channel, reader, bounds, None).await,
-            RangeBase::Staged(earlier) | RangeBase::Kept(earlier)
-                if earlier.range.start == bounds.start =>
-            {
-                earlier
+            RangeBase::Staged(earlier) if earlier.range.start == bounds.start => {
+                return self.update_staged(channel, reader, bounds, earlier).await;
             }
-            RangeBase::Staged(_) | RangeBase::Kept(_) | RangeBase::Replica => {
-                let summary = self.summarize(reader, bounds).await?;
+            RangeBase::Kept(earlier) if earlier.range.start == bounds.start => {
+                return self.update_kept(channel, reader, bounds, earlier).await;
+            }
+            RangeBase::Staged(_) | RangeBase::Kept(_) | RangeBase::Replica => {}
+        }
+        let summary = self.summarize(reader, bounds).await?;
+        self.send_difference(channel, reader, summary).await
+    }
+
+    /// Brings a range up to date that the receiver has staged for an earlier snapshot.
+    async fn update_staged(
+        &mut self,
+        channel: &PeerChannel,
+        reader: &SnapshotReader,
+        bounds: RangeBounds,
+        earlier: &EarlierRange,
+    ) -> TransferResult<SnapshotRange> {
+        if !self.changed_keys.is_unchanged(earlier).await? {
+            let summary = self.summarize_again(reader, bounds, &earlier.range).await?;
+            if summary.range != earlier.range && !bugs::on(Bug::StaleSnapshotRangeKept) {
                 return self.send_difference(channel, reader, summary).await;
             }
-        };
-        let is_staged = matches!(offer.base, RangeBase::Staged(_));
+        }
+        reached("snapshot_range_kept");
+        Ok(earlier.range.clone())
+    }
 
-        // The log may show that the receiver's range is still right. The receiver must confirm a kept one.
-        if let Some(snapshot_at) = earlier.snapshot_at
-            && self
-                .changed_keys
-                .is_unchanged(&earlier.range, snapshot_at)
-                .await?
-            && (is_staged
-                || matches!(
-                    self.compare(channel, &earlier.range).await?,
-                    CompareReply::Kept
-                ))
+    /// Brings a range up to date in which the receiver's replica was equal to an earlier snapshot.
+    async fn update_kept(
+        &mut self,
+        channel: &PeerChannel,
+        reader: &SnapshotReader,
+        bounds: RangeBounds,
+        earlier: &EarlierRange,
+    ) -> TransferResult<SnapshotRange> {
+        // Even an unchanged range needs this call, so that the receiver keeps it for the new snapshot.
+        if self.changed_keys.is_unchanged(earlier).await?
+            && let CompareReply::Kept = self.compare(channel, &earlier.range).await?
         {
-            reached("snapshot_range_skipped");
             return Ok(earlier.range.clone());
         }
+        let summary = self.summarize_again(reader, bounds, &earlier.range).await?;
+        self.send_difference(channel, reader, summary).await
+    }
 
-        // Otherwise, read the range with its earlier bounds, so that the digests can be equal.
-        let max_bytes = 2 * earlier
-            .range
-            .size_bytes
-            .clamp(bounds.max_bytes, MAX_RANGE_BYTES);
-        let mut summary = self
+    /// Reads a range with the bounds that it had in an earlier snapshot, so that the digests can be equal. If it has changed
+    /// and is much larger than `bounds` allow, returns only its beginning.
+    async fn summarize_again(
+        &self,
+        reader: &SnapshotReader,
+        bounds: RangeBounds,
+        earlier: &SnapshotRange,
+    ) -> Result<RangeSummary> {
+        let max_bytes = 2 * earlier.size_bytes.clamp(bounds.max_bytes, MAX_RANGE_BYTES);
+        let whole = self
             .summarize(
                 reader,
                 RangeBounds {
@@ -467,17 +451,10 @@ impl Transfer<'_> {
                 },
             )
             .await?;
-        let is_equal = summary.range == earlier.range;
-        if is_staged && (is_equal || bugs::on(Bug::StaleSnapshotRangeKept)) {
-            reached("snapshot_range_kept");
-            return Ok(earlier.range.clone());
+        if whole.range == *earlier || whole.range.size_bytes <= bounds.max_bytes * 5 / 4 {
+            return Ok(whole);
         }
-
-        // A changed range keeps its bounds unless it is much larger than usual.
-        if !is_equal && summary.range.size_bytes > bounds.max_bytes * 5 / 4 {
-            summary = self.summarize(reader, bounds).await?;
-        }
-        self.send_difference(channel, reader, summary).await
+        self.summarize(reader, bounds).await
     }
 
     /// Reads a range for a comparison, and then waits for as long as the node's rate requires.
@@ -533,15 +510,13 @@ impl Transfer<'_> {
             of_base: BlockSet::shared(&base_hashes, &block_hashes),
         };
         if !shared.of_base.is_empty() {
-            match self
+            let sent = self
                 .send_range(channel, reader, bounds.clone(), Some(shared))
-                .await
-            {
-                Err(TransferError::BaseChanged(error)) => {
-                    tracing::info!(shard = self.head.group, %error, "sending all rows of a range");
-                }
-                result => return result,
-            }
+                .await;
+            let Err(TransferError::BaseChanged(error)) = sent else {
+                return sent;
+            };
+            tracing::info!(shard = self.head.group, %error, "sending all rows of a range");
         }
         self.send_range(channel, reader, bounds, None).await
     }
@@ -568,6 +543,8 @@ impl Transfer<'_> {
             remaining_bytes: self.remaining_bytes(),
             reused,
         });
+
+        // The call runs while the rows are queued. Only an error can end it before the last row.
         let mut reply = Box::pin(call(channel.clone(), chunks));
         let range = tokio::select! {
             range = self.queue_rows(queue, reader, bounds, omitted) => range?,
@@ -584,12 +561,14 @@ impl Transfer<'_> {
         Ok(range)
     }
 
+    /// Returns the intended size of the next range.
     fn range_bytes(&self) -> u64 {
         let share_bytes = self.copy.state.lock().size_bytes / RANGES_PER_SNAPSHOT;
         let usual_bytes = share_bytes.max(self.sender.transport.timing.snapshot_range_bytes);
         self.with_link(|link| link.range_bytes(usual_bytes.clamp(1, MAX_RANGE_BYTES)))
     }
 
+    /// Queues the rows of a range that are not `omitted`, at the permitted rate, and then the digest of all its rows.
     async fn queue_rows(
         &self,
         queue: mpsc::Sender<v1::SnapshotChunk>,
@@ -604,38 +583,42 @@ impl Transfer<'_> {
         } = bounds;
         let mut end = start.clone();
         let mut hasher = RangeHasher::default();
-        let mut due = Instant::now();
+        let mut next_chunk_at = Instant::now();
         while end < limit && hasher.size_bytes < max_bytes {
-            let RowChunk { mut rows, next, .. } = reader
+            let chunk = reader
                 .read(end, limit.clone(), max_bytes - hasher.size_bytes)
                 .await?;
-            hasher.add(&rows);
-            end = next;
+            hasher.add(&chunk.rows);
+            end = chunk.next;
+
+            let mut rows = chunk.rows;
             rows.retain(|row| !omitted.contains_next(row));
             if rows.is_empty() {
                 continue;
             }
+
+            // The pause for a chunk comes after it, and overlaps with reading the next one.
             let size_bytes: u64 = rows.iter().map(row_bytes).sum();
-            tokio::time::sleep_until(due).await;
+            let size_kib = size_bytes.div_ceil(1024) as u32;
+            tokio::time::sleep_until(next_chunk_at).await;
             let pause = self
                 .sender
                 .throttle
                 .lock()
-                .reserve(size_bytes.div_ceil(1024) as u32, Instant::now().into_std());
-            due = Instant::now() + pause;
-            self.queue_chunk(
-                &queue,
-                v1::SnapshotChunk {
-                    rows,
-                    ..Default::default()
-                },
-            )
-            .await?;
+                .reserve(size_kib, Instant::now().into_std());
+            next_chunk_at = Instant::now() + pause;
+
+            let chunk = v1::SnapshotChunk {
+                rows,
+                ..Default::default()
+            };
+            self.queue_chunk(&queue, chunk).await?;
             metrics::counter!("kvorum_snapshot_sent_bytes_total").increment(size_bytes);
             kvorum_platform::count_work("snapshot_bytes", size_bytes);
             reached("snapshot_chunk_sent");
         }
-        tokio::time::sleep_until(due).await;
+        tokio::time::sleep_until(next_chunk_at).await;
+
         let range = hasher.finish(start, end);
         let last = v1::SnapshotChunk {
             range: Some(codec::encode_message(&range).into()),
@@ -660,7 +643,7 @@ impl Transfer<'_> {
         Err(stalled(timeout))
     }
 
-    /// Returns the stream for a call, which begins with the header, and ends when its queue is dropped.
+    /// Returns both ends of the queue for the chunks of a call. The header is already in it. Dropping the sender ends the call.
     fn open_stream(
         &self,
         request: &SnapshotRequest,
@@ -679,6 +662,7 @@ impl Transfer<'_> {
         (queue, ReceiverStream::new(waiting))
     }
 
+    /// Updates the progress that operators see.
     fn publish(&self, phase: CopyPhase) {
         let position = self.position();
         let copied_bytes = self
@@ -687,22 +671,22 @@ impl Transfer<'_> {
         let remaining_bytes = self
             .spans
             .disk_bytes(&*self.engine, &position, &RowPosition::end());
-        let remaining_ms = (self.busy_time.as_millis() as u64)
-            .saturating_mul(remaining_bytes)
-            .checked_div(copied_bytes);
+        let mut remaining_ms = None;
+        if phase == CopyPhase::Sending && remaining_bytes > 0 {
+            let busy_ms = self.busy_time.as_millis() as u64;
+            remaining_ms = busy_ms
+                .saturating_mul(remaining_bytes)
+                .checked_div(copied_bytes);
+        }
+        // Rows can be much larger than their space on the disk, so the confirmed ranges count with their real size.
+        let confirmed_bytes: u64 = self.confirmed.iter().map(|range| range.size_bytes).sum();
+
         let mut state = self.copy.state.lock();
-        // Rows can be much larger than their space on the disk.
-        state.size_bytes = self
-            .confirmed
-            .iter()
-            .map(|range| range.size_bytes)
-            .sum::<u64>()
-            + remaining_bytes;
+        state.size_bytes = confirmed_bytes + remaining_bytes;
         state.progress.phase = phase;
         state.progress.copied_bytes = copied_bytes;
         state.progress.total_bytes = copied_bytes + remaining_bytes;
-        state.progress.remaining_ms =
-            remaining_ms.filter(|_| phase == CopyPhase::Sending && remaining_bytes > 0);
+        state.progress.remaining_ms = remaining_ms;
     }
 }
 
@@ -714,6 +698,7 @@ struct SharedBlocks {
 
 type ChunkStream = ReceiverStream<v1::SnapshotChunk>;
 
+/// Makes one call of the `Snapshot` RPC, and returns the body of its reply.
 async fn call(channel: PeerChannel, chunks: ChunkStream) -> TransferResult<Bytes> {
     let mut client = NodeClient::new(channel)
         .max_encoding_message_size(MAX_MESSAGE_BYTES)

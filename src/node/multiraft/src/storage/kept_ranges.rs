@@ -20,6 +20,7 @@ use kvorum_types::KeyRange;
 pub(crate) struct KeptRanges {
     /// The last entry that the replica had applied when it was compared.
     replica_at: Option<LogId>,
+    /// The last entry of the snapshot.
     snapshot_at: Option<LogId>,
     /// In ascending order.
     ranges: Vec<SnapshotRange>,
@@ -30,6 +31,7 @@ impl KeptRanges {
         &self.ranges
     }
 
+    /// Whether the ranges were compared between exactly these states of the replica and the snapshot.
     pub fn is_valid_for(&self, replica: &AppliedRecord, snapshot: &AppliedRecord) -> bool {
         self.ranges.is_empty()
             || (self.replica_at == replica.last_log_id && self.snapshot_at == snapshot.last_log_id)
@@ -72,22 +74,23 @@ impl KeptRanges {
         true
     }
 
+    /// Returns the keys of the kept rows, for the record of the installation.
     pub fn keys(&self, snapshot: &AppliedRecord) -> KeptKeys {
-        let merged = |family| {
-            KeyRange::merge(
-                self.ranges
-                    .iter()
-                    .filter_map(|range| compared_keys(range, snapshot, family))
-                    .collect(),
-            )
+        let keys_of = |family| {
+            let keys = self
+                .ranges
+                .iter()
+                .filter_map(|range| compared_keys(range, snapshot, family));
+            KeyRange::merge(keys.collect())
         };
         KeptKeys {
-            current: merged(Family::Current),
-            value: merged(Family::Value),
+            current: keys_of(Family::Current),
+            value: keys_of(Family::Value),
         }
     }
 }
 
+/// Returns the keys of `family` that the comparison of a range has covered, or `None` if the range is not within this family.
 /// The bounds of a range can lie outside of the shard, but only the shard's rows are compared.
 fn compared_keys(
     range: &SnapshotRange,

@@ -1,4 +1,7 @@
-//! Snapshots of a replica's rows.
+//! Opens a snapshot of a replica's rows on the sender, and installs it on the receiver.
+//!
+//! The receiver *stages* the [ranges](super::snapshot_ranges) of a snapshot next to its store. It *keeps* those in which its
+//! outdated replica [already has the same rows](super::kept_ranges).
 //!
 //! ```text
 //! sender                                        receiver
@@ -38,6 +41,7 @@ use kvorum_rows::mvcc::ReplicaSpans;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Direction, Error, NodeId, Result, ShardId};
 
+/// Checks that a received snapshot is one of `group`.
 pub(crate) fn check_group(group: ShardId, received: &AppliedRecord) -> Result<()> {
     match received.state.descriptor.id {
         id if id == group => Ok(()),
@@ -82,12 +86,12 @@ impl SnapshotSource {
     /// `Unavailable` if the entry has not been applied yet.
     pub(crate) fn check_includes(&self, node: NodeId) -> Result<()> {
         let applied = AppliedRecord::read(self.engine.view().as_ref(), self.group)?;
-        if applied.is_some_and(|applied| {
-            applied
+        if let Some(applied) = applied
+            && applied
                 .membership
                 .nodes()
                 .any(|(member, _)| *member == node)
-        }) {
+        {
             return Ok(());
         }
         Err(Error::unavailable(format!(
@@ -123,7 +127,8 @@ impl SnapshotSource {
         let applied = AppliedRecord::read(view.as_ref(), self.group)?.ok_or_else(|| {
             Error::unavailable(format!("group {} has nothing to send yet", self.group))
         })?;
-        if let (Some(under), Some(last)) = (under, applied.last_log_id)
+        if let Some(under) = under
+            && let Some(last) = applied.last_log_id
             && last.leader_id > under
         {
             return Err(Error::unavailable(format!(
@@ -178,6 +183,7 @@ pub struct ReceivedSnapshot {
     /// `None` if the replica doesn't need the rows.
     staged: Option<Vec<StagedName>>,
     kept: Box<KeptRanges>,
+    /// The size of the largest staged range, for which the installation needs additional space.
     pub(crate) largest_staged_bytes: u64,
     /// Prevents changes of the staged ranges.
     pub(crate) lock: Option<OwnedMutexGuard<()>>,
@@ -217,13 +223,7 @@ impl ReceivedSnapshot {
         let staged = staged_ranges::of_group(engine, group)?;
         let mut ranges: Vec<SnapshotRange> = staged.keys().chain(kept.ranges()).cloned().collect();
         ranges.sort();
-        let starts = ranges
-            .iter()
-            .map(|range| range.start.clone())
-            .chain([RowPosition::end()]);
-        let ends = std::iter::once(RowPosition::start())
-            .chain(ranges.iter().map(|range| range.end.clone()));
-        let is_complete = starts.eq(ends) && list_digest(&ranges) == digest;
+        let is_complete = cover_all_rows(&ranges) && list_digest(&ranges) == digest;
         if !is_complete && !bugs::on(Bug::MissingSnapshotRangeIgnored) {
             return Err(Error::unavailable(format!(
                 "the {} ranges on this node don't form the snapshot of group {group}. Nothing was installed: compare \
@@ -271,13 +271,14 @@ impl ReceivedSnapshot {
         ranges: &Arc<ReservedRanges>,
     ) -> Result<Self> {
         let state = &self.applied.state;
-        let reserved = ranges.reserve(
+        let (reserved, absorbed) = ranges.reserve(
             engine,
             state.descriptor.id,
             state.stored_range(),
             state.closed,
         )?;
-        (self.reserved, self.absorbed) = (Some(reserved.0), reserved.1);
+        self.reserved = Some(reserved);
+        self.absorbed = absorbed;
         Ok(self)
     }
 
@@ -315,6 +316,18 @@ impl ReceivedSnapshot {
     }
 }
 
+/// Whether the sorted ranges follow each other without a gap or an overlap, from the first row to the last.
+fn cover_all_rows(ranges: &[SnapshotRange]) -> bool {
+    let mut position = RowPosition::start();
+    for range in ranges {
+        if range.start != position {
+            return false;
+        }
+        position = range.end.clone();
+    }
+    position == RowPosition::end()
+}
+
 /// Deletes the rows that a snapshot replaces. This must not be repeated once a range has been moved into the store.
 fn clear_replica(engine: &dyn Engine, group: ShardId, record: &InstallingRecord) -> Result<()> {
     row_deletion::delete_mixed_rows(engine, &record.replaced, &|| false)?;
@@ -323,16 +336,18 @@ fn clear_replica(engine: &dyn Engine, group: ShardId, record: &InstallingRecord)
     for (family, replaced) in row_deletion::ranges_by_key(&record.replaced) {
         for range in replaced.without(record.kept.of(family)) {
             // Even the deletion of an empty range would make compactions rewrite all new rows.
-            if engine
-                .view()
+            let view = engine.view();
+            let has_rows = view
                 .scan(family, &range, Direction::Forward)
                 .next()
-                .is_some()
-            {
+                .is_some();
+            if has_rows {
                 batch.delete_range(family, range);
             }
         }
     }
+
+    // The same write notes the deletion, so that it is not repeated after a crash.
     let cleared = InstallingRecord {
         is_cleared: true,
         ..record.clone()
@@ -359,6 +374,8 @@ pub(crate) fn finish_install(engine: &dyn Engine, group: ShardId) -> Result<()> 
     }
     engine.ingest(&record.staged)?;
     reached("install_rows_replaced");
+
+    // This write makes the snapshot the state of the replica.
     let mut batch = WriteBatch::new();
     record.applied.put(&mut batch);
     records::put(
@@ -371,6 +388,7 @@ pub(crate) fn finish_install(engine: &dyn Engine, group: ShardId) -> Result<()> 
     batch.delete(Family::Group, keys::record(group, RecordKind::Diverged));
     engine.write(batch, Durability::Synced)?;
     reached("install_finished");
+
     record
         .staged
         .iter()

@@ -33,6 +33,7 @@ pub(crate) fn row_bytes(row: &SnapshotRow) -> u64 {
     (row.key.len() + row.value.len()) as u64
 }
 
+/// Whether a row is the last of its block. The chance is proportional to the size of the row.
 fn ends_block(row: &SnapshotRow) -> bool {
     xxh3_64(&row.key) % BLOCK_BYTES < row_bytes(row)
 }
@@ -45,6 +46,7 @@ pub(crate) struct RangeBounds {
     pub max_bytes: u64,
 }
 
+/// The digest of a range, and the hash of each of its blocks.
 pub(crate) struct RangeSummary {
     pub range: SnapshotRange,
     pub block_hashes: Vec<u64>,
@@ -59,19 +61,16 @@ impl RangeSummary {
         } = bounds;
         let mut hasher = RangeHasher::default();
         let mut block_hashes = Vec::new();
+        // The hash of the rows since the last end of a block.
         let mut open_block: Option<u64> = None;
         let mut end = start.clone();
         while end < limit && hasher.size_bytes < max_bytes {
-            let chunk = spans.read(
-                view,
-                &end,
-                &limit,
-                READ_BYTES.min(max_bytes - hasher.size_bytes),
-            )?;
+            let read_bytes = READ_BYTES.min(max_bytes - hasher.size_bytes);
+            let chunk = spans.read(view, &end, &limit, read_bytes)?;
             hasher.add(&chunk.rows);
             for row in &chunk.rows {
-                let key_hash =
-                    xxh3_64_with_seed(&row.key, open_block.unwrap_or(0) ^ u64::from(row.family));
+                let seed = open_block.unwrap_or(0) ^ u64::from(row.family);
+                let key_hash = xxh3_64_with_seed(&row.key, seed);
                 open_block = Some(xxh3_64_with_seed(&row.value, key_hash));
                 if ends_block(row) {
                     block_hashes.extend(open_block.take());
@@ -115,6 +114,7 @@ impl BlockSet {
 #[derive(Default)]
 pub(crate) struct BlockCursor {
     blocks: BlockSet,
+    /// The number of the block to which the next row belongs.
     block: usize,
 }
 
@@ -123,15 +123,19 @@ impl BlockCursor {
         Self { blocks, block: 0 }
     }
 
+    /// Returns whether the next row of the range is in the set, and moves past it.
     pub fn contains_next(&mut self, row: &SnapshotRow) -> bool {
         let Some(bits) = self.blocks.0.get(self.block / 8) else {
             return false;
         };
         let is_contained = bits & (1 << (self.block % 8)) != 0;
-        self.block += usize::from(ends_block(row));
+        if ends_block(row) {
+            self.block += 1;
+        }
         is_contained
     }
 
+    /// Whether no later row can be in the set.
     fn has_ended(&self) -> bool {
         self.block / 8 >= self.blocks.0.len()
     }
@@ -170,6 +174,7 @@ impl<'e> ReusedRows<'e> {
 
     /// Returns the next row, unless it sorts after `received`.
     pub fn next_before(&mut self, received: Option<&SnapshotRow>) -> Result<Option<SnapshotRow>> {
+        // A chunk may have no reused row.
         while self.buffered.is_empty() && self.next < self.end && !self.cursor.has_ended() {
             let mut chunk = self
                 .spans
@@ -178,11 +183,10 @@ impl<'e> ReusedRows<'e> {
             self.buffered = chunk.rows.into();
             self.next = chunk.next;
         }
+
         if let Some(received) = received
-            && self
-                .buffered
-                .front()
-                .is_some_and(|row| (row.family, &row.key) > (received.family, &received.key))
+            && let Some(next) = self.buffered.front()
+            && (next.family, &next.key) > (received.family, &received.key)
         {
             return Ok(None);
         }

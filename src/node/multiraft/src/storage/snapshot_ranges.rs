@@ -1,4 +1,7 @@
-//! Divides the rows of a snapshot into ranges.
+//! Orders the rows of a snapshot, and divides them into *ranges*: the units that are verified, synced and compared.
+//!
+//! The rows are sorted by their family, and then by key. A range can cross from one family into the next. It is read and
+//! sent in smaller *chunks*.
 //!
 //! ```text
 //! rows      current a … m … z | history … | lock … | value a … k … z | garbage …
@@ -137,6 +140,7 @@ pub(crate) struct RowChunk {
     /// Can be empty if many rows of other shards were skipped.
     pub rows: Vec<SnapshotRow>,
     pub size_bytes: u64,
+    /// The position at which the next chunk begins.
     pub next: RowPosition,
 }
 
@@ -144,8 +148,8 @@ pub(crate) struct RowChunk {
 #[derive(Clone)]
 pub(crate) struct SnapshotSpans {
     parts: Vec<ShardRows>,
-    /// The part of the shard's history that later writes will fill. Only estimates may omit it.
-    later: KeyRange,
+    /// The part of the shard's history after the snapshot. Estimates of the size leave it out.
+    later_history: KeyRange,
     /// Each replica deletes expired rows at its own times. Snapshots omit them, so that they don't count as differences.
     watermark: GcWatermark,
 }
@@ -161,46 +165,57 @@ impl SnapshotSpans {
         Ok(Self {
             parts: all,
             watermark: state.gc_watermark(),
-            later: shard_history::between(state.descriptor.id, state.closed, Timestamp::MAX),
+            later_history: shard_history::between(
+                state.descriptor.id,
+                state.closed,
+                Timestamp::MAX,
+            ),
         })
     }
 
     /// Returns the parts between two positions, with the numbers of their families.
     fn between(&self, start: &RowPosition, end: &RowPosition) -> Vec<(u32, ShardRows)> {
-        let parts = self.parts.iter().filter_map(|rows| {
-            let number = family_number(rows.family)
-                .filter(|number| (start.family..=end.family).contains(number))?;
-            let bound =
-                |position: &RowPosition| (position.family == number).then(|| position.key.clone());
-            let range = rows
-                .range
-                .intersect(&KeyRange::new(bound(start).unwrap_or_default(), bound(end)))?;
-            Some((
-                number,
-                ShardRows {
-                    range,
-                    ..rows.clone()
-                },
-            ))
-        });
-        parts.collect()
+        let mut parts = Vec::new();
+        for part in &self.parts {
+            let Some(number) = family_number(part.family) else {
+                continue;
+            };
+            if number < start.family || number > end.family {
+                continue;
+            }
+
+            // A position limits only the keys of its own family.
+            let mut keys = KeyRange::all();
+            if number == start.family {
+                keys.start = start.key.clone();
+            }
+            if number == end.family {
+                keys.end = Some(end.key.clone());
+            }
+            if let Some(range) = part.range.intersect(&keys) {
+                parts.push((
+                    number,
+                    ShardRows {
+                        range,
+                        ..part.clone()
+                    },
+                ));
+            }
+        }
+        parts
     }
 
     /// Estimates the disk space of the rows between two positions.
     pub fn disk_bytes(&self, engine: &dyn Engine, start: &RowPosition, end: &RowPosition) -> u64 {
         let mut total_bytes = 0;
-        for (
-            _,
-            ShardRows {
-                family, mut range, ..
-            },
-        ) in self.between(start, end)
-        {
-            if shard_history::FAMILIES.contains(&family) && range.intersect(&self.later).is_some() {
-                range.end = Some(self.later.start.clone());
+        for (_, part) in self.between(start, end) {
+            let mut range = part.range;
+            let is_history = shard_history::FAMILIES.contains(&part.family);
+            if is_history && range.intersect(&self.later_history).is_some() {
+                range.end = Some(self.later_history.start.clone());
             }
             if !range.is_empty() {
-                total_bytes += engine.approximate_bytes(family, &range);
+                total_bytes += engine.approximate_bytes(part.family, &range);
             }
         }
         total_bytes
@@ -225,9 +240,10 @@ impl SnapshotSpans {
                 let (key, value) = row?;
                 let size_bytes = (key.len() + value.len()) as u64;
                 read_bytes += size_bytes;
-                if part.contains(&key)
-                    && !may_drop(part.family, &key, &value, self.watermark.of(part.family))
-                {
+
+                // Some families mix the rows of several shards.
+                let watermark = self.watermark.of(part.family);
+                if part.contains(&key) && !may_drop(part.family, &key, &value, watermark) {
                     chunk.size_bytes += size_bytes;
                     chunk.rows.push(SnapshotRow {
                         family,
@@ -238,7 +254,7 @@ impl SnapshotSpans {
                 if chunk.size_bytes >= max_bytes || read_bytes >= MAX_READ_BYTES {
                     chunk.next = RowPosition {
                         family,
-                        key: key.iter().copied().chain([0]).collect(),
+                        key: kvorum_types::key_after(&key),
                     };
                     break 'parts;
                 }

@@ -1,6 +1,8 @@
-//! The ranges of snapshots that this node has received, but not installed. They survive a restart.
+//! The ranges of snapshots that this node has received, but not installed. These *staged* ranges are files
+//! next to the store, and survive a restart. The *label* of each names its group, its bounds and its digest.
 //!
-//! A new range replaces the earlier ones that end within it. A longer one remains as the base of the following ranges:
+//! A new range replaces the earlier ones that end within it. A longer one remains, because the following ranges can
+//! reuse its rows:
 //!
 //! ```text
 //! earlier   [ 1      )[ 2           )
@@ -29,6 +31,7 @@ fn decode_label(label: Option<&[u8]>) -> Option<RangeLabel> {
     codec::decode(label?, "the label of a staged range").ok()
 }
 
+/// Returns the staged ranges of all groups.
 pub(crate) fn by_group(engine: &dyn Engine) -> Result<BTreeMap<ShardId, StagedRanges>> {
     let mut groups: BTreeMap<ShardId, StagedRanges> = BTreeMap::new();
     for (name, label) in engine.staged()? {
@@ -106,6 +109,7 @@ pub(super) fn discard_unlabelled(engine: &dyn Engine) -> Result<()> {
 pub(crate) struct RangeReceiver<'e> {
     engine: &'e dyn Engine,
     group: ShardId,
+    /// The rows that belong to the shard, for each family.
     expected: Vec<ShardRows>,
     staging: Box<dyn Staging>,
     hasher: RangeHasher,
@@ -137,11 +141,8 @@ impl<'e> RangeReceiver<'e> {
     pub fn rows(&mut self, rows: &[SnapshotRow]) -> Result<()> {
         for row in rows {
             let family = family_of(row.family)?;
-            if !self
-                .expected
-                .iter()
-                .any(|rows| rows.family == family && rows.contains(&row.key))
-            {
+            let has_row = |rows: &ShardRows| rows.family == family && rows.contains(&row.key);
+            if !self.expected.iter().any(has_row) {
                 return Err(Error::corrupt(format!(
                     "a snapshot of group {} has a row outside its range: {} in family {}",
                     self.group,

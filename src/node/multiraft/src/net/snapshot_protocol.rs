@@ -1,0 +1,82 @@
+//! The messages with which a leader copies its replica to another node.
+//!
+//! A snapshot is sent in *ranges* of rows, each with a digest. The *base* is the rows that the receiver already has at a
+//! position. The receiver *stages* the ranges next to its store, and *installs* them when it has all.
+//!
+//! ```text
+//! sender                                     receiver
+//! Offer, with a position            ──▶      describes its base there: an earlier range, its old replica, or nothing
+//! Compare, with a range's digest    ──▶      keeps its equal rows, or returns the hashes of their blocks
+//! Range, with the missing blocks    ──▶      adds the reused blocks, and verifies and syncs the range
+//! Install, after the last range     ──▶      checks that it has all ranges, and installs them
+//! ```
+//!
+//! docs/decisions/replication/snapshots.md gives the reasons.
+
+use serde::{Deserialize, Serialize};
+
+use crate::LogId;
+use crate::storage::snapshot_delta::ReusedBlocks;
+use crate::storage::snapshot_ranges::{RowPosition, SnapshotRange};
+
+kvorum_types::messages!(snapshot: (SnapshotRequest, OfferReply, CompareReply, SnapshotRange, openraft::raft::SnapshotResponse<crate::TypeConfig>));
+
+/// The maximum number of chunks that are buffered between the disk and the connection.
+pub(super) const CHUNKS_WAITING: usize = 4;
+pub(super) const MAX_RANGE_BYTES: u64 = 64 * 1024 * 1024;
+
+/// What a call of the `Snapshot` RPC asks for. `remaining_bytes` estimates the disk space for the next range, all later
+/// ones, and the installation.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum SnapshotRequest {
+    Offer {
+        start: RowPosition,
+        remaining_bytes: u64,
+    },
+    Compare(SnapshotRange),
+    /// The rows of one range follow, except for the reused ones.
+    Range {
+        remaining_bytes: u64,
+        reused: Option<ReusedBlocks>,
+    },
+    /// `digest` is the `list_digest` of all ranges. The reply is openraft's response.
+    Install {
+        digest: u128,
+    },
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct OfferReply {
+    /// The `list_digest` of the receiver's ranges before the offered position.
+    pub earlier_digest: u128,
+    pub base: RangeBase,
+    /// The end of the base. No range may cross it.
+    pub limit: RowPosition,
+}
+
+/// The rows that a receiver already has.
+#[derive(Serialize, Deserialize)]
+pub(super) enum RangeBase {
+    Nothing,
+    /// The rows of its outdated replica, which have not been compared.
+    Replica,
+    /// A range that it has received from an earlier snapshot.
+    Staged(EarlierRange),
+    /// A range in which its replica was equal to an earlier snapshot.
+    Kept(EarlierRange),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct EarlierRange {
+    pub range: SnapshotRange,
+    /// The last entry of the snapshot from which the range came, if the receiver still knows it.
+    pub snapshot_at: Option<LogId>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum CompareReply {
+    /// The replica has the rows of the range, and keeps them.
+    Kept,
+    /// The hashes of the blocks of the base, from which the sender selects those to reuse.
+    BlockHashes(Vec<u64>),
+}
