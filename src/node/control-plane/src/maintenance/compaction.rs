@@ -1,5 +1,8 @@
 //! Compacts files to free the space of expired data: in the background, for an operator, and on a full disk.
-//! [`reclaim`] decides when a compaction is worth its cost. The GC watermarks alone decide which rows it may remove.
+//!
+//! A deleted row takes space until the engine *compacts* its file, which means rewriting it. [`reclaim`] decides when this is
+//! worth its cost, with a *tracker* of each shard's garbage. The engine removes only rows below the *GC watermarks*: the safe
+//! points that [`Compactor::publish`] has made durable.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
@@ -10,7 +13,7 @@ use tokio::sync::Mutex;
 use crate::store;
 use kvorum_health::disk_space::DiskLevel;
 use kvorum_member::member::Member;
-use kvorum_multiraft::{MultiRaft, keys};
+use kvorum_multiraft::{Group, MultiRaft, keys};
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_rows::engine::{Durability, Engine, Family, GcPolicy, SharedEngine, WriteBatch};
 use kvorum_rows::mvcc::{self, GcWatermarks};
@@ -21,6 +24,7 @@ use kvorum_types::{Error, ErrorKind, KeyRange, Result, ShardId, Timestamp};
 
 /// The number of the record with the trackers: see [`keys::read_node_record`].
 const TRACKERS_RECORD: u8 = 32;
+/// The families whose rows are sorted by key, and not by time.
 const FAMILIES_BY_KEY: [Family; 4] = [Family::Value, Family::Current, Family::Lock, Family::Txn];
 
 #[derive(Default, serde::Serialize, serde::Deserialize)]
@@ -69,6 +73,7 @@ impl Compactor {
         }
     }
 
+    /// Compacts the replicas that are due, then the ranges that no replica needs, and then shrinks the log.
     async fn round(
         &self,
         member: &Member,
@@ -77,25 +82,25 @@ impl Compactor {
     ) -> Result<()> {
         let has_compacted = self.compact_due_shards(member, trackers).await?;
         let multiraft = member.multiraft();
+
         for family in Family::SHARD_DATA {
             // The rows of a replica that is not running yet would look unneeded.
-            if !multiraft.has_new_shards()
-                && multiraft.all_groups().iter().all(|group| group.has_data())
-            {
-                self.compact_unneeded(
-                    member,
-                    family,
-                    spaces.entry(family).or_default(),
-                    has_compacted,
-                )
-                .await?;
+            let all_are_running = !multiraft.has_new_shards()
+                && multiraft.all_groups().iter().all(|group| group.has_data());
+            if all_are_running {
+                let space = spaces.entry(family).or_default();
+                self.compact_unneeded(member, family, space, has_compacted)
+                    .await?;
             }
         }
+
+        // The log of a shard is expired if all of its writes have passed their retention, and no other node needs it.
+        let is_recent = |group: &Arc<Group>| {
+            let state = group.state();
+            group.keeps_log_for_others() || state.safe_point < state.garbage.last_write
+        };
         let (recent, expired): (Vec<_>, Vec<_>) =
-            multiraft.groups().into_iter().partition(|group| {
-                group.keeps_log_for_others()
-                    || group.state().safe_point < group.state().garbage.last_write
-            });
+            multiraft.groups().into_iter().partition(is_recent);
         let recent_bytes = recent.into_iter().map(|group| group.log_bytes()).sum();
         if reclaim::is_log_worth_shrinking(multiraft.log_bytes(), recent_bytes) {
             multiraft.shrink_log(expired, MIN_GARBAGE_BYTES).await?;
@@ -111,36 +116,51 @@ impl Compactor {
     ) -> Result<bool> {
         let states = shard_states(member);
         let known = std::mem::take(trackers);
-        let (known, due) = self
-            .on_engine(move |engine| Ok(due_shards(engine, states, known)))
-            .await?;
-        *trackers = known;
-        if due.is_empty() {
+        let check = move |engine: &dyn Engine| Ok(check_garbage(engine, states, known));
+        let checked = self.on_engine(check).await?;
+        *trackers = checked.trackers;
+        if checked.due.is_empty() {
             return Ok(false);
         }
+
         self.publish(member).await?;
-        for state in due {
-            let shard = state.descriptor.id;
-            let range = state.stored_range().clone();
-            let safe_point = state.safe_point;
-            tracing::info!(%shard, "compacting a replica to free the space of expired data");
-            // A snapshot or a long read can hold back garbage collection. The compaction must then be repeated.
-            let keys = range.clone();
-            let had_values = self
-                .on_engine(move |engine| has_expired_values(engine, &keys, safe_point))
-                .await?;
-            let is_complete = self.compact_keys(member, &range, 0).await?
-                && !had_values
-                && !self
-                    .on_engine(move |engine| has_expired_tombstones(engine, &range, safe_point))
-                    .await?;
-            trackers.0.entry(shard).or_default().record(is_complete);
+        for state in checked.due {
+            let is_complete = self.compact_shard(member, &state).await?;
+            trackers
+                .0
+                .entry(state.descriptor.id)
+                .or_default()
+                .record(is_complete);
         }
+
         let mut batch = WriteBatch::new();
         keys::put_node_record(&mut batch, TRACKERS_RECORD, &*trackers);
         self.on_engine(move |engine| engine.write(batch, Durability::Buffered))
             .await?;
         Ok(true)
+    }
+
+    /// Compacts the keys of a replica. Returns whether all of its expired data is gone. Otherwise, the compaction must be
+    /// repeated: space was missing, or a snapshot or a long read has held back garbage collection.
+    async fn compact_shard(&self, member: &Member, state: &ShardState) -> Result<bool> {
+        let range = state.stored_range().clone();
+        let safe_point = state.safe_point;
+        tracing::info!(shard = %state.descriptor.id, "compacting a replica to free the space of expired data");
+
+        // Expired large values must be deleted before a compaction can free their space.
+        let keys = range.clone();
+        let had_values = self
+            .on_engine(move |engine| has_expired_values(engine, &keys, safe_point))
+            .await?;
+        let had_space = self.compact_keys(member, &range, 0).await?;
+        if !had_space || had_values {
+            return Ok(false);
+        }
+
+        let has_tombstones = self
+            .on_engine(move |engine| has_expired_tombstones(engine, &range, safe_point))
+            .await?;
+        Ok(!has_tombstones)
     }
 
     /// Compacts the ranges of a family that no replica needs, if they are large enough. With `is_eager`, shard
@@ -166,7 +186,8 @@ impl Compactor {
         if space.is_due(before_bytes, min_bytes) {
             self.publish(member).await?;
             self.compact_ranges(member, family, &ranges).await?;
-            space.record(before_bytes, self.size_bytes(family, ranges).await?);
+            let after_bytes = self.size_bytes(family, ranges).await?;
+            space.record(before_bytes, after_bytes);
         }
         Ok(())
     }
@@ -185,6 +206,7 @@ impl Compactor {
             Error::new(ErrorKind::Conflict, message)
         })?;
         self.publish(member).await?;
+
         let mut had_space = true;
         if let Some(shard) = shard {
             let Some(state) = member.multiraft().group(shard).map(|group| group.state()) else {
@@ -197,9 +219,8 @@ impl Compactor {
                 .shrink_log(member.multiraft().groups(), MIN_GARBAGE_BYTES)
                 .await?;
             for family in Family::SHARD_DATA {
-                had_space &= self
-                    .compact_ranges(member, family, &unneeded_ranges(member, family))
-                    .await?;
+                let ranges = unneeded_ranges(member, family);
+                had_space &= self.compact_ranges(member, family, &ranges).await?;
             }
         }
         if had_space {
@@ -227,6 +248,7 @@ impl Compactor {
         for (shard, state) in applied {
             self.gc_watermarks.publish(shard, state.retention());
         }
+
         // A shard that was just split off may need old data, but its watermark is not published yet. Until then,
         // don't delete any files.
         if member.multiraft().has_new_shards() {
@@ -264,20 +286,17 @@ impl Compactor {
             .on_engine(move |engine| Ok(mvcc::approximate_bytes(engine, &keys)))
             .await?;
         // The old files of each part are deleted before the next one. Its compaction also rewrites overlapping files.
-        if !has_space(
-            member,
-            size_bytes
-                .saturating_sub(deleted_bytes)
-                .min(4 * shard::PART_BYTES),
-        ) {
+        let kept_bytes = size_bytes.saturating_sub(deleted_bytes);
+        if !has_space(member, kept_bytes.min(4 * shard::PART_BYTES)) {
             return Ok(false);
         }
+
         // Between two parts, the node can stop, or run a more urgent compaction.
         let keys = range.clone();
-        for part in self
+        let parts = self
             .on_engine(move |engine| Ok(parts(engine, &keys)))
-            .await?
-        {
+            .await?;
+        for part in parts {
             for family in FAMILIES_BY_KEY {
                 self.compact(family, mvcc::family_range(family, &part))
                     .await?;
@@ -294,20 +313,20 @@ impl Compactor {
         ranges: &[KeyRange],
     ) -> Result<bool> {
         let total_bytes = self.size_bytes(family, ranges.to_vec()).await?;
-        let kept_bytes = self
-            .size_bytes(family, vec![KeyRange::all()])
-            .await?
-            .saturating_sub(total_bytes);
+        let family_bytes = self.size_bytes(family, vec![KeyRange::all()]).await?;
+        let kept_bytes = family_bytes.saturating_sub(total_bytes);
+
         for range in ranges {
             // Measure again: the previous compaction may have rewritten the same files.
-            if self.size_bytes(family, vec![range.clone()]).await?
-                > total_bytes / (32 * ranges.len() as u64)
-            {
-                if !has_space(member, kept_bytes) {
-                    return Ok(false);
-                }
-                self.compact(family, range.clone()).await?;
+            let range_bytes = self.size_bytes(family, vec![range.clone()]).await?;
+            let mean_bytes = total_bytes / ranges.len() as u64;
+            if range_bytes <= mean_bytes / 32 {
+                continue;
             }
+            if !has_space(member, kept_bytes) {
+                return Ok(false);
+            }
+            self.compact(family, range.clone()).await?;
         }
         Ok(true)
     }
@@ -378,30 +397,36 @@ fn has_expired_values(engine: &dyn Engine, keys: &KeyRange, safe_point: Timestam
 }
 
 fn load_trackers(engine: &dyn Engine) -> Result<GarbageTrackers> {
-    Ok(
-        keys::read_node_record(engine, TRACKERS_RECORD, "the record of compactions")?
-            .unwrap_or_default(),
-    )
+    let stored = keys::read_node_record(engine, TRACKERS_RECORD, "the record of compactions")?;
+    Ok(stored.unwrap_or_default())
 }
 
-/// Returns the updated trackers of `states`, and the shards that should be compacted.
-fn due_shards(
+#[derive(Default)]
+struct CheckedGarbage {
+    /// The updated trackers of the shards that still exist.
+    trackers: GarbageTrackers,
+    /// The shards that should be compacted.
+    due: Vec<Arc<ShardState>>,
+}
+
+fn check_garbage(
     engine: &dyn Engine,
-    mut states: Vec<Arc<ShardState>>,
+    states: Vec<Arc<ShardState>>,
     mut known: GarbageTrackers,
-) -> (GarbageTrackers, Vec<Arc<ShardState>>) {
-    let mut trackers = GarbageTrackers::default();
-    states.retain(|state| {
+) -> CheckedGarbage {
+    let mut checked = CheckedGarbage::default();
+    for state in states {
         let shard = state.descriptor.id;
-        let tracker = trackers
-            .0
-            .entry(shard)
-            .or_insert(known.0.remove(&shard).unwrap_or_default());
-        tracker.is_due(state, || {
+        let mut tracker = known.0.remove(&shard).unwrap_or_default();
+        let is_due = tracker.is_due(&state, || {
             mvcc::approximate_bytes(engine, state.stored_range())
-        })
-    });
-    (trackers, states)
+        });
+        checked.trackers.0.insert(shard, tracker);
+        if is_due {
+            checked.due.push(state);
+        }
+    }
+    checked
 }
 
 fn shard_states(member: &Member) -> Vec<Arc<ShardState>> {
@@ -417,6 +442,7 @@ fn unneeded_ranges(member: &Member, family: Family) -> Vec<KeyRange> {
     reclaim::unneeded_ranges(family, shard_states(member).iter().map(|state| &**state))
 }
 
+/// Whether a compaction that keeps `kept_bytes` fits on the disk.
 /// The engine compacts a few files at a time, so it never needs space for all of a large range.
 fn has_space(member: &Member, kept_bytes: u64) -> bool {
     let usage = member.disk.own().usage;

@@ -4,6 +4,9 @@
 //! ```text
 //! shrink the log -> find the old versions -> wait -> the leaders discard them -> delete and compact files
 //! ```
+//!
+//! *Discarding* advances the safe point of a shard before its retention has passed, so all replicas lose this history. If that
+//! would not help, a round instead continues the *sweep*: one compaction of the whole store.
 
 use std::sync::{Arc, Weak};
 
@@ -23,7 +26,7 @@ use kvorum_rows::shard_history;
 use kvorum_types::{Error, KeyRange, Operation, Result, ShardId, Timestamp};
 
 /// Asks the leader of a shard to discard its history.
-pub const CALL: PeerCall<(ShardId, Timestamp), u64> = PeerCall::new(CallKind::DiscardVersions);
+pub const CALL: PeerCall<DiscardRequest, u64> = PeerCall::new(CallKind::DiscardVersions);
 
 kvorum_replica::peer_calls!(CALL);
 
@@ -38,8 +41,17 @@ const CONCURRENT_CALLS: usize = 32;
 /// The log that a copy of a replica may keep on a full disk. Copies must still be able to finish, because they move data away.
 const MAX_COPY_LOG_BYTES: u64 = 16 << 20;
 
+/// The request of [`CALL`].
+#[derive(serde::Serialize, serde::Deserialize)]
+pub struct DiscardRequest {
+    shard: ShardId,
+    /// The new safe point.
+    through: Timestamp,
+}
+
 /// Handles [`CALL`]. Returns a log index at which the history has been discarded.
-pub async fn answer(member: Arc<Member>, (shard, through): (ShardId, Timestamp)) -> Result<u64> {
+pub async fn answer(member: Arc<Member>, request: DiscardRequest) -> Result<u64> {
+    let DiscardRequest { shard, through } = request;
     let replica = member.replica(shard)?;
     let id = member.new_request_id().await?;
     let advance = Operation::AdvanceSafePoint {
@@ -53,6 +65,7 @@ pub async fn answer(member: Arc<Member>, (shard, through): (ShardId, Timestamp))
     Ok(replica.group().replica().applied().index())
 }
 
+/// Runs rounds whenever the disk is low on space or full, until the member is dropped.
 pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
     let mut reclaimer = DiskReclaimer {
         compactor,
@@ -71,13 +84,14 @@ pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
             return;
         };
         match reclaimer.round(&member).await {
+            // This lets paused deletions continue.
             Ok(()) => member.disk.own.send_modify(|own| own.baseline_bytes = None),
             Err(error) => tracing::warn!(%error, "can't free disk space; retrying"),
         }
         sleep(PAUSE).await;
-        reclaimer
-            .sweep
-            .take_if(|_| member.disk.own().level != DiskLevel::Full);
+        if member.disk.own().level != DiskLevel::Full {
+            reclaimer.sweep = None;
+        }
     }
 }
 
@@ -96,9 +110,16 @@ struct ReplicaSet {
     snapshot_installations: u64,
 }
 
+/// The old versions of one replica.
+struct ReplicaHistory {
+    group: Arc<Group>,
+    versions: OldVersions,
+}
+
 struct DiskReclaimer {
     compactor: Arc<Compactor>,
     sweep: Option<CompactionSweep>,
+    /// See [`FOLLOW_UP`].
     follow_up_until: Instant,
 }
 
@@ -108,44 +129,65 @@ impl DiskReclaimer {
         let Some(usage) = self.usage_if_short(member) else {
             return Ok(());
         };
+
         let mut groups = member.multiraft().groups();
         groups.sort_by_cached_key(|group| group.state().stored_range().start.clone());
         let ranges: Vec<KeyRange> = groups
             .iter()
             .map(|group| group.state().stored_range().clone())
             .collect();
-        let searched = ranges.clone();
         let began = Instant::now();
-        let old = self
-            .compactor
-            .on_engine(move |engine| mvcc::old_versions(&*engine.view(), &searched))
-            .await?;
-        let mut old: Vec<_> = groups
-            .into_iter()
-            .zip(old)
-            .filter_map(|(group, old)| Some((group, old?)))
-            .collect();
+        let mut histories = self.find_histories(groups, &ranges).await?;
+
         // All replicas would lose the history. That is justified if the shard refuses writes, or if the keys were deleted.
-        if Instant::now() >= self.follow_up_until
-            && !self.can_deletions_free_disk(usage, &ranges).await?
-        {
+        if !self.is_following_up() && !self.can_deletions_free_disk(usage, &ranges).await? {
             let with_space = member.disk.nodes_with_space(member.multiraft());
-            old.retain(|(group, _)| !is_majority(&with_space, &group.state().descriptor));
+            histories
+                .retain(|history| !is_majority(&with_space, &history.group.state().descriptor));
         }
-        if !usage.is_worth_discarding(old.iter().map(|(_, old)| old.size_bytes).sum()) {
+        let old_bytes = histories
+            .iter()
+            .map(|history| history.versions.size_bytes)
+            .sum();
+        if !usage.is_worth_discarding(old_bytes) {
             // Don't spend all the time on searching a long history.
             sleep(GRACE.min(began.elapsed() * 4)).await;
             return self.continue_sweep(member, &ranges).await;
         }
+
+        // Discard the versions only if the space is still missing after the pause.
         sleep(GRACE).await;
         shrink_log(member).await?;
         if member.disk.own().level == DiskLevel::Full {
             self.follow_up_until = Instant::now() + FOLLOW_UP;
         }
         if self.usage_if_short(member).is_some() {
-            self.discard(member, old).await?;
+            self.discard(member, histories).await?;
         }
         shrink_log(member).await
+    }
+
+    fn is_following_up(&self) -> bool {
+        Instant::now() < self.follow_up_until
+    }
+
+    /// Returns those of `groups` that have old versions. `ranges` are their keys, in ascending order.
+    async fn find_histories(
+        &self,
+        groups: Vec<Arc<Group>>,
+        ranges: &[KeyRange],
+    ) -> Result<Vec<ReplicaHistory>> {
+        let ranges = ranges.to_vec();
+        let search = move |engine: &dyn Engine| mvcc::old_versions(&*engine.view(), &ranges);
+        let found = self.compactor.on_engine(search).await?;
+
+        let mut histories = Vec::new();
+        for (group, versions) in groups.into_iter().zip(found) {
+            if let Some(versions) = versions {
+                histories.push(ReplicaHistory { group, versions });
+            }
+        }
+        Ok(histories)
     }
 
     /// Returns whether the old versions of deleted keys make up for the missing space. A version frees up to twice its
@@ -160,36 +202,42 @@ impl DiskReclaimer {
 
     /// Returns the usage of the disk if old versions may be discarded.
     fn usage_if_short(&self, member: &Member) -> Option<DiskUsage> {
-        let level = if Instant::now() < self.follow_up_until {
+        let min_level = if self.is_following_up() {
             DiskLevel::Low
         } else {
             DiskLevel::Full
         };
         let own = member.disk.own();
-        own.usage.filter(|_| own.level >= level)
+        if own.level < min_level {
+            return None;
+        }
+        own.usage
     }
 
-    async fn discard(&self, member: &Member, old: Vec<(Arc<Group>, OldVersions)>) -> Result<()> {
+    /// Has the leaders discard the old versions, and frees their space on this node.
+    async fn discard(&self, member: &Member, histories: Vec<ReplicaHistory>) -> Result<()> {
         tracing::warn!(
-            shards = old.len(),
+            shards = histories.len(),
             "discarding old versions and changes early, to free disk space"
         );
-        let calls: Vec<_> = old
+        let calls: Vec<_> = histories
             .iter()
-            .map(|(group, old)| ask_leader(member, group, old.newest))
+            .map(|history| ask_leader(member, &history.group, history.versions.newest))
             .collect();
         let results: Vec<_> = futures::stream::iter(calls)
             .buffer_unordered(CONCURRENT_CALLS)
             .collect()
             .await;
+
+        // Free the space even if some leaders have failed, and report their errors afterwards.
         self.compactor.publish(member).await?;
         self.compactor.on_engine(|engine| engine.flush()).await?;
         for family in shard_history::FAMILIES {
             self.compactor.compact(family, KeyRange::all()).await?;
         }
-        for (_, old) in old {
+        for ReplicaHistory { versions, .. } in histories {
             self.compactor
-                .compact_keys(member, &old.span, old.size_bytes)
+                .compact_keys(member, &versions.span, versions.size_bytes)
                 .await?;
         }
         results.into_iter().collect()
@@ -212,6 +260,7 @@ impl DiskReclaimer {
             return Ok(());
         };
 
+        // The part ends where the next replica begins.
         let end = ranges
             .iter()
             .map(|range| &range.start)
@@ -241,6 +290,7 @@ async fn shrink_log(member: &Member) -> Result<()> {
         .multiraft()
         .shrink_log(member.multiraft().groups(), usage.available_bytes() / 4)
         .await?;
+
     // The next step depends on whether this was enough. The first measurement may have begun too early.
     let mut measurements = member.disk.own.subscribe();
     for _ in 0..2 {
@@ -262,8 +312,9 @@ async fn ask_leader(member: &Member, group: &Group, through: Timestamp) -> Resul
         .leadership()
         .other_leader()
         .unwrap_or(member.record.id);
+    let request = DiscardRequest { shard, through };
     let index = CALL
-        .send(member.multiraft(), leader, &(shard, through), CALL_TIMEOUT)
+        .send(member.multiraft(), leader, &request, CALL_TIMEOUT)
         .await?;
     let applied = tokio::time::timeout(CALL_TIMEOUT, group.replica().wait_applied(index)).await;
     applied.map_err(|_| {

@@ -34,6 +34,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a sweep waits for locked keys in a shard. The keys of other shards wait meanwhile.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(750);
 
+/// Sweeps the queue once per tick, until the member is dropped.
 pub async fn run(member: Weak<Member>, engine: SharedEngine) {
     let mut timer = AlignedTimer::new(TICK);
     let mut from_unix_ms = 0;
@@ -48,19 +49,13 @@ pub async fn run(member: Weak<Member>, engine: SharedEngine) {
             now_unix_ms: estimated_now(&member).unix_ms(),
             ..Sweep::default()
         };
-        match sweep
-            .run(&member, &engine, if is_complete { 0 } else { from_unix_ms })
-            .await
-        {
-            Ok(()) => {
-                from_unix_ms = sweep
-                    .oldest_unix_ms
-                    .unwrap_or(u64::MAX)
-                    .min(sweep.now_unix_ms - OVERLAP_MS)
-            }
+        let start_unix_ms = if is_complete { 0 } else { from_unix_ms };
+        match sweep.run(&member, &engine, start_unix_ms).await {
+            Ok(()) => from_unix_ms = sweep.next_start_unix_ms(),
             Err(error) => tracing::warn!(%error, "can't read the expiry queue; retrying"),
         }
         drop(member);
+
         let pause = sweep.read_time * PAUSE_FACTOR;
         if is_complete {
             complete_at = Instant::now() + COMPLETE_SWEEP_INTERVAL.max(pause * PAUSE_FACTOR);
@@ -70,6 +65,13 @@ pub async fn run(member: Weak<Member>, engine: SharedEngine) {
     }
 }
 
+/// The due keys of a shard that this node leads.
+struct DueKeys {
+    replica: Arc<Replica>,
+    keys: Vec<Bytes>,
+}
+
+/// One pass over the due rows of the queue.
 #[derive(Default)]
 struct Sweep {
     now_unix_ms: u64,
@@ -81,6 +83,12 @@ struct Sweep {
 }
 
 impl Sweep {
+    /// Returns the due time at which the next sweep begins.
+    fn next_start_unix_ms(&self) -> u64 {
+        let latest_unix_ms = self.now_unix_ms - OVERLAP_MS;
+        self.oldest_unix_ms.unwrap_or(u64::MAX).min(latest_unix_ms)
+    }
+
     async fn run(
         &mut self,
         member: &Member,
@@ -98,8 +106,9 @@ impl Sweep {
             let page = run_blocking("reading the expiry queue", read).await?;
             let led = self.led_keys(member, page.keys);
             self.read_time += began.elapsed();
-            let deletions = led.into_iter().map(|(shard, (replica, keys))| async move {
-                (shard, delete(member, &replica, keys).await)
+
+            let deletions = led.into_iter().map(|(shard, due)| async move {
+                (shard, delete(member, &due.replica, due.keys).await)
             });
             for (shard, result) in futures::future::join_all(deletions).await {
                 if let Err(error) = result {
@@ -117,32 +126,31 @@ impl Sweep {
     }
 
     /// Groups the due keys of the shards that this node leads.
-    fn led_keys(
-        &mut self,
-        member: &Member,
-        due: Vec<(u64, Bytes)>,
-    ) -> BTreeMap<ShardId, (Arc<Replica>, Vec<Bytes>)> {
+    fn led_keys(&mut self, member: &Member, due: Vec<(u64, Bytes)>) -> BTreeMap<ShardId, DueKeys> {
         let mut shards = BTreeMap::new();
         for (due_unix_ms, key) in due {
             let Some(replica) = member.replicas().containing(&key) else {
                 continue;
             };
             self.oldest_unix_ms.get_or_insert(due_unix_ms);
-            let (_, keys) = shards.entry(replica.group().id()).or_insert_with(|| {
+            let of_shard = shards.entry(replica.group().id()).or_insert_with(|| {
                 if self.now_unix_ms - due_unix_ms >= WAKE_AFTER_MS {
                     replica.group().mark_used();
                 }
-                (replica, Vec::new())
+                DueKeys {
+                    replica,
+                    keys: Vec::new(),
+                }
             });
-            keys.push(key);
+            of_shard.keys.push(key);
         }
-        shards.retain(|shard, (replica, _)| {
-            !self.failed.contains(shard) && replica.check_leads().is_ok()
-        });
+        shards
+            .retain(|shard, due| !self.failed.contains(shard) && due.replica.check_leads().is_ok());
         shards
     }
 }
 
+/// Deletes those of `keys` that have expired, and are not locked for too long.
 async fn delete(member: &Member, replica: &Replica, mut keys: Vec<Bytes>) -> Result<()> {
     keys.sort_unstable();
     let lock_deadline = Instant::now() + LOCK_TIMEOUT;
@@ -162,10 +170,11 @@ async fn delete(member: &Member, replica: &Replica, mut keys: Vec<Bytes>) -> Res
             lock: lock_deadline,
             command: Instant::now() + COMMAND_TIMEOUT,
         };
-        let deleted_keys = match replica
+        let outcome = replica
             .execute_unlocked(id, &operation, None, deadlines)
-            .await?
-        {
+            .await?;
+
+        let deleted_keys = match outcome {
             Outcome::Expired { deleted_keys } => deleted_keys,
             // The next sweep finds the locked keys again.
             Outcome::Refused(Refusal::Locked(_)) => 0,

@@ -66,22 +66,21 @@ pub async fn run(
         let Some(member) = member.upgrade() else {
             return;
         };
-        let known = ProtectionsView::read(&member).await;
-        if let Err(error) = &known {
-            tracing::debug!(%error, "can't read the protected timestamps; retrying");
-        }
 
         // A pass visits all replicas, and owners renew their protections often. So only the timer starts one.
-        if is_tick
-            && let Ok(known) = &known
-            && let Err(error) = advance_safe_points(&member, changelog, known, &mut checked).await
-        {
-            tracing::debug!(%error, "can't advance the safe points; retrying");
-        }
-        if let Ok(known) = &known
-            && let Err(error) = protected_history::update_gaps(&member, known).await
-        {
-            tracing::debug!(%error, "can't check the backup schedules for gaps; retrying");
+        match ProtectionsView::read(&member).await {
+            Ok(known) => {
+                if is_tick
+                    && let Err(error) =
+                        advance_safe_points(&member, changelog, &known, &mut checked).await
+                {
+                    tracing::debug!(%error, "can't advance the safe points; retrying");
+                }
+                if let Err(error) = protected_history::update_gaps(&member, &known).await {
+                    tracing::debug!(%error, "can't check the backup schedules for gaps; retrying");
+                }
+            }
+            Err(error) => tracing::debug!(%error, "can't read the protected timestamps; retrying"),
         }
         if is_tick && let Err(error) = compactor.publish(&member).await {
             tracing::warn!(%error, "can't sync the safe points; no old data is deleted until the next attempt");
@@ -96,7 +95,15 @@ struct CheckedShard {
     protected: Timestamp,
 }
 
-/// A shard in `checked` is checked again only if its inputs have changed, or when its data expires.
+/// The timestamps up to which a shard may delete its history.
+#[derive(Clone, Copy)]
+struct HistoryLimits {
+    safe_point: Timestamp,
+    truncated: Timestamp,
+}
+
+/// Makes one pass over the shards that this node leads. A shard in `checked` is checked again only if its inputs have
+/// changed, or when its data expires.
 async fn advance_safe_points(
     member: &Member,
     changelog: ChangelogRetention,
@@ -107,106 +114,121 @@ async fn advance_safe_points(
     let checked_before = std::mem::take(checked);
     let estimate = estimated_now(member);
     // This value may be outdated. It only avoids useless advances, which would wake the shards.
-    let protected = protected_history::revoke_oversized(member, changelog, known)
-        .await?
-        .unwrap_or(Timestamp::MAX);
-    let retention_ms = as_ms(changelog.time).max(limits::RETENTION_MS);
-    let idle_safe_point = |state: &ShardState, now: Timestamp| {
-        let now_ms = now.ms().min(protected.ms().saturating_add(retention_ms));
-        reclaim::idle_safe_point(state, Timestamp::from_ms(now_ms), retention_ms)
-    };
-    let mut confirmed = None;
-    let led = member
-        .replicas()
-        .all()
-        .into_iter()
-        .filter(|replica| replica.check_leads().is_ok());
-    for replica in led {
+    let oldest_protected = protected_history::revoke_oversized(member, changelog, known).await?;
+    let protected = oldest_protected.unwrap_or(Timestamp::MAX);
+    // The binding limit. Reading it wakes the system shard, so it is read only for the first shard that is due.
+    let mut confirmed_deletable = None;
+
+    for replica in member.replicas().all() {
+        if replica.check_leads().is_err() {
+            continue;
+        }
         let shard = replica.group().id();
         let state = replica.group().state();
         let inputs = CheckedShard {
             closed: state.closed,
             protected,
         };
-        let is_unchanged = checked_before.get(&shard) == Some(&inputs);
-        let limits = if is_unchanged {
-            Ok(None)
-        } else {
-            next_limits(&replica, changelog, protected).await
-        };
-        let limits = match limits {
-            Ok(None) if idle_safe_point(&state, estimate).is_none() => {
-                checked.insert(shard, inputs);
-                continue;
+
+        // A shard is due because of new writes, or because it has been idle for long enough.
+        let mut after_writes = None;
+        if checked_before.get(&shard) != Some(&inputs) {
+            match limits_after_writes(&replica, changelog, protected).await {
+                Ok(limits) => after_writes = limits,
+                Err(error) => {
+                    tracing::warn!(%shard, %error, "can't determine the size of the changelog; retrying");
+                    continue;
+                }
             }
-            Ok(limits) => limits,
-            // Skip this shard and continue with the others.
-            Err(error) => {
-                tracing::warn!(%shard, %error, "can't determine the size of the changelog; retrying");
-                continue;
-            }
-        };
+        }
+        if after_writes.is_none()
+            && limits_when_idle(&state, changelog, protected, estimate).is_none()
+        {
+            checked.insert(shard, inputs);
+            continue;
+        }
+
+        // Only a real timestamp may decide what is deleted.
         let now = member.timestamps.take(1).await?;
-        let idle =
-            idle_safe_point(&state, member.timestamps.reached(now)).map(|point| (point, point));
-        let Some((safe_point, truncated)) = limits.or(idle) else {
+        let when_idle =
+            limits_when_idle(&state, changelog, protected, member.timestamps.reached(now));
+        let Some(limits) = after_writes.or(when_idle) else {
             continue;
         };
-        let deletable = match confirmed {
+        let deletable = match confirmed_deletable {
             Some(deletable) => deletable,
-            None => *confirmed.insert(protected_history::deletable_through(member, now).await?),
+            None => protected_history::deletable_through(member, now).await?,
         };
-        let safe_point = safe_point.min(deletable);
-        let truncated = truncated.min(deletable);
+        confirmed_deletable = Some(deletable);
+
         let id = RequestId {
             seen_ts: now,
             unique: rand::random(),
         };
         let advance = Operation::AdvanceSafePoint {
-            safe_point,
-            truncated,
+            safe_point: limits.safe_point.min(deletable),
+            truncated: limits.truncated.min(deletable),
             is_urgent: false,
         };
         // If this fails, for example because the shard has no majority, continue with the other shards.
-        if let Err(error) = replica
-            .execute(id, &advance, Instant::now() + ADVANCE_TIMEOUT)
-            .await
-        {
+        let deadline = Instant::now() + ADVANCE_TIMEOUT;
+        if let Err(error) = replica.execute(id, &advance, deadline).await {
             tracing::debug!(%shard, %error, "can't advance the safe point; retrying");
         }
     }
     Ok(())
 }
 
-/// Returns the next safe point and truncation timestamp of a shard, or `None` if it is too early to advance
-/// them. The retention time is counted back from the shard's last write.
-async fn next_limits(
+/// Returns the next limits of a shard without recent writes, or `None` if it is too early to advance them.
+fn limits_when_idle(
+    state: &ShardState,
+    changelog: ChangelogRetention,
+    protected: Timestamp,
+    now: Timestamp,
+) -> Option<HistoryLimits> {
+    // The shard's time stops when its retention reaches the protected timestamp.
+    let retention_ms = as_ms(changelog.time).max(limits::RETENTION_MS);
+    let now_ms = now.ms().min(protected.ms().saturating_add(retention_ms));
+    let safe_point = reclaim::idle_safe_point(state, Timestamp::from_ms(now_ms), retention_ms)?;
+    Some(HistoryLimits {
+        safe_point,
+        truncated: safe_point,
+    })
+}
+
+/// Returns the next limits of a shard, counted back from its last write, or `None` if it is too early to advance them.
+async fn limits_after_writes(
     replica: &Replica,
     changelog: ChangelogRetention,
     protected: Timestamp,
-) -> Result<Option<(Timestamp, Timestamp)>> {
+) -> Result<Option<HistoryLimits>> {
     let rows = replica.group().replica();
     let state = rows.state();
     let last_write = replica.context.timestamps.reached(state.garbage.last_write);
-    let before = |ms: u64| Timestamp::from_ms(last_write.ms().saturating_sub(ms));
-    let retention_ms = as_ms(changelog.time);
+    let before_last_write = |ms: u64| Timestamp::from_ms(last_write.ms().saturating_sub(ms));
+
+    // The changelog is limited by its age and by its size.
+    let by_age = before_last_write(as_ms(changelog.time));
     let measured = state.clone();
-    let max_bytes = changelog.size_bytes;
-    let find = move || shard::truncation_point(&*rows.view()?, &measured, max_bytes);
+    let find = move || shard::truncation_point(&*rows.view()?, &measured, changelog.size_bytes);
     let by_size = run_blocking("reading the changelog", find).await?;
-    let truncated = before(retention_ms)
-        .max(by_size.unwrap_or_default())
-        .min(protected);
-    // Keep the versions that the remaining changelog refers to.
-    let safe_point = before(limits::RETENTION_MS)
+    let truncated = by_age.max(by_size.unwrap_or_default()).min(protected);
+
+    // Keep the versions that running transactions need, and those to which the remaining changelog refers.
+    let safe_point = before_last_write(limits::RETENTION_MS)
         .min(truncated.max(state.truncated))
         .min(protected);
+
+    // Each advance is a write to the log, so small ones wait unless the changelog is too large.
     let interval_ms = as_ms(gc_interval(changelog));
     let has_advanced = |new: Timestamp, old: Timestamp| new.ms() > old.ms() + interval_ms;
     let is_due = has_advanced(safe_point, state.safe_point)
         || has_advanced(truncated, state.truncated)
         || (by_size.is_some() && truncated > state.truncated);
-    Ok(is_due.then_some((safe_point, truncated)))
+    Ok(is_due.then_some(HistoryLimits {
+        safe_point,
+        truncated,
+    }))
 }
 
 /// Estimates the cluster's time. Unlike a new timestamp, this doesn't wake the system shard.
@@ -218,6 +240,7 @@ pub(crate) fn estimated_now(member: &Member) -> Timestamp {
         .map_or(clock, |time| time.max(clock))
 }
 
+/// Returns the time between two passes.
 pub fn gc_interval(changelog: ChangelogRetention) -> Duration {
     MAX_INTERVAL.min(changelog.time / 4).max(MIN_INTERVAL)
 }

@@ -1,5 +1,8 @@
 //! Limits the history that a node keeps for protected timestamps, and reports the gaps of backup schedules.
 //!
+//! A [*protection*](kvorum_changelog::protection) keeps the history after its timestamp. A *gap* is a time that the backups
+//! of a schedule can't restore, because its history was deleted before the next backup.
+//!
 //! Each node checks its own replicas and its own disk, so a follower with a small disk can revoke a protection, too.
 
 use std::collections::BTreeMap;
@@ -61,6 +64,8 @@ pub async fn revoke_oversized(
         .usage
         .map_or(u64::MAX, DiskUsage::protected_bytes);
     let limit_bytes = disk_limit_bytes.min(changelog.protected_bytes.unwrap_or(u64::MAX));
+
+    // Revoke the oldest protections until the history of the others fits.
     while let Some(oldest) = protections.oldest(now) {
         let size = history_after(member, oldest).await?;
         let age = Duration::from_millis(now.ms().saturating_sub(oldest.ms()));
@@ -74,11 +79,11 @@ pub async fn revoke_oversized(
             .call_system_leader(CALL, &ProtectionsCall::RevokeThrough(oldest))
             .await?;
         reached("protection_revoked");
-        for (owner, _) in protections
+        let revoked = protections
             .by_owner()
             .iter()
-            .filter(|(_, protection)| protection.ts == oldest)
-        {
+            .filter(|(_, protection)| protection.ts == oldest);
+        for (owner, _) in revoked {
             tracing::warn!(
                 owner,
                 size_bytes = size.total_bytes,
@@ -87,6 +92,7 @@ pub async fn revoke_oversized(
             );
         }
     }
+
     let oldest = protections.oldest(now);
     if oldest.is_none() {
         set_metrics(Duration::ZERO, 0);
@@ -134,10 +140,9 @@ async fn history_after(member: &Member, ts: Timestamp) -> Result<HistorySize> {
                 tracing::debug!(shard = %group.id(), %error, "can't measure the protected history");
                 BTreeMap::new()
             });
-            largest_changelog_bytes = changelogs
-                .values()
-                .sum::<u64>()
-                .max(largest_changelog_bytes);
+            let changelog_bytes: u64 = changelogs.values().sum();
+            largest_changelog_bytes = largest_changelog_bytes.max(changelog_bytes);
+
             for (shard, change_bytes) in changelogs {
                 // Indexes and sagas have old versions, but no changelog.
                 let rows = shard_history::between(shard, ts, Timestamp::MAX);
@@ -176,17 +181,17 @@ pub async fn update_gaps(member: &Member, known: &ProtectionsView) -> Result<()>
     Ok(())
 }
 
+/// Returns a problem for each gap.
 pub fn problems(member: &Member) -> Vec<Problem> {
     member.protections.gaps.lock().iter().map(problem).collect()
 }
 
-fn problem(
-    ScheduleGap {
+fn problem(gap: &ScheduleGap) -> Problem {
+    let ScheduleGap {
         owner,
         after,
         before,
-    }: &ScheduleGap,
-) -> Problem {
+    } = gap;
     let time = |ts: &Timestamp| {
         humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ts.unix_ms()))
     };

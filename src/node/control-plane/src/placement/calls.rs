@@ -22,12 +22,11 @@ use kvorum_types::{
 /// Requests a [`NodeReport`]. Every node can answer.
 pub const REPORT: PeerCall<ReportRequest, NodeReport> = PeerCall::new(CallKind::Report);
 /// Creates an empty replica on the node that receives the call.
-pub const CREATE_REPLICA: PeerCall<(ShardId, KeyRange), ()> =
-    PeerCall::new(CallKind::CreateReplica);
+pub const CREATE_REPLICA: PeerCall<NewReplica, ()> = PeerCall::new(CallKind::CreateReplica);
 /// Sends a [`PlacementCommand`] to the leader of a shard.
 pub const COMMAND: PeerCall<PlacementCommand, ()> = PeerCall::new(CallKind::PlacementCommand);
 /// Asks the leader of a shard whether a node was removed from the shard's group.
-pub const REMOVAL_VOTE: PeerCall<(ShardId, NodeId), Option<RemovalVote>> =
+pub const REMOVAL_VOTE: PeerCall<RemovalQuery, Option<RemovalVote>> =
     PeerCall::new(CallKind::RemovalVote);
 /// Tells a node that its replica of a shard was probably removed from the group.
 pub const REMOVED: PeerCall<ShardId, ()> = PeerCall::new(CallKind::Removed);
@@ -41,13 +40,11 @@ pub const CHANGE_PLACEMENT: PeerCall<
     Protobuf<v1::ChangePlacementReply>,
 > = PeerCall::new(CallKind::ChangePlacement);
 /// Asks a node to apply the log of a shard up to a closed timestamp, and to sync its rows.
-pub const PREPARE_FREEZE: PeerCall<(ShardId, Timestamp), ()> =
-    PeerCall::new(CallKind::PrepareFreeze);
+pub const PREPARE_FREEZE: PeerCall<FreezePoint, ()> = PeerCall::new(CallKind::PrepareFreeze);
 /// Asks a node to confirm that its replica of a shard is frozen.
-pub const CONFIRM_FREEZE: PeerCall<(ShardId, Timestamp), ()> =
-    PeerCall::new(CallKind::ConfirmFreeze);
+pub const CONFIRM_FREEZE: PeerCall<FreezePoint, ()> = PeerCall::new(CallKind::ConfirmFreeze);
 /// Sends the state of a frozen shard to the leader of its left neighbour, which absorbs the shard.
-pub const ABSORB: PeerCall<(ShardId, Bytes), Option<String>> = PeerCall::new(CallKind::Absorb);
+pub const ABSORB: PeerCall<AbsorbRequest, Option<String>> = PeerCall::new(CallKind::Absorb);
 /// Asks whether a shard was absorbed by another one.
 pub const FIND_MERGE: PeerCall<MergeStatusRequest, MergeOutcome> =
     PeerCall::new(CallKind::FindMerge);
@@ -64,9 +61,8 @@ pub const LAST_REPORT: PeerCall<u64, Option<(u64, Protobuf<v1::GetPlacementReply
 /// Marks a damaged node as lost. Only the leader of the system shard can answer.
 pub const RETIRE: PeerCall<NodeRecord, ()> = PeerCall::new(CallKind::Retire);
 
-/// Returns the redundancy as it concerns a node, from a cluster report that is at most as old as the given time.
-/// Only the leader of the system shard can answer.
-pub const REDUNDANCY: PeerCall<(NodeId, Duration), kvorum_placement::Redundancy> =
+/// Returns the redundancy as it concerns a node. Only the leader of the system shard can answer.
+pub const REDUNDANCY: PeerCall<RedundancyRequest, kvorum_placement::Redundancy> =
     PeerCall::new(CallKind::Redundancy);
 
 kvorum_replica::peer_calls!(
@@ -90,6 +86,46 @@ kvorum_replica::peer_calls!(
 );
 
 const REMOVAL_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The request of [`CREATE_REPLICA`].
+#[derive(Serialize, Deserialize)]
+pub struct NewReplica {
+    pub shard: ShardId,
+    pub range: KeyRange,
+}
+
+/// The request of [`REMOVAL_VOTE`].
+#[derive(Serialize, Deserialize)]
+pub struct RemovalQuery {
+    pub shard: ShardId,
+    /// The node that may have been removed.
+    pub node: NodeId,
+}
+
+/// The request of [`PREPARE_FREEZE`] and [`CONFIRM_FREEZE`].
+#[derive(Serialize, Deserialize)]
+pub struct FreezePoint {
+    pub shard: ShardId,
+    /// The replica must have applied all writes up to this timestamp.
+    pub at: Timestamp,
+}
+
+/// The request of [`ABSORB`].
+#[derive(Serialize, Deserialize)]
+pub struct AbsorbRequest {
+    /// The left neighbour.
+    pub into: ShardId,
+    /// The encoded state of the frozen shard.
+    pub state: Bytes,
+}
+
+/// The request of [`REDUNDANCY`].
+#[derive(Serialize, Deserialize)]
+pub struct RedundancyRequest {
+    pub node: NodeId,
+    /// The maximum age of the cluster report on which the answer is based.
+    pub max_age: Duration,
+}
 
 /// The request of [`REPORT`].
 #[derive(Serialize, Deserialize)]
@@ -205,15 +241,17 @@ pub struct ComparedRecords {
 ///
 /// `Unavailable` or `Moved` if the leader can't be found.
 pub async fn ask_removal_vote(member: &Member, shard: ShardId) -> Result<Option<RemovalVote>> {
-    let own = member.record.id;
-    let nodes = member.multiraft().peers().ids();
-    Candidates {
-        nodes,
+    let query = RemovalQuery {
+        shard,
+        node: member.record.id,
+    };
+    let candidates = Candidates {
+        nodes: member.multiraft().peers().ids(),
         limit: CallTimeout::Each(REMOVAL_VOTE_TIMEOUT),
         follow_hints: true,
-    }
-    .try_each("this node knows no other node", |node, timeout| {
-        REMOVAL_VOTE.send(member.multiraft(), node, &(shard, own), timeout)
-    })
-    .await
+    };
+    let ask = |node, timeout| REMOVAL_VOTE.send(member.multiraft(), node, &query, timeout);
+    candidates
+        .try_each("this node knows no other node", ask)
+        .await
 }

@@ -1,4 +1,14 @@
-//! Changes the replicas of the shards that this node leads, and splits and merges these shards.
+//! Carries out the commands of the placement driver, on the leader of their shard.
+//!
+//! A command changes the replicas, transfers the leadership, or splits or merges the shard. It runs in the background, and the
+//! driver learns its outcome from later reports. A replica moves in these steps:
+//!
+//! ```text
+//! create an empty replica on the new node
+//! add it as a learner          it receives a snapshot and the log, but doesn't vote
+//! change the voters            through joint consensus, in which the old and the new voters each need a majority
+//! tell the old node            it deletes its replica
+//! ```
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
@@ -8,7 +18,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::{Duration, Instant};
 
-use super::calls::{self, PlacementCommand};
+use super::calls::{self, NewReplica, PlacementCommand};
 use super::load::{ShardLoad, ShardLoads};
 use super::{merge, split};
 use crate::leadership_transfer::transfer_to_any;
@@ -65,6 +75,14 @@ struct FailedCommand {
     add: Option<NodeId>,
     /// The error message. `None` if a move was only interrupted, and after another command for the shard has begun.
     message: Option<String>,
+}
+
+/// Where a shard is split.
+enum SplitPoint {
+    /// The first key of the new shard.
+    Key(Bytes),
+    /// After this part of the shard's data.
+    AfterPercent(u64),
 }
 
 impl ReplicaChanges {
@@ -125,85 +143,94 @@ impl ReplicaChanges {
     /// `Moved` or `Unavailable` if this node doesn't lead the shard. `Conflict` if it is still carrying out
     /// another command for the shard.
     pub fn start(self: &Arc<Self>, member: &Arc<Member>, command: PlacementCommand) -> Result<()> {
-        let PlacementCommand {
-            shard,
-            action,
-            split_at,
-            by_operator,
-        } = command;
+        let shard = command.shard;
+        let action = command.action;
         let replica = member.replica(shard)?;
         replica.check_leads()?;
         let running = self.begin(shard, action)?;
-        self.failed
-            .lock()
-            .entry(shard)
-            .and_modify(|command| command.message = None);
+        if let Some(earlier) = self.failed.lock().get_mut(&shard) {
+            earlier.message = None;
+        }
+
+        // The shard counts as changing until the task drops `running`.
         let member = Arc::downgrade(member);
         task::spawn(async move {
-            // Move `running` into this task. When it is dropped, the shard no longer counts as changing.
-            let running = running;
+            let changes = &running.changes;
             let began = Instant::now();
-            let group = replica.group();
-            let result = match action {
-                PlacementAction::TransferLeader { to } => {
-                    group.transfer_leader(to, TRANSFER_TIMEOUT).await
-                }
-                PlacementAction::ChangeReplicas { add, remove } => {
-                    change_replicas(&member, group, add, remove).await
-                }
-                PlacementAction::Split if !by_operator => {
-                    running.changes.split_load(&member, &replica).await
-                }
-                PlacementAction::Split => {
-                    running
-                        .changes
-                        .split(&member, &replica, split_at, 50, true)
-                        .await
-                }
-                PlacementAction::SplitData { percent } => {
-                    running
-                        .changes
-                        .split(&member, &replica, None, percent, false)
-                        .await
-                }
-                PlacementAction::Merge { into } => match upgrade(&member) {
-                    Ok(member) => merge::merge(&member, &replica, into).await,
-                    Err(error) => Err(error),
-                },
-            };
-            match result {
+            match changes.carry_out(&member, &replica, command).await {
                 Ok(()) => {
                     tracing::info!(%shard, %action, took = ?began.elapsed(), "changed the shard");
                     // Otherwise, a shard that was split would still seem busy, and would be split again.
                     if !matches!(action, PlacementAction::ChangeReplicas { .. }) {
-                        running.changes.loads.forget(shard);
+                        changes.loads.forget(shard);
                     }
                 }
                 Err(error) => {
                     tracing::warn!(%shard, %action, %error, "can't change the shard");
-                    let add = if let PlacementAction::ChangeReplicas { add, .. } = action {
-                        add
-                    } else {
-                        None
-                    };
-                    let failed = if add.is_some_and(|node| can_continue(&member, group, node)) {
-                        FailedCommand {
-                            at: Instant::now(),
-                            add: None,
-                            message: None,
-                        }
-                    } else {
-                        FailedCommand {
-                            at: Instant::now(),
-                            add,
-                            message: Some(error.message),
-                        }
-                    };
-                    running.changes.failed.lock().insert(shard, failed);
+                    changes.record_failure(&member, replica.group(), action, error);
                 }
             }
+            drop(running);
         });
         Ok(())
+    }
+
+    async fn carry_out(
+        &self,
+        member: &Weak<Member>,
+        replica: &Arc<Replica>,
+        command: PlacementCommand,
+    ) -> Result<()> {
+        let group = replica.group();
+        match command.action {
+            PlacementAction::TransferLeader { to } => {
+                group.transfer_leader(to, TRANSFER_TIMEOUT).await
+            }
+            PlacementAction::ChangeReplicas { add, remove } => {
+                change_replicas(member, group, add, remove).await
+            }
+            PlacementAction::Split if command.by_operator => {
+                let point = command
+                    .split_at
+                    .map_or(SplitPoint::AfterPercent(50), SplitPoint::Key);
+                self.split(member, replica, point, true).await
+            }
+            PlacementAction::Split => self.split_load(member, replica).await,
+            PlacementAction::SplitData { percent } => {
+                self.split(member, replica, SplitPoint::AfterPercent(percent), false)
+                    .await
+            }
+            PlacementAction::Merge { into } => merge::merge(&upgrade(member)?, replica, into).await,
+        }
+    }
+
+    fn record_failure(
+        &self,
+        member: &Weak<Member>,
+        group: &Group,
+        action: PlacementAction,
+        error: Error,
+    ) {
+        let add = match action {
+            PlacementAction::ChangeReplicas { add, .. } => add,
+            _ => None,
+        };
+        // A move that was only interrupted continues later, so its node is not avoided, and no error is shown.
+        let at = Instant::now();
+        let failed = if add.is_some_and(|node| can_continue(member, group, node)) {
+            FailedCommand {
+                at,
+                add: None,
+                message: None,
+            }
+        } else {
+            FailedCommand {
+                at,
+                add,
+                message: Some(error.message),
+            }
+        };
+        self.failed.lock().insert(group.id(), failed);
     }
 
     /// Registers a change. No other change of the shard can begin on this node until the result is dropped.
@@ -239,28 +266,26 @@ impl ReplicaChanges {
             load if load.reads_per_s > MAX_READS_PER_S => &replica.recent_reads,
             _ => return Ok(()),
         };
-        let at = requests.middle(&replica.group().state().descriptor.range);
-        if at.is_none() {
+        let Some(at) = requests.middle(&replica.group().state().descriptor.range) else {
             tracing::warn!(shard = %replica.group().id(), "most requests use the same key, append keys, or would cross any split key, so a split would not help");
             self.hot.lock().insert(replica.group().id(), Instant::now());
             return Ok(());
-        }
-        self.split(member, replica, at, 50, false).await
+        };
+        self.split(member, replica, SplitPoint::Key(at), false)
+            .await
     }
 
-    /// Splits a shard at the key `at`, or else after `percent` of its data.
+    /// Splits a shard. If it has no suitable key, this is an error only for an operator.
     async fn split(
         &self,
         member: &Weak<Member>,
         replica: &Arc<Replica>,
-        at: Option<Bytes>,
-        percent: u64,
+        point: SplitPoint,
         by_operator: bool,
     ) -> Result<()> {
-        let at = if at.is_some() {
-            at
-        } else {
-            split::key_at(replica, percent).await?
+        let at = match point {
+            SplitPoint::Key(key) => Some(key),
+            SplitPoint::AfterPercent(percent) => split::key_at(replica, percent).await?,
         };
         reached("split_key_found");
         let member = upgrade(member)?;
@@ -324,6 +349,8 @@ async fn change_replicas(
         voters.sort_by_key(|node| group.lag_of(*node).unwrap_or(u64::MAX));
         return transfer_to_any(group, voters, TRANSFER_TIMEOUT).await;
     }
+
+    // A new replica catches up as a learner before it votes.
     let mut voters: BTreeSet<NodeId> = members.next_voters.iter().copied().collect();
     if let Some(node) = add {
         if !members.contains(node) {
@@ -338,46 +365,58 @@ async fn change_replicas(
         }
         voters.insert(node);
     }
+
     // The leader can't remove its own replica. The placement driver requests this only if the shard has no
     // other replica. In this case, the leader adds the new replica, and transfers the leadership to it. The
     // driver then requests the removal of the old replica.
-    let next_leader = add.filter(|_| remove == Some(group.node()));
-    let remove = remove.filter(|node| *node != group.node());
-    if let Some(node) = remove {
+    let removes_leader = remove == Some(group.node());
+    if !removes_leader && let Some(node) = remove {
         voters.remove(&node);
     }
-    if members.is_joint || voters.iter().ne(members.next_voters.iter()) {
+
+    let voters_differ = !voters.iter().eq(&members.next_voters);
+    if members.is_joint || voters_differ {
         if !members.is_joint {
             check_majority(member, group, &voters)?;
         }
         reached("voters_changing");
         check_unfrozen(group)?;
-        tokio::time::timeout(COMMIT_TIMEOUT, group.change_voters(voters)).await.map_err(|_| {
-            Error::unavailable(format!(
+        let Ok(changed) = tokio::time::timeout(COMMIT_TIMEOUT, group.change_voters(voters)).await
+        else {
+            return Err(Error::unavailable(format!(
                 "a majority of the replicas has not confirmed the change within {COMMIT_TIMEOUT:?}"
-            ))
-        })??;
+            )));
+        };
+        changed?;
     }
-    if let Some(next) = next_leader {
-        return group.transfer_leader(next, TRANSFER_TIMEOUT).await;
+
+    if removes_leader {
+        return match add {
+            Some(next_leader) => group.transfer_leader(next_leader, TRANSFER_TIMEOUT).await,
+            None => Ok(()),
+        };
     }
-    let Some(node) = remove else { return Ok(()) };
+    match remove {
+        Some(node) => finish_removal(member, group, node).await,
+        None => Ok(()),
+    }
+}
+
+/// Removes a replica that doesn't vote.
+async fn finish_removal(member: &Weak<Member>, group: &Group, node: NodeId) -> Result<()> {
     if group.members().learners.contains(&node) {
         check_unfrozen(group)?;
         group.remove_learner(node).await?;
     }
     reached("replica_removed");
+
     // Tell the node that its replica was removed from the group, so that the node deletes the replica. If the
     // node can't be reached, the placement driver tells it later.
-    if let Err(error) = calls::REMOVED
-        .send(
-            upgrade(member)?.multiraft(),
-            node,
-            &group.id(),
-            CALL_TIMEOUT,
-        )
-        .await
-    {
+    let member = upgrade(member)?;
+    let told = calls::REMOVED
+        .send(member.multiraft(), node, &group.id(), CALL_TIMEOUT)
+        .await;
+    if let Err(error) = told {
         tracing::debug!(%node, %error, "can't tell a node that its replica was removed");
     }
     Ok(())
@@ -414,49 +453,51 @@ fn check_majority(member: &Weak<Member>, group: &Group, voters: &BTreeSet<NodeId
 }
 
 async fn create_replica(member: &Weak<Member>, node: NodeId, group: &Group) -> Result<()> {
-    let range = group.state().descriptor.range.clone();
+    let member = upgrade(member)?;
+    let new = NewReplica {
+        shard: group.id(),
+        range: group.state().descriptor.range.clone(),
+    };
     calls::CREATE_REPLICA
-        .send(
-            upgrade(member)?.multiraft(),
-            node,
-            &(group.id(), range),
-            CALL_TIMEOUT,
-        )
+        .send(member.multiraft(), node, &new, CALL_TIMEOUT)
         .await
 }
 
+/// Waits until the learner on `node` lacks only a few entries. Fails if the node is disconnected, or refuses its snapshot.
 async fn wait_until_caught_up(member: &Weak<Member>, group: &Group, node: NodeId) -> Result<()> {
     let mut earlier_failures = group.failed_snapshots(node);
     let mut most_copied_bytes = 0;
-    let mut connected = Instant::now();
-    let mut without_data = Instant::now();
+    let mut connected_at = Instant::now();
+    // The last time at which the replica had data, or was created.
+    let mut existed_at = Instant::now();
     loop {
-        match group.lag_of(node) {
-            Some(entries) if entries <= VOTER_LAG_ENTRIES => return Ok(()),
-            Some(u64::MAX) => {}
-            Some(_) => without_data = Instant::now(),
-            None => {
-                return Err(Error::unavailable(format!(
-                    "this node no longer sends the log of shard {} to node {node}",
-                    group.id()
-                )));
-            }
+        let Some(lag_entries) = group.lag_of(node) else {
+            return Err(Error::unavailable(format!(
+                "this node no longer sends the log of shard {} to node {node}",
+                group.id()
+            )));
+        };
+        if lag_entries <= VOTER_LAG_ENTRIES {
+            return Ok(());
         }
+
         let is_connected = upgrade(member)?.multiraft().is_connected(node);
         if is_connected {
-            connected = Instant::now();
+            connected_at = Instant::now();
         }
+        if connected_at.elapsed() >= DISCONNECTED_TIMEOUT {
+            return Err(Error::unavailable(format!(
+                "node {node} has been disconnected for {DISCONNECTED_TIMEOUT:?}, so it can't receive a replica"
+            )));
+        }
+
+        // Failed snapshots count only while the node is connected, and the copy makes no progress.
         let copy = group.copies().into_iter().find(|copy| copy.to == node);
         let copied_bytes = copy.map_or(0, |copy| copy.copied_bytes);
         if !is_connected || copied_bytes > most_copied_bytes {
             earlier_failures = group.failed_snapshots(node);
         }
         most_copied_bytes = most_copied_bytes.max(copied_bytes);
-        if connected.elapsed() >= DISCONNECTED_TIMEOUT {
-            return Err(Error::unavailable(format!(
-                "node {node} has been disconnected for {DISCONNECTED_TIMEOUT:?}, so it can't receive a replica"
-            )));
-        }
         let failures = group.failed_snapshots(node) - earlier_failures;
         if failures > MAX_FAILED_SNAPSHOTS {
             return Err(Error::unavailable(format!(
@@ -464,9 +505,13 @@ async fn wait_until_caught_up(member: &Weak<Member>, group: &Group, node: NodeId
                  node show why"
             )));
         }
+
         // The node may have lost its replica in the meantime. Creating it again has no effect if it exists.
-        if without_data.elapsed() >= CREATE_INTERVAL {
-            without_data = Instant::now();
+        let has_data = lag_entries != u64::MAX;
+        if has_data {
+            existed_at = Instant::now();
+        } else if existed_at.elapsed() >= CREATE_INTERVAL {
+            existed_at = Instant::now();
             if let Err(error) = create_replica(member, node, group).await {
                 tracing::debug!(%node, %error, "can't check whether a node still has its new replica");
             }

@@ -21,11 +21,14 @@ impl Placement {
         let member = &self.member;
         // Wait for a removal in progress.
         drop(member.replica_changes.lock().await);
-        if member.multiraft().group(shard).is_none()
-            || calls::ask_removal_vote(member, shard).await?.is_none()
-        {
+        if member.multiraft().group(shard).is_none() {
             return Ok(());
         }
+        let is_removed = calls::ask_removal_vote(member, shard).await?.is_some();
+        if !is_removed {
+            return Ok(());
+        }
+
         self.start_cleanup(shard);
         Err(Error::unavailable(format!(
             "this node is removing its earlier replica of shard {shard}. No replica was created: retry"

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use itertools::Itertools;
+
 use super::calls::{NodeReport, ShardReport};
 use super::record::PlacementRecord;
 use kvorum_member::cluster_map;
@@ -29,11 +31,9 @@ impl ClusterReport {
     /// Returns a copy of the cluster report in which the nodes have the states from `record`.
     pub fn with_states(&self, record: &PlacementRecord) -> Self {
         let mut cluster_report = self.clone();
-        cluster_report
-            .view
-            .nodes
-            .iter_mut()
-            .for_each(|node| node.state = record.state(node.id));
+        for node in &mut cluster_report.view.nodes {
+            node.state = record.state(node.id);
+        }
         cluster_report
     }
 
@@ -72,88 +72,137 @@ impl ClusterReport {
     }
 }
 
-/// Returns all shards that are in the catalogue or in a leader's report, in key order, and their ranges. If
-/// both contain a shard, the report is used, because it is newer.
-pub fn shards(
-    catalogue: Vec<ShardDescriptor>,
-    reports: &BTreeMap<NodeId, NodeReport>,
-    record: &PlacementRecord,
-) -> (Vec<PlacementShard>, BTreeMap<ShardId, KeyRange>) {
-    let mut led: BTreeMap<ShardId, (NodeId, &ShardReport)> = BTreeMap::new();
-    for (node, shard) in reports
-        .iter()
-        .flat_map(|(node, report)| report.led.iter().map(|led| (*node, led)))
-    {
-        let newest = led.entry(shard.descriptor.id).or_insert((node, shard));
-        if newest.1.term < shard.term {
-            *newest = (node, shard);
+/// All shards that are in the catalogue or in a leader's report.
+pub struct KnownShards {
+    /// In key order.
+    pub shards: Vec<PlacementShard>,
+    pub ranges: BTreeMap<ShardId, KeyRange>,
+}
+
+/// The report of a shard's leader.
+struct LeaderReport<'a> {
+    leader: NodeId,
+    shard: &'a ShardReport,
+}
+
+type LeaderReports<'a> = BTreeMap<ShardId, LeaderReport<'a>>;
+
+impl KnownShards {
+    pub fn new(
+        catalogue: Vec<ShardDescriptor>,
+        reports: &BTreeMap<NodeId, NodeReport>,
+        record: &PlacementRecord,
+    ) -> Self {
+        let led = newest_leader_reports(reports);
+
+        // The descriptor in a report is newer than that in the catalogue, so it replaces it.
+        let reported = led.values().map(|report| report.shard.descriptor.clone());
+        let mut by_id = BTreeMap::new();
+        for descriptor in catalogue.into_iter().chain(reported) {
+            by_id.insert(descriptor.id, descriptor);
+        }
+        let descriptors =
+            cluster_map::without_merged(by_id.into_values().collect(), |descriptor| descriptor);
+        let merge_targets = merge_targets(&descriptors, &led);
+
+        let mut shards = Vec::new();
+        let mut ranges = BTreeMap::new();
+        for descriptor in descriptors {
+            let id = descriptor.id;
+            let mut shard = match led.get(&id) {
+                Some(report) => PlacementShard {
+                    last_move: record.moves.get(&id).copied(),
+                    merge_into: merge_targets.get(&id).copied(),
+                    ..reported_shard(report, reports)
+                },
+                None => PlacementShard::new(id, descriptor.replicas.clone()),
+            };
+            shard.bytes = median_bytes(&descriptor, reports);
+            shards.push(shard);
+            ranges.insert(id, descriptor.range);
+        }
+        Self { shards, ranges }
+    }
+}
+
+/// Returns the report with the highest term for each shard. A former leader may not know yet that it was replaced.
+fn newest_leader_reports(reports: &BTreeMap<NodeId, NodeReport>) -> LeaderReports<'_> {
+    let mut led = LeaderReports::new();
+    for (&leader, report) in reports {
+        for shard in &report.led {
+            let id = shard.descriptor.id;
+            if led
+                .get(&id)
+                .is_none_or(|other| other.shard.term < shard.term)
+            {
+                led.insert(id, LeaderReport { leader, shard });
+            }
         }
     }
-    let mut known: BTreeMap<ShardId, ShardDescriptor> = catalogue
-        .into_iter()
-        .map(|descriptor| (descriptor.id, descriptor))
-        .collect();
-    known.extend(
-        led.iter()
-            .map(|(id, (_, shard))| (*id, shard.descriptor.clone())),
-    );
-    let known = cluster_map::without_merged(known.into_values().collect(), |descriptor| descriptor);
-    // The left neighbour into which a shard may be merged automatically.
-    let neighbours: BTreeMap<ShardId, ShardId> = known
-        .windows(2)
-        .filter(|pair| pair[0].range.end.as_ref() == Some(&pair[1].range.start))
-        .filter_map(|pair| {
-            let (_, left) = led.get(&pair[0].id)?;
-            let (_, right) = led.get(&pair[1].id)?;
-            let is_old = left.end_age_ms >= MERGE_AFTER_MS;
-            (is_old
-                && !right.is_start_fixed
-                && !left.load.is_indivisible
-                && !right.load.is_indivisible)
-                .then_some((pair[1].id, pair[0].id))
-        })
-        .collect();
-    let ranges = known
-        .iter()
-        .map(|descriptor| (descriptor.id, descriptor.range.clone()))
-        .collect();
-    let nodes_that_list = |shard: ShardId, list: fn(&NodeReport) -> &Vec<ShardId>| -> Vec<NodeId> {
-        reports
-            .iter()
-            .filter(|(_, report)| list(report).contains(&shard))
-            .map(|(node, _)| *node)
-            .collect()
-    };
-    let shard = |descriptor: ShardDescriptor| match led.get(&descriptor.id) {
-        Some((leader, shard)) => PlacementShard {
-            id: descriptor.id,
-            voters: shard.voters.clone(),
-            learners: shard.learners.clone(),
-            is_joint: shard.is_joint,
-            leader: Some(*leader),
-            is_stalled: false,
-            is_changing: shard.is_changing,
-            is_splitting: shard.is_splitting,
-            failed: shard.failed,
-            last_move: record.moves.get(&descriptor.id).copied(),
-            bytes: median_bytes(&descriptor, reports),
-            old_bytes: shard.old_bytes,
-            can_split: shard.can_split,
-            busy_percent: shard.load.busy_percent,
-            reads_per_s: shard.load.reads_per_s,
-            writes_per_s: shard.load.writes_per_s,
-            requests_per_s: shard.load.requests_per_s,
-            diverged: nodes_that_list(descriptor.id, |report| &report.diverged),
-            crowded: nodes_that_list(descriptor.id, |report| &report.crowded),
-            is_automatic: !shard.is_start_fixed,
-            merge_into: neighbours.get(&descriptor.id).copied(),
-        },
-        None => PlacementShard {
-            bytes: median_bytes(&descriptor, reports),
-            ..PlacementShard::new(descriptor.id, descriptor.replicas)
-        },
-    };
-    (known.into_iter().map(shard).collect(), ranges)
+    led
+}
+
+/// Returns the left neighbour of each shard that may be merged into it automatically. `descriptors` are in key order.
+fn merge_targets(
+    descriptors: &[ShardDescriptor],
+    led: &LeaderReports<'_>,
+) -> BTreeMap<ShardId, ShardId> {
+    let mut targets = BTreeMap::new();
+    for (left, right) in descriptors.iter().tuple_windows() {
+        let Some(left_report) = led.get(&left.id) else {
+            continue;
+        };
+        let Some(right_report) = led.get(&right.id) else {
+            continue;
+        };
+        let are_adjacent = left.range.end.as_ref() == Some(&right.range.start);
+        let is_boundary_free =
+            left_report.shard.end_age_ms >= MERGE_AFTER_MS && !right_report.shard.is_start_fixed;
+        let has_hot_key =
+            left_report.shard.load.is_indivisible || right_report.shard.load.is_indivisible;
+        if are_adjacent && is_boundary_free && !has_hot_key {
+            targets.insert(right.id, left.id);
+        }
+    }
+    targets
+}
+
+/// Describes a shard with the report of its leader, and with what the nodes say about their replicas of it.
+fn reported_shard(
+    report: &LeaderReport<'_>,
+    reports: &BTreeMap<NodeId, NodeReport>,
+) -> PlacementShard {
+    let shard = report.shard;
+    let id = shard.descriptor.id;
+    let mut diverged = Vec::new();
+    let mut crowded = Vec::new();
+    for (node, node_report) in reports {
+        if node_report.diverged.contains(&id) {
+            diverged.push(*node);
+        }
+        if node_report.crowded.contains(&id) {
+            crowded.push(*node);
+        }
+    }
+
+    PlacementShard {
+        learners: shard.learners.clone(),
+        is_joint: shard.is_joint,
+        leader: Some(report.leader),
+        is_changing: shard.is_changing,
+        is_splitting: shard.is_splitting,
+        failed: shard.failed,
+        old_bytes: shard.old_bytes,
+        can_split: shard.can_split,
+        busy_percent: shard.load.busy_percent,
+        reads_per_s: shard.load.reads_per_s,
+        writes_per_s: shard.load.writes_per_s,
+        requests_per_s: shard.load.requests_per_s,
+        diverged,
+        crowded,
+        is_automatic: !shard.is_start_fixed,
+        ..PlacementShard::new(id, shard.voters.clone())
+    }
 }
 
 /// Returns the median of the replicas' sizes. These differ, because each node flushes and compacts at its own times.

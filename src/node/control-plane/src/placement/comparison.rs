@@ -50,8 +50,15 @@ struct ComparisonRound {
     end: Instant,
     /// The parts that have not been compared.
     parts: VecDeque<KeyRange>,
-    /// The time of the last error and the pause after it, unless a part has succeeded since.
-    failure: Option<(Instant, Duration)>,
+    /// `None` if the last part has succeeded.
+    failure: Option<PartFailure>,
+}
+
+#[derive(Clone, Copy)]
+struct PartFailure {
+    at: Instant,
+    /// The time from the failure until the next part.
+    pause: Duration,
 }
 
 impl ComparisonRound {
@@ -64,7 +71,10 @@ impl ComparisonRound {
     }
 
     fn next_part(&mut self, now: Instant) -> Option<KeyRange> {
-        if self.failure.is_some_and(|(at, pause)| now < at + pause) {
+        if self
+            .failure
+            .is_some_and(|failure| now < failure.at + failure.pause)
+        {
             None
         } else {
             self.parts.pop_front()
@@ -75,9 +85,9 @@ impl ComparisonRound {
     fn postpone(&mut self, part: KeyRange, now: Instant, interval: Duration) -> Duration {
         let pause = self
             .failure
-            .map_or(interval / RETRY_DIVISOR, |(_, pause)| pause * 2);
+            .map_or(interval / RETRY_DIVISOR, |failure| failure.pause * 2);
         self.parts.push_back(part);
-        self.failure = Some((now, pause));
+        self.failure = Some(PartFailure { at: now, pause });
         pause
     }
 }
@@ -103,19 +113,11 @@ pub async fn run(member: Weak<Member>, interval: Duration) {
         for replica in led {
             let shard = replica.group().id();
             // Begin at a random time, so that the comparisons of different shards are spread over the interval.
-            let first = || {
-                ComparisonRound::new(
-                    Vec::new(),
-                    Instant::now() + interval.mul_f64(rand::random()),
-                )
-            };
-            find_diverged(
-                &member,
-                &replica,
-                rounds.entry(shard).or_insert_with(first),
-                interval,
-            )
-            .await;
+            let round = rounds.entry(shard).or_insert_with(|| {
+                let first_at = Instant::now() + interval.mul_f64(rand::random());
+                ComparisonRound::new(Vec::new(), first_at)
+            });
+            find_diverged(&member, &replica, round, interval).await;
         }
     }
 }
@@ -139,6 +141,7 @@ async fn find_diverged(
             }
         }
     }
+
     while replica.check_leads().is_ok()
         && let Some(part) = round.next_part(Instant::now())
     {
@@ -147,6 +150,7 @@ async fn find_diverged(
             continue;
         };
         match mark_diverged(member, replica, &part).await {
+            // The replica will be replaced, so its other parts don't matter.
             Ok(true) => round.parts.clear(),
             Ok(false) => round.failure = None,
             Err(error) => {
@@ -197,6 +201,7 @@ async fn mark_diverged(member: &Member, replica: &Replica, range: &KeyRange) -> 
     Ok(!nodes.is_empty())
 }
 
+/// Replaces the result for `compared` in the ranges in which the replicas differ without a majority.
 fn record_dispute(replica: &Replica, compared: &KeyRange, is_disputed: bool) {
     let state = replica.group().state();
     let mut disputed = replica.disputed_ranges.lock();
@@ -216,13 +221,8 @@ pub fn problem(member: &Member) -> Option<Problem> {
     let is_disputed = |replica: &Arc<Replica>| {
         !replica.disputed_ranges.lock().is_empty() && replica.check_leads().is_ok()
     };
-    let shard = member
-        .replicas()
-        .all()
-        .into_iter()
-        .find(is_disputed)?
-        .group()
-        .id();
+    let replica = member.replicas().all().into_iter().find(is_disputed)?;
+    let shard = replica.group().id();
     let message = format!(
         "the replicas of shard {shard} differ, and no majority has the same data, so reads can be wrong"
     );
@@ -296,8 +296,9 @@ pub async fn answer_checksum(
         .gc_watermarks
         .protect(records.shard, records.at)?;
     let data = replica.group().replica();
+
+    // The thread sleeps after each page. In the simulation, computing takes no time, so this pause is zero.
     #[allow(clippy::disallowed_methods)]
-    // In the simulation, computing takes no time, so the pause is zero.
     let compute = move || {
         let _protected = protected;
         let (state, view) = data.state_and_view(|range| range.covers(&records.range))?;

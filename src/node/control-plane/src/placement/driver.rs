@@ -1,4 +1,9 @@
 //! The placement driver. It runs on the leader of the system shard.
+//!
+//! Each *round* collects a [`ClusterReport`] from all nodes, asks `kvorum_placement` for decisions, and sends them as commands
+//! to the leaders of the shards. It also sends *corrections* to nodes that lack a replica or have one too many.
+//!
+//! The driver stores only its [`PlacementRecord`]. Everything else follows from the next report, so any node can take over.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -8,8 +13,8 @@ use parking_lot::Mutex;
 use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::calls::{self, NodeReport, PlacementCommand};
-use super::cluster_report::{ClusterReport, shards};
+use super::calls::{self, NewReplica, NodeReport, PlacementCommand};
+use super::cluster_report::{ClusterReport, KnownShards};
 use super::leaderless::LeaderlessShards;
 use super::record::{PlacementEvent, PlacementRecord};
 use super::version;
@@ -61,7 +66,7 @@ pub struct PlacementDriver {
     member: Arc<Member>,
     rows: InternalRows,
     created: Instant,
-    replies: Mutex<LastContacts>,
+    contacts: Mutex<LastContacts>,
     record: SystemCache<Option<PlacementRecord>>,
     version: SystemCache<ClusterVersion>,
     last_report: Mutex<Option<Arc<CachedReport>>>,
@@ -136,7 +141,7 @@ impl PlacementDriver {
             member,
             rows,
             created: Instant::now(),
-            replies: Mutex::new(LastContacts::new(None)),
+            contacts: Mutex::new(LastContacts::new(None)),
             record: SystemCache::default(),
             version: SystemCache::default(),
             last_report: Mutex::default(),
@@ -207,34 +212,24 @@ impl DriverRound<'_> {
     /// the interval until the next round.
     async fn run(&self) -> Result<Duration> {
         let member = &self.member;
-        let record = match self
-            .driver
-            .record
-            .get(member.replicas(), self.find_record())
-            .await?
-        {
-            Some(record) => record,
-            // Give `kvorum cluster init` time to write the record.
-            None if self.driver.created.elapsed() < INIT_TIME => {
-                // A single node has no such record, and doesn't have to wait for the newest version.
-                let record = PlacementRecord::default();
-                if member
-                    .multiraft()
-                    .peers()
-                    .all()
-                    .iter()
-                    .all(|peer| peer.id == member.record.id)
-                {
-                    self.raise_version(&record, &mut self.collect_report(&record).await?)
-                        .await;
-                }
-                return Ok(INTERVAL);
+        let stored = self.cached_record().await?;
+        // Give `kvorum cluster init` time to write the record.
+        let awaits_init = stored.is_none() && self.driver.created.elapsed() < INIT_TIME;
+        let record = stored.unwrap_or_default();
+        if awaits_init {
+            // A single node has no such record, and doesn't have to wait for the newest version.
+            let peers = member.multiraft().peers().all();
+            if peers.iter().all(|peer| peer.id == member.record.id) {
+                let mut cluster_report = self.collect_report(&record).await?;
+                self.raise_version(&record, &mut cluster_report).await;
             }
-            None => PlacementRecord::default(),
-        };
+            return Ok(INTERVAL);
+        }
+
         let _planning = self.driver.planning.lock().await;
         let mut cluster_report = self.collect_report(&record).await?;
         self.raise_version(&record, &mut cluster_report).await;
+
         let decisions = placement::plan(&cluster_report.view, &record.policy);
         let corrections = corrections(&cluster_report);
         let has_work = !decisions.is_empty() || !corrections.is_empty();
@@ -244,6 +239,7 @@ impl DriverRound<'_> {
         }
         send_corrections(member, corrections);
         self.carry_out(&cluster_report, decisions).await?;
+
         let interval = if has_work {
             INTERVAL
         } else {
@@ -285,21 +281,18 @@ impl DriverRound<'_> {
             last.term == term && last.made + max_age.min(MAX_INTERVAL + INTERVAL) >= asked
         };
         let recent = || self.driver.last_report.lock().clone().filter(is_recent);
-        let _one_at_a_time = if recent().is_none() {
-            Some(self.driver.collecting.lock().await)
-        } else {
-            None
-        };
         if let Some(last) = recent() {
             return Ok(last);
         }
-        let record = self
-            .driver
-            .record
-            .get(self.member.replicas(), self.find_record())
-            .await?
-            .unwrap_or_default();
-        Ok(self.cache_report(self.collect_report(&record).await?, record))
+
+        // Another request may make a new report while this one waits.
+        let _one_at_a_time = self.driver.collecting.lock().await;
+        if let Some(last) = recent() {
+            return Ok(last);
+        }
+        let record = self.cached_record().await?.unwrap_or_default();
+        let cluster_report = self.collect_report(&record).await?;
+        Ok(self.cache_report(cluster_report, record))
     }
 
     /// Sends decisions to the leaders of their shards, and records them as events.
@@ -365,13 +358,9 @@ impl DriverRound<'_> {
             self.store_move(cluster_report, command.shard, PlannedMove { add, remove })
                 .await;
         }
+        let leader = cluster_report.leader(command.shard)?;
         calls::COMMAND
-            .send(
-                self.member.multiraft(),
-                cluster_report.leader(command.shard)?,
-                &command,
-                COMMAND_TIMEOUT,
-            )
+            .send(self.member.multiraft(), leader, &command, COMMAND_TIMEOUT)
             .await
     }
 
@@ -424,20 +413,16 @@ impl DriverRound<'_> {
             Ok(record)
         };
         let record = self.change_record(&update).await?;
-        for node in empty
-            .into_iter()
-            .filter(|node| record.removed.contains(node))
-        {
-            // Tell the node that it was removed, so that its status shows this. Ignore errors, because the
-            // removal is complete without this call.
-            let _ = calls::REPORT
-                .send(
-                    self.member.multiraft(),
-                    node,
-                    &record.report_request(&[]),
-                    REPORT_TIMEOUT,
-                )
-                .await;
+
+        // Tell the nodes that they were removed, so that their status shows this. Ignore errors, because the removal is
+        // complete without this call.
+        let request = record.report_request(&[]);
+        for node in empty {
+            if record.removed.contains(&node) {
+                let _ = calls::REPORT
+                    .send(self.member.multiraft(), node, &request, REPORT_TIMEOUT)
+                    .await;
+            }
         }
         self.unregister_removed(&record).await
     }
@@ -472,60 +457,47 @@ impl DriverRound<'_> {
             .version
             .get(member.replicas(), records.cluster_version())
             .await?;
-        let mut nodes: BTreeMap<NodeId, NodeRecord> = cluster_map::registry(system.group())?
-            .into_iter()
-            .map(|node| (node.id, node))
-            .collect();
-        // The nodes' own records are newer than those in the registry, so they replace them.
-        let connected = member
-            .multiraft()
-            .peers()
-            .all()
-            .into_iter()
-            .chain([member.record.clone()]);
-        nodes.extend(connected.map(|node| (node.id, node)));
-        nodes.retain(|id, _| !record.removed.contains(id));
-        let nodes: Vec<NodeRecord> = nodes.into_values().collect();
+
+        let nodes = self.known_nodes(record)?;
         let request = record.report_request(&nodes);
         let ask = |node: &NodeRecord| {
             calls::REPORT.send(member.multiraft(), node.id, &request, REPORT_TIMEOUT)
         };
         let replies = join_all(nodes.iter().map(ask)).await;
-        let mut last = self.driver.replies.lock();
-        last.note_collection(term);
+
+        // Describe each node, whether or not it has replied.
+        let mut contacts = self.driver.contacts.lock();
+        contacts.note_collection(term);
         let mut placed = Vec::new();
         let mut reports = BTreeMap::new();
         for (node, reply) in nodes.iter().zip(replies) {
+            let down_time = contacts.record(node.id, &reply);
+            let report = reply.ok();
             placed.push(PlacementNode {
                 id: node.id,
                 zone: node.zone.clone(),
                 state: record.state(node.id),
-                down_ms: last
-                    .record(node.id, &reply)
-                    .map(|down| down.as_millis() as u64),
-                store_bytes: reply.as_ref().map_or(0, |report| report.store_bytes),
-                capacity_bytes: reply.as_ref().ok().and_then(|report| report.capacity_bytes),
-                oracle_round_trip_ms: if node.id == member.record.id {
-                    Some(0)
-                } else {
-                    member
-                        .clocks
-                        .round_trips()
-                        .of_peer(node.id)
-                        .map(|trip| trip.as_millis() as u64)
-                },
+                down_ms: down_time.map(|time| time.as_millis() as u64),
+                store_bytes: report.as_ref().map_or(0, |report| report.store_bytes),
+                capacity_bytes: report.as_ref().and_then(|report| report.capacity_bytes),
+                oracle_round_trip_ms: self.round_trip_ms(node.id),
             });
-            reports.extend(reply.map(|report| (node.id, report)));
+            if let Some(report) = report {
+                reports.insert(node.id, report);
+            }
         }
-        let is_settled = last.began.elapsed() >= BALANCE_AFTER;
-        drop(last);
-        let (mut shards, ranges) =
-            shards(cluster_map::catalogue(system.group())?, &reports, record);
+        let is_settled = contacts.began.elapsed() >= BALANCE_AFTER;
+        drop(contacts);
+
+        // Describe each shard, whether or not it has a leader.
+        let catalogue = cluster_map::catalogue(system.group())?;
+        let KnownShards { mut shards, ranges } = KnownShards::new(catalogue, &reports, record);
         self.driver
-            .replies
+            .contacts
             .lock()
             .leaderless
             .mark_stalled(&mut shards, Instant::now());
+
         let view = ClusterView {
             nodes: placed,
             shards,
@@ -538,6 +510,31 @@ impl DriverRound<'_> {
             reports,
             ranges,
         })
+    }
+
+    /// Returns the nodes that have not been removed, in order of their IDs.
+    fn known_nodes(&self, record: &PlacementRecord) -> Result<Vec<NodeRecord>> {
+        let registered = cluster_map::registry(self.system.group())?;
+        let peers = self.member.multiraft().peers().all();
+        let own = self.member.record.clone();
+
+        // The nodes' own records are newer than those in the registry, so they replace them.
+        let mut nodes = BTreeMap::new();
+        for node in registered.into_iter().chain(peers).chain([own]) {
+            if !record.removed.contains(&node.id) {
+                nodes.insert(node.id, node);
+            }
+        }
+        Ok(nodes.into_values().collect())
+    }
+
+    /// Returns the round trip between a node and this one, which runs the timestamp oracle.
+    fn round_trip_ms(&self, node: NodeId) -> Option<u64> {
+        if node == self.member.record.id {
+            return Some(0);
+        }
+        let round_trip = self.member.clocks.round_trips().of_peer(node)?;
+        Some(round_trip.as_millis() as u64)
     }
 
     /// See [`version::raise`].
@@ -563,6 +560,12 @@ impl DriverRound<'_> {
         self.records(self.deadline)
             .find(&keyspace::PLACEMENT.into(), RECORD)
             .await
+    }
+
+    /// Returns the record without a read of the system shard, unless this node has applied a change since the last one.
+    async fn cached_record(&self) -> Result<Option<PlacementRecord>> {
+        let replicas = self.member.replicas();
+        self.driver.record.get(replicas, self.find_record()).await
     }
 
     pub async fn read_record(&self) -> Result<PlacementRecord> {
@@ -633,11 +636,16 @@ fn corrections(cluster_report: &ClusterReport) -> Vec<ReplicaCorrection> {
             if shard.is_changing || is_member == replicas.contains(&shard.id) {
                 continue;
             }
-            let missing = match cluster_report.ranges.get(&shard.id) {
-                Some(range) if is_member => Some(range.clone()),
+            let missing = if is_member {
+                let Some(range) = cluster_report.ranges.get(&shard.id) else {
+                    continue;
+                };
+                Some(range.clone())
+            } else if shard.leader.is_some() {
+                None
+            } else {
                 // The members of a shard are certain only if its leader has replied.
-                _ if is_member || shard.leader.is_none() => continue,
-                _ => None,
+                continue;
             };
             corrections.push(ReplicaCorrection {
                 node: *node,
@@ -645,6 +653,8 @@ fn corrections(cluster_report: &ClusterReport) -> Vec<ReplicaCorrection> {
                 missing,
             });
         }
+
+        // These replicas belong to shards that no longer exist.
         for shard in replicas.iter().filter(|id| !known.contains(id)) {
             corrections.push(ReplicaCorrection {
                 node: *node,
@@ -657,19 +667,20 @@ fn corrections(cluster_report: &ClusterReport) -> Vec<ReplicaCorrection> {
 }
 
 fn send_corrections(member: &Arc<Member>, corrections: Vec<ReplicaCorrection>) {
-    for ReplicaCorrection {
-        node,
-        shard,
-        missing,
-    } in corrections
-    {
+    for correction in corrections {
+        let ReplicaCorrection {
+            node,
+            shard,
+            missing,
+        } = correction;
         let member = member.clone();
         task::spawn(async move {
             // If this fails, the next round tries again.
             let _ = match missing {
                 Some(range) => {
+                    let new = NewReplica { shard, range };
                     calls::CREATE_REPLICA
-                        .send(member.multiraft(), node, &(shard, range), COMMAND_TIMEOUT)
+                        .send(member.multiraft(), node, &new, COMMAND_TIMEOUT)
                         .await
                 }
                 None => {

@@ -1,4 +1,6 @@
 //! Measures the load of the shards that this node leads.
+//!
+//! A replica only counts its work. The load is the difference between two readings of these totals, one period apart.
 
 use std::collections::HashMap;
 
@@ -77,8 +79,9 @@ impl ShardLoads {
             // Another node has led the shard in the meantime, or the shard has other keys now.
             *last = unknown;
         } else if period >= LOAD_PERIOD {
-            let per_s =
-                |now: u64, before| now.saturating_sub(before) * 1000 / period.as_millis() as u64;
+            let per_s = |after: u64, before| {
+                after.saturating_sub(before) * 1000 / period.as_millis() as u64
+            };
             let reads_per_s = per_s(totals.reads, last.totals.reads);
             let writes_per_s = per_s(totals.writes, last.totals.writes);
             let worked = totals.write_time.saturating_sub(last.totals.write_time);

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use tokio::time::{Duration, Instant};
 
-use super::calls::{self, MergeOutcome, MergeStatusRequest};
+use super::calls::{self, AbsorbRequest, FreezePoint, MergeOutcome, MergeStatusRequest};
 use crate::membership::own_record::put_shard;
 use crate::replica_manager::ReplicaManager;
 use crate::store;
@@ -54,46 +54,70 @@ pub async fn merge(member: &Arc<Member>, replica: &Arc<Replica>, into: ShardId) 
     check(member, group, into)?;
     prepare_freeze(member, group).await?;
     reached("freeze_prepared");
+
+    // The preparation can take long, so check again.
     let neighbour = check(member, group, into)?;
     let at = match execute(member, replica, Operation::Freeze { into }).await? {
         Outcome::Frozen { at } => at,
         other => return Err(unexpected(&other)),
     };
     reached("shard_frozen");
-    let refused = match confirm_freeze(member, group, at).await {
-        Ok(()) => {
-            reached("freeze_confirmed");
-            let state = group.state();
-            // If this node has lost the leadership, the next leader may have unfrozen the shard, and frozen
-            // it again. The replicas have not confirmed the second freeze.
-            if state.frozen.as_ref().is_none_or(|frozen| frozen.at != at) {
-                return Err(Error::unavailable(
-                    "the leader of the shard has changed during the merge: retry",
-                ));
-            }
-            let state = Bytes::from(codec::encode_message(&*state));
-            let leader = neighbour
-                .leadership()
-                .other_leader()
-                .unwrap_or(group.node());
-            let reply = calls::ABSORB
-                .send(member.multiraft(), leader, &(into, state), ABSORB_TIMEOUT)
-                .await;
-            let refused = reply.map_err(|error| {
-                Error::undetermined(format!(
-                    "the left neighbour may have absorbed the shard: {error}"
-                ))
-            })?;
-            let Some(refused) = refused else {
-                return Ok(());
-            };
-            Error::new(ErrorKind::Conflict, refused)
-        }
+
+    let refusal = match confirm_freeze(member, group, at).await {
+        Ok(()) => match ask_to_absorb(member, group, &neighbour, at).await? {
+            None => return Ok(()),
+            Some(reason) => Error::new(ErrorKind::Conflict, reason),
+        },
         Err(error) => error,
     };
+
+    // The shard was certainly not absorbed, so it can serve its keys again.
     reached("merge_refused");
     execute(member, replica, Operation::Unfreeze { frozen_at: at }).await?;
-    Err(refused)
+    Err(refusal)
+}
+
+/// Asks the leader of `neighbour` to absorb a shard that was frozen at `at`. Returns the reason if it refuses.
+///
+/// # Errors
+///
+/// `Undetermined` if the shard may have been absorbed. `Unavailable` if its leader has changed.
+async fn ask_to_absorb(
+    member: &Member,
+    group: &Group,
+    neighbour: &Group,
+    at: Timestamp,
+) -> Result<Option<String>> {
+    reached("freeze_confirmed");
+    // If this node has lost the leadership, the next leader may have unfrozen the shard, and frozen
+    // it again. The replicas have not confirmed the second freeze.
+    let state = group.state();
+    if !is_frozen_at(&state, at) {
+        return Err(Error::unavailable(
+            "the leader of the shard has changed during the merge: retry",
+        ));
+    }
+
+    let request = AbsorbRequest {
+        into: neighbour.id(),
+        state: Bytes::from(codec::encode_message(&*state)),
+    };
+    let leader = neighbour
+        .leadership()
+        .other_leader()
+        .unwrap_or(group.node());
+    let reply = calls::ABSORB
+        .send(member.multiraft(), leader, &request, ABSORB_TIMEOUT)
+        .await;
+    reply.map_err(|error| {
+        Error::undetermined(format!(
+            "the left neighbour may have absorbed the shard: {error}"
+        ))
+    })
+}
+
+fn is_frozen_at(state: &ShardState, at: Timestamp) -> bool {
+    state.frozen.as_ref().is_some_and(|frozen| frozen.at == at)
 }
 
 /// Checks whether the shard of `group` can be merged into the shard `into`. Returns this node's replica of
@@ -146,7 +170,10 @@ fn unexpected(outcome: &Outcome) -> Error {
 /// flush all write buffers of the store.
 async fn prepare_freeze(member: &Member, group: &Group) -> Result<()> {
     let state = group.state();
-    let request = (group.id(), state.closed);
+    let request = FreezePoint {
+        shard: group.id(),
+        at: state.closed,
+    };
     let prepare =
         |node| calls::PREPARE_FREEZE.send(member.multiraft(), node, &request, PREPARE_TIMEOUT);
     try_join_all(state.descriptor.replicas.iter().copied().map(prepare))
@@ -155,10 +182,8 @@ async fn prepare_freeze(member: &Member, group: &Group) -> Result<()> {
 }
 
 /// Answers [`calls::PREPARE_FREEZE`].
-pub async fn answer_prepare_freeze(
-    member: Arc<Member>,
-    (shard, at): (ShardId, Timestamp),
-) -> Result<()> {
+pub async fn answer_prepare_freeze(member: Arc<Member>, point: FreezePoint) -> Result<()> {
+    let FreezePoint { shard, at } = point;
     let group = member.group(shard)?;
     if !applies_in_time(&group, at).await {
         return Err(Error::unavailable(format!(
@@ -181,36 +206,24 @@ async fn applies_in_time(group: &Group, at: Timestamp) -> bool {
 /// Waits until all replicas of the shard have applied the freeze, and have synced their rows. After that, none
 /// of them serves a request, even after a crash.
 async fn confirm_freeze(member: &Member, group: &Group, at: Timestamp) -> Result<()> {
-    let confirm = |node| {
-        calls::CONFIRM_FREEZE.send(member.multiraft(), node, &(group.id(), at), CONFIRM_TIMEOUT)
+    let state = group.state();
+    let request = FreezePoint {
+        shard: group.id(),
+        at,
     };
-    try_join_all(
-        group
-            .state()
-            .descriptor
-            .replicas
-            .iter()
-            .copied()
-            .map(confirm),
-    )
-    .await
-    .map(drop)
+    let confirm =
+        |node| calls::CONFIRM_FREEZE.send(member.multiraft(), node, &request, CONFIRM_TIMEOUT);
+    try_join_all(state.descriptor.replicas.iter().copied().map(confirm))
+        .await
+        .map(drop)
 }
 
 /// Answers [`calls::CONFIRM_FREEZE`].
-pub async fn answer_confirm_freeze(
-    member: Arc<Member>,
-    (shard, at): (ShardId, Timestamp),
-) -> Result<()> {
+pub async fn answer_confirm_freeze(member: Arc<Member>, point: FreezePoint) -> Result<()> {
+    let FreezePoint { shard, at } = point;
     let group = member.group(shard)?;
     let is_applied = applies_in_time(&group, at).await;
-    if !is_applied
-        || group
-            .state()
-            .frozen
-            .as_ref()
-            .is_none_or(|frozen| frozen.at != at)
-    {
+    if !is_applied || !is_frozen_at(&group.state(), at) {
         return Err(Error::unavailable(format!(
             "the replica of shard {shard} on node {} is not frozen",
             member.record.id
@@ -226,10 +239,8 @@ pub async fn answer_confirm_freeze(
 /// # Errors
 ///
 /// `Undetermined` if the shard may have been absorbed.
-pub async fn answer_absorb(
-    member: Arc<Member>,
-    (shard, state): (ShardId, Bytes),
-) -> Result<Option<String>> {
+pub async fn answer_absorb(member: Arc<Member>, request: AbsorbRequest) -> Result<Option<String>> {
+    let AbsorbRequest { into: shard, state } = request;
     let absorbed = match member.replicas().of(shard) {
         Some(replica) => execute(&member, &replica, Operation::Absorb { state }).await,
         None => Err(Error::unavailable(format!(
@@ -271,27 +282,21 @@ pub async fn settle(
     if member.timestamps.take(1).await? <= frozen.deadline() {
         return Ok(());
     }
-    let deadline = frozen.deadline();
-    let start = frozen.range.start.clone();
+
     let question = MergeStatusRequest {
         shard: group.id(),
-        start,
+        start: frozen.range.start.clone(),
         existed_at: frozen.at,
-        deadline,
+        deadline: frozen.deadline(),
     };
     match find_outcome(member, &question).await? {
         MergeOutcome::Separate if leads => {
             tracing::info!(shard = %group.id(), "the shard was not merged, so it serves its keys again");
             reached("merge_abandoned");
-            execute(
-                member,
-                replica,
-                Operation::Unfreeze {
-                    frozen_at: frozen.at,
-                },
-            )
-            .await
-            .map(drop)
+            let unfreeze = Operation::Unfreeze {
+                frozen_at: frozen.at,
+            };
+            execute(member, replica, unfreeze).await.map(drop)
         }
         MergeOutcome::Separate => Ok(()),
         MergeOutcome::Absorbed => {
@@ -302,11 +307,11 @@ pub async fn settle(
                     .ready(ReadRequirement::Latest(Vec::new()), deadline)
                     .await?;
             }
-            let is_left = member
-                .multiraft()
-                .group(group.id())
-                .is_some_and(|left| Arc::ptr_eq(&left, group));
-            if is_left && !member.multiraft().is_absorbed(group.id()) {
+
+            // A replica that is still running now has missed the merge.
+            let running = member.multiraft().group(group.id());
+            let is_still_running = running.is_some_and(|running| Arc::ptr_eq(&running, group));
+            if is_still_running && !member.multiraft().is_absorbed(group.id()) {
                 manager.remove_leftover(group.id()).await?;
             }
             Ok(())
@@ -314,24 +319,19 @@ pub async fn settle(
     }
 }
 
+/// Asks all nodes, until one knows what has happened to a shard.
 async fn find_outcome(member: &Member, question: &MergeStatusRequest) -> Result<MergeOutcome> {
-    let own = member.record.id;
-    let nodes = member
-        .multiraft()
-        .peers()
-        .ids()
-        .into_iter()
-        .chain([own])
-        .collect();
-    Candidates {
+    let mut nodes = member.multiraft().peers().ids();
+    nodes.push(member.record.id);
+    let candidates = Candidates {
         nodes,
         limit: CallTimeout::Each(BOUNDARY_TIMEOUT),
         follow_hints: false,
-    }
-    .try_each("this node knows no other node", |node, timeout| {
-        calls::FIND_MERGE.send(member.multiraft(), node, question, timeout)
-    })
-    .await
+    };
+    let ask = |node, timeout| calls::FIND_MERGE.send(member.multiraft(), node, question, timeout);
+    candidates
+        .try_each("this node knows no other node", ask)
+        .await
 }
 
 /// Removes a replica that is not frozen, but whose shard was merged. This happens if the replica was removed from
@@ -374,13 +374,14 @@ pub async fn remove_if_merged(
 /// `Unavailable` if this node can't answer.
 pub async fn answer_find_merge(
     member: Arc<Member>,
-    MergeStatusRequest {
+    request: MergeStatusRequest,
+) -> Result<MergeOutcome> {
+    let MergeStatusRequest {
         shard,
         start,
         existed_at,
         deadline,
-    }: MergeStatusRequest,
-) -> Result<MergeOutcome> {
+    } = request;
     let touches = |state: &ShardState| {
         let range = &state.descriptor.range;
         // Frozen shards can't answer. They may have been absorbed themselves before `shard` existed.
@@ -402,6 +403,8 @@ pub async fn answer_find_merge(
         replica
             .confirm_leadership(batches, Instant::now() + BOUNDARY_TIMEOUT)
             .await?;
+
+        // The shard is still separate only if its first key has been a boundary since the shard last existed.
         let state = group.state();
         if touches(&state) {
             let is_boundary = state.descriptor.range.end.as_ref() == Some(&start);

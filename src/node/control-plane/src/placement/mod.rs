@@ -73,11 +73,11 @@ impl Placement {
         let member = node.member.clone();
         let config = node.config.clone();
         let driver = Arc::new(PlacementDriver::new(member.clone(), node.rows.clone()));
-        let (changes, cleanups) = Default::default();
+
         Arc::new(Self {
             member,
-            changes,
-            cleanups,
+            changes: Arc::default(),
+            cleanups: KeyedLocks::default(),
             manager,
             driver,
             config,
@@ -95,10 +95,8 @@ impl Placement {
                 ..
             } = &*placement;
             let is_frozen = |replica: &Replica| replica.group().state().frozen.is_some();
-            for replica in member
-                .replicas()
-                .matching(&member.multiraft().active_groups(), is_frozen)
-            {
+            let active = member.multiraft().active_groups();
+            for replica in member.replicas().matching(&active, is_frozen) {
                 let group = replica.group();
                 let Some(frozen) = group.state().frozen.clone() else {
                     continue;
@@ -129,9 +127,9 @@ impl Placement {
         handlers.add(
             calls::CREATE_REPLICA,
             self,
-            |own, (shard, range)| async move {
-                own.check_no_leftover(shard).await?;
-                own.manager.create(shard, range).await
+            |own, new: calls::NewReplica| async move {
+                own.check_no_leftover(new.shard).await?;
+                own.manager.create(new.shard, new.range).await
             },
         );
         handlers.add(calls::COMMAND, self, |own, command| async move {
@@ -146,7 +144,9 @@ impl Placement {
         handlers.add(
             calls::REMOVAL_VOTE,
             &self.member,
-            |member, (shard, node)| async move { member.group(shard)?.removal_vote(node).await },
+            |member, query: calls::RemovalQuery| async move {
+                member.group(query.shard)?.removal_vote(query.node).await
+            },
         );
         handlers.add(
             calls::PREPARE_FREEZE,

@@ -10,6 +10,7 @@ use kvorum_types::{NodeId, NodeRecord, ShardId, Timestamp};
 
 /// The number of events that are kept.
 const MAX_EVENTS: usize = 200;
+/// The same action for the same shard counts as a repetition within this time.
 const REPEATED_MS: u64 = 60_000;
 
 /// The settings of the placement driver and its last decisions.
@@ -28,6 +29,7 @@ pub struct PlacementRecord {
 
 kvorum_types::stored!(PlacementRecord);
 
+/// A decision, as operators see it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct PlacementEvent {
     pub ts: Timestamp,

@@ -1,4 +1,7 @@
-//! Asks the placement driver which replicas this node should have; see [`Redundancy`].
+//! Asks the placement driver which replicas this node should have, and how many failures the cluster tolerates.
+//!
+//! Each node keeps the last answer, a [`Redundancy`], for its readiness and its status. A *new node* has joined without
+//! replicas. It may replace a lost node, so it is not ready until it has once seen all shards complete.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -6,7 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::calls;
+use super::calls::{self, RedundancyRequest};
 use super::driver::PlacementDriver;
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_member::member::Member;
@@ -49,8 +52,9 @@ impl PlacementDriver {
     /// Answers [`calls::REDUNDANCY`].
     pub async fn answer_redundancy(
         self: Arc<Self>,
-        (node, max_age): (NodeId, Duration),
+        request: RedundancyRequest,
     ) -> Result<Redundancy> {
+        let RedundancyRequest { node, max_age } = request;
         let kept = self.begin_round(TIMEOUT)?.last_report(max_age).await?;
         let cluster_report = &kept.cluster_report;
         // Such a cluster report may be from before the node has replaced another one.
@@ -79,8 +83,11 @@ pub async fn run(member: Weak<Member>, engine: SharedEngine) {
             .inspect_err(|error| tracing::debug!(%error, "can't check the replicas of this node"));
         let is_settled = member.is_removed() || (refreshed.is_ok() && problem(&member).is_none());
         drop(member);
+
+        // A node that lacks nothing accepts any cached report. Otherwise, it asks again soon, and for a recent one.
         if is_settled {
-            (retries, max_age) = (RETRIES, Duration::MAX);
+            retries = RETRIES;
+            max_age = Duration::MAX;
             timer.tick().await;
         } else {
             max_age = retries.next_delay();
@@ -90,14 +97,20 @@ pub async fn run(member: Weak<Member>, engine: SharedEngine) {
 }
 
 async fn refresh(member: &Member, engine: &SharedEngine, max_age: Duration) -> Result<()> {
+    let request = RedundancyRequest {
+        node: member.record.id,
+        max_age,
+    };
     let mut redundancy = member
-        .call_system_leader(calls::REDUNDANCY, &(member.record.id, max_age))
+        .call_system_leader(calls::REDUNDANCY, &request)
         .await?;
     redundancy.owed.retain(|shard| !has_voter(member, *shard));
-    // The replica may have moved away since the cluster report.
+
+    // A missing replica may have moved away since an old cluster report, so check a new one.
     if max_age == Duration::MAX && !redundancy.owed.is_empty() {
         return Box::pin(refresh(member, engine, Duration::ZERO)).await;
     }
+
     if redundancy.under_replicated.is_none() && member.redundancy.lock().is_new_node {
         let engine = engine.clone();
         task::run_blocking("storing the state of the node", move || {
@@ -124,78 +137,95 @@ fn has_voter(member: &Member, shard: ShardId) -> bool {
 /// Returns the problem of a node that lacks a replica, or doesn't know yet whether it does.
 pub fn problem(member: &Member) -> Option<Problem> {
     let state = member.redundancy.lock();
-    let under_replicated = state
-        .last
-        .as_ref()
-        .and_then(|(redundancy, _)| redundancy.under_replicated.as_ref());
-    let message = match (&state.last, under_replicated) {
-        (None, _) if member.multiraft().peers().ids().is_empty() => return None,
-        (None, _) => "the node doesn't know yet which replicas it should have".to_owned(),
-        (_, Some(under_replicated)) if state.is_new_node => {
-            format!("the node is new, and {}", under_replicated.message)
-        }
-        (Some((redundancy, _)), Some(under_replicated)) if redundancy.is_awaited => {
-            under_replicated.message.clone()
-        }
-        (Some((redundancy, _)), _) => {
-            let shard = redundancy
-                .owed
-                .iter()
-                .find(|shard| !has_voter(member, **shard))?;
-            format!("the node lacks its replica of shard {shard}")
-        }
+    let catching_up = |message: String, obstacle: Option<&str>| {
+        let fix = obstacle.unwrap_or(crate::replica_problems::WAIT_FIX);
+        Some(Problem::new(ProblemKind::CatchingUp, message, fix))
     };
-    let fix = under_replicated.and_then(|under_replicated| under_replicated.obstacle.as_deref());
-    Some(Problem::new(
-        ProblemKind::CatchingUp,
-        message,
-        fix.unwrap_or(crate::replica_problems::WAIT_FIX),
-    ))
+    let Some((redundancy, _)) = &state.last else {
+        let is_alone = member.multiraft().peers().ids().is_empty();
+        if is_alone {
+            return None;
+        }
+        return catching_up(
+            "the node doesn't know yet which replicas it should have".to_owned(),
+            None,
+        );
+    };
+
+    // Only a new node, or the node that should get the replica, reports a shard that has too few.
+    let mut obstacle = None;
+    if let Some(shard) = &redundancy.under_replicated {
+        obstacle = shard.obstacle.as_deref();
+        if state.is_new_node {
+            return catching_up(format!("the node is new, and {}", shard.message), obstacle);
+        }
+        if redundancy.is_awaited {
+            return catching_up(shard.message.clone(), obstacle);
+        }
+    }
+
+    let shard = redundancy
+        .owed
+        .iter()
+        .find(|shard| !has_voter(member, **shard))?;
+    catching_up(
+        format!("the node lacks its replica of shard {shard}"),
+        obstacle,
+    )
 }
 
 /// Returns how many more nodes can fail before some shard loses its majority, or `None` if this is unknown.
 pub fn tolerated_failures(member: &Member) -> Option<u32> {
-    let (redundancy, failed_since) = recent_answer(member)?;
+    let RecentAnswer {
+        redundancy,
+        failed_since,
+    } = recent_answer(member)?;
     // A node with a full disk doesn't count towards the majority that a write needs.
     let full_disks = member.disk.full_disks();
     let full = full_disks
         .iter()
         .filter(|(node, _)| redundancy.running.contains(node) && !failed_since.contains(node));
+    let unusable_nodes = failed_since.len() + full.count();
     Some(
         redundancy
             .tolerated_failures
-            .saturating_sub((failed_since.len() + full.count()) as u32),
+            .saturating_sub(unusable_nodes as u32),
     )
 }
 
 /// Returns whether every shard would keep its majority without this node, and otherwise the reason. Returns `None` if
 /// this is unknown.
 pub fn check_stop(member: &Member) -> Option<std::result::Result<(), String>> {
-    let (redundancy, failed_since) = recent_answer(member)?;
-    let has_failed = || {
-        failed_since
-            .first()
-            .map(|node| format!("node {node} has just stopped replying"))
-    };
-    Some(
-        redundancy
-            .stop_obstacle
-            .or_else(has_failed)
-            .map_or(Ok(()), Err),
-    )
+    let answer = recent_answer(member)?;
+    if let Some(obstacle) = answer.redundancy.stop_obstacle {
+        return Some(Err(obstacle));
+    }
+    if let Some(node) = answer.failed_since.first() {
+        return Some(Err(format!("node {node} has just stopped replying")));
+    }
+    Some(Ok(()))
 }
 
-/// Returns the driver's last answer unless it is outdated, and the nodes that have become silent since then.
-fn recent_answer(member: &Member) -> Option<(Redundancy, Vec<NodeId>)> {
+struct RecentAnswer {
+    redundancy: Redundancy,
+    /// The nodes that the driver has counted as running, but that have become silent since then.
+    failed_since: Vec<NodeId>,
+}
+
+/// Returns the driver's last answer, unless it is outdated.
+fn recent_answer(member: &Member) -> Option<RecentAnswer> {
     let silent = member.multiraft().health().silent_nodes;
     let state = member.redundancy.lock();
-    let (redundancy, _) = state
-        .last
-        .as_ref()
-        .filter(|(_, received)| received.elapsed() < INTERVAL + TIMEOUT)?;
+    let (redundancy, received_at) = state.last.as_ref()?;
+    if received_at.elapsed() >= INTERVAL + TIMEOUT {
+        return None;
+    }
     let failed_since = silent
         .into_iter()
         .filter(|node| redundancy.running.contains(node))
         .collect();
-    Some((redundancy.clone(), failed_since))
+    Some(RecentAnswer {
+        redundancy: redundancy.clone(),
+        failed_since,
+    })
 }

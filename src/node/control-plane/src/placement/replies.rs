@@ -90,23 +90,23 @@ fn placed_shards(cluster_report: &ClusterReport) -> Vec<v1::PlacedShard> {
 fn placed_nodes(cluster_report: &ClusterReport) -> Vec<v1::PlacedNode> {
     let shards = &cluster_report.view.shards;
     let records = cluster_report.nodes.iter().zip(&cluster_report.view.nodes);
+    let replicas_on = |node: NodeId| {
+        shards
+            .iter()
+            .filter(|shard| shard.voters.contains(&node))
+            .count()
+    };
+    let leaders_on = |node: NodeId| {
+        shards
+            .iter()
+            .filter(|shard| shard.leader == Some(node))
+            .count()
+    };
     let placed = records.map(|(record, node)| v1::PlacedNode {
         node: Some(convert::node_to_proto(record)),
-        state: match node.state {
-            OperatorState::Active => v1::NodeState::Active,
-            OperatorState::Draining => v1::NodeState::Draining,
-            OperatorState::Decommissioning => v1::NodeState::Decommissioning,
-            OperatorState::Lost => v1::NodeState::Lost,
-        }
-        .into(),
-        replicas: shards
-            .iter()
-            .filter(|shard| shard.voters.contains(&node.id))
-            .count() as u32,
-        leaders: shards
-            .iter()
-            .filter(|shard| shard.leader == Some(node.id))
-            .count() as u32,
+        state: state_to_proto(node.state).into(),
+        replicas: replicas_on(node.id) as u32,
+        leaders: leaders_on(node.id) as u32,
         down_ms: node.down_ms,
         store_bytes: node.store_bytes,
         capacity_bytes: node.capacity_bytes,
@@ -114,6 +114,15 @@ fn placed_nodes(cluster_report: &ClusterReport) -> Vec<v1::PlacedNode> {
         stop_obstacle: cluster_report.stop_obstacle(node.id).unwrap_or_default(),
     });
     placed.collect()
+}
+
+fn state_to_proto(state: OperatorState) -> v1::NodeState {
+    match state {
+        OperatorState::Active => v1::NodeState::Active,
+        OperatorState::Draining => v1::NodeState::Draining,
+        OperatorState::Decommissioning => v1::NodeState::Decommissioning,
+        OperatorState::Lost => v1::NodeState::Lost,
+    }
 }
 
 fn settings_to_proto(policy: &PlacementPolicy) -> v1::PlacementSettings {

@@ -1,4 +1,6 @@
-//! The report with which a node answers the placement driver.
+//! The report with which a node answers the placement driver: its disk, its replicas, and the shards that it leads.
+//!
+//! The request lists all nodes of the cluster, so it also keeps this node's address book up to date.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,13 +9,18 @@ use super::Placement;
 use super::calls::{NodeReport, ReportRequest, ShardReport};
 use kvorum_member::measurements::now_unix_ms;
 use kvorum_member::member::Member;
+use kvorum_multiraft::Group;
 use kvorum_placement::PlacementAction;
 use kvorum_platform::task::run_blocking;
 use kvorum_rows::mvcc;
+use kvorum_shard::ShardState;
 use kvorum_types::{Result, ShardDescriptor};
 
-/// Blocks while the changes are synced.
-fn update_peers(member: &Member, ReportRequest { nodes, removed }: &ReportRequest) -> Result<()> {
+const MIB: u64 = 1 << 20;
+
+/// Updates the address book. Blocks while the changes are synced.
+fn update_peers(member: &Member, request: &ReportRequest) -> Result<()> {
+    let ReportRequest { nodes, removed } = request;
     for node in member.multiraft().peers().forget(removed)? {
         tracing::info!(%node, "a node was removed from the cluster");
     }
@@ -30,104 +37,120 @@ fn update_peers(member: &Member, ReportRequest { nodes, removed }: &ReportReques
 
 /// Answers a request for a report. Also updates this node's list of the other nodes.
 pub async fn report(placement: Arc<Placement>, request: ReportRequest) -> Result<NodeReport> {
-    let Placement {
-        member,
-        changes,
-        config,
-        ..
-    } = &*placement;
-    let updated = Arc::clone(member);
+    let member = Arc::clone(&placement.member);
     run_blocking("storing the other nodes", move || {
-        update_peers(&updated, &request)
+        update_peers(&member, &request)
     })
     .await?;
-    let table_bytes = member.multiraft().store_bytes();
-    // The log counts in whole MiB, so that a few entries don't decide which node receives a replica.
-    let store_bytes = table_bytes + (member.multiraft().log_bytes() >> 20 << 20);
-    // The data can grow by the space that writes may use, but at most to the configured limit.
-    let usable = member
-        .disk
-        .own()
-        .usage
-        .map(|usage| usage.spare_bytes().saturating_sub(usage.limit_bytes()));
-    let by_disk = usable.map(|usable| usable.saturating_add(store_bytes).max(1));
-    let capacity_bytes = by_disk.into_iter().chain(config.max_disk_bytes).min();
-    let mut sizes = BTreeMap::new();
-    let led = member.multiraft().groups().into_iter().filter_map(|group| {
-        let state = group.state();
-        let size_bytes = mvcc::approximate_bytes(&**group.engine(), state.stored_range());
-        sizes.insert((group.id(), state.descriptor.epoch), size_bytes);
-        group
-            .leadership()
-            .token()
-            .is_some()
-            .then_some((group, state, size_bytes))
-    });
-    let led = led.map(|(group, state, size_bytes)| {
-        let members = group.members();
-        let descriptor = ShardDescriptor {
-            range: state.stored_range().clone(),
-            ..state.descriptor.clone()
+    Ok(placement.node_report())
+}
+
+impl Placement {
+    fn node_report(&self) -> NodeReport {
+        let multiraft = self.member.multiraft();
+        // The log counts in whole MiB, so that a few entries don't decide which node receives a replica.
+        let table_bytes = multiraft.store_bytes();
+        let store_bytes = table_bytes + multiraft.log_bytes() / MIB * MIB;
+
+        let mut sizes = BTreeMap::new();
+        let mut led = Vec::new();
+        for group in multiraft.groups() {
+            let state = group.state();
+            let size_bytes = mvcc::approximate_bytes(&**group.engine(), state.stored_range());
+            sizes.insert((group.id(), state.descriptor.epoch), size_bytes);
+            if group.leadership().token().is_some() {
+                led.push(self.shard_report(&group, &state, size_bytes, table_bytes));
+            }
+        }
+
+        // These lists include the replicas that have no data yet.
+        let all = multiraft.all_groups();
+        let shards_where = |is_listed: fn(&Group) -> bool| {
+            all.iter()
+                .filter(|group| is_listed(group))
+                .map(|group| group.id())
+                .collect()
         };
+        NodeReport {
+            store_bytes,
+            capacity_bytes: self.capacity_bytes(store_bytes),
+            max_version: multiraft.version().supported().max,
+            replicas: shards_where(|_| true),
+            diverged: shards_where(|group| group.replica().has_diverged()),
+            crowded: shards_where(Group::is_crowded),
+            serving: multiraft.serving_shards(),
+            is_damaged: multiraft.damage().is_some(),
+            sizes,
+            led,
+        }
+    }
+
+    /// Returns the size to which the data can grow: by the space that writes may use, but at most to the configured limit.
+    fn capacity_bytes(&self, store_bytes: u64) -> Option<u64> {
+        let Some(usage) = self.member.disk.own().usage else {
+            return self.config.max_disk_bytes;
+        };
+        let usable_bytes = usage.spare_bytes().saturating_sub(usage.limit_bytes());
+        let by_disk = usable_bytes.saturating_add(store_bytes).max(1);
+        Some(by_disk.min(self.config.max_disk_bytes.unwrap_or(u64::MAX)))
+    }
+
+    /// Describes a shard that this node leads. `size_bytes` is its size, and `table_bytes` that of the whole store.
+    fn shard_report(
+        &self,
+        group: &Group,
+        state: &ShardState,
+        size_bytes: u64,
+        table_bytes: u64,
+    ) -> ShardReport {
+        let shard = group.id();
+        let members = group.members();
+        let running = self.changes.running(shard);
+        let replica = self.member.replicas().of(shard);
+        let load = replica.map(|replica| self.changes.load(&replica));
         // An idle node receives no timestamps.
-        let now_ms = member.timestamps.newest_seen().unix_ms().max(now_unix_ms());
-        let replica = member.replicas().of(group.id());
-        let load = replica
-            .map(|replica| changes.load(&replica))
-            .unwrap_or_default();
+        let now_ms = self
+            .member
+            .timestamps
+            .newest_seen()
+            .unix_ms()
+            .max(now_unix_ms());
+
+        // Measuring the history takes time, and matters only if it is large.
+        let written_bytes = state
+            .changes
+            .size_bytes
+            .min(self.config.changelog.size_bytes);
+        let stored_bytes = if written_bytes < MIB {
+            table_bytes
+        } else {
+            state
+                .spans()
+                .history_bytes(&**group.engine(), state.safe_point)
+        };
+
         ShardReport {
-            old_bytes: match state.changes.size_bytes.min(config.changelog.size_bytes) {
-                // Measuring takes time, and matters only for a large history.
-                written_bytes if written_bytes < 1 << 20 => written_bytes.min(table_bytes),
-                written_bytes => state
-                    .spans()
-                    .history_bytes(&**group.engine(), state.safe_point)
-                    .min(written_bytes),
+            descriptor: ShardDescriptor {
+                range: state.stored_range().clone(),
+                ..state.descriptor.clone()
             },
-            can_split: changes.can_split(group.id(), size_bytes),
-            descriptor,
             term: group.status().term,
             voters: members.voters,
             learners: members.learners,
             is_joint: members.is_joint,
-            is_changing: changes.running(group.id()).is_some() || state.frozen.is_some(),
-            is_start_fixed: state.is_start_fixed,
-            end_age_ms: now_ms.saturating_sub(state.end_since.unix_ms()),
-            load,
+            is_changing: running.is_some() || state.frozen.is_some(),
             is_splitting: matches!(
-                changes.running(group.id()),
+                running,
                 Some(PlacementAction::Split | PlacementAction::SplitData { .. })
             ),
-            failed: changes.failed(group.id()),
+            failed: self.changes.failed(shard),
+            last_error: self.changes.last_error(shard),
+            old_bytes: written_bytes.min(stored_bytes),
+            can_split: self.changes.can_split(shard, size_bytes),
+            is_start_fixed: state.is_start_fixed,
+            end_age_ms: now_ms.saturating_sub(state.end_since.unix_ms()),
+            load: load.unwrap_or_default(),
             copies: group.copies(),
-            last_error: changes.last_error(group.id()),
         }
-    });
-    let led = led.collect();
-    let max_version = member.multiraft().version().supported().max;
-    let all = member.multiraft().all_groups();
-    let replicas = all.iter().map(|group| group.id()).collect();
-    let diverged = all
-        .iter()
-        .filter(|group| group.replica().has_diverged())
-        .map(|group| group.id())
-        .collect();
-    let serving = member.multiraft().serving_shards();
-    let is_damaged = member.multiraft().damage().is_some();
-    Ok(NodeReport {
-        store_bytes,
-        capacity_bytes,
-        max_version,
-        replicas,
-        diverged,
-        crowded: all
-            .iter()
-            .filter(|group| group.is_crowded())
-            .map(|group| group.id())
-            .collect(),
-        serving,
-        is_damaged,
-        sizes,
-        led,
-    })
+    }
 }

@@ -1,4 +1,7 @@
 //! Requests of operators about the placement of replicas. The leader of the system shard answers them.
+//!
+//! Each change is checked against a new [`ClusterReport`]. Its reply lists the next *steps*: the commands that were sent, or
+//! that the driver will send. A *dry run* returns these steps, and changes nothing.
 
 use std::sync::Arc;
 
@@ -11,7 +14,7 @@ use super::driver::{DriverRound, PlacementDriver};
 use super::record::{PlacementEvent, PlacementRecord};
 use super::replies::{report_to_proto, step_to_proto};
 use kvorum_placement::{
-    OperatorState, PlacementAction, PlacementNode, PlacementPolicy, PlacementShard,
+    ClusterView, OperatorState, PlacementAction, PlacementNode, PlacementPolicy, PlacementShard,
     check_decommission, check_space, plan, plan_rebalance,
 };
 use kvorum_protocol::v1::change_placement_request::What;
@@ -32,12 +35,8 @@ impl PlacementDriver {
         let round = self.begin_round(TIMEOUT)?;
         let record = round.read_record().await?;
         let cluster_report = round.collect_report(&record).await?;
-        let next = plan(&cluster_report.view, &record.policy)
-            .iter()
-            .map(step_to_proto)
-            .collect();
         Ok(Protobuf(v1::GetPlacementReply {
-            next,
+            next: planned_steps(&cluster_report.view, &record.policy),
             ..report_to_proto(&cluster_report, &record)
         }))
     }
@@ -51,21 +50,22 @@ impl PlacementDriver {
             .begin_round(TIMEOUT)?
             .last_report(Duration::MAX)
             .await?;
-        let reply = || {
-            (
-                last.unix_ms,
-                Protobuf(report_to_proto(&last.cluster_report, &last.record)),
-            )
-        };
-        Ok((last.unix_ms != known_unix_ms).then(reply))
+        if last.unix_ms == known_unix_ms {
+            return Ok(None);
+        }
+        let reply = report_to_proto(&last.cluster_report, &last.record);
+        Ok(Some((last.unix_ms, Protobuf(reply))))
     }
 
+    /// Checks and makes a change, and returns the next steps.
     pub async fn answer_change(
         self: Arc<Self>,
         Protobuf(request): Protobuf<v1::ChangePlacementRequest>,
     ) -> Result<Protobuf<v1::ChangePlacementReply>> {
         let round = self.begin_round(TIMEOUT)?;
         let record = round.read_record().await?;
+
+        // A rebalance plans moves itself, so it must not overlap with a regular round.
         let _planning = match request.what {
             Some(What::Rebalance(_)) => Some(self.planning.lock().await),
             _ => None,
@@ -76,6 +76,7 @@ impl PlacementDriver {
             round.raise_version(&record, &mut cluster_report).await;
             self.changed.notify_one();
         }
+
         let send = |command| send_and_record(&round, &cluster_report, command, request.dry_run);
         let next = match request.what {
             None => {
@@ -103,47 +104,51 @@ impl PlacementDriver {
             Some(What::Settings(settings)) => {
                 let policy = change_policy(record.policy, &settings)?;
                 if !request.dry_run {
-                    let update = |old: PlacementRecord, _| {
-                        Ok(PlacementRecord {
-                            policy: change_policy(old.policy, &settings)?,
-                            ..old
-                        })
-                    };
-                    round.change_record(&update).await?;
+                    store_settings(&round, &settings).await?;
                 }
-                plan(&cluster_report.view, &policy)
-                    .iter()
-                    .map(step_to_proto)
-                    .collect()
+                planned_steps(&cluster_report.view, &policy)
             }
             Some(What::NodeState(wanted)) => {
-                let (node, state) = check_node_state(&cluster_report, &record, &wanted)?;
+                let state = check_node_state(&cluster_report, &record, &wanted)?;
                 if !request.dry_run {
-                    let update = |mut record: PlacementRecord, _| {
-                        // Check again, because another operator may have changed the state of a node in the
-                        // meantime.
-                        check_node_state(&cluster_report.with_states(&record), &record, &wanted)?;
-                        record.set_state(node, state);
-                        Ok(record)
-                    };
-                    round.change_record(&update).await?;
+                    store_node_state(&round, &cluster_report, &wanted).await?;
                 }
-                if let Some(known) = cluster_report
-                    .view
-                    .nodes
-                    .iter_mut()
-                    .find(|known| known.id == node)
-                {
-                    known.state = state;
+                for node in &mut cluster_report.view.nodes {
+                    if node.id == NodeId(wanted.node) {
+                        node.state = state;
+                    }
                 }
-                plan(&cluster_report.view, &record.policy)
-                    .iter()
-                    .map(step_to_proto)
-                    .collect()
+                planned_steps(&cluster_report.view, &record.policy)
             }
         };
         Ok(Protobuf(v1::ChangePlacementReply { next }))
     }
+}
+
+fn planned_steps(view: &ClusterView, policy: &PlacementPolicy) -> Vec<v1::PlacementStep> {
+    plan(view, policy).iter().map(step_to_proto).collect()
+}
+
+async fn store_settings(round: &DriverRound<'_>, settings: &v1::PlacementSettings) -> Result<()> {
+    let update = |mut record: PlacementRecord, _| {
+        record.policy = change_policy(record.policy, settings)?;
+        Ok(record)
+    };
+    round.change_record(&update).await.map(drop)
+}
+
+async fn store_node_state(
+    round: &DriverRound<'_>,
+    cluster_report: &ClusterReport,
+    wanted: &v1::SetNodeState,
+) -> Result<()> {
+    let update = |mut record: PlacementRecord, _| {
+        // Check again, because another operator may have changed the state of a node in the meantime.
+        let state = check_node_state(&cluster_report.with_states(&record), &record, wanted)?;
+        record.set_state(NodeId(wanted.node), state);
+        Ok(record)
+    };
+    round.change_record(&update).await.map(drop)
 }
 
 /// Sends an operator's command to the leader of the shard, and records it as an event. If `dry_run` is true,
@@ -230,9 +235,8 @@ fn check_split(cluster_report: &ClusterReport, wanted: v1::SplitShard) -> Result
             shard.id
         ));
     }
-    if let Some(at) = split_at
-        .as_ref()
-        .filter(|at| !range.contains(at) || **at == range.start)
+    if let Some(at) = &split_at
+        && (!range.contains(at) || *at == range.start)
     {
         return refuse(format!(
             "shard {} can't be split at {}: choose a key inside the shard's range that is not its first key; \
@@ -269,6 +273,8 @@ fn check_merge(cluster_report: &ClusterReport, id: u64) -> Result<PlacementComma
         cluster_report.leader(shard.id)?;
         check_unchanging(shard)?;
     }
+
+    // A merge copies no rows, so both shards must be on the same nodes.
     let only_in = |a: &PlacementShard, b: &PlacementShard| -> Option<NodeId> {
         a.voters
             .iter()
@@ -295,6 +301,7 @@ fn check_merge(cluster_report: &ClusterReport, id: u64) -> Result<PlacementComma
             right.voters.iter().join(", ")
         ));
     }
+
     let is_down = |node: &&NodeId| {
         cluster_report
             .node(**node)
@@ -369,12 +376,12 @@ fn check_move(
     })
 }
 
-/// Checks a request to change the state of a node.
+/// Checks a request to change the state of a node, and returns the new state.
 fn check_node_state(
     cluster_report: &ClusterReport,
     record: &PlacementRecord,
     wanted: &v1::SetNodeState,
-) -> Result<(NodeId, OperatorState)> {
+) -> Result<OperatorState> {
     let node = NodeId(wanted.node);
     let state = match v1::NodeState::try_from(wanted.state) {
         Ok(v1::NodeState::Active) => OperatorState::Active,
@@ -413,7 +420,9 @@ fn check_node_state(
              `kvorum cluster decommission {node}`"
         )));
     }
-    if let Some(down_ms) = known.down_ms.filter(|_| state == OperatorState::Draining) {
+    if state == OperatorState::Draining
+        && let Some(down_ms) = known.down_ms
+    {
         let down_s = down_ms.div_ceil(1000);
         return refuse(format!(
             "node {node} has not replied for {down_s} s, so it can't hand over shards"
@@ -422,7 +431,7 @@ fn check_node_state(
     if state == OperatorState::Decommissioning {
         check_decommission(&cluster_report.view, &record.policy, node)?;
     }
-    Ok((node, state))
+    Ok(state)
 }
 
 fn find_node(cluster_report: &ClusterReport, id: NodeId) -> Result<&PlacementNode> {

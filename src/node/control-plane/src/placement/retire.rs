@@ -1,4 +1,7 @@
 //! Marks a node with damaged data as lost at its own request, so that it can be rebuilt.
+//!
+//! The node *retires*: it gives up its data, and joins again as an empty node. So the placement driver first checks that no shard
+//! needs this data.
 
 use std::sync::Arc;
 
@@ -34,22 +37,17 @@ impl PlacementDriver {
     }
 }
 
+/// Checks that the node is damaged, and that it can give up its data now.
 fn check(
     cluster_report: &ClusterReport,
     record: &PlacementRecord,
     node: &NodeRecord,
 ) -> Result<()> {
     let id = node.id;
-    let is_intact = |node: NodeId| {
-        cluster_report
-            .reports
-            .get(&node)
-            .is_some_and(|report| !report.is_damaged)
-    };
     let is_same = |known: &NodeRecord| {
-        (known.id, known.store, &known.grpc_addr) == (id, node.store, &node.grpc_addr)
+        known.id == id && known.store == node.store && known.grpc_addr == node.grpc_addr
     };
-    if is_intact(id) || !cluster_report.nodes.iter().any(is_same) {
+    if is_intact(cluster_report, id) || !cluster_report.nodes.iter().any(is_same) {
         return Err(Error::denied(format!(
             "the cluster has no damaged node {id} at {}. Start the node with an empty data directory",
             node.grpc_addr
@@ -60,24 +58,36 @@ fn check(
             "changes of replicas are paused. Run `kvorum cluster settings --max-moves 2`",
         ));
     }
-    let mut shards = cluster_report
-        .view
-        .shards
-        .iter()
-        .filter(|shard| shard.voters.contains(&id));
-    let obstacle = cluster_report.stop_obstacle(id).or_else(|| {
-        let shard = shards.find(|shard| !shard.leader.is_some_and(is_intact))?;
-        Some(format!("shard {} has no leader with intact data", shard.id))
-    });
-    // A quarantined node has nothing to lose.
-    let serves = cluster_report
-        .reports
-        .get(&id)
-        .is_some_and(|report| !report.serving.is_empty());
-    let obstacle = obstacle.or_else(|| {
-        kvorum_placement::rebuild_obstacle(&cluster_report.view, id).filter(|_| serves)
-    });
-    obstacle.map_or(Ok(()), |obstacle| {
-        Err(Error::new(ErrorKind::Conflict, obstacle))
-    })
+    match obstacle(cluster_report, id) {
+        Some(obstacle) => Err(Error::new(ErrorKind::Conflict, obstacle)),
+        None => Ok(()),
+    }
+}
+
+/// Returns why the cluster still needs the data of a node.
+fn obstacle(cluster_report: &ClusterReport, node: NodeId) -> Option<String> {
+    if let Some(obstacle) = cluster_report.stop_obstacle(node) {
+        return Some(obstacle);
+    }
+    for shard in &cluster_report.view.shards {
+        let has_intact_leader = shard
+            .leader
+            .is_some_and(|leader| is_intact(cluster_report, leader));
+        if shard.voters.contains(&node) && !has_intact_leader {
+            return Some(format!("shard {} has no leader with intact data", shard.id));
+        }
+    }
+
+    // A node that still serves must be able to get its replicas back. A quarantined node has nothing to lose.
+    let report = cluster_report.reports.get(&node)?;
+    if report.serving.is_empty() {
+        return None;
+    }
+    kvorum_placement::rebuild_obstacle(&cluster_report.view, node)
+}
+
+/// Whether a node has replied, and has no damaged data.
+fn is_intact(cluster_report: &ClusterReport, node: NodeId) -> bool {
+    let report = cluster_report.reports.get(&node);
+    report.is_some_and(|report| !report.is_damaged)
 }

@@ -60,23 +60,20 @@ pub async fn split(
     at: Bytes,
     by_operator: bool,
 ) -> Result<ShardId> {
-    let id = ShardId(
-        ID_OFFSET
-            + member
-                .increment(keyspace::SPLIT_COUNTER, "the counter for shard IDs")
-                .await?,
-    );
+    let counter = member
+        .increment(keyspace::SPLIT_COUNTER, "the counter for shard IDs")
+        .await?;
+    let id = ShardId(ID_OFFSET + counter);
     reached("shard_id_allocated");
+
     let request = member.new_request_id().await?;
     let operation = Operation::Split {
         at,
         child: id,
         by_operator,
     };
-    let new = match replica
-        .execute(request, &operation, Instant::now() + SPLIT_TIMEOUT)
-        .await?
-    {
+    let deadline = Instant::now() + SPLIT_TIMEOUT;
+    let new = match replica.execute(request, &operation, deadline).await? {
         Outcome::Split { child } => child,
         Outcome::Refused(refusal) => return Err(convert::refusal_to_error(&refusal)),
         other => {
@@ -86,19 +83,16 @@ pub async fn split(
         }
     };
     reached("shard_split");
+
     // Add the new shard to the catalogue, unless its leader has already done so. If this fails, that leader does it
     // within a second.
-    let key = keyspace::shard_record(&new.range.start);
-    let value = Some(codec::encode(&new).into());
-    if let Err(error) = member
-        .write_system(Operation::CompareAndSwap {
-            key,
-            expect: Expect::Absent,
-            value,
-            expiry: Expiry::Never,
-        })
-        .await
-    {
+    let insert = Operation::CompareAndSwap {
+        key: keyspace::shard_record(&new.range.start),
+        expect: Expect::Absent,
+        value: Some(codec::encode(&new).into()),
+        expiry: Expiry::Never,
+    };
+    if let Err(error) = member.write_system(insert).await {
         tracing::debug!(shard = %id, %error, "can't add a new shard to the catalogue yet");
     }
     Ok(id)

@@ -45,35 +45,7 @@ pub async fn raise(
     let Some(version) = common.filter(|common| *common > cluster_report.view.version) else {
         return;
     };
-    let raised = async {
-        let store =
-            |node| calls::STORE_VERSION.send(member.multiraft(), node, &version, STORE_TIMEOUT);
-        try_join_all(cluster_report.nodes.iter().map(|node| store(node.id))).await?;
-        let system = records.reads.replica.group();
-        system.ensure_leader().await?;
-        let is_known = |id| {
-            record.removed.contains(&id) || cluster_report.nodes.iter().any(|node| node.id == id)
-        };
-        if let Some(new) = cluster_map::registry(system)?
-            .iter()
-            .find(|node| !is_known(node.id))
-        {
-            return Err(Error::unavailable(format!(
-                "node {} has just joined",
-                new.id
-            )));
-        }
-        let raise = |old: Option<ClusterVersion>, _| Ok(old.max(Some(version)));
-        records
-            .change(
-                &keyspace::CLUSTER_VERSION.into(),
-                "the cluster version",
-                raise,
-            )
-            .await
-            .map(drop)
-    };
-    match raised.await {
+    match store_everywhere(member, records, record, cluster_report, version).await {
         Ok(()) => {
             tracing::info!(%version, "raised the cluster version");
             cluster_report.view.version = version;
@@ -82,6 +54,41 @@ pub async fn raise(
             tracing::info!(%version, %error, "can't raise the cluster version yet; retrying")
         }
     }
+}
+
+/// Stores a version on all nodes, and then in the system keyspace.
+async fn store_everywhere(
+    member: &Member,
+    records: &SystemRecords<'_>,
+    record: &PlacementRecord,
+    cluster_report: &ClusterReport,
+    version: ClusterVersion,
+) -> Result<()> {
+    let store = |node| calls::STORE_VERSION.send(member.multiraft(), node, &version, STORE_TIMEOUT);
+    try_join_all(cluster_report.nodes.iter().map(|node| store(node.id))).await?;
+
+    // A node that has joined since the cluster report may not support the version.
+    let system = records.reads.replica.group();
+    system.ensure_leader().await?;
+    for node in cluster_map::registry(system)? {
+        let is_reported = cluster_report
+            .nodes
+            .iter()
+            .any(|reported| reported.id == node.id);
+        if !is_reported && !record.removed.contains(&node.id) {
+            return Err(Error::unavailable(format!(
+                "node {} has just joined",
+                node.id
+            )));
+        }
+    }
+
+    let key = keyspace::CLUSTER_VERSION.into();
+    let raise = |old: Option<ClusterVersion>, _| Ok(old.max(Some(version)));
+    records
+        .change(&key, "the cluster version", raise)
+        .await
+        .map(drop)
 }
 
 /// Answers [`calls::STORE_VERSION`].

@@ -1,4 +1,8 @@
-//! Reads and changes the record with the protected timestamps. [`kvorum_changelog::protection`] has the rules.
+//! Reads and changes the *protections*: timestamps whose history is kept for long work, such as a backup.
+//! [`kvorum_changelog::protection`] has the rules.
+//!
+//! All protections are one record in the system shard, whose leader runs this code. Their owners use [`handle`], and the
+//! garbage collection of each node uses [`CALL`].
 
 use std::sync::Arc;
 
@@ -28,7 +32,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 pub enum ProtectionsCall {
     /// Doesn't wake the system shard, but the result may be outdated.
     ReadApplied,
+    /// Returns all changes that were complete before the call.
     ReadLatest,
+    /// Revokes the protections at or before this timestamp.
     RevokeThrough(Timestamp),
 }
 
@@ -50,14 +56,9 @@ pub async fn answer(rows: Arc<InternalRows>, call: ProtectionsCall) -> Result<Pr
 
 /// Returns the protections as this replica of the system shard has applied them.
 pub async fn read_applied(system: &Replica) -> Result<ProtectedTimestamps> {
-    match local_rows(
-        system,
-        KeyRange::single(keyspace::PROTECTED_TIMESTAMPS.into()),
-        1,
-    )
-    .await?
-    .pop()
-    {
+    let key = KeyRange::single(keyspace::PROTECTED_TIMESTAMPS.into());
+    let mut rows = local_rows(system, key, 1).await?;
+    match rows.pop() {
         Some((_, value)) => codec::decode(&value, RECORD),
         None => Ok(ProtectedTimestamps::default()),
     }
@@ -88,6 +89,8 @@ pub async fn handle(
             request.action
         ))
     })?;
+
+    // A request without an action lists all protections. The reply to a release shows what has existed before.
     let edit = |all: &mut ProtectedTimestamps, now| apply(all, &request, now);
     let mut all = match action {
         Action::Unspecified => read_latest(rows, deadline).await?,
@@ -96,6 +99,7 @@ pub async fn handle(
     };
     let now = rows.now().await?;
     all.remove_expired(now);
+
     let mut reply = v1::BackupReply::default();
     for (owner, protection) in all.by_owner() {
         if action == Action::Unspecified || *owner == request.owner {
@@ -110,17 +114,15 @@ pub async fn handle(
     Ok(reply)
 }
 
+/// Carries out the action of a request, and records its gap if it has one.
 fn apply(
     all: &mut ProtectedTimestamps,
     request: &v1::ProtectionRequest,
     now: Timestamp,
 ) -> Result<()> {
     let ts = Timestamp(request.ts).min(now);
-    let expires = Timestamp::from_ms(
-        now.ms()
-            .saturating_add(request.ttl_ms)
-            .min(Timestamp::MAX.ms()),
-    );
+    let expires_ms = now.ms().saturating_add(request.ttl_ms);
+    let expires = Timestamp::from_ms(expires_ms.min(Timestamp::MAX.ms()));
     match request.action() {
         Action::Unspecified => {}
         Action::Protect => all.protect(&request.owner, ts, expires, now)?,
@@ -153,6 +155,7 @@ struct ProtectionsChange {
     new: ProtectedTimestamps,
 }
 
+/// Edits the stored record, and removes its expired protections.
 async fn change(
     rows: &InternalRows,
     deadline: Instant,
@@ -162,6 +165,8 @@ async fn change(
     let records = rows.records(&system, deadline);
     records.check_leads()?;
     let member = rows.router.member()?;
+
+    // Concurrent changes of one record would conflict, so they wait for each other.
     let _changing = timeout_at(deadline, member.protections.changing.lock())
         .await
         .map_err(|_| {
@@ -169,15 +174,16 @@ async fn change(
                 "other requests kept changing {RECORD}. Nothing was done: retry"
             ))
         })?;
+
     let replace = |old: Option<ProtectedTimestamps>, now| {
         let mut all = old.unwrap_or_default();
         all.remove_expired(now);
         edit(&mut all, now)?;
-        Ok(if all.by_owner().is_empty() {
-            None
-        } else {
-            Some(all)
-        })
+        // Without protections, the record is deleted.
+        if all.by_owner().is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(all))
     };
     let (old, new) = records
         .change(&keyspace::PROTECTED_TIMESTAMPS.into(), RECORD, replace)
