@@ -81,26 +81,37 @@ pub(super) fn size_split(
 ) -> Option<PlacementDecision> {
     let bytes = shard.bytes;
     let max_bytes = cluster.policy.max_shard_bytes;
-    let (percent, reason) = if bytes > max_bytes {
-        (50, PlacementReason::ShardSize { bytes, max_bytes })
-    } else {
-        let share_bytes = cluster
-            .sizes
-            .exceeded_share(shard)
-            .filter(|_| cluster.knows_sizes)?;
-        // Both parts get a whole number of shares.
-        let shares = (bytes + share_bytes / 2) / share_bytes;
-        (
-            shares / 2 * 100 / shares,
-            PlacementReason::ShardShare { bytes, share_bytes },
-        )
-    };
-    let action = PlacementAction::SplitData { percent };
-    shard.can_split.then_some(PlacementDecision {
+    if !shard.can_split {
+        return None;
+    }
+    if bytes > max_bytes {
+        return Some(data_split(
+            shard,
+            50,
+            PlacementReason::ShardSize { bytes, max_bytes },
+        ));
+    }
+    if !cluster.knows_sizes {
+        return None;
+    }
+
+    // Both parts get a whole number of shares.
+    let share_bytes = cluster.sizes.exceeded_share(shard)?;
+    let shares = (bytes + share_bytes / 2) / share_bytes;
+    let percent = shares / 2 * 100 / shares;
+    Some(data_split(
+        shard,
+        percent,
+        PlacementReason::ShardShare { bytes, share_bytes },
+    ))
+}
+
+fn data_split(shard: &PlacementShard, percent: u64, reason: PlacementReason) -> PlacementDecision {
+    PlacementDecision {
         shard: shard.id,
-        action,
+        action: PlacementAction::SplitData { percent },
         reason,
-    })
+    }
 }
 
 /// Splits off a slice that the next plan can move. Must be called only if no whole shard can move.
@@ -113,45 +124,73 @@ pub(super) fn slice(
         return None;
     }
     let min_bytes = cluster.sizes.min_slice_bytes();
-    let shards = || {
-        shards
-            .iter()
-            .copied()
-            .filter(|shard| shard.can_split && shard.bytes > min_bytes)
+    let large = shards
+        .iter()
+        .filter(|shard| shard.can_split && shard.bytes > min_bytes);
+    if let Some(necessary) = large
+        .clone()
+        .find_map(|shard| necessary_slice(cluster, shard))
+    {
+        return Some(necessary);
+    }
+
+    let slices = large.filter_map(|shard| balancing_slice(cluster, view, shard));
+    let best =
+        slices.max_by_key(|slice| (slice.gap_bytes, slice.has_neighbour, slice.shard_bytes))?;
+    Some(best.split)
+}
+
+/// Splits off the smallest slice if a replica has to move, but no disk has space for all of it.
+fn necessary_slice(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<PlacementDecision> {
+    let min_bytes = cluster.sizes.min_slice_bytes();
+    let possible_change =
+        |shard: &PlacementShard| RULES.iter().find_map(|rule| rule(cluster, shard));
+    if shard.bytes < 2 * min_bytes || possible_change(shard).is_some() {
+        return None;
+    }
+    let percent = (min_bytes * 100).div_ceil(shard.bytes);
+    let change = possible_change(&shard.part(percent))?;
+    Some(data_split(shard, percent, change.reason))
+}
+
+/// A slice whose move would even out two nodes.
+struct BalancingSlice {
+    split: PlacementDecision,
+    /// The difference between the weights of the two nodes.
+    gap_bytes: u64,
+    /// Whether the slice can be merged with a neighbour after its move.
+    has_neighbour: bool,
+    shard_bytes: u64,
+}
+
+fn balancing_slice(
+    cluster: &ClusterLoad<'_>,
+    view: &ClusterView,
+    shard: &PlacementShard,
+) -> Option<BalancingSlice> {
+    let min_bytes = cluster.sizes.min_slice_bytes();
+    let smallest = shard.part(min_bytes * 100 / shard.bytes);
+    let gap_bytes = replicas::even_out(cluster, &smallest)?.gap_bytes;
+    if gap_bytes < 2 * min_bytes {
+        return None;
+    }
+
+    // Aim below half of the gap, because the leader may enlarge the slice to keep related keys together.
+    let percent = (gap_bytes * 40 / shard.bytes).clamp(1, 66);
+    let change = replicas::even_out(cluster, &shard.part(percent))?.change;
+
+    // Cut the slice from the side on which it can be merged.
+    let [matches_left, matches_right] = matching_neighbours(view, shard, &change);
+    let split_percent = if matches_right {
+        100 - percent
+    } else {
+        percent
     };
-    let split = |shard: &PlacementShard, percent, reason| PlacementDecision {
-        shard: shard.id,
-        action: PlacementAction::SplitData { percent },
-        reason,
-    };
-    // A replica may have to move although no disk has space for all of it.
-    let necessary = shards()
-        .filter(|shard| shard.bytes >= 2 * min_bytes)
-        .find_map(|shard| {
-            let percent = (min_bytes * 100).div_ceil(shard.bytes);
-            let change =
-                |shard: &PlacementShard| RULES.iter().find_map(|rule| rule(cluster, shard));
-            let change = change(&shard.part(percent)).filter(|_| change(shard).is_none())?;
-            Some(split(shard, percent, change.reason))
-        });
-    let balancing = shards().filter_map(|shard| {
-        let (gap_bytes, _) =
-            replicas::even_out(cluster, &shard.part(min_bytes * 100 / shard.bytes))?;
-        // Aim below half of the gap, because the leader may enlarge the slice to keep related keys together.
-        let percent = (gap_bytes * 40 / shard.bytes).clamp(1, 66);
-        let (_, change) = replicas::even_out(cluster, &shard.part(percent))?;
-        let [left, right] = matching_neighbours(view, shard, &change);
-        let decision = split(
-            shard,
-            if right { 100 - percent } else { percent },
-            change.reason,
-        );
-        (gap_bytes >= 2 * min_bytes).then_some(((gap_bytes, left || right, shard.bytes), decision))
-    });
-    necessary.or_else(|| {
-        balancing
-            .max_by_key(|(rank, _)| *rank)
-            .map(|(_, decision)| decision)
+    Some(BalancingSlice {
+        split: data_split(shard, split_percent, change.reason),
+        gap_bytes,
+        has_neighbour: matches_left || matches_right,
+        shard_bytes: shard.bytes,
     })
 }
 

@@ -80,6 +80,7 @@ pub fn rebuild_obstacle(
     view: &super::view::ClusterView,
     node: kvorum_types::NodeId,
 ) -> Option<String> {
+    // Place the replicas one by one: on the emptied node if they fit, and otherwise on another one.
     let mut emptied = PlacementNode {
         store_bytes: 0,
         ..view.nodes.iter().find(|it| it.id == node)?.clone()
@@ -101,18 +102,16 @@ pub fn rebuild_obstacle(
         let fits = |other: &&mut PlacementNode| {
             !shard.voters.contains(&other.id) && space_obstacle(other, shard).is_none()
         };
-        match (
-            space_obstacle(&emptied, shard),
-            others.iter_mut().find(fits),
-        ) {
-            (None, _) => emptied.store_bytes += shard.replica_bytes(),
-            (Some(_), Some(other)) => other.store_bytes += shard.replica_bytes(),
-            (Some(obstacle), None) => {
-                return Some(format!(
-                    "even without its old data, {obstacle}. Enlarge its disk, or add a node"
-                ));
-            }
-        }
+        let Some(obstacle) = space_obstacle(&emptied, shard) else {
+            emptied.store_bytes += shard.replica_bytes();
+            continue;
+        };
+        let Some(other) = others.iter_mut().find(fits) else {
+            return Some(format!(
+                "even without its old data, {obstacle}. Enlarge its disk, or add a node"
+            ));
+        };
+        other.store_bytes += shard.replica_bytes();
     }
     None
 }

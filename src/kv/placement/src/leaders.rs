@@ -110,7 +110,9 @@ pub(super) fn balance_load<'a>(
     let mut loads: BTreeMap<NodeId, u64> = cluster.available().map(|id| (id, 0)).collect();
     for shard in all.iter().filter(|shard| !shard.is_stalled) {
         // After a transfer, the load of the shard is unknown for some seconds. Wait until it is measured.
-        *loads.get_mut(&shard.leader?)? += shard.requests_per_s?;
+        let requests_per_s = shard.requests_per_s?;
+        let leader = shard.leader?;
+        *loads.get_mut(&leader)? += requests_per_s;
     }
     let (&from, &from_per_s) = loads.iter().max_by_key(|(_, load)| **load)?;
     let rate = |shard: &PlacementShard| shard.requests_per_s.unwrap_or(0);
@@ -178,7 +180,9 @@ fn shortest_chain<'a>(
         for end in ends {
             for (to, shard) in transfers.get(&end).into_iter().flatten() {
                 if !chains.contains_key(to) {
-                    chains.insert(*to, [&chains[&end][..], &[(*shard, *to)]].concat());
+                    let mut longer = chains[&end].clone();
+                    longer.push((*shard, *to));
+                    chains.insert(*to, longer);
                     next.push(*to);
                 }
             }

@@ -33,11 +33,15 @@ pub fn plan(view: &ClusterView, policy: &PlacementPolicy) -> Vec<PlacementDecisi
     planner.relieve_leaders();
     planner.split_shards(view);
     let is_active = policy.max_moves > 0;
-    let merge = boundaries::next_merge(&planner.cluster, view, &planner.stable_shards())
-        .filter(|_| is_active && planner.cluster.knows_sizes);
-    if let Some(merge) = merge
-        .as_ref()
-        .filter(|merge| merge.is_urgent && planner.is_idle(view))
+    let mut merge = None;
+    if is_active && planner.cluster.knows_sizes {
+        merge = boundaries::next_merge(&planner.cluster, view, &planner.stable_shards());
+    }
+
+    // An urgent merge precedes balancing. Any other merge waits until there is nothing else to do.
+    if let Some(merge) = &merge
+        && merge.is_urgent
+        && planner.is_idle(view)
     {
         planner.merge(merge);
         return planner.decisions;
@@ -52,7 +56,9 @@ pub fn plan(view: &ClusterView, policy: &PlacementPolicy) -> Vec<PlacementDecisi
         planner.balance_load(view);
         planner.share_load(view);
     }
-    if let Some(merge) = merge.filter(|_| planner.is_idle(view)) {
+    if let Some(merge) = merge
+        && planner.is_idle(view)
+    {
         planner.merge(&merge);
     }
     planner.decisions
@@ -134,6 +140,7 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Continues or preempts the unfinished moves, and then applies the [`RULES`] to the other shards.
     fn change_replicas(&mut self) {
         let (interrupted, others): (Vec<&PlacementShard>, Vec<_>) = self
             .shards
@@ -191,7 +198,9 @@ impl<'a> Planner<'a> {
                 .saturating_sub(running),
         };
         splits.truncate(allowed);
-        self.cluster.knows_sizes &= splits.is_empty();
+        if !splits.is_empty() {
+            self.cluster.knows_sizes = false;
+        }
         self.decisions.extend(splits);
     }
 
@@ -250,37 +259,52 @@ impl<'a> Planner<'a> {
         if self.changes > 0 || !self.moving.is_empty() || !self.cluster.knows_sizes {
             return;
         }
-        while self.changes < self.max_changes {
-            let cluster = &self.cluster;
-            let least = cluster
-                .available()
-                .map(|id| cluster.weight(id))
-                .min()
-                .unwrap_or(0);
-            let shards = self.shards.iter().filter(|shard| {
-                let mut gaps = shard
-                    .voters
-                    .iter()
-                    .map(|id| cluster.weight(*id).saturating_sub(least));
-                gaps.any(|gap_bytes| cluster.sizes.is_worth_moving(shard, gap_bytes))
-            });
-            let moves = shards.filter_map(|shard| Some((*shard, even_out(&self.cluster, shard)?)));
-            let moves = moves.filter(|(shard, (_, change))| self.is_possible(shard, change));
-            let best = moves.min_by_key(|(shard, (gap_bytes, change))| {
-                let gap_after = gap_bytes.abs_diff(2 * cluster.sizes.weight(shard));
-                (
-                    Reverse(*gap_bytes),
-                    change.remove == shard.leader,
-                    gap_after,
-                    shard.bytes,
-                    shard.id,
-                )
-            });
-            let Some((shard, (_, change))) = best else {
-                return;
-            };
+        while self.changes < self.max_changes
+            && let Some((shard, change)) = self.best_balancing_move()
+        {
             self.change(shard, &change);
         }
+    }
+
+    /// Returns the move for the largest gap between two nodes. Prefers one that needs no transfer of the leadership, then
+    /// one that leaves the smallest gap, and then the smallest shard.
+    fn best_balancing_move(&self) -> Option<(&'a PlacementShard, ReplicaChange)> {
+        let cluster = &self.cluster;
+        let least_weight = cluster
+            .available()
+            .map(|id| cluster.weight(id))
+            .min()
+            .unwrap_or(0);
+
+        let mut moves = Vec::new();
+        for &shard in &self.shards {
+            // This check is much cheaper than the search for a target.
+            let may_leave = |id: &NodeId| {
+                let gap_bytes = cluster.weight(*id).saturating_sub(least_weight);
+                cluster.sizes.is_worth_moving(shard, gap_bytes)
+            };
+            if shard.voters.iter().any(may_leave)
+                && let Some(balancing) = even_out(cluster, shard)
+                && self.is_possible(shard, &balancing.change)
+            {
+                moves.push((shard, balancing));
+            }
+        }
+
+        let (shard, best) = moves.into_iter().min_by_key(|(shard, balancing)| {
+            let moves_leader = balancing.change.remove == shard.leader;
+            let gap_after = balancing
+                .gap_bytes
+                .abs_diff(2 * cluster.sizes.weight(shard));
+            (
+                Reverse(balancing.gap_bytes),
+                moves_leader,
+                gap_after,
+                shard.bytes,
+                shard.id,
+            )
+        })?;
+        Some((shard, best.change))
     }
 
     /// Transfers leaderships away from nodes that are not active, and from replicas with wrong data.

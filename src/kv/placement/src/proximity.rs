@@ -89,8 +89,14 @@ impl OracleProximity {
     /// Returns whether balancing may move the leadership of a shard to the node `to`. The oracle itself stays, because
     /// all other leaders would have to follow it.
     pub(super) fn allows(&self, shard: &PlacementShard, to: NodeId) -> bool {
-        let stays_near =
-            || self.keeps_leaders && shard.leader.is_some_and(|leader| self.is_near(leader));
-        !self.has_far_nodes || (shard.id != ShardId::SYSTEM && (self.is_near(to) || !stays_near()))
+        if !self.has_far_nodes {
+            return true;
+        }
+        if shard.id == ShardId::SYSTEM {
+            return false;
+        }
+        let must_stay_near =
+            self.keeps_leaders && shard.leader.is_some_and(|leader| self.is_near(leader));
+        self.is_near(to) || !must_stay_near
     }
 }

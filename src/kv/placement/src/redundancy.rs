@@ -93,13 +93,12 @@ impl Redundancy {
         let thin = led
             .clone()
             .filter(|shard| wanted >= 3 && shard.voters.len() < 3 + shard.diverged.len());
-        let awaited = thin.filter_map(|shard| {
-            shard
-                .diverged
-                .first()
-                .copied()
-                .or(candidates(view, shard).map(|it| it.id).max())
+        // That is the node with a diverged replica, or else the newest node that could receive one.
+        let awaited = thin.filter_map(|shard| match shard.diverged.first() {
+            Some(diverged) => Some(*diverged),
+            None => candidates(view, shard).map(|candidate| candidate.id).max(),
         });
+
         Self {
             tolerated_failures: view.shards.iter().map(tolerated).min().unwrap_or(0),
             stop_obstacle: stop_obstacle(view, node, &serves),
@@ -111,6 +110,7 @@ impl Redundancy {
     }
 }
 
+/// Returns the nodes that could receive a replica of the shard, regardless of their disks.
 fn candidates<'p>(
     view: &'p ClusterView,
     shard: &PlacementShard,
@@ -120,6 +120,7 @@ fn candidates<'p>(
         .filter(|node| node.accepts_replicas() && !shard.voters.contains(&node.id))
 }
 
+/// Returns what prevents or delays the repair of a shard, and what to do about it.
 fn obstacle(
     view: &ClusterView,
     policy: &PlacementPolicy,

@@ -18,6 +18,13 @@ pub(super) struct ReplicaChange {
     pub(super) reason: PlacementReason,
 }
 
+/// A move from a node with much data to one with little.
+pub(super) struct BalancingMove {
+    pub(super) change: ReplicaChange,
+    /// The difference between the weights of the two nodes.
+    pub(super) gap_bytes: u64,
+}
+
 type ReplicaRule = fn(&ClusterLoad<'_>, &PlacementShard) -> Option<ReplicaChange>;
 
 /// The rules, most urgent first. The planner applies each of them to all shards. [`even_out`] is not
@@ -68,8 +75,8 @@ fn complete_interrupted(
         });
     }
     let learner = *shard.learners.first()?;
-    let next =
-        next_repair(cluster, shard).or_else(|| even_out(cluster, shard).map(|(_, change)| change));
+    let next = next_repair(cluster, shard)
+        .or_else(|| even_out(cluster, shard).map(|balancing| balancing.change));
     let promotion =
         next.filter(|change| change.add.is_some_and(|add| shard.learners.contains(&add)));
     let reason = PlacementReason::UnneededLearner { node: learner };
@@ -203,9 +210,10 @@ fn add_missing(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<Repl
         cluster.wanted_replicas(),
         cluster.usable_nodes(shard).count(),
     );
-    let add = cluster
-        .best_candidate(shard, None)
-        .filter(|_| actual < wanted)?;
+    if actual >= wanted {
+        return None;
+    }
+    let add = cluster.best_candidate(shard, None)?;
     let reason = PlacementReason::ReplicaCount { actual, wanted };
     Some(ReplicaChange {
         add: Some(add),
@@ -305,12 +313,9 @@ fn keeps_zones(
         || cluster.voter_in_same_zone(from, shard, None).is_some()
 }
 
-/// Moves a replica to a node with much less data. Also returns the difference between the weights of the nodes.
+/// Moves a replica to a node with much less data.
 /// A small shard moves only to a node that has at least two replicas fewer.
-pub(super) fn even_out(
-    cluster: &ClusterLoad<'_>,
-    shard: &PlacementShard,
-) -> Option<(u64, ReplicaChange)> {
+pub(super) fn even_out(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<BalancingMove> {
     let moves = movable_voters(cluster, shard).filter_map(|from| {
         let to = balancing_target(cluster, shard, from)?;
         let from_bytes = cluster.weight(from);
@@ -342,16 +347,19 @@ pub(super) fn even_out(
         } else {
             return None;
         };
-        Some((
-            gap_bytes,
-            ReplicaChange {
-                add: Some(to),
-                remove: Some(from),
-                reason,
-            },
-        ))
+        let change = ReplicaChange {
+            add: Some(to),
+            remove: Some(from),
+            reason,
+        };
+        Some(BalancingMove { change, gap_bytes })
     });
-    moves.min_by_key(|(gap_bytes, change)| (Reverse(*gap_bytes), change.remove == shard.leader))
+    moves.min_by_key(|balancing| {
+        (
+            Reverse(balancing.gap_bytes),
+            balancing.change.remove == shard.leader,
+        )
+    })
 }
 
 /// Moves a replica of a loaded shard to a node without any, if the leader also leads another one of `loaded`.
@@ -362,9 +370,13 @@ pub(super) fn share_load(
     loaded: &[&PlacementShard],
 ) -> Option<ReplicaChange> {
     let leader = shard.leader?;
-    loaded
+    let leads_another = loaded
         .iter()
-        .find(|other| other.id != shard.id && other.leader == shard.leader)?;
+        .any(|other| other.id != shard.id && other.leader == shard.leader);
+    if !leads_another {
+        return None;
+    }
+
     let is_idle = |id: &NodeId| cluster.loaded_replicas(*id) == 0 && cluster.accepts(*id, shard);
     let targets: Vec<NodeId> = cluster.available().filter(is_idle).collect();
     // A new leader would have to measure the load again, so the leader's replica stays.
