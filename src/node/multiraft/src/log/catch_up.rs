@@ -75,14 +75,36 @@ struct MemberPosition {
     /// The index that this replica had applied at `sampled_at`.
     sampled_index: u64,
     sampled_at: Instant,
+    /// Whether the member was up to date when it was last observed.
+    was_up_to_date: bool,
     /// `None` if the member is up to date, or is better served with a copy.
     backlog: Option<Backlog>,
 }
 
 impl MemberPosition {
+    fn new(purged_index: u64, applied_index: u64) -> Self {
+        Self {
+            has_through: purged_index,
+            sampled_index: applied_index,
+            sampled_at: Instant::now(),
+            was_up_to_date: false,
+            backlog: None,
+        }
+    }
+
+    /// Notes that the member is down or behind. The log may have been purged since it was last up to date. It has those
+    /// entries too, because a purge keeps the newest ones.
+    fn record_behind(&mut self, purged_index: u64) {
+        if self.was_up_to_date {
+            self.has_through = self.has_through.max(purged_index);
+        }
+        self.was_up_to_date = false;
+    }
+
     /// Notes that the member says it is up to date. It then lags by less than `max_lag`, so it has the entries that this
     /// replica had applied that long ago.
     fn record_up_to_date(&mut self, purged_index: u64, applied_index: u64, max_lag: Duration) {
+        self.was_up_to_date = true;
         self.has_through = self.has_through.max(purged_index);
         if self.sampled_at.elapsed() >= max_lag {
             self.has_through = self.has_through.max(self.sampled_index);
@@ -156,12 +178,9 @@ impl CatchUpLogs {
             .nodes()
             .filter(|(node, _)| **node != group.node())
         {
-            let member = members.entry(*node).or_insert_with(|| MemberPosition {
-                has_through: purged_index,
-                sampled_index: applied_index,
-                sampled_at: Instant::now(),
-                backlog: None,
-            });
+            let member = members
+                .entry(*node)
+                .or_insert_with(|| MemberPosition::new(purged_index, applied_index));
             member.backlog = None;
             let heartbeat = heartbeats.get(node);
             let is_running = heartbeat.is_some() && group.env.transport.is_connected(*node);
@@ -175,9 +194,12 @@ impl CatchUpLogs {
                 .and_then(|nodes| *nodes.get(node)?);
             if let Some(matched) = matched {
                 member.has_through = matched.index;
+                member.was_up_to_date = false;
             } else if is_running && is_up_to_date {
                 member.record_up_to_date(purged_index, applied_index, max_lag);
                 continue;
+            } else {
+                member.record_behind(purged_index);
             }
 
             // A member with a full disk refuses its backlog. Later deletions can reach it only in a copy.
@@ -213,6 +235,18 @@ fn is_cheaper_than_copy(group: &Group, backlog_bytes: u64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_member_that_fails_just_after_a_purge_is_still_within_the_log() {
+        let mut member = MemberPosition::new(0, 100);
+        member.record_up_to_date(0, 20_000, Duration::from_secs(6));
+        member.record_behind(10_000);
+        assert_eq!(member.has_through, 10_000);
+
+        // It doesn't have what is purged during its absence.
+        member.record_behind(30_000);
+        assert_eq!(member.has_through, 10_000);
+    }
 
     #[test]
     fn the_largest_backlogs_are_given_up_first_and_those_of_one_group_count_once() {
