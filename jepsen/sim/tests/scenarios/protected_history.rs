@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvorum_backup_tool::{
-    BackupKind, BackupLocation, BackupOptions, BackupSource, ReportProgress, ScheduleOptions,
+    BackupKind, BackupLocation, BackupOptions, BackupSource, Manifest, ReportProgress,
+    ScheduleOptions,
 };
 use kvorum_client::sink::{SinkBatch, SinkInfo, Target, TargetState};
 use kvorum_client::{Client, HaltedRow, IndexKind, IndexSpec, RowErrorPolicy};
@@ -172,6 +173,80 @@ fn every_moment_since_the_first_backup_can_be_restored() {
                 .expect("restored");
             assert!(rows(&client).await == expected, "{at}");
         }
+    });
+}
+
+/// Returns the complete backups, oldest first, and checks that they leave no gap.
+async fn complete_backups(location: &BackupLocation) -> Vec<Manifest> {
+    let entries = kvorum_backup_tool::list(location).await.expect("listed");
+    assert_eq!(kvorum_backup_tool::gaps(&entries), []);
+    entries
+        .iter()
+        .filter_map(|entry| entry.manifest().ok().cloned())
+        .collect()
+}
+
+#[test]
+fn an_interrupted_full_backup_begins_a_new_chain() {
+    run(|| async {
+        let cluster = start(1).await;
+        let client = cluster.client().await;
+        let location = BackupLocation::in_memory();
+        write(&client).await;
+        run_schedule(&client, &location, NO_PROGRESS).await;
+        pass(&client, SCHEDULE.full_every).await;
+
+        // Kill the round as soon as it has begun its second full backup.
+        let mut round = Box::pin(run_schedule(&client, &location, NO_PROGRESS));
+        while kvorum_backup_tool::list(&location)
+            .await
+            .expect("listed")
+            .len()
+            < 3
+        {
+            assert!(futures::poll!(&mut round).is_pending());
+            sleep(Duration::from_millis(1)).await;
+        }
+        drop(round);
+        assert_eq!(complete_backups(&location).await.len(), 2);
+
+        pass(&client, HOUR).await;
+        run_schedule(&client, &location, NO_PROGRESS).await;
+        let [_, _, full, incremental] = &complete_backups(&location).await[..] else {
+            panic!("expected four backups");
+        };
+        assert_eq!(full.kind(), BackupKind::Full);
+        assert_eq!(incremental.previous, Some(full.id()));
+    });
+}
+
+#[test]
+fn a_full_backup_of_another_command_during_a_round_leaves_no_gap() {
+    run(|| async {
+        let cluster = start(1).await;
+        let client = cluster.client().await;
+        let location = BackupLocation::in_memory();
+        run_schedule(&client, &location, NO_PROGRESS).await;
+        write(&client).await;
+
+        // The round has listed the backups, and waits for its first call to the cluster.
+        let mut round = Box::pin(run_schedule(&client, &location, NO_PROGRESS));
+        assert!(futures::poll!(&mut round).is_pending());
+        let by_hand = BackupOptions::new(BackupKind::Full);
+        kvorum_backup_tool::create(
+            BackupSource::Cluster(&client),
+            &location,
+            by_hand,
+            NO_PROGRESS,
+        )
+        .await
+        .expect("created");
+        round.await;
+
+        pass(&client, HOUR).await;
+        run_schedule(&client, &location, NO_PROGRESS).await;
+        complete_backups(&location).await;
+        assert!(reported_gaps(&cluster).is_empty());
     });
 }
 

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use crate::catalogue::{self, BackupEntry};
+use crate::catalogue::{self, BackupEntry, BackupState, RestoreGap};
 use crate::create::{BackupOptions, CreatedBackup, check_location, create_protected};
 use crate::location::BackupLocation;
 use crate::progress::ReportProgress;
@@ -51,6 +51,7 @@ pub async fn create_scheduled(
         location,
         options,
         progress,
+        initial_gaps: catalogue::gaps(&entries),
         created: Vec::new(),
     };
     round.run(&entries).await?;
@@ -62,6 +63,8 @@ struct ScheduleRound<'a> {
     location: &'a BackupLocation,
     options: ScheduleOptions,
     progress: ReportProgress<'a>,
+    /// The gaps that existed when the round began.
+    initial_gaps: Vec<RestoreGap>,
     created: Vec<CreatedBackup>,
 }
 
@@ -77,23 +80,29 @@ impl ScheduleRound<'_> {
         else {
             return self.create_full(None).await;
         };
-        let protected = self.renew(complete().next().unwrap_or(last_full)).await?;
+        let last = complete().next().unwrap_or(last_full);
+        let protected = self.renew(last).await?;
         // An earlier round may have been interrupted just before this step.
         BackupSource::Cluster(self.client)
             .release(last_full)
             .await?;
 
         // The full backup of another command leaves a gap, whose changes are still protected.
-        for gap in catalogue::gaps(entries)
-            .into_iter()
-            .filter(|gap| gap.after >= protected)
-        {
-            match self.create_incremental(gap.before, true).await {
-                Err(error) if matches!(error.kind, ErrorKind::TooOld | ErrorKind::Conflict) => {
-                    tracing::warn!(%error, "the time before a full backup is not covered");
-                }
-                closed => closed?,
+        for gap in self.initial_gaps.clone() {
+            if gap.after >= protected {
+                let closed = self.create_incremental(gap.before, true).await;
+                tolerate_lost_history(closed, "the time before a full backup is not covered")?;
             }
+        }
+
+        // If the next incremental backup came first, no backup would ever depend on the interrupted full one.
+        let has_interrupted_full = entries.iter().any(|entry| {
+            let is_incomplete = matches!(entry.state, BackupState::Incomplete(Some(_)));
+            entry.kind == BackupKind::Full && entry.ts == last.ts && is_incomplete
+        });
+        if has_interrupted_full {
+            let finished = self.create_full(Some(last.ts)).await;
+            tolerate_lost_history(finished, "an interrupted full backup can't be continued")?;
         }
 
         // Backups have the cluster's time, which may differ from this machine's.
@@ -108,12 +117,22 @@ impl ScheduleRound<'_> {
             }
             created => created?,
         }
-        if Duration::from_millis(now.ms().saturating_sub(last_full.ts.ms()))
-            >= self.options.full_every
-        {
+
+        // A full backup that was completed after a later incremental one has begun no new chain, so it doesn't count.
+        let chain_age_ms = now
+            .ms()
+            .saturating_sub(self.start_of_chain(now).await?.ms());
+        if Duration::from_millis(chain_age_ms) >= self.options.full_every {
             self.create_full(Some(now)).await?;
         }
         Ok(())
+    }
+
+    /// Returns the timestamp of the full backup on which a restore to `at` depends.
+    async fn start_of_chain(&self, at: Timestamp) -> Result<Timestamp> {
+        let entries = catalogue::list(self.location).await?;
+        let chain = catalogue::chain_for(&entries, Some(at))?;
+        Ok(chain.first().map_or(Timestamp::ZERO, |full| full.ts))
     }
 
     async fn create_full(&mut self, at: Option<Timestamp>) -> Result<()> {
@@ -149,21 +168,35 @@ impl ScheduleRound<'_> {
         let ts = created.manifest.ts;
         let protected = self.renew(&created.manifest).await?;
         if protected < ts {
-            let gaps = catalogue::gaps(&catalogue::list(self.location).await?);
-            let passed = gaps
-                .iter()
-                .rfind(|gap| protected < gap.before && gap.before <= ts);
-            let passed = passed.map(|gap| v1::BackupGap {
-                after_ts: gap.after.0,
-                before_ts: gap.before.0,
-            });
-            self.protection(&created.manifest)
-                .advance(ts, passed)
+            self.advance_protection(&created.manifest, protected)
                 .await?;
         }
         source.release(&created.manifest).await?;
         self.created.push(created);
         Ok(ts)
+    }
+
+    /// Moves the protection from `protected` to a complete backup, and tells the cluster about a gap between them.
+    async fn advance_protection(&self, backup: &Manifest, protected: Timestamp) -> Result<()> {
+        let mut gaps = catalogue::gaps(&catalogue::list(self.location).await?);
+        gaps.retain(|gap| protected < gap.before && gap.before <= backup.ts);
+
+        // Another command has completed a full backup during this round. The next round closes the gap before it.
+        let is_new =
+            |gap: &RestoreGap| !self.initial_gaps.iter().any(|old| old.before == gap.before);
+        if gaps
+            .iter()
+            .any(|gap| gap.after >= protected && gap.before < backup.ts && is_new(gap))
+        {
+            return Ok(());
+        }
+
+        let passed = gaps.last().map(|gap| v1::BackupGap {
+            after_ts: gap.after.0,
+            before_ts: gap.before.0,
+        });
+        self.protection(backup).advance(backup.ts, passed).await?;
+        Ok(())
     }
 
     /// Renews the schedule's protection, or creates it at the timestamp of `last`. Returns its timestamp.
@@ -181,5 +214,16 @@ impl ScheduleRound<'_> {
             .connection()
             .protection(owner)
             .with_ttl(self.options.protect_for)
+    }
+}
+
+/// Turns the error of a backup whose data or files are gone into a warning, so that the round continues.
+fn tolerate_lost_history(result: Result<()>, warning: &str) -> Result<()> {
+    match result {
+        Err(error) if matches!(error.kind, ErrorKind::TooOld | ErrorKind::Conflict) => {
+            tracing::warn!(%error, "{warning}");
+            Ok(())
+        }
+        other => other,
     }
 }
