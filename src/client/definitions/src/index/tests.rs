@@ -155,3 +155,13 @@ fn a_version_that_fell_behind_is_rebuilt() {
     index.mark_dropped();
     assert_eq!(index.restart(3, "truncated"), Ok(false));
 }
+
+/// A new version of Unicode can give a case to more characters. Stored `nocase` keys with them would no longer be found.
+#[test]
+fn the_case_folding_of_stored_keys_is_unchanged() {
+    let lock = std::fs::read_to_string("../../../Cargo.lock").unwrap();
+    assert!(
+        lock.contains("name = \"unicase\"\nversion = \"2.10."),
+        "unicase was updated: if its tables have changed, indexes with nocase must be rebuilt automatically"
+    );
+}
