@@ -26,7 +26,8 @@ use kvorum_types::{NodeId, ShardId};
 
 /// The backlogs take at most this part of the space that would be free without them. Their files can be twice as large.
 const DISK_DIVISOR: u64 = 8;
-/// One entry is allowed for this much of `Timing::log_caches_bytes`. It takes about twice as much in the index of the log.
+/// The backlogs may have one entry for this many bytes of `Timing::log_caches_bytes`. The index of the log is in memory, and
+/// needs about twice as many bytes for each entry.
 const CACHE_BYTES_PER_ENTRY: u64 = 64;
 /// A replica that counts as up to date lags by less than this multiple of `Timing::health_limit`.
 const LAG_FACTOR: u32 = 3;
@@ -51,11 +52,12 @@ impl BacklogBudget {
         backlogs.sort_by_key(|(_, backlog)| backlog.size_bytes);
         let mut admitted: BTreeMap<ShardId, Backlog> = BTreeMap::new();
         for (shard, backlog) in backlogs {
-            let smaller = admitted.get(&shard);
-            let added_entries = backlog
-                .entries
-                .saturating_sub(smaller.map_or(0, |smaller| smaller.entries));
-            let added_bytes = backlog.size_bytes - smaller.map_or(0, |smaller| smaller.size_bytes);
+            let mut added_entries = backlog.entries;
+            let mut added_bytes = backlog.size_bytes;
+            if let Some(smaller) = admitted.get(&shard) {
+                added_entries = added_entries.saturating_sub(smaller.entries);
+                added_bytes -= smaller.size_bytes;
+            }
             if added_entries <= self.entries && added_bytes <= self.size_bytes {
                 self.entries -= added_entries;
                 self.size_bytes -= added_bytes;
@@ -68,16 +70,41 @@ impl BacklogBudget {
 
 /// An estimate of how much of the log another member has.
 struct MemberPosition {
+    /// The member has the entries up to this index.
     has_through: u64,
     /// The index that this replica had applied at `sampled_at`.
     sampled_index: u64,
     sampled_at: Instant,
+    /// Whether the member was up to date when it was last observed.
+    was_up_to_date: bool,
     /// `None` if the member is up to date, or is better served with a copy.
     backlog: Option<Backlog>,
 }
 
 impl MemberPosition {
+    fn new(purged_index: u64, applied_index: u64) -> Self {
+        Self {
+            has_through: purged_index,
+            sampled_index: applied_index,
+            sampled_at: Instant::now(),
+            was_up_to_date: false,
+            backlog: None,
+        }
+    }
+
+    /// Notes that the member is down or behind. The log may have been purged since it was last up to date. It has those
+    /// entries too, because a purge keeps the newest ones.
+    fn record_behind(&mut self, purged_index: u64) {
+        if self.was_up_to_date {
+            self.has_through = self.has_through.max(purged_index);
+        }
+        self.was_up_to_date = false;
+    }
+
+    /// Notes that the member says it is up to date. It then lags by less than `max_lag`, so it has the entries that this
+    /// replica had applied that long ago.
     fn record_up_to_date(&mut self, purged_index: u64, applied_index: u64, max_lag: Duration) {
+        self.was_up_to_date = true;
         self.has_through = self.has_through.max(purged_index);
         if self.sampled_at.elapsed() >= max_lag {
             self.has_through = self.has_through.max(self.sampled_index);
@@ -87,9 +114,11 @@ impl MemberPosition {
     }
 }
 
+/// The backlogs of all groups of a node.
 #[derive(Default)]
 pub(super) struct CatchUpLogs {
     groups: BTreeMap<ShardId, BTreeMap<NodeId, MemberPosition>>,
+    /// The total size of the backlogs that are being kept.
     kept_bytes: u64,
 }
 
@@ -103,13 +132,13 @@ impl CatchUpLogs {
         for group in groups {
             self.observe(group, &heartbeats);
         }
+
+        // The backlogs of all groups compete for one budget.
         let mut backlogs = Vec::new();
         for (shard, members) in &self.groups {
-            backlogs.extend(
-                members
-                    .values()
-                    .filter_map(|member| Some((*shard, member.backlog?))),
-            );
+            for backlog in members.values().filter_map(|member| member.backlog) {
+                backlogs.push((*shard, backlog));
+            }
         }
         let admitted = self.budget(env).admit(backlogs);
         for group in groups {
@@ -131,6 +160,7 @@ impl CatchUpLogs {
         }
     }
 
+    /// Updates the position and the backlog of each other member of a group.
     fn observe(&mut self, group: &Group, heartbeats: &RecentHeartbeats) {
         let core = group.core();
         let metrics = core.metrics();
@@ -139,6 +169,8 @@ impl CatchUpLogs {
             .log
             .bounds()
             .map_or(applied_index, |(first, _)| first.saturating_sub(1));
+        let max_lag = group.env.timing.health_limit() * LAG_FACTOR;
+
         let membership = metrics.membership_config.membership();
         let members = self.groups.entry(group.id()).or_default();
         members.retain(|node, _| membership.get_node(node).is_some());
@@ -146,36 +178,44 @@ impl CatchUpLogs {
             .nodes()
             .filter(|(node, _)| **node != group.node())
         {
-            let member = members.entry(*node).or_insert_with(|| MemberPosition {
-                has_through: purged_index,
-                sampled_index: applied_index,
-                sampled_at: Instant::now(),
-                backlog: None,
-            });
+            let member = members
+                .entry(*node)
+                .or_insert_with(|| MemberPosition::new(purged_index, applied_index));
             member.backlog = None;
-            if let Some(matched) = metrics
+            let heartbeat = heartbeats.get(node);
+            let is_running = heartbeat.is_some() && group.env.transport.is_connected(*node);
+            let is_up_to_date =
+                heartbeat.is_some_and(|heartbeat| heartbeat.is_up_to_date(group.id()));
+
+            // Only a leader knows the exact position.
+            let matched = metrics
                 .replication
                 .as_ref()
-                .and_then(|nodes| *nodes.get(node)?)
-            {
+                .and_then(|nodes| *nodes.get(node)?);
+            if let Some(matched) = matched {
                 member.has_through = matched.index;
-            } else if group.env.transport.is_connected(*node)
-                && heartbeats
-                    .get(node)
-                    .is_some_and(|heartbeat| heartbeat.is_up_to_date(group.id()))
-            {
-                member.record_up_to_date(
-                    purged_index,
-                    applied_index,
-                    group.env.timing.health_limit() * LAG_FACTOR,
-                );
+                member.was_up_to_date = false;
+            } else if is_running && is_up_to_date {
+                member.record_up_to_date(purged_index, applied_index, max_lag);
+                continue;
+            } else {
+                member.record_behind(purged_index);
+            }
+
+            // A member with a full disk refuses its backlog. Later deletions can reach it only in a copy.
+            if heartbeat.is_some_and(|heartbeat| heartbeat.is_disk_full) {
                 continue;
             }
+            // A running member that lacks purged entries is receiving a copy. If this replica has to continue that copy,
+            // the later entries show which ranges have changed.
+            if is_running {
+                member.has_through = member.has_through.max(purged_index);
+            }
+
             let after = member.has_through;
             let size_bytes = core.log.bytes_after(after);
-            if (purged_index..applied_index).contains(&after)
-                && is_cheaper_than_copy(group, size_bytes)
-            {
+            let is_in_log = (purged_index..applied_index).contains(&after);
+            if is_in_log && is_cheaper_than_copy(group, size_bytes) {
                 member.backlog = Some(Backlog {
                     after,
                     entries: applied_index - after,
@@ -195,6 +235,18 @@ fn is_cheaper_than_copy(group: &Group, backlog_bytes: u64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_member_that_fails_just_after_a_purge_is_still_within_the_log() {
+        let mut member = MemberPosition::new(0, 100);
+        member.record_up_to_date(0, 20_000, Duration::from_secs(6));
+        member.record_behind(10_000);
+        assert_eq!(member.has_through, 10_000);
+
+        // It doesn't have what is purged during its absence.
+        member.record_behind(30_000);
+        assert_eq!(member.has_through, 10_000);
+    }
 
     #[test]
     fn the_largest_backlogs_are_given_up_first_and_those_of_one_group_count_once() {
