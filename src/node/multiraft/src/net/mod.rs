@@ -21,7 +21,7 @@ pub(super) mod peers;
 mod received_ranges;
 pub(super) mod send_times;
 pub(super) mod snapshot_copies;
-mod snapshot_protocol;
+pub(super) mod snapshot_protocol;
 mod snapshot_reader;
 pub(crate) mod snapshot_server;
 pub(super) mod snapshot_transfer;

@@ -10,10 +10,11 @@ use openraft::network::{NetStreamAppend, RPCOption};
 use openraft::raft::{AppendEntriesRequest, AppendError};
 
 use super::*;
+use crate::log::store::LogStore;
 use crate::net::active_followers::ActiveFollowers;
 use crate::net::network::{NetworkFactory, PeerNetwork};
 use crate::net::send_times::LogPositions;
-use crate::net::snapshot_transfer::SnapshotRequest;
+use crate::net::snapshot_protocol::SnapshotRequest;
 use kvorum_protocol::internal::v1::node_client::NodeClient;
 use kvorum_protocol::internal::v1::{Frame, Frames, Hello, SnapshotChunk, SnapshotHead};
 use kvorum_types::{Error, ErrorKind, Result as KvResult};
@@ -192,10 +193,13 @@ async fn sender_to(multiraft: &MultiRaft, target: NodeId) -> PeerNetwork {
         last_index,
         followers,
     };
+    let engine = Arc::new(MemoryEngine::new());
+    let store = LogStore::open(engine, crate::tests::new_writer(), SHARD, 0).expect("opens");
     let mut factory = NetworkFactory {
         transport,
         snapshot_sender,
         group: SHARD,
+        log: store.log(),
         positions,
     };
     factory.new_client(target, &EmptyNode {}).await
