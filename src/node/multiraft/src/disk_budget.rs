@@ -318,4 +318,23 @@ mod tests {
         drop(held);
         budget.admit_chunk(10).expect("10 bytes are left");
     }
+
+    #[test]
+    fn even_the_smallest_entries_leave_some_space_on_an_exhausted_disk() {
+        let leader = crate::LeaderId {
+            term: 1,
+            node_id: kvorum_types::NodeId(1),
+        };
+        let entries = [LogEntry {
+            log_id: crate::LogId::new(leader, 1),
+            payload: EntryPayload::Blank,
+        }];
+        let budget = DiskBudget::default();
+        budget.set(Some(FLOOR_BYTES + 20 * counted_bytes(&entries[0])), 0);
+        for _ in 0..10 {
+            assert!(budget.admit_deletions(&entries));
+        }
+        assert!(!budget.admit_deletions(&entries));
+        assert_eq!(budget.left_bytes(), Some(FLOOR_BYTES));
+    }
 }

@@ -121,7 +121,8 @@ proptest! {
     fn balancing_the_load_ends(shards in proptest::collection::vec((1..=3u64, 0..20_000u64), 1..30)) {
         let mut view = cluster("1, 2, 3", &vec!["1 2 3"; shards.len()]);
         for (shard, (leader, rate)) in view.shards.iter_mut().zip(shards) {
-            (shard.leader, shard.requests_per_s) = (Some(NodeId(leader)), Some(rate));
+            shard.leader = Some(NodeId(leader));
+shard.requests_per_s = Some(rate);
         }
         let is_stable = (0..100).any(|_| {
             let decisions = plan(&view, &PlacementPolicy::default());

@@ -92,9 +92,9 @@ impl Model {
             let on_disk = self.distort(self.distort(shard.bytes, 5, id), 3, (id, self.round / 4));
             let in_memory = self.distort(8 << 20, 100, (id, self.round / 10));
             shard.bytes = on_disk.saturating_sub(in_memory);
-            shard.merge_into = left
-                .replace(id)
-                .filter(|_| shard.is_automatic && age(&self.created) > MERGE_ROUNDS);
+            let may_merge = shard.is_automatic && age(&self.created) > MERGE_ROUNDS;
+            shard.merge_into = if may_merge { left } else { None };
+            left = Some(id);
             if age(&self.elected) > MEASURE_ROUNDS {
                 shard.requests_per_s = Some(shard.busy_percent * 100);
             } else {
@@ -181,7 +181,8 @@ impl Model {
             is_automatic: true,
             ..left.clone()
         };
-        (left.bytes, left.busy_percent) = (left_bytes, left.busy_percent - busy_percent);
+        left.bytes = left_bytes;
+        left.busy_percent -= busy_percent;
         self.created.insert(id, self.round);
         self.elected
             .extend([(id, self.round), (left.id, self.round)]);
@@ -205,7 +206,8 @@ impl Model {
         let mut busy_rounds = 0;
         while self.round < last_change + 100 {
             if self.run_round() {
-                (last_change, busy_rounds) = (self.round, busy_rounds + 1);
+                last_change = self.round;
+                busy_rounds += 1;
             }
             assert!(
                 busy_rounds <= 8 * self.view.nodes.len(),

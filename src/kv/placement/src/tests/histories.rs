@@ -246,7 +246,10 @@ impl SimulatedCluster {
         }
         let is_even =
             nodes.iter().map(count).max() <= nodes.iter().map(count).min().map(|min| min + 1);
-        for node in nodes.iter().filter(|_| is_even) {
+        if !is_even {
+            return;
+        }
+        for node in &nodes {
             let leaders = shards
                 .iter()
                 .filter(|shard| shard.leader == Some(*node))
@@ -273,8 +276,11 @@ proptest! {
             cluster.apply(event);
             cluster.run_round();
         }
-        for node in cluster.view.nodes.iter_mut().filter(|_| heals) {
-            (node.state, node.down_ms) = (OperatorState::Active, None);
+        if heals {
+            for node in &mut cluster.view.nodes {
+                node.state = OperatorState::Active;
+                node.down_ms = None;
+            }
         }
         cluster.settle();
         for shard in cluster.view.shards.iter().filter(|shard| cluster.can_change(shard)) {

@@ -29,7 +29,8 @@ fn node(text: &str) -> PlacementNode {
             Some(("disk", sizes)) => {
                 let (used, capacity) = sizes.split_once('/').expect("two sizes");
                 let bytes = |mib: &str| mib.parse::<u64>().expect("a number") << 20;
-                (node.store_bytes, node.capacity_bytes) = (bytes(used), Some(bytes(capacity)));
+                node.store_bytes = bytes(used);
+                node.capacity_bytes = Some(bytes(capacity));
             }
             _ => node.state = state(word),
         }
@@ -75,7 +76,10 @@ fn shard(id: u64, text: &str) -> PlacementShard {
         if let Some((name, value)) = word.split_once('=') {
             let value: u64 = value.parse().expect("a number");
             match name {
-                "into" => (shard.merge_into, shard.is_automatic) = (Some(ShardId(value)), true),
+                "into" => {
+                    shard.merge_into = Some(ShardId(value));
+                    shard.is_automatic = true;
+                }
                 "refused" => {
                     shard.failed = Some(FailedChange {
                         add: Some(NodeId(value)),
@@ -98,7 +102,10 @@ fn shard(id: u64, text: &str) -> PlacementShard {
             ("stalled", ..) => shard.is_stalled = true,
             ("joint", ..) => shard.is_joint = true,
             ("changing", ..) => shard.is_changing = true,
-            ("splitting", ..) => (shard.is_changing, shard.is_splitting) = (true, true),
+            ("splitting", ..) => {
+                shard.is_changing = true;
+                shard.is_splitting = true;
+            }
             (_, Some(learner), _) => shard.learners.push(id(learner)),
             (_, _, Some(leader)) => {
                 shard.voters.push(id(leader));

@@ -157,13 +157,12 @@ impl SimulatedCluster {
     /// Keeps the current leaders if possible.
     fn elect_leaders(&mut self) {
         let leader = |shard: &PlacementShard| {
+            if !self.has_majority(shard) {
+                return None;
+            }
             let can_lead = |id: &NodeId| shard.voters.contains(id) && self.replies(*id);
             let new = shard.voters.iter().copied().find(can_lead);
-            shard
-                .leader
-                .filter(can_lead)
-                .or(new)
-                .filter(|_| self.has_majority(shard))
+            shard.leader.filter(can_lead).or(new)
         };
         let leaders: Vec<Option<NodeId>> = self.view.shards.iter().map(leader).collect();
         for (shard, leader) in self.view.shards.iter_mut().zip(leaders) {
