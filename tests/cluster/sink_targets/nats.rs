@@ -575,11 +575,41 @@ async fn another_cluster_sends_nothing_to_a_stream_without_a_rebuild() {
         .await
         .unwrap();
     assert_fails(nats.sink(&other), TooOld, "no checkpoint of this sink").await;
-    other.run(nats.sink(&other).rebuild()).await;
+    assert_fails(nats.sink(&other).rebuild(), Invalid, "can't be counted").await;
+    other
+        .run(nats.sink(&other).rebuild().allow_empty_source())
+        .await;
     assert_eq!(nats.events().await, ["t", "r k/b"]);
 
     // The first cluster still has a checkpoint for this stream.
     source.put(&[("k/b", "2")]).await;
     assert_fails(nats.sink(&source), TooOld, "is from the cluster").await;
     assert_eq!(nats.events().await, ["t", "r k/b"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs nats-server: run scripts/test"]
+async fn other_fields_or_streams_need_a_rebuild_even_within_the_first_batch() {
+    let source = Source::start().await;
+    let nats = Nats::start(1, "").await;
+    nats.create(Config {
+        max_message_size: 2000,
+        ..Config::default()
+    })
+    .await;
+    let large = format!(r#"{{"hash": "{}"}}"#, "x".repeat(2000));
+    source
+        .put(&[("k/a", r#"{"hash": 1}"#), ("k/b", &large)])
+        .await;
+    assert_fails(nats.sink(&source), Invalid, "k/b").await;
+
+    assert_fails(nats.sink(&source).omit("hash"), Invalid, "same --omit").await;
+    let url = format!("nats://{}", nats.addresses[0]);
+    let options = Options {
+        stream: Some("other".to_owned()),
+        ..Options::default()
+    };
+    assert_fails(source.sink("shop", &url, &options), TooOld, "has changed").await;
+    source.run(nats.sink(&source).omit("hash").rebuild()).await;
+    assert_eq!(nats.events().await, ["r k/a", "t", "r k/a", "r k/b"]);
 }

@@ -104,6 +104,12 @@ impl Receiver {
         StatusCode::from_u16(self.statuses.lock().pop_front().unwrap_or(200)).expect("a status")
     }
 
+    /// Returns the summaries of the requests since the last call.
+    fn take_events(&self) -> Vec<String> {
+        let requests = std::mem::take(&mut *self.requests.lock());
+        requests.iter().map(|(_, body)| summary(body)).collect()
+    }
+
     fn sink(&self, source: &Source, secrets: &str) -> SinkBuilder {
         source.sink(
             "shop",
@@ -118,8 +124,9 @@ async fn events_arrive_in_order_and_a_retry_has_the_same_id_and_a_new_signature(
     let source = Source::start().await;
     let receiver = Receiver::start().await;
     source.client.put("k/a", vec![0xff_u8]).await.unwrap();
+    let secrets = format!("{OTHER_SECRET} {SECRET}");
     let running = source
-        .run(receiver.sink(&source, &format!("{OTHER_SECRET} {SECRET}")))
+        .run(receiver.sink(&source, &secrets).first_run())
         .await;
     receiver.statuses.lock().extend([200, 503]);
     source
@@ -154,7 +161,7 @@ async fn only_the_refusal_of_an_event_creates_a_dead_letter() {
     let receiver = Receiver::start().await;
     let foreign = certificates();
     let sink = |secret| receiver.sink(&source, secret).dead_letters("refused/");
-    source.run(sink(SECRET)).await.stop().await;
+    source.run(sink(SECRET).first_run()).await.stop().await;
     source
         .put(&[("k/a", "1"), ("k/b", "1"), ("k/c", "1")])
         .await;
@@ -193,8 +200,9 @@ async fn another_address_needs_a_rebuild_but_another_token_does_not() {
     let sink = |suffix: &str| source.sink("shop", &format!("{}{suffix}", receiver.url), &options);
     source.put(&[("k/a", "1")]).await;
     receiver.statuses.lock().push_back(410);
-    assert_fails(sink("/mistyped"), Invalid, "410").await;
-    source.run(sink("")).await.stop().await;
+    assert_fails(sink("/mistyped").first_run(), Invalid, "410").await;
+    assert_fails(sink(""), TooOld, "has changed").await;
+    source.run(sink("").first_run()).await.stop().await;
     assert_fails(
         source.sink("shop", "https://127.0.0.1:1/events", &options),
         TooOld,
@@ -222,6 +230,7 @@ async fn no_event_of_a_replaced_process_follows_the_truncation() {
         .run(
             receiver
                 .sink(&source, SECRET)
+                .first_run()
                 .takeover_after(Duration::from_secs(5)),
         )
         .await;
@@ -264,9 +273,17 @@ async fn a_secret_url_can_be_in_a_file_or_the_environment_and_is_never_shown() {
     std::fs::write(dir.join("url"), format!("{url}\n")).unwrap();
     receiver.statuses.lock().push_back(503);
     for (line, variable, code) in [
-        ("sink run a --once --to-tls-ca ca.crt --to-file url", "", 0),
-        ("sink run b --once --to-tls-ca ca.crt", url.as_str(), 0),
-        ("sink run untrusted --once", url.as_str(), 7),
+        (
+            "sink run a --first-run --once --to-tls-ca ca.crt --to-file url",
+            "",
+            0,
+        ),
+        (
+            "sink run b --first-run --once --to-tls-ca ca.crt",
+            url.as_str(),
+            0,
+        ),
+        ("sink run untrusted --first-run --once", url.as_str(), 7),
         ("sink run missing --once", "", 2),
         ("sink run --help", url.as_str(), 0),
         ("consumer list --output json", "", 0),
@@ -309,7 +326,7 @@ async fn dead_letters_reach_their_limit_without_a_count_for_each_one() {
     }
     receiver.statuses.lock().extend([422; 200]);
     let sink = || receiver.sink(&source, SECRET).dead_letters("refused/");
-    assert_fails(sink(), Invalid, "k/50").await;
+    assert_fails(sink().first_run(), Invalid, "k/50").await;
     let scans = metric(
         &source.cluster.nodes[0],
         r#"kvorum_requests_total{kind="scan",outcome="ok"}"#,
@@ -328,7 +345,7 @@ async fn a_refused_rebuild_keeps_the_checkpoint_and_requests_name_their_source()
     let receiver = Receiver::start().await;
     source.put(&[("k/a", "1")]).await;
     source
-        .run(receiver.sink(&source, SECRET))
+        .run(receiver.sink(&source, SECRET).first_run())
         .await
         .stop()
         .await;
@@ -348,4 +365,49 @@ async fn a_refused_rebuild_keeps_the_checkpoint_and_requests_name_their_source()
         requests[0].0["kvorum-cluster"],
         source.client.connection().cluster_id()
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_fields_or_keys_need_a_rebuild_even_within_the_first_batch() {
+    let source = Source::start().await;
+    let receiver = Receiver::start().await;
+    let sink = || receiver.sink(&source, SECRET);
+    source
+        .put(&[("k/a", r#"{"hash": 1}"#), ("k/b", "{}")])
+        .await;
+    receiver.statuses.lock().extend([200, 410]);
+    assert_fails(sink().first_run(), Invalid, "k/b").await;
+    assert_eq!(receiver.take_events(), ["r k/a", "r k/b"]);
+
+    for start in [|sink| sink, SinkBuilder::first_run] {
+        assert_fails(start(sink().omit("hash")), Invalid, "same --omit").await;
+        assert_fails(start(sink().prefix("l/")), Invalid, "other keys").await;
+    }
+    source.run(sink().omit("hash").rebuild()).await;
+    assert_eq!(receiver.take_events(), ["t", "r k/a", "r k/b"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_without_a_checkpoint_sends_nothing_until_the_user_decides() {
+    let source = Source::start().await;
+    let receiver = Receiver::start().await;
+    let sink = |source| receiver.sink(source, SECRET);
+    source.put(&[("k/a", "1"), ("k/b", "1")]).await;
+    assert_fails(sink(&source), TooOld, "--first-run").await;
+    source.run(sink(&source).first_run()).await.stop().await;
+    assert_fails(sink(&source).first_run(), Invalid, "remove --first-run").await;
+    assert_eq!(receiver.take_events(), ["r k/a", "r k/b"]);
+
+    // The sink is dropped, or its source is a restored or wrong cluster.
+    source.client.consumers().delete("shop").await.unwrap();
+    source.client.delete("k/a").await.unwrap();
+    let other = Source::start_another().await;
+    other.put(&[("k/b", "2")]).await;
+    for source in [&source, &other] {
+        assert_fails(sink(source), TooOld, "no checkpoint").await;
+        assert_fails(sink(source).rebuild(), Invalid, "last copy").await;
+        let rebuild = sink(source).rebuild().allow_empty_source();
+        source.run(rebuild).await.stop().await;
+        assert_eq!(receiver.take_events(), ["t", "r k/b"]);
+    }
 }

@@ -19,7 +19,7 @@ use crate::errors::{self, SECRET_HINT};
 use crate::position::Position;
 use crate::{Options, destination, parse_url};
 
-/// Names the source. The sink can't read a webhook, so only the receiver can notice that the source has changed.
+/// Names the source. The sink can't read a webhook, so only the receiver can notice a second source.
 const CLUSTER_HEADER: &str = "kvorum-cluster";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(300);
@@ -146,6 +146,14 @@ impl Target for Webhook {
     }
 
     async fn open(&mut self, sink: &SinkInfo) -> Result<TargetState> {
+        if sink.is_new && !sink.rebuild && !sink.is_first_run {
+            return Err(errors::needs_rebuild(format!(
+                "the cluster {} has no checkpoint of this sink, and the webhook can't be asked for its rows. If it has \
+                 none, run the sink with --first-run --once. Otherwise, the source's address is wrong, the source was \
+                 restored, or the sink was dropped",
+                sink.cluster
+            )));
+        }
         destination::check(&sink.receipt, &self.receipt(), "--to")?;
         let client = Client::builder()
             .tls_backend_preconfigured(self.options.tls_config()?)

@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use kvorum_definitions::saga::TaskKind;
+use kvorum_definitions::saga::{CHILD_ID_SEPARATOR, TaskKind};
 use kvorum_protocol::v1::SagaTask;
 
 #[derive(Default)]
@@ -40,7 +40,7 @@ impl Attempt {
             Some("") => {
                 self.fencing_token < task.fencing_token && (self.step == task.step || may_be_undone)
             }
-            Some(suffix) => suffix.starts_with("/child-") && may_be_undone,
+            Some(suffix) => suffix.starts_with(CHILD_ID_SEPARATOR) && may_be_undone,
             None => false,
         }
     }

@@ -47,12 +47,20 @@ impl Position {
         }
     }
 
+    /// Returns whether this is a position in another cluster than the sink's source.
+    pub(super) fn is_foreign(&self, sink: &SinkInfo) -> bool {
+        match self {
+            Self::At(cursor) => cursor.clone().in_cluster(sink.cluster) != *cursor,
+            Self::Clearing(_) => false,
+        }
+    }
+
     /// Rejects a position of another cluster, or of other keys.
     pub(crate) fn check(&self, sink: &SinkInfo) -> Result<()> {
         let Self::At(cursor) = self else {
             return Ok(());
         };
-        if cursor.clone().in_cluster(sink.cluster) != *cursor {
+        if self.is_foreign(sink) {
             let message = format!(
                 "the checkpoint of {:?} doesn't belong to the cluster {}: the source was restored, or its address is wrong",
                 sink.name, sink.cluster
@@ -81,7 +89,8 @@ pub(crate) struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// Returns whether the target has received no row, or is about to lose all of them.
+    /// Returns whether the target has acknowledged no row, or is about to lose all of them. An untracked target may
+    /// still have received a part of the first batch.
     pub(super) fn is_blank(&self) -> bool {
         match self.position {
             Position::Clearing(_) => true,
@@ -92,7 +101,7 @@ impl Checkpoint {
     /// Rejects a checkpoint of another cluster, of other keys, or with other omitted fields.
     pub(super) fn check(&self, sink: &SinkInfo) -> Result<()> {
         self.position.check(sink)?;
-        if self.omitted != sink.omitted.fingerprint() && !self.is_blank() {
+        if self.omitted != sink.omitted.fingerprint() {
             return Err(Error::invalid(format!(
                 "the rows of {:?} were copied with other omitted fields: use the same --omit as before, or --rebuild",
                 sink.name

@@ -23,12 +23,11 @@ use super::batch::{Reader, count_rows, oversized};
 use super::checkpoint::{Checkpoint, Position};
 use super::dead_letters::DeadLetters;
 use super::handle::Progress;
+use super::last_copy;
 use super::read_ahead::ReadAhead;
 use super::registration::Registration;
 use super::{SinkBatch, SinkInfo, SinkState, Target, TargetOptions, TargetState};
-use crate::{
-    ChangeEvent, Client, Cursor, Delivery, Oversized, ScanOptions, Since, SubscribeOptions,
-};
+use crate::{ChangeEvent, Client, Cursor, Delivery, Oversized, Since, SubscribeOptions};
 use kvorum_pacing::Backoff;
 use kvorum_routing::calls::protection::HistoryProtection;
 use kvorum_routing::retry::is_transient;
@@ -153,10 +152,7 @@ impl Driver {
             .as_deref()
             .map(Registration::saved)
             .unwrap_or_default();
-        // A target without rows has nothing to lose, so a mistyped address can still be corrected.
-        let is_blank =
-            matches!(saved.as_deref().map(Checkpoint::decode), Some(Ok(saved)) if saved.is_blank());
-        self.sink.receipt = if self.sink.rebuild || is_blank {
+        self.sink.receipt = if self.may_change_destination(saved.as_deref())? {
             Bytes::new()
         } else {
             receipt
@@ -188,7 +184,12 @@ impl Driver {
             }
             Some(found) if !self.sink.rebuild => {
                 let found = found?;
-                found.check(&self.sink)?;
+                if found.is_blank() && !self.is_untracked {
+                    // The target has no rows yet, so the omitted fields may still change.
+                    found.position.check(&self.sink)?;
+                } else {
+                    found.check(&self.sink)?;
+                }
                 (found.position, found.rows)
             }
             _ if self.sink.rebuild => (Position::Clearing(self.client.timestamp().await?), 0),
@@ -210,40 +211,42 @@ impl Driver {
             position,
         };
         if self.expected == Some(checkpoint.encode()) {
-            return self.adopt(checkpoint).await;
+            self.adopt(checkpoint).await?;
+        } else {
+            if let Some(registration) = &self.registration {
+                registration.confirm().await?;
+            }
+            self.write(&[], checkpoint).await?;
         }
-        if let Some(registration) = &self.registration {
-            registration.confirm().await?;
-        }
-        Ok(self.write(&[], checkpoint).await?)
+        self.sink.is_first_run = false;
+        Ok(())
     }
 
-    /// Fails if a rebuild would lose all or most of the target's rows, which may be the last copy. A source that has lost
-    /// its data doesn't stay completely empty, because applications keep writing to it.
+    /// Returns whether an untracked target may have another address than before. This requires that it gets all rows,
+    /// and has no others. `saved` is its checkpoint.
+    fn may_change_destination(&self, saved: Option<&[u8]>) -> Result<bool> {
+        if self.sink.rebuild {
+            return Ok(true);
+        }
+        let Some(saved) = saved else {
+            return Ok(true);
+        };
+        let saved = Checkpoint::decode(saved)?;
+        if self.sink.is_first_run && !saved.is_blank() {
+            return Err(Error::invalid(format!(
+                "the sink {:?} has already sent rows, so nothing was done: remove --first-run",
+                self.sink.name
+            )));
+        }
+        Ok(self.sink.is_first_run || matches!(saved.position, Position::Clearing(_)))
+    }
+
     pub(super) async fn check_source_can_replace_target(&mut self) -> Result<()> {
         if self.allows_empty_source {
             return Ok(());
         }
-        let mut keys = 0;
-        for range in &self.sink.ranges {
-            keys += self
-                .client
-                .count(ScanOptions::within(range.clone()))
-                .await?;
-        }
-        let shortage = match self.target.count_rows(&self.sink).await? {
-            Some(rows) if keys < rows.div_ceil(2) => {
-                format!("fewer than half as many keys ({keys}) as the target has rows ({rows})")
-            }
-            None if keys == 0 => "none of the sink's keys".to_owned(),
-            _ => return Ok(()),
-        };
-        Err(Error::invalid(format!(
-            "the source cluster {} has {shortage}. A rebuild would delete the target's rows, which may be the last \
-             copy. Nothing was deleted: check the source's address and the prefixes, restore the source, or use \
-             --rebuild --allow-empty-source",
-            self.sink.cluster
-        )))
+        let target_rows = self.target.count_rows(&self.sink).await?;
+        last_copy::check(&self.client, &self.sink, target_rows).await
     }
 
     async fn start_position(&mut self) -> Result<Position> {

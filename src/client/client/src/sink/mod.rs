@@ -18,6 +18,7 @@ mod dead_letters;
 mod deleted_ranges;
 pub(crate) mod driver;
 mod handle;
+mod last_copy;
 mod omit;
 mod read_ahead;
 mod registration;
@@ -60,6 +61,7 @@ pub struct SinkBuilder {
     keys: SubscribeOptions,
     omitted: Vec<String>,
     rebuild: bool,
+    is_first_run: bool,
     allows_empty_source: bool,
     dead_letters: Option<Vec<u8>>,
     lease: Duration,
@@ -78,6 +80,7 @@ impl Client {
             keys: SubscribeOptions::all(),
             omitted: Vec::new(),
             rebuild: false,
+            is_first_run: false,
             allows_empty_source: false,
             dead_letters: None,
             lease: DEFAULT_LEASE,
@@ -116,8 +119,16 @@ impl SinkBuilder {
         self
     }
 
-    /// Lets a [`rebuild`](Self::rebuild) delete the target's rows even if the source has none of the sink's keys, or
-    /// fewer than half as many as the target.
+    /// Confirms that the target has no rows from an earlier sink or another source. A webhook needs this at its first
+    /// start, because it can't be asked. If an [untracked](TargetState::Untracked) target has already acknowledged rows of
+    /// this sink, the sink ends with `Invalid`.
+    pub fn first_run(mut self) -> Self {
+        self.is_first_run = true;
+        self
+    }
+
+    /// Lets a [`rebuild`](Self::rebuild) delete the target's rows even if the source has, or may have, fewer than half
+    /// as many keys.
     pub fn allow_empty_source(mut self) -> Self {
         self.allows_empty_source = true;
         self
@@ -155,6 +166,7 @@ impl SinkBuilder {
         }
         let sink = SinkInfo {
             rebuild: self.rebuild,
+            is_first_run: self.is_first_run,
             ..self.info()?
         };
         let address = self.target.describe();

@@ -66,61 +66,72 @@ impl OmittedFields {
         if self.0.is_empty() || !matches!(text.trim_ascii_start().first(), Some(b'{' | b'[')) {
             return Ok(value.clone());
         }
-        let unreadable =
-            |error| format!("fields can't be omitted from a value that is not valid JSON: {error}");
-        let json: &RawValue = serde_json::from_slice(value).map_err(unreadable)?;
+        let json: &RawValue = serde_json::from_slice(value).map_err(not_json)?;
         let paths: Vec<&str> = self.0.iter().map(String::as_str).collect();
-        Ok(without(json, &paths, 0)
-            .map_err(unreadable)?
-            .map_or_else(|| value.clone(), Bytes::from))
+        match without(json, &paths, 0)? {
+            Some(text) => Ok(text.into()),
+            None => Ok(value.clone()),
+        }
     }
 }
 
-/// Returns the text of `json` without the paths, or `None` if it can stay as it is.
-fn without(json: &RawValue, paths: &[&str], depth: usize) -> serde_json::Result<Option<String>> {
+fn not_json(error: serde_json::Error) -> String {
+    format!("fields can't be omitted from a value that is not valid JSON: {error}")
+}
+
+/// Returns the text of `json` without the paths. Returns `None` for a scalar, and for an object in which no path begins.
+fn without(json: &RawValue, paths: &[&str], depth: usize) -> Result<Option<String>, String> {
     if depth > MAX_DEPTH {
-        return Err(serde::de::Error::custom(format!(
-            "it has more than {MAX_DEPTH} levels"
-        )));
+        return Err(format!(
+            "fields can't be omitted from a value with more than {MAX_DEPTH} levels of lists and objects"
+        ));
     }
-    let mut parts = Vec::new();
     match json.get().as_bytes().first() {
-        Some(b'[') => {
-            for element in serde_json::from_str::<Vec<&RawValue>>(json.get())? {
-                parts.push(
-                    without(element, paths, depth + 1)?.unwrap_or_else(|| element.get().to_owned()),
-                );
-            }
-            Ok(Some(format!("[{}]", parts.join(","))))
-        }
-        Some(b'{') => {
-            let members: BTreeMap<String, &RawValue> = serde_json::from_str(json.get())?;
-            if members
-                .keys()
-                .all(|name| paths_within(name, paths).is_empty())
-            {
-                return Ok(None);
-            }
-            for (name, member) in members {
-                let rests = paths_within(&name, paths);
-                if rests.iter().any(|rest| rest.is_empty()) {
-                    continue;
-                }
-                let changed = if rests.is_empty() {
-                    None
-                } else {
-                    without(member, &rests, depth + 1)?
-                };
-                parts.push(format!(
-                    "{}:{}",
-                    serde_json::to_string(&name)?,
-                    changed.as_deref().unwrap_or(member.get())
-                ));
-            }
-            Ok(Some(format!("{{{}}}", parts.join(","))))
-        }
+        Some(b'[') => list_without(json, paths, depth).map(Some),
+        Some(b'{') => object_without(json, paths, depth),
         _ => Ok(None),
     }
+}
+
+fn list_without(list: &RawValue, paths: &[&str], depth: usize) -> Result<String, String> {
+    let elements: Vec<&RawValue> = serde_json::from_str(list.get()).map_err(not_json)?;
+    let mut texts = Vec::new();
+    for element in elements {
+        let changed = without(element, paths, depth + 1)?;
+        texts.push(changed.unwrap_or_else(|| element.get().to_owned()));
+    }
+    Ok(format!("[{}]", texts.join(",")))
+}
+
+fn object_without(
+    object: &RawValue,
+    paths: &[&str],
+    depth: usize,
+) -> Result<Option<String>, String> {
+    let members: BTreeMap<String, &RawValue> =
+        serde_json::from_str(object.get()).map_err(not_json)?;
+    let is_on_a_path = |name: &String| !paths_within(name, paths).is_empty();
+    if !members.keys().any(is_on_a_path) {
+        return Ok(None);
+    }
+
+    let mut texts = Vec::new();
+    for (name, member) in members {
+        let inner_paths = paths_within(&name, paths);
+        let is_omitted = inner_paths.contains(&"");
+        if is_omitted {
+            continue;
+        }
+        let changed = if inner_paths.is_empty() {
+            None
+        } else {
+            without(member, &inner_paths, depth + 1)?
+        };
+        let name = serde_json::Value::String(name);
+        let value = changed.as_deref().unwrap_or(member.get());
+        texts.push(format!("{name}:{value}"));
+    }
+    Ok(Some(format!("{{{}}}", texts.join(","))))
 }
 
 /// Returns the rest of each path that begins with a member's name. The name may contain dots itself.
@@ -178,7 +189,11 @@ mod tests {
     #[test]
     fn a_value_that_may_hide_a_field_is_an_error() {
         assert!(remove(r#"{"hash": "x",}"#).is_err());
-        assert!(remove(&format!("{}{}", "[".repeat(100), "]".repeat(100))).is_err());
+        for levels in [100, 1000] {
+            let nested = format!("{}{}", "[".repeat(levels), "]".repeat(levels));
+            let error = remove(&nested).expect_err("too deep");
+            assert!(error.contains("64 levels") && !error.contains("not valid"));
+        }
         assert!(remove("\u{feff}{\"hash\": 1}").is_err());
         for path in ["", "a,b", "a..b", "keys[*].secret", "$"] {
             assert!(OmittedFields::parse(&[path.to_owned()]).is_err(), "{path}");

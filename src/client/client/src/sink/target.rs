@@ -62,7 +62,8 @@ pub trait Target: Send {
     }
 
     /// Returns the number of rows that [`clear`](Self::clear) would delete, or `None` if it is unknown. With it, the driver
-    /// refuses a rebuild that would lose most rows. May be called without `open`. Must not write.
+    /// refuses a rebuild that would lose most rows. Without it, the driver refuses a rebuild unless the source stores the
+    /// sink's checkpoint. May be called without `open`. Must not write.
     async fn count_rows(&mut self, _sink: &SinkInfo) -> Result<Option<u64>> {
         Ok(None)
     }
@@ -115,6 +116,9 @@ pub struct SinkInfo {
     /// Whether the source cluster has no checkpoint of this sink. An untracked target that has already received events
     /// must then fail with `TooOld`, unless `rebuild` is set: they are from another source.
     pub is_new: bool,
+    /// Whether the user has [confirmed](super::SinkBuilder::first_run) that the target has no rows. If a target can't
+    /// find this out, a new sink needs either this or `rebuild`.
+    pub is_first_run: bool,
     pub(crate) omitted: OmittedFields,
 }
 
@@ -129,6 +133,7 @@ impl SinkInfo {
             rebuild: false,
             receipt: Bytes::new(),
             is_new: true,
+            is_first_run: false,
             omitted: OmittedFields::default(),
         })
     }

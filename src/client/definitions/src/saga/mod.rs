@@ -16,5 +16,8 @@ pub use spec::{
 pub use status::{OverlapPolicy, SagaStatus, TaskStatus};
 pub use task::{Failure, TaskKind, TaskRef, TaskToken, check_payload};
 
+/// Follows the id of the parent in the id of a child saga, as in `trip-17/child-2-66351a2b3c4d5`.
+pub const CHILD_ID_SEPARATOR: &str = "/child-";
+
 /// The minimum time from the start of a saga to its deletion, so that a retried start finds the saga.
 pub const MIN_LIFETIME_MS: u64 = 60_000;

@@ -9,17 +9,19 @@
 //! | child saga | `trip-17/child-2-66351a2b3c4d5` |
 
 use super::{TaskToken, check_id, check_name};
+use kvorum_definitions::saga::CHILD_ID_SEPARATOR;
 use kvorum_types::{Error, Result};
 
 /// Returns the id of a child saga. It contains the fencing token, because the step may be started again, and because a
 /// later saga may have the same id as the parent.
 pub fn child_id(parent: &str, token: TaskToken) -> String {
-    format!("{parent}/child-{}-{:013x}", token.task.step, token.fence)
+    let step = token.task.step;
+    format!("{parent}{CHILD_ID_SEPARATOR}{step}-{:013x}", token.fence)
 }
 
 /// Returns the id of the parent, if `id` has the form of [`child_id`].
 pub(super) fn parent_id(id: &str) -> Option<&str> {
-    let (parent, suffix) = id.rsplit_once("/child-")?;
+    let (parent, suffix) = id.rsplit_once(CHILD_ID_SEPARATOR)?;
     let (step, fence) = suffix.split_once('-')?;
     let is_step = (1..=3).contains(&step.len()) && step.bytes().all(|byte| byte.is_ascii_digit());
     let is_fence =

@@ -61,10 +61,13 @@ pub struct RunArgs {
     /// Exit when this process has copied all changes that were committed before its start.
     #[arg(long)]
     once: bool,
+    /// Confirm that a webhook has no rows yet. Its first start needs this.
+    #[arg(long, requires = "once", conflicts_with = "rebuild")]
+    first_run: bool,
     /// Take over at once, delete the target's rows, and copy them again.
     #[arg(long)]
     rebuild: bool,
-    /// Rebuild even if the source has none of the sink's keys, or fewer than half as many as the target.
+    /// Rebuild even if the source has, or may have, fewer than half as many keys as the target.
     #[arg(long, requires = "rebuild")]
     allow_empty_source: bool,
     /// Don't stop at rows that the target refuses, but list them in the source cluster, under this prefix.
@@ -144,6 +147,9 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
 
 async fn run_sink(context: &CliContext, args: &RunArgs) -> Result<Exit, CliError> {
     let (client, mut builder) = args.sink.connect(context).await?;
+    if args.first_run {
+        builder = builder.first_run();
+    }
     if args.rebuild {
         builder = builder.rebuild();
     }
