@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kvorum::client::ScanOptions;
+use kvorum::client::{Batch, IndexKind, IndexSpec, ScanOptions};
 use kvorum::{Client, ErrorKind};
 use kvorum_health::ProblemKind;
+use kvorum_protocol::v1::IndexVersionRef;
+use kvorum_protocol::v1::index_catalogue_request::What;
 use kvorum_server::check_directory;
 use kvorum_test_support::seeded;
 use kvorum_types::{Record, Timestamp};
@@ -184,20 +186,7 @@ async fn a_unique_index_refuses_duplicates_right_after_a_recovery() {
         .put("user/1", r#"{"name": "ann"}"#)
         .await
         .expect("written");
-    cluster.terminate(0).await;
-    let node = &mut cluster.nodes[0];
-    let new = format!("{}-new", data(node));
-    expect(
-        node,
-        &format!("cluster recover --data {} --into {new} --yes", data(node)),
-        0,
-        "",
-    )
-    .await;
-    node.data = new.into();
-    node.join.clear();
-
-    let client = serve(node).await;
+    let client = recover_single_node(&mut cluster).await;
     eventually("the index is rebuilt", async || {
         let error = client
             .put("user/2", r#"{"name": "ann"}"#)
@@ -210,6 +199,71 @@ async fn a_unique_index_refuses_duplicates_right_after_a_recovery() {
         .put("user/2", r#"{"name": "bob"}"#)
         .await
         .expect("written");
+}
+
+/// Stops the only node, recovers a cluster from its directory, and starts it.
+async fn recover_single_node(cluster: &mut Cluster) -> Client {
+    cluster.terminate(0).await;
+    let node = &mut cluster.nodes[0];
+    let new = format!("{}-new", data(node));
+    let recover = format!("cluster recover --data {} --into {new} --yes", data(node));
+    expect(node, &recover, 0, "").await;
+    node.data = new.into();
+    node.join.clear();
+    serve(node).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovered_unique_index_refuses_duplicates_however_its_build_is_interrupted() {
+    let mut cluster = Cluster::start(1, 2).await;
+    let create =
+        "index create names --prefix user/ --kind unique --on $.name --on-error halt --wait";
+    let client = cluster.client().await;
+    // A scan reaches the contested name only after these rows.
+    let rows = (0..3000).fold(Batch::new(), |batch, number| {
+        batch.then_put(format!("user/{number}"), format!(r#"{{"name": {number}}}"#))
+    });
+    client.batch(rows).await.expect("written");
+    let ann = r#"{"name": "ann"}"#;
+    client.put("user/ann", ann).await.expect("written");
+    expect(&cluster.nodes[0], create, 0, "").await;
+    // Each later build halts at this row, and so never becomes active.
+    client.put("user/", "text").await.expect("written");
+
+    // The second recovery finds an index without an active version.
+    for _ in 0..2 {
+        let client = recover_single_node(&mut cluster).await;
+        let index = async || {
+            let found = client.connection().require_index("names").await;
+            found.expect("the index exists")
+        };
+        // Returns whether the index has found the duplicate, instead of refusing all writes.
+        let is_scanned = async || {
+            let error = client.put("user/x", ann).await.expect_err("a duplicate");
+            error.is_duplicate()
+        };
+        while !is_scanned().await {}
+
+        let build = IndexVersionRef {
+            name: "names".to_owned(),
+            version: index().await.building.expect("a build").number,
+            ..Default::default()
+        };
+        let restarted = client.connection().change_index(What::Restart(build)).await;
+        restarted.expect("restarted");
+        while !index().await.deleting_versions.is_empty() {
+            is_scanned().await;
+        }
+        while !is_scanned().await {}
+
+        // A program with another definition must not drop the only version.
+        let other = IndexSpec::new("names", IndexKind::Value)
+            .prefix("other/")
+            .on("key");
+        let ensured = client.indexes().ensure(other).await;
+        ensured.expect_err("the build has halted");
+        assert!(is_scanned().await);
+    }
 }
 
 async fn check_history_is_gone(node: &Process, client: &Client, before: Timestamp) {

@@ -68,6 +68,32 @@ impl CatalogueEntry {
         Ok(entry)
     }
 
+    /// Returns whether applications may rely on the index: it has an active version, or is being built again.
+    pub fn is_in_use(&self) -> bool {
+        let is_replacement = |version: &SpecVersion| version.number > 1;
+        self.active.is_some() || self.building.as_ref().is_some_and(is_replacement)
+    }
+
+    /// Returns the entry for a recovered cluster, which builds the index again, or `None` if the index was dropped.
+    /// An index that [is in use](Self::is_in_use) remains so.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the definition is invalid.
+    pub fn recovered(self) -> Result<Option<Self>> {
+        let mut entry = Self {
+            id: self.created.0,
+            created: self.created,
+            last_version: u32::from(self.is_in_use()),
+            ..Self::default()
+        };
+        let Some(version) = self.active.or(self.building) else {
+            return Ok(None);
+        };
+        entry.build(version.spec, true)?;
+        Ok(Some(entry))
+    }
+
     /// Searches the versions with numbers above `after` for the definition `spec`. Returns the number of the
     /// newest match. If `spec` is `None`, searches for the definition of the active version.
     ///

@@ -388,7 +388,7 @@ impl RunningRestore<'_> {
 
     async fn create_index(&mut self, record: &[u8]) -> Result<()> {
         let index: CatalogueEntry = codec::decode(record, "an index in the backup")?;
-        let was_active = index.active.is_some();
+        let was_active = index.is_in_use();
         let Some(version) = index.active.or(index.building).filter(|_| !index.dropped) else {
             return Ok(());
         };

@@ -21,7 +21,9 @@ const TXN_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) async fn run(store: IndexStore, client: Client, name: String, id: IndexVersionId) {
     let rows = format!("the rows of version {} of index {name}", id.1);
     Backoff::BACKGROUND
-        .until_ok(&format!("delete {rows}"), || clear(&store, id))
+        .until_ok(&format!("delete {rows}"), || {
+            clear(&store, &client, &name, id)
+        })
         .await;
     let release = || async {
         client
@@ -44,7 +46,7 @@ pub(super) async fn run(store: IndexStore, client: Client, name: String, id: Ind
     tracing::info!(index = name, version = id.1, "deleted the rows of an index");
 }
 
-async fn clear(store: &IndexStore, id: IndexVersionId) -> Result<()> {
+async fn clear(store: &IndexStore, client: &Client, name: &str, id: IndexVersionId) -> Result<()> {
     // Delete the checkpoint first. If a projector is still updating this version, its transactions then fail,
     // because they have read the checkpoint. This also works if there is no checkpoint yet, because the
     // deletion writes a tombstone.
@@ -55,6 +57,7 @@ async fn clear(store: &IndexStore, id: IndexVersionId) -> Result<()> {
     store
         .commit(start, Vec::new(), fence, Instant::now() + TXN_TIMEOUT)
         .await?;
+    crate::unique::pass_on_marker(store, client, name, id).await?;
     crate::unique::end(store, id).await?;
     let mut range = keyspace::index_version_range(id.0, id.1);
     loop {

@@ -218,7 +218,7 @@ fn prepare(target: &Path) -> std::io::Result<File> {
     Ok(marker)
 }
 
-/// If a row is the record of an active unique index, returns the version that the new cluster builds.
+/// If a row is the record of a unique index that is in use, returns the version that the new cluster builds.
 fn recovered_unique_index(key: &[u8], version: &Version) -> Result<Option<IndexDefinition>> {
     if !keyspace::index_records().contains(key) {
         return Ok(None);
@@ -227,14 +227,11 @@ fn recovered_unique_index(key: &[u8], version: &Version) -> Result<Option<IndexD
         return Ok(None);
     };
     let old: CatalogueEntry = codec::decode(value, "an index")?;
-    let Some(active) = old
-        .active
-        .filter(|active| active.spec.kind == IndexKind::Unique)
-    else {
+    let Some(new) = old.recovered()?.filter(CatalogueEntry::is_in_use) else {
         return Ok(None);
     };
-    let new = CatalogueEntry::create(active.spec, old.created)?;
     new.building
+        .filter(|building| building.spec.kind == IndexKind::Unique)
         .map(|building| IndexDefinition::new(new.id, building.number, building.spec))
         .transpose()
 }
@@ -253,11 +250,7 @@ fn recovered_value(key: &[u8], version: &Version, cluster: ClusterId) -> Result<
     }
     if keyspace::index_records().contains(key) {
         let old: CatalogueEntry = codec::decode(value, "an index")?;
-        let new = old
-            .active
-            .or(old.building)
-            .map(|version| CatalogueEntry::create(version.spec, old.created));
-        return Ok(new.transpose()?.map(|new| codec::encode(&new).into()));
+        return Ok(old.recovered()?.map(|new| codec::encode(&new).into()));
     }
     if key == keyspace::PLACEMENT {
         let PlacementRecord { policy, .. } = codec::decode(value, "the settings of the cluster")?;

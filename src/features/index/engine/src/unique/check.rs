@@ -6,12 +6,10 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
+use super::recovery;
 use super::snapshot::{UniqueSnapshot, read_state};
 use crate::store::IndexStore;
-use kvorum_index_core::{
-    DuplicateKeys, IndexVersionId, RowError, UniqueState, UniqueValue, ValuesByKey,
-    recovery_marker_key,
-};
+use kvorum_index_core::{DuplicateKeys, RowError, UniqueState, UniqueValue, ValuesByKey};
 use kvorum_member::access::other_key_note;
 use kvorum_member::txn_driver::WriteCheck;
 use kvorum_protocol::convert::printable_internal;
@@ -40,9 +38,7 @@ impl WriteCheck for UniqueCheck {
                 || Error::corrupt("a unique index for these keys has no definition: rebuild it");
             let id = UniqueState::parse_key(rule).ok_or_else(corrupt)?;
             let state = read_state(store, id, at, deadline).await?;
-            if is_unscanned(state.as_ref()) {
-                check_not_recovered(store, id, ReadAt::Snapshot(at), deadline).await?;
-            }
+            recovery::check_writable(store, id, state.as_ref(), at, deadline).await?;
             let is_complete = match state {
                 None | Some(UniqueState::Ended) => return Ok(TxnPart::default()),
                 Some(state) => matches!(state, UniqueState::Complete { .. }),
@@ -68,39 +64,6 @@ impl WriteCheck for UniqueCheck {
             Ok(added)
         })
     }
-}
-
-/// Fails if applications relied on this unfinished index before the cluster was recovered.
-async fn check_not_recovered(
-    store: &IndexStore,
-    id: IndexVersionId,
-    at: ReadAt,
-    deadline: Instant,
-) -> Result<()> {
-    let (_, marker) = store.get(recovery_marker_key(id), at, deadline).await?;
-    if marker.is_none() {
-        return Ok(());
-    }
-    let current = read_state(store, id, store.now().await?, deadline).await?;
-    if is_unscanned(current.as_ref()) {
-        return Err(Error::unavailable(
-            "a unique index for these keys is being rebuilt after a recovery. Nothing was written: retry when \
-             `kvorum index status` shows that it is ready",
-        ));
-    }
-    Err(Error::conflict(
-        "a unique index was rebuilt after the transaction started. Nothing was written: run it again",
-        Conflict {
-            reason: ConflictReason::Other,
-            key: None,
-            ts: None,
-            is_final: true,
-        },
-    ))
-}
-
-fn is_unscanned(state: Option<&UniqueState>) -> bool {
-    matches!(state, None | Some(UniqueState::Scanning { .. }))
 }
 
 async fn check_part(

@@ -4,8 +4,10 @@
 mod builder;
 mod check;
 mod lookup;
+mod recovery;
 mod snapshot;
 
 pub use builder::{UniqueIndexBuilder, add_progress, end};
 pub use check::UniqueCheck;
 pub use lookup::{lookup, reads_for_absent_values};
+pub use recovery::pass_on_marker;

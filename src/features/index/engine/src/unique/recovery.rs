@@ -1,0 +1,114 @@
+//! Protects a unique index that a recovered cluster builds again. Applications already rely on it.
+//!
+//! Such a version has a [marker](recovery_marker_key), and refuses writes until it has scanned its keys. If it is
+//! replaced before it becomes active, it keeps checking writes until its successor has the marker.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::snapshot::read_state;
+use crate::store::IndexStore;
+use kvorum_client::Client;
+use kvorum_index_core::{IndexVersionId, UniqueState, checkpoint_key, recovery_marker_key};
+use kvorum_types::{Conflict, ConflictReason, Error, ReadAt, Result, Timestamp, TxnWrite};
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Fails if a version has the marker, and has not scanned its keys. `state` is its state at the timestamp `at`.
+pub(super) async fn check_writable(
+    store: &IndexStore,
+    id: IndexVersionId,
+    state: Option<&UniqueState>,
+    at: Timestamp,
+    deadline: Instant,
+) -> Result<()> {
+    if !is_unscanned(state) || !has_marker(store, id, ReadAt::Snapshot(at), deadline).await? {
+        return Ok(());
+    }
+    let current = read_state(store, id, store.now().await?, deadline).await?;
+    if is_unscanned(current.as_ref()) {
+        return Err(Error::unavailable(
+            "a unique index for these keys is being rebuilt after a recovery. Nothing was written: retry when \
+             `kvorum index status` shows that it is ready",
+        ));
+    }
+    Err(Error::conflict(
+        "a unique index was rebuilt after the transaction started. Nothing was written: run it again",
+        Conflict {
+            reason: ConflictReason::Other,
+            key: None,
+            ts: None,
+            is_final: true,
+        },
+    ))
+}
+
+/// Passes the marker of a replaced version on to its successor. Fails with `Unavailable` until the successor checks
+/// writes. Does nothing if there is no marker, or if the index has an active version or was dropped.
+pub async fn pass_on_marker(
+    store: &IndexStore,
+    client: &Client,
+    name: &str,
+    id: IndexVersionId,
+) -> Result<()> {
+    let deadline = Instant::now() + TIMEOUT;
+    if !has_marker(store, id, ReadAt::Latest, deadline).await? {
+        return Ok(());
+    }
+    let Some(successor) = successor(client, name, id).await? else {
+        return Ok(());
+    };
+
+    // The deletion of a version begins with its checkpoint. So if the successor is replaced too, either this
+    // transaction fails, or that deletion finds the marker.
+    let start = store.now().await?;
+    let checkpoint = checkpoint_key(successor);
+    let (_, stored) = store
+        .get(checkpoint.clone(), ReadAt::Snapshot(start), deadline)
+        .await?;
+    let state = read_state(store, successor, start, deadline).await?;
+    if stored.is_none() || state.is_none() {
+        return Err(Error::unavailable(
+            "the next version of the index doesn't check writes yet",
+        ));
+    }
+    let marker = TxnWrite::Put {
+        key: recovery_marker_key(successor),
+        value: Bytes::new(),
+    };
+    store
+        .commit(start, vec![checkpoint], vec![marker], deadline)
+        .await?;
+    Ok(())
+}
+
+/// Returns the version that is being built, if the index has no active one.
+async fn successor(
+    client: &Client,
+    name: &str,
+    (index_id, _): IndexVersionId,
+) -> Result<Option<IndexVersionId>> {
+    let Some(index) = client.connection().find_index(name).await? else {
+        return Ok(None);
+    };
+    if index.id != index_id || index.active.is_some() {
+        return Ok(None);
+    }
+    Ok(index.building.map(|version| (index_id, version.number)))
+}
+
+async fn has_marker(
+    store: &IndexStore,
+    id: IndexVersionId,
+    at: ReadAt,
+    deadline: Instant,
+) -> Result<bool> {
+    let (_, marker) = store.get(recovery_marker_key(id), at, deadline).await?;
+    Ok(marker.is_some())
+}
+
+fn is_unscanned(state: Option<&UniqueState>) -> bool {
+    matches!(state, None | Some(UniqueState::Scanning { .. }))
+}
