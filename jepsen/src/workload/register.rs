@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum::client::{CasResult, Expect, Expiry};
-use kvorum::types::Timestamp;
+use kvorum::types::{ReadLevel, Timestamp};
 use kvorum::{Client, Error, ErrorKind};
 use parking_lot::Mutex;
 use rand::RngExt;
@@ -13,16 +13,13 @@ use rand::rngs::SmallRng;
 
 use super::outcome::number;
 use super::{RequestOutcome, Rotation, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
-use crate::check::expires;
+use crate::check::register_ttl_ms;
 use crate::history::{Function, OpValue};
 
 const ACTIVE_KEYS: usize = 4;
 /// The number of requests after which a key is replaced by a new one. The checker may have to try many orders
 /// of a key's operations, so checking a longer history could take too long.
 const REQUESTS_PER_KEY: u32 = 150;
-
-/// About as long as a value stays in a register, so that some expire and others are replaced.
-const TIME_TO_LIVE: Expiry = Expiry::After { ttl_ms: 20 };
 
 pub struct RegisterWorkload {
     state: Mutex<RegisterState>,
@@ -33,10 +30,10 @@ struct RegisterState {
     next_value: i64,
     /// The last known value of each key, which compare-and-swaps use as the expected value.
     seen: HashMap<String, Option<i64>>,
-    /// Whether every fourth value expires.
+    /// Whether some values have a time to live.
     has_expiries: bool,
-    /// The expiries of the values whose writes were acknowledged.
-    expiries: HashMap<i64, Expiry>,
+    /// Whether the final reads have begun.
+    is_ending: bool,
 }
 
 impl Default for RegisterWorkload {
@@ -47,7 +44,7 @@ impl Default for RegisterWorkload {
             next_value: 0,
             seen: HashMap::new(),
             has_expiries: false,
-            expiries: HashMap::new(),
+            is_ending: false,
         };
         Self {
             state: Mutex::new(state),
@@ -62,25 +59,19 @@ impl RegisterWorkload {
         workload
     }
 
-    /// Remembers the expiry of a written value. Fails with `Corrupt` if a compare-and-swap has matched an expired one.
-    fn check_expiry(&self, outcome: RequestOutcome) -> Result<RequestOutcome, Error> {
-        let (old, new, commit_ts) = match outcome {
-            RequestOutcome::Ok(OpValue::Int(new), Some(commit_ts)) => {
-                (None, new, Timestamp(commit_ts))
-            }
-            RequestOutcome::Ok(OpValue::Cas { old, new }, Some(commit_ts)) => {
-                (old, new, Timestamp(commit_ts))
-            }
-            _ => return Ok(outcome),
-        };
-        let expiries = &mut self.state.lock().expiries;
-        if expires(new) {
-            expiries.insert(new, TIME_TO_LIVE.fixed(commit_ts));
+    /// Adds a timestamp to a final read that has found nothing. No later write tells the checker whether the last value
+    /// can have expired by then.
+    async fn with_final_timestamp(
+        &self,
+        client: &Client,
+        outcome: RequestOutcome,
+    ) -> Result<RequestOutcome, Error> {
+        let is_ending = self.state.lock().is_ending;
+        if !is_ending || outcome != RequestOutcome::Ok(OpValue::Nil, None) {
+            return Ok(outcome);
         }
-        if let Some(expiry) = old.and_then(|old| expiries.get(&old)) {
-            check_unexpired(*expiry, commit_ts)?;
-        }
-        Ok(outcome)
+        let now = client.timestamp().await?;
+        Ok(RequestOutcome::Ok(OpValue::Nil, Some(now.0)))
     }
 
     /// Remembers the value of a key after a request.
@@ -104,7 +95,8 @@ impl RegisterState {
 
     fn value(&mut self) -> i64 {
         self.next_value += 1;
-        if self.has_expiries && self.next_value % 4 == 0 {
+        // Of eight values, two have the short time to live, and one has the long one.
+        if self.has_expiries && matches!(self.next_value % 8, 0 | 2 | 4) {
             -self.next_value
         } else {
             self.next_value
@@ -138,19 +130,21 @@ impl Workload for RegisterWorkload {
     ) -> BoxFuture<'a, RequestOutcome> {
         Box::pin(async move {
             let key = request.key.as_deref().unwrap_or_default();
-            let performed = perform(client, request, &bucket_key(key), level).await;
-            let outcome = match performed.and_then(|outcome| self.check_expiry(outcome)) {
-                Ok(outcome) => outcome,
-                Err(error) => RequestOutcome::of_error(request, &error),
+            let performed = match perform(client, request, &bucket_key(key), level).await {
+                Ok(outcome) => self.with_final_timestamp(client, outcome).await,
+                failed => failed,
             };
+            let outcome =
+                performed.unwrap_or_else(|error| RequestOutcome::of_error(request, &error));
             self.note(key, &outcome);
             outcome
         })
     }
 
     fn final_reads(&self) -> Vec<WorkloadRequest> {
-        let keys = self.state.lock().keys.count();
-        (0..keys)
+        let mut state = self.state.lock();
+        state.is_ending = true;
+        (0..state.keys.count())
             .map(|key| WorkloadRequest::with_key(register(key), Function::Read, OpValue::Nil))
             .collect()
     }
@@ -165,11 +159,7 @@ fn register(number: u32) -> String {
 }
 
 fn expiry_of(value: i64) -> Expiry {
-    if expires(value) {
-        TIME_TO_LIVE
-    } else {
-        Expiry::Never
-    }
+    register_ttl_ms(value).map_or(Expiry::Never, |ttl_ms| Expiry::After { ttl_ms })
 }
 
 fn check_unexpired(expiry: Expiry, at: Timestamp) -> Result<(), Error> {
@@ -189,15 +179,21 @@ async fn perform(
 ) -> Result<RequestOutcome, Error> {
     match &request.value {
         OpValue::Nil => {
-            let read = client.read(stored, level.read_at(client).await?).await?;
+            let at = level.read_at(client).await?;
+            let read = client.read(stored, at).await?;
             if let (Some(record), Some(info)) = (&read.record, &read.read_info) {
                 check_unexpired(record.expiry, info.at_ts)?;
             }
+            // A linearizable read may contain writes after its timestamp.
+            let timestamp = match &read.read_info {
+                Some(info) if info.level != ReadLevel::Linearizable => Some(info.at_ts.0),
+                _ => None,
+            };
             let value = read
                 .record
                 .map(|record| number(&record.value))
                 .transpose()?;
-            Ok(RequestOutcome::Ok(OpValue::register(value), None))
+            Ok(RequestOutcome::Ok(OpValue::register(value), timestamp))
         }
         OpValue::Int(value) => {
             let written = client

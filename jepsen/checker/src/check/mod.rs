@@ -33,7 +33,7 @@ pub use index::{
 };
 pub use long_fork::LongForkChecker;
 pub use monotonic::MonotonicChecker;
-pub use register::{RegisterChecker, expires};
+pub use register::{RegisterChecker, ttl_ms as register_ttl_ms};
 pub use result::{Anomaly, CheckResult, Validity};
 pub use saga::SagaChecker;
 pub use set::SetChecker;

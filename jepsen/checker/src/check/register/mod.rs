@@ -4,6 +4,7 @@
 //!
 //! [Linearizability]: https://doi.org/10.1145/78969.78972
 
+mod expiry;
 mod explain;
 mod model;
 mod porcupine;
@@ -14,17 +15,15 @@ use std::collections::BTreeMap;
 use super::result::Findings;
 use super::{CheckOptions, CheckResult, Checker, show};
 use crate::history::{ClientCall, Function, History, OpType, OpValue};
+use expiry::{ClusterClock, EARLY_EXPIRY, LATE_EXPIRY};
 use model::RegisterModel;
 use search::SearchOutcome;
+
+pub use expiry::ttl_ms;
 
 pub(super) const NONLINEARIZABLE: &str = "nonlinearizable";
 pub(super) const UNWRITTEN: &str = "unwritten-value";
 pub(super) const ABORTED: &str = "aborted-read";
-
-/// Returns whether a value is written with a time to live. It may then disappear at any time, but never comes back.
-pub const fn expires(value: i64) -> bool {
-    value < 0
-}
 
 /// The number of states that the search may always explore for a key, even if the total has already reached
 /// [`CheckOptions::max_states`].
@@ -45,6 +44,9 @@ const EXPLAIN_STATES: usize = 200_000;
 ///   sequence of operations that the search could put into a valid order.
 /// - `unwritten-value`: a read returns a value that was never written.
 /// - `aborted-read`: a read returns a value that only failed operations tried to write.
+/// - `early-expiry`: an operation finds nothing at a timestamp before the expiry of the last value. If the operation has
+///   no timestamp, the anomaly is `nonlinearizable`.
+/// - `late-expiry`: an operation finds a value after its expiry.
 /// - `checkers-disagree`: `porcupine-rs`, which checks each key again, has the opposite verdict.
 ///
 /// The result is unknown if the search reached the limit [`CheckOptions::max_states`] and found no anomaly.
@@ -65,7 +67,13 @@ impl Checker for RegisterChecker {
     }
 
     fn anomalies(&self) -> &'static [&'static str] {
-        &[NONLINEARIZABLE, UNWRITTEN, ABORTED]
+        &[
+            NONLINEARIZABLE,
+            UNWRITTEN,
+            ABORTED,
+            EARLY_EXPIRY,
+            LATE_EXPIRY,
+        ]
     }
 
     fn check(&self, history: &History) -> CheckResult {
@@ -86,12 +94,15 @@ pub(super) fn check_calls<'a>(
     for call in calls {
         keys.entry(call.key()).or_default().push(call);
     }
+    let clock = ClusterClock::new(keys.values().flatten());
     let mut states = 0;
     for (key, calls) in &keys {
         let remaining = options.max_states.saturating_sub(states);
+        expiry::check(calls, &clock, findings);
         states += check_key(
             key,
             calls,
+            &clock,
             remaining.max(MIN_STATES_PER_KEY.min(options.max_states)),
             findings,
         );
@@ -125,19 +136,21 @@ pub(super) fn check_calls<'a>(
 fn check_key(
     key: &str,
     calls: &[ClientCall<'_>],
+    clock: &ClusterClock,
     max_states: usize,
     findings: &mut Findings,
 ) -> usize {
     if check_sources(key, calls, findings) {
-        porcupine::confirm(key, calls, false, findings);
+        porcupine::confirm(key, calls, clock, false, findings);
         return 0;
     }
-    let register = RegisterModel::new(calls);
+    let register = RegisterModel::new(calls, clock);
     let result = search::search(&register, max_states, true);
     if !matches!(result.outcome, SearchOutcome::LimitReached) {
         porcupine::confirm(
             key,
             calls,
+            clock,
             matches!(result.outcome, SearchOutcome::Linearizable),
             findings,
         );

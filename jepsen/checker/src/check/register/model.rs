@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use super::expiry::ClusterClock;
 use crate::history::{ClientCall, Function, OpType, OpValue};
 
 /// A small number that identifies a register value. [`NIL`] means that the register does not exist.
@@ -50,18 +51,11 @@ pub(super) struct RegisterModel {
     pub maybe_observed: Vec<bool>,
 }
 
-fn written_value(call: &ClientCall<'_>) -> Option<i64> {
-    match call.argument() {
-        OpValue::Int(value) | OpValue::Cas { new: value, .. } => Some(*value),
-        _ => None,
-    }
-}
-
 impl RegisterModel {
     /// Creates the model. Leaves out operations that cannot change the result of the check: failed
     /// operations, reads without a response, and writes with an unknown outcome if no other operation
     /// requires the written value.
-    pub fn new(calls: &[ClientCall<'_>]) -> Self {
+    pub fn new(calls: &[ClientCall<'_>], clock: &ClusterClock) -> Self {
         let mut ids = HashMap::from([(None, NIL)]);
         let mut values = vec![None];
         let mut id = |value: Option<i64>| {
@@ -92,19 +86,21 @@ impl RegisterModel {
                 start: call.start,
                 end: call.end,
             });
-            // An expiry is like a deletion of exactly this value, at an unknown time.
+            // An expiry is like a deletion of exactly this value, at any time from the position `start` on.
             if let RegisterAction::Write(new) | RegisterAction::Cas(_, new) = action
-                && written_value(call).is_some_and(super::expires)
+                && let Some(start) = clock.expires_after(call)
             {
                 let action = RegisterAction::Cas(new, NIL);
                 steps.push(RegisterOp {
                     call: position,
                     action,
-                    start: call.start,
+                    start,
                     end: usize::MAX,
                 });
             }
         }
+        steps.sort_by_key(|step| step.start);
+
         let mut observed = vec![false; values.len()];
         for step in &steps {
             if let RegisterAction::Read(value) | RegisterAction::Cas(value, _) = step.action {

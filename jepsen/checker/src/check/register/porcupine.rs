@@ -1,11 +1,12 @@
-//! A second opinion on each key, from the library `porcupine-rs`. It shares no code with our model and search.
+//! A second opinion on each key, from the library `porcupine-rs`. It shares only the [`ClusterClock`] with our
+//! model and search.
 
 use std::cell::Cell;
 use std::collections::HashSet;
 
 use porcupine_rs::{Model, Operation};
 
-use super::expires;
+use super::expiry::ClusterClock;
 use crate::check::result::Findings;
 use crate::history::{ClientCall, Function, OpType, OpValue};
 
@@ -14,7 +15,7 @@ const STEPS_PER_OPERATION: usize = 2_000;
 /// The memory for one search. Each step can store a state.
 const MAX_BYTES: usize = 512 << 20;
 /// The size of a state, without its bit for each operation.
-const STATE_BYTES: usize = 128;
+const STATE_BYTES: usize = 160;
 
 thread_local! {
     /// The library can only limit the time of a search. Counting steps gives the same verdict on every machine.
@@ -31,35 +32,83 @@ enum PorcupineStep {
     UnknownCas(Option<i64>, i64),
 }
 
+#[derive(Clone, Copy, Debug)]
+struct PorcupineOp {
+    step: PorcupineStep,
+    /// The position of the completion in the history.
+    end: usize,
+    /// The position after which the written value may expire.
+    expires_after: Option<usize>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+struct PorcupineState {
+    value: Option<i64>,
+    /// The position after which the value may expire.
+    expires_after: Option<usize>,
+    /// A position that the order has passed, because it contains an expiry.
+    passed: usize,
+}
+
+impl PorcupineState {
+    /// Returns the state in which `op` finds `expected`, after an expiry if necessary.
+    fn holding(self, expected: Option<i64>, op: &PorcupineOp) -> Option<Self> {
+        if self.value == expected {
+            return Some(self);
+        }
+        let expires_after = self.expires_after?;
+        if expected.is_some() || op.end < expires_after {
+            return None;
+        }
+        Some(Self {
+            passed: self.passed.max(expires_after),
+            ..Self::default()
+        })
+    }
+
+    /// Returns the next state, or `None` if `op` can't take effect in this one.
+    fn after(self, op: &PorcupineOp) -> Option<Self> {
+        if op.end < self.passed {
+            return None;
+        }
+        let write = |state: Self, new| Self {
+            value: Some(new),
+            expires_after: op.expires_after,
+            ..state
+        };
+        match op.step {
+            PorcupineStep::Read(seen) => self.holding(seen, op),
+            PorcupineStep::Write(new) => Some(write(self, new)),
+            PorcupineStep::Cas(old, new) => Some(write(self.holding(old, op)?, new)),
+            // If the comparison has failed although it could succeed here, this step can come last.
+            PorcupineStep::UnknownCas(old, new) => match self.holding(old, op) {
+                Some(state) => Some(write(state, new)),
+                None => Some(self),
+            },
+        }
+    }
+}
+
 #[derive(Clone)]
 struct PorcupineRegister;
 
 impl Model for PorcupineRegister {
-    type State = Option<i64>;
-    type Op = PorcupineStep;
+    type State = PorcupineState;
+    type Op = PorcupineOp;
     type Metadata = ();
 
-    fn init() -> Option<i64> {
-        None
+    fn init() -> PorcupineState {
+        PorcupineState::default()
     }
 
-    fn step(value: &Option<i64>, step: &PorcupineStep) -> (bool, Option<i64>) {
+    fn step(state: &PorcupineState, op: &PorcupineOp) -> (bool, PorcupineState) {
         let Some(left) = STEPS_LEFT.get().checked_sub(1) else {
-            return (false, *value);
+            return (false, *state);
         };
         STEPS_LEFT.set(left);
-        let may_be_gone = value.is_none_or(expires);
-        match *step {
-            PorcupineStep::Read(None) => (may_be_gone, None),
-            PorcupineStep::Cas(None, new) => (may_be_gone, Some(new)),
-            // If the comparison has failed, this step can come last.
-            PorcupineStep::UnknownCas(None, new) if may_be_gone => (true, Some(new)),
-            PorcupineStep::Read(seen) => (seen == *value, *value),
-            PorcupineStep::Write(new) => (true, Some(new)),
-            PorcupineStep::Cas(old, new) => (old == *value, Some(new)),
-            PorcupineStep::UnknownCas(old, new) => {
-                (true, if old == *value { Some(new) } else { *value })
-            }
+        match state.after(op) {
+            Some(next) => (true, next),
+            None => (false, *state),
         }
     }
 }
@@ -68,12 +117,13 @@ impl Model for PorcupineRegister {
 pub(super) fn confirm(
     key: &str,
     calls: &[ClientCall<'_>],
+    clock: &ClusterClock,
     linearizable: bool,
     findings: &mut Findings,
 ) {
     let max_steps =
         (calls.len() * STEPS_PER_OPERATION).min(MAX_BYTES / (STATE_BYTES + calls.len() / 8));
-    match is_linearizable(calls, max_steps) {
+    match is_linearizable(calls, clock, max_steps) {
         None => findings.add("keys that porcupine could not decide", 1),
         Some(theirs) if theirs == linearizable => findings.add("keys that porcupine confirmed", 1),
         Some(theirs) => {
@@ -91,13 +141,17 @@ pub(super) fn confirm(
 }
 
 /// Returns `None` if the search needs more than `max_steps`.
-fn is_linearizable(calls: &[ClientCall<'_>], max_steps: usize) -> Option<bool> {
+fn is_linearizable(
+    calls: &[ClientCall<'_>],
+    clock: &ClusterClock,
+    max_steps: usize,
+) -> Option<bool> {
     STEPS_LEFT.set(max_steps);
-    let linearizable = porcupine_rs::check_operations(&operations(calls));
+    let linearizable = porcupine_rs::check_operations(&operations(calls, clock));
     (linearizable || STEPS_LEFT.get() > 0).then_some(linearizable)
 }
 
-fn operations(calls: &[ClientCall<'_>]) -> Vec<Operation<PorcupineRegister>> {
+fn operations(calls: &[ClientCall<'_>], clock: &ClusterClock) -> Vec<Operation<PorcupineRegister>> {
     let steps = || calls.iter().filter_map(|call| Some((call, step(call)?)));
     let observed: HashSet<i64> = steps()
         .filter_map(|(_, step)| match step {
@@ -111,18 +165,22 @@ fn operations(calls: &[ClientCall<'_>]) -> Vec<Operation<PorcupineRegister>> {
     // unless its expiry explains an empty register.
     let matters = |(call, step): &(&ClientCall<'_>, PorcupineStep)| match step {
         PorcupineStep::Write(new) | PorcupineStep::UnknownCas(_, new) => {
-            call.is_ok() || observed.contains(new) || expires(*new)
+            call.is_ok() || observed.contains(new) || clock.expires_after(call).is_some()
         }
         PorcupineStep::Read(_) | PorcupineStep::Cas(..) => true,
     };
     let time = |position| i64::try_from(position).unwrap_or(i64::MAX);
     steps()
         .filter(matters)
-        .map(|(call, op)| Operation {
+        .map(|(call, step)| Operation {
             client_id: None,
             call_time: time(call.start),
             return_time: time(call.end),
-            op,
+            op: PorcupineOp {
+                step,
+                end: call.end,
+                expires_after: clock.expires_after(call),
+            },
             metadata: None,
         })
         .collect()
@@ -168,12 +226,9 @@ mod tests {
         ] {
             let history = read_after_write(seen);
             let mut findings = Findings::new(&history, &[]);
-            confirm(
-                "k",
-                &history.calls().collect::<Vec<_>>(),
-                ours,
-                &mut findings,
-            );
+            let calls: Vec<_> = history.calls().collect();
+            let clock = ClusterClock::new(calls.iter());
+            confirm("k", &calls, &clock, ours, &mut findings);
             assert_eq!(findings.finish().valid, expected, "{seen} {ours}");
         }
     }
@@ -182,9 +237,8 @@ mod tests {
     fn a_search_that_reaches_its_limit_has_no_verdict() {
         let history = read_after_write("1");
         let calls: Vec<_> = history.calls().collect();
-        assert_eq!(
-            (is_linearizable(&calls, 1), is_linearizable(&calls, 2)),
-            (None, Some(true))
-        );
+        let clock = ClusterClock::new(calls.iter());
+        assert_eq!(is_linearizable(&calls, &clock, 1), None);
+        assert_eq!(is_linearizable(&calls, &clock, 2), Some(true));
     }
 }
