@@ -494,12 +494,35 @@ async fn no_kind_of_current_query_finds_an_expired_row() -> Result<()> {
             .ensure(IndexSpec::new(kind.name(), kind).prefix("n/").on("key"))
             .await?;
     }
-    let ttl = Duration::from_millis(300);
-    let expiry =
-        Expiry::from(ttl).fixed(client.put_with_expiry("n/x old", "1", ttl).await?.commit_ts);
-    // Even a stale query must know the rows.
-    client.query("unique").page().await?;
+    // The indexes must receive the row before it expires, so that even a stale query knows it.
+    let mut ttl = Duration::from_millis(300);
+    let expiry = loop {
+        let written = client.put_with_expiry("n/x old", "1", ttl).await?;
+        let expiry = Expiry::from(ttl).fixed(written.commit_ts);
+        client.query("unique").page().await?;
+        client.query("value").page().await?;
+        if !expiry.has_passed(client.timestamp().await?) {
+            break expiry;
+        }
+        ttl *= 2;
+    };
     wait_until(&client, expiry).await?;
+
+    // The deletion has a later timestamp than the expiry, so the index has the row at this one.
+    let at_expiry = v1::IndexQuery {
+        read_ts: expiry.timestamp().expect("a fixed expiry").0,
+        ..Default::default()
+    };
+    let query_at_expiry = |freshness| {
+        client
+            .connection()
+            .query_index("value", at_expiry.clone(), freshness, Default::default())
+    };
+    let refused = query_at_expiry(Freshness::Latest)
+        .await
+        .expect_err("an expired row");
+    assert!(refused.message.contains("had expired"), "{refused}");
+    assert_eq!(query_at_expiry(Freshness::Stale).await?.items.len(), 2);
 
     let queries = [
         client.query("value"),
@@ -600,5 +623,44 @@ async fn only_keys_that_existed_have_deletions_in_the_changelog() -> Result<()> 
         [b"existing"]
     );
     assert!(!changes[0].is_expiry());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_kind_of_addition_keeps_the_lease_of_a_counter() -> Result<()> {
+    let cluster = Cluster::start(1, 4).await;
+    let client = cluster.client().await.with_deadline(TIMEOUT);
+    // Commands on these keys become transactions on the node.
+    let unique = IndexSpec::new("unique", IndexKind::Unique)
+        .prefix("u/")
+        .on("key");
+    client.indexes().ensure(unique).await?;
+    let lease = client.leases().grant(LONG).await?.id;
+    for key in ["\u{1}", "u/1"] {
+        let add = || Batch::new().then_add(key, 1);
+        client
+            .transact(async |txn| {
+                txn.put_with_lease(key, "0", lease)?;
+                txn.add(key, 1)
+            })
+            .await?;
+        client.add(key, 1).await?;
+        client.add_with_expiry(key, 1, LONG).await?;
+        client.batch(add()).await?;
+        client.batch(add().then_delete("\u{10ffff}")).await?;
+        client.transact(async |txn| txn.add(key, 1)).await?;
+        let seen = client.transact(async |txn| {
+            txn.add_with_expiry(key, 1, LONG)?;
+            txn.get(key).await
+        });
+        for record in [seen.await?.value, client.get(key).await?] {
+            let record = record.expect("written");
+            assert_eq!(record.counter()?, 7);
+            assert_eq!(record.lease_id(), Some(lease));
+            assert_eq!(record.expiry, Expiry::Never);
+        }
+    }
+    client.leases().revoke(lease).await?;
+    assert_eq!(client.count(ScanOptions::all()).await?, 0);
     Ok(())
 }

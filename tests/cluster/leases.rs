@@ -77,7 +77,7 @@ async fn the_keys_of_a_lease_expire_in_one_transaction_after_the_lessor_has_cras
             .iter()
             .all(|change| change.lease_id() == Some(lease))
     );
-    client.add("detached", 1).await.expect("written");
+    client.put("detached", "2").await.expect("written");
     let other = client.leases().grant(LONG).await.expect("granted").id;
     let last_write = client
         .put_with_lease("replaced", "", other)

@@ -490,3 +490,32 @@ async fn an_abandoned_restore_leaves_nothing_behind(backups: Backups) {
     );
     wait_until_healthy(&cluster.nodes).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_to_a_time_that_may_be_within_an_import_warns() {
+    let cluster = Cluster::start_single().await;
+    let client = cluster.client().await;
+    let imported = Backups::new();
+    client.put("a", "1").await.expect("written");
+    imported.run(on(&cluster), "create");
+    client.delete("a").await.expect("deleted");
+
+    // The restore of a prefix begins and ends between two backups.
+    let backups = Backups::new();
+    backups.run(on(&cluster), "create");
+    let before = client.put("a", "2").await.expect("written").commit_ts;
+    client.delete("a").await.expect("deleted");
+    imported.run(on(&cluster), "restore --prefix a");
+    let after = client.timestamp().await.expect("a timestamp");
+    backups.run(on(&cluster), "create --incremental");
+
+    for (at, warns) in [
+        (format!(" --at {before}"), false),
+        (format!(" --at {after}"), true),
+        (String::new(), false),
+    ] {
+        client.delete("a").await.expect("deleted");
+        let report = backups.run(on(&cluster), &format!("restore --prefix a{at}"));
+        assert_eq!(report["may_lack_keys"], warns, "{at}");
+    }
+}

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::counter;
+use super::counter::{self, Lifetime};
 use crate::{
     BatchResult, BatchStep, BudgetExceeded, BudgetKind, Condition, Expiry, Record, Refusal,
     Timestamp, TxnWrite, limits,
@@ -77,7 +77,7 @@ impl BatchExecutor {
     pub fn execute(&mut self, step: &BatchStep) -> Result<BatchResult, Refusal> {
         match step {
             BatchStep::Put { key, value, expiry } => {
-                let (version, create_ts) = self.put(key, value.clone(), *expiry);
+                let (version, create_ts) = self.put(key, value.clone(), Lifetime::from(*expiry));
                 Ok(BatchResult::Put { version, create_ts })
             }
             BatchStep::Delete { key } => {
@@ -90,10 +90,8 @@ impl BatchExecutor {
             BatchStep::Add { key, delta, expiry } => {
                 let value =
                     counter::sum(key, self.record(key).map(|record| &*record.value), *delta)?;
-                let kept = self
-                    .record(key)
-                    .map_or(Expiry::Never, |record| record.expiry);
-                self.put(key, counter::text(value), kept.or(*expiry));
+                let lifetime = self.record(key).map(Lifetime::of).unwrap_or_default();
+                self.put(key, counter::text(value), lifetime.or_expiry(*expiry));
                 Ok(BatchResult::Add { value })
             }
             BatchStep::Get { key } => {
@@ -113,7 +111,8 @@ impl BatchExecutor {
 
     /// Stores a value for a key and returns its version number and creation timestamp. Several values for the
     /// same key result in one version.
-    fn put(&mut self, key: &Bytes, value: Bytes, expiry: Expiry) -> (u64, Timestamp) {
+    fn put(&mut self, key: &Bytes, value: Bytes, lifetime: Lifetime) -> (u64, Timestamp) {
+        let Lifetime { lease, expiry } = lifetime;
         let commit_ts = self.commit_ts;
         let expiry = if commit_ts == PLACEHOLDER_TS {
             expiry
@@ -131,7 +130,7 @@ impl BatchExecutor {
             commit_ts,
             create_ts,
             version,
-            lease: 0,
+            lease: lease.unwrap_or_default(),
             expiry,
         });
         buffered.is_written = true;
@@ -191,6 +190,12 @@ impl BatchAsTxn {
             .written()
             .filter(|(key, record)| record.is_some() || stored(key).is_some());
         let writes = changed.map(|(key, record)| match record {
+            Some(Record { value, lease, .. }) if lease != 0 => TxnWrite::LeasedPut {
+                key,
+                value,
+                lease,
+                lease_ts: None,
+            },
             Some(record) => TxnWrite::put(key, record.value, record.expiry),
             None => TxnWrite::Delete { key },
         });

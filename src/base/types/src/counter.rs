@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::{Refusal, limits};
+use crate::{Expiry, Record, Refusal, limits};
 
 /// Returns the value of a counter after adding `delta`. `held` is the current value of `key`. A missing key
 /// counts as 0.
@@ -36,4 +36,41 @@ pub fn parse(value: &[u8]) -> Option<i64> {
         return None;
     }
     std::str::from_utf8(value).ok()?.parse().ok()
+}
+
+/// What ends a key: a lease, an expiry, or nothing. An addition keeps it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Lifetime {
+    /// The id of the key's lease.
+    pub lease: Option<u64>,
+    /// `Never` if the key has a lease.
+    pub expiry: Expiry,
+}
+
+impl Lifetime {
+    /// Returns the lifetime of a record.
+    pub fn of(record: &Record) -> Self {
+        Self {
+            lease: (record.lease != 0).then_some(record.lease),
+            expiry: record.expiry,
+        }
+    }
+
+    /// Returns the lifetime after an addition with `expiry`, which applies only if nothing ends the counter yet.
+    pub fn or_expiry(self, expiry: Expiry) -> Self {
+        if self == Self::default() {
+            expiry.into()
+        } else {
+            self
+        }
+    }
+}
+
+impl From<Expiry> for Lifetime {
+    fn from(expiry: Expiry) -> Self {
+        Self {
+            lease: None,
+            expiry,
+        }
+    }
 }

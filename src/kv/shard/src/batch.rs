@@ -156,11 +156,12 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
                 commit_ts,
                 create_ts,
                 version: number,
+                lease,
                 expiry,
-                ..
             }) => Version {
                 create_ts,
                 number,
+                lease: (lease != 0).then_some(lease),
                 ..Version::put(None, commit_ts, context.id, value).with_expiry(expiry)
             },
             None if previous

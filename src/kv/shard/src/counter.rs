@@ -6,7 +6,7 @@ use super::context::CommandContext;
 use super::single::{self, KeyCheck};
 use super::{expiry, outcome};
 use kvorum_rows::mvcc::VersionRow;
-use kvorum_types::counter::{parse, sum, text};
+use kvorum_types::counter::{Lifetime, parse, sum, text};
 use kvorum_types::{Expiry, Outcome, Refusal, Result};
 
 /// Returns the value of a counter with the existing version `row` after adding `delta`. A large value is not read, because
@@ -21,6 +21,14 @@ pub(super) fn stored_sum(
         row.map(|row| row.inline_value().map_or(&[][..], |value| value)),
         delta,
     )
+}
+
+/// Returns the lease and the expiry of a counter with the existing version `row`.
+pub(super) fn lifetime(row: Option<&VersionRow>) -> Lifetime {
+    Lifetime {
+        lease: row.and_then(|row| row.version.lease),
+        expiry: expiry::of_row(row),
+    }
 }
 
 /// Adds to a counter. A missing key counts as 0. If the value is not a number or the sum overflows, this
@@ -47,10 +55,10 @@ pub(super) fn add(
         KeyCheck::Ready(current) => current,
     };
     let existing = context.existing(current.as_ref())?;
-    let expiry = expiry::of_row(existing).or(expiry);
+    let lifetime = lifetime(existing).or_expiry(expiry);
     match stored_sum(key, existing, delta) {
         Ok(value) => Ok(
-            match single::write(context, key, current, Some(&text(value)), expiry)? {
+            match single::write(context, key, current, Some(&text(value)), lifetime)? {
                 Outcome::Put { commit_ts, .. } => Outcome::Added { commit_ts, value },
                 refused => refused,
             },

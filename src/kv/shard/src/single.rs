@@ -8,6 +8,7 @@ use super::participant::lock::{self, Access};
 use kvorum_rows::engine::View;
 use kvorum_rows::mvcc::{self, Version, VersionRow};
 use kvorum_types::bugs::{self, Bug};
+use kvorum_types::counter::Lifetime;
 use kvorum_types::{BudgetKind, Expect, Expiry, Outcome, Refusal, Result, Timestamp};
 
 /// The result of checking a key before a single-key command writes it.
@@ -54,7 +55,7 @@ pub(super) fn put(
     }
     match lock::find_conflict(context, Access::Write(key))? {
         Some(lock) => Ok(Outcome::Refused(Refusal::Locked(lock))),
-        None => write(context, key, current, Some(value), expiry),
+        None => write(context, key, current, Some(value), expiry.into()),
     }
 }
 
@@ -64,7 +65,7 @@ pub(super) fn delete(context: &mut CommandContext<'_, '_>, key: &Bytes) -> Resul
     match check_key(context, key)? {
         KeyCheck::Duplicate(first) => Ok(outcome::of_version(&first.version)),
         KeyCheck::Answered(outcome) => Ok(outcome),
-        KeyCheck::Ready(current) => write(context, key, current, None, Expiry::Never),
+        KeyCheck::Ready(current) => write(context, key, current, None, Lifetime::default()),
     }
 }
 
@@ -108,7 +109,7 @@ pub(super) fn compare_and_swap(
         }
         return Ok(outcome::record(context, key, not_matched));
     }
-    write(context, key, current, value, expiry)
+    write(context, key, current, value, expiry.into())
 }
 
 /// Returns whether the version `row` of a key is in the expected state. Reads a large value only if it has the
@@ -154,7 +155,7 @@ pub(super) fn write(
     key: &Bytes,
     current: Option<VersionRow>,
     value: Option<&Bytes>,
-    expiry: Expiry,
+    lifetime: Lifetime,
 ) -> Result<Outcome> {
     let version = match value {
         Some(_) if context.state.constraints.covers(key) => {
@@ -164,13 +165,18 @@ pub(super) fn write(
             };
             return Ok(outcome::record(context, key, Outcome::Refused(constrained)));
         }
-        Some(value) => Version::put(
-            current.as_ref(),
-            context.timestamp,
-            context.id,
-            value.clone(),
-        )
-        .with_expiry(expiry),
+        Some(value) => {
+            let new = Version::put(
+                current.as_ref(),
+                context.timestamp,
+                context.id,
+                value.clone(),
+            );
+            Version {
+                lease: lifetime.lease,
+                ..new.with_expiry(lifetime.expiry)
+            }
+        }
         None if context.existing(current.as_ref())?.is_some() => {
             Version::tombstone(context.timestamp, context.id)
         }

@@ -11,7 +11,7 @@ use kvorum_types::batch::{BatchAsTxn, BatchExecutor, set_commit_ts};
 use kvorum_types::codec::keyspace::strip_user;
 use kvorum_types::limits::KEYS_PER_READ;
 use kvorum_types::{
-    BatchResult, BatchStep, Condition, Error, Operation, Record, Result, Timestamp,
+    BatchResult, BatchStep, Condition, Error, LeaseId, Operation, Record, Result, Timestamp,
 };
 
 impl Client {
@@ -70,9 +70,10 @@ async fn execute(
         BatchAsTxn::new(&records, steps).map_err(|refusal| convert::refusal_to_error(&refusal))?;
     for write in writes {
         let key = to_user(write.key())?;
-        match write.value() {
-            Some(value) => txn.put_with_expiry(key, value.clone(), write.expiry())?,
-            None => txn.delete(key)?,
+        match (write.value(), write.lease()) {
+            (Some(value), Some(lease)) => txn.put_with_lease(key, value.clone(), LeaseId(lease))?,
+            (Some(value), None) => txn.put_with_expiry(key, value.clone(), write.expiry())?,
+            (None, _) => txn.delete(key)?,
         }
     }
     Ok((succeeded, if omits_results { Vec::new() } else { results }))

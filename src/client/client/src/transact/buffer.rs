@@ -21,7 +21,7 @@ use kvorum_types::{Error, Expiry, KeyRange, Record, Refusal, Result, Timestamp};
 pub(super) enum BufferedWrite {
     Put(Bytes, Expiry),
     Delete,
-    /// The expiry applies unless the counter already has one.
+    /// The expiry applies unless the counter already has one, or a lease.
     Add(i64, Expiry),
     /// A value, and the id of its lease.
     LeasedPut(Bytes, u64),
@@ -40,9 +40,10 @@ impl BufferedWrite {
                 add_to_counter(key, Some(value), delta)?,
                 kept.or(expiry),
             )),
-            Self::LeasedPut(value, _) => {
-                Ok(Self::Put(add_to_counter(key, Some(value), delta)?, expiry))
-            }
+            Self::LeasedPut(value, lease) => Ok(Self::LeasedPut(
+                add_to_counter(key, Some(value), delta)?,
+                *lease,
+            )),
             Self::Delete => Ok(Self::Put(add_to_counter(key, None, delta)?, expiry)),
             Self::Add(before, kept) => before
                 .checked_add(delta)
@@ -111,7 +112,9 @@ pub(super) fn apply_write(
         (Some(BufferedWrite::LeasedPut(_, lease)), _) => (*lease, Expiry::Never),
         (Some(BufferedWrite::Put(_, expiry)), _) => (0, *expiry),
         (Some(BufferedWrite::Add(_, expiry)), base) => {
-            (0, base.map_or(*expiry, |base| base.expiry.or(*expiry)))
+            let stored = base.as_ref().map(counter::Lifetime::of).unwrap_or_default();
+            let lifetime = stored.or_expiry(*expiry);
+            (lifetime.lease.unwrap_or_default(), lifetime.expiry)
         }
         (None | Some(BufferedWrite::Delete), _) => (0, Expiry::Never),
     };

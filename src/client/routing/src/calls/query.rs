@@ -59,6 +59,10 @@ impl Connection {
             Freshness::Latest => at_least.max(self.timestamp().await?),
         };
         let page = self.query_page(name, request, wanted, at_least).await?;
+        let is_first_page_at_timestamp = request.read_ts > 0 && request.page_token.is_empty();
+        if is_first_page_at_timestamp && !matches!(freshness, Freshness::Stale) {
+            check_no_expired_row(name, &page, Timestamp(request.read_ts))?;
+        }
         if has_timestamp || page.first_expiry_ts.is_none() {
             return Ok(page);
         }
@@ -289,5 +293,16 @@ impl Connection {
         page.items
             .retain(|item| item.key.is_none() || item.value.is_some());
         Ok(page)
+    }
+}
+
+/// Fails if the index contained a row that had expired at the timestamp `at`. Waiting can't change an old snapshot.
+fn check_no_expired_row(name: &str, page: &v1::IndexPage, at: Timestamp) -> Result<()> {
+    match page.first_expiry_ts.map(Timestamp) {
+        Some(expiry) if expiry <= at => Err(Error::invalid(format!(
+            "at {at}, index {name} still contained a row that had expired at {expiry}: query it without a read \
+             timestamp, or set `allow_stale` to accept expired rows"
+        ))),
+        _ => Ok(()),
     }
 }

@@ -341,6 +341,7 @@ impl RunningRestore<'_> {
                 if needed.file.section != Section::Sagas {
                     self.report.writes += rows.len() as u64;
                 }
+                self.report.may_lack_keys |= may_end_within_import(*needed, &rows, self.report.at);
                 count(needed.file);
             }
             step = next_step;
@@ -443,6 +444,13 @@ async fn collisions(client: &Client, users: &BackupRow) -> Result<NameCollisions
             .as_deref(),
     )?;
     Ok(existing.merge(decode(users.value.as_deref())?)?.1)
+}
+
+/// Returns whether `rows` contain imported or restored values, and the rest of their backup is left out because it
+/// follows the timestamp `at`. An import that begins and ends between two backups leaves no other trace.
+fn may_end_within_import(needed: NeededFile<'_>, rows: &[BackupRow], at: Timestamp) -> bool {
+    let is_imported = |row: &BackupRow| row.value.is_some() && row.original_ts != row.commit_ts;
+    needed.file.section == Section::Changes && at < needed.backup.ts && rows.iter().any(is_imported)
 }
 
 /// Divides `items` into at most `runs` runs, and returns the first item of each run, then the second one, and so on.

@@ -23,7 +23,7 @@ pub(super) const UNBOUNDED: u8 = 0;
 /// The metadata that a write specifies for its new version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StagedMetadata {
-    lease: Option<u64>,
+    pub lease: Option<u64>,
     origin: Option<VersionOrigin>,
     pub expiry: Expiry,
 }

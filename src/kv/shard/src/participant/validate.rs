@@ -20,7 +20,7 @@ use super::lock::{self, Access};
 use super::lock_row::StagedMetadata;
 use crate::budget::Interruption;
 use crate::context::CommandContext;
-use crate::counter::stored_sum;
+use crate::counter::{lifetime, stored_sum};
 use crate::expiry::{after_start, of_row};
 use crate::range_validation::{ValidationProgress, validate_rows};
 use crate::single;
@@ -193,7 +193,9 @@ fn stage_writes(
             let current = context.current(key)?;
             depend_on(current.as_ref());
             let existing = context.existing(current.as_ref())?;
-            metadata.expiry = of_row(existing).or(*expiry);
+            let lifetime = lifetime(existing).or_expiry(*expiry);
+            metadata.lease = lifetime.lease;
+            metadata.expiry = lifetime.expiry;
             match stored_sum(key, existing, *delta) {
                 Ok(sum) => value = Some(counter::text(sum)),
                 Err(refusal) => {

@@ -157,8 +157,8 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
         );
     }
     if report.may_lack_keys {
-        text += "\nwarning: keys may be missing, because an import or the restore of a prefix was unfinished during the \
-                 backup. Repeat that import or restore";
+        text += "\nwarning: keys may be missing, because an import or the restore of a prefix may have been unfinished at \
+                 the restored time. If so, repeat that import or restore";
     }
     for warning in &report.index_warnings {
         text += &format!("\n{warning}");

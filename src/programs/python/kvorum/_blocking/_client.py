@@ -277,7 +277,7 @@ class Client:
         Args:
             key: A string, bytes or a tuple, of 1 to 4,096 bytes when encoded.
             value: A string or bytes, of at most 2 MiB. A string is encoded as UTF-8.
-            lease: The id of a lease. The key is deleted when the lease ends. Any write without a lease detaches the key
+            lease: The id of a lease. The key is deleted when the lease ends. Any put without a lease detaches the key
                 from its lease.
             ttl_s: The time to live in seconds, from 0.001 to 1e9, counted from the commit. An expired key is absent
                 for every read and condition. `add` keeps the time; other writes replace it.
