@@ -4,45 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::SinkInfo;
 use super::checkpoint::Checkpoint;
 use super::dead_letters::DeadLetters;
-use crate::{ChangeEvent, Client, CursorState, Delivery, Row};
+use super::event::SinkEvent;
+use super::info::SinkInfo;
+use crate::{ChangeEvent, Client, CursorState, Delivery};
 use kvorum_protocol::convert;
-use kvorum_types::{BeforeImage, Change, Error, ErrorKind, KeyRange, Result, Timestamp};
-
-/// A row of the snapshot, or the change of one key.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct SinkEvent {
-    /// The key and its new value. A row of the snapshot has no previous value, and its commit timestamp is in `original_ts`.
-    pub change: Change,
-    /// The commit timestamp of the transaction, or the timestamp of the snapshot.
-    pub ts: Timestamp,
-    /// Whether this is a row of the snapshot.
-    pub snapshot: bool,
-    /// The position in the transaction or snapshot, counted from 0.
-    pub index: u64,
-    /// Whether this is the last change of its transaction. Always false in the snapshot.
-    pub last: bool,
-    sink: Arc<str>,
-    /// Why the omitted fields can't be removed from the value. The value is then empty.
-    pub(super) unreadable: Option<String>,
-}
-
-impl SinkEvent {
-    /// Returns an id for deduplication, such as `orders-243270112301057-c0`. It is the same in every attempt and process.
-    /// The rows of a rebuild have new ids.
-    pub fn id(&self) -> String {
-        format!(
-            "{}-{}-{}{}",
-            self.sink,
-            self.ts.0,
-            if self.snapshot { 'r' } else { 'c' },
-            self.index
-        )
-    }
-}
+use kvorum_types::{Change, Error, ErrorKind, KeyRange, Result, Timestamp};
 
 /// Rows of the snapshot and whole transactions, with the checkpoint after them. A key can occur several times. After a
 /// failure, the same events may be divided into other batches.
@@ -61,14 +29,66 @@ pub struct SinkBatch<'a> {
 /// The position of [`SinkBatch::next_events`].
 pub(super) enum Reader {
     Start,
-    /// In a transaction that is read in parts. One change is held back until it is known whether it is the last one.
-    Parts {
-        ts: Timestamp,
-        unread: Vec<KeyRange>,
-        held: Option<Box<Change>>,
-        index: u64,
-    },
+    /// In a transaction that is read in parts.
+    Parts(TransactionParts),
     End,
+}
+
+/// A transaction that is too large for a delivery, and is read from the source in parts.
+pub(super) struct TransactionParts {
+    commit_ts: Timestamp,
+    /// The ranges that are still to be read. The next one is at the end.
+    unread: Vec<KeyRange>,
+    /// The last change so far. It is held back until it is known whether it ends the transaction.
+    held: Option<Box<Change>>,
+    next_index: u64,
+}
+
+impl TransactionParts {
+    fn new(commit_ts: Timestamp, ranges: &[KeyRange]) -> Self {
+        Self {
+            commit_ts,
+            unread: ranges.iter().rev().cloned().collect(),
+            held: None,
+            next_index: 0,
+        }
+    }
+
+    /// Returns at least one event, or `None` at the end of the transaction.
+    async fn next(
+        &mut self,
+        source: &Client,
+        sink: &Arc<str>,
+        before_images: bool,
+    ) -> Result<Option<Vec<SinkEvent>>> {
+        while let Some(range) = self.unread.last() {
+            let (part, rest) = source
+                .changes_at(range.clone(), self.commit_ts, before_images)
+                .await?;
+            self.unread.pop();
+            self.unread.extend(rest);
+            let is_last_part = self.unread.is_empty();
+
+            let mut changes = part.changes;
+            if let Some(held) = self.held.take() {
+                changes.insert(0, *held);
+            }
+            if !is_last_part {
+                self.held = changes.pop().map(Box::new);
+            }
+            if changes.is_empty() {
+                continue;
+            }
+
+            let mut events = SinkEvent::of_changes(sink, changes, self.commit_ts, self.next_index);
+            self.next_index += events.len() as u64;
+            if is_last_part {
+                mark_last(&mut events);
+            }
+            return Ok(Some(events));
+        }
+        Ok(None)
+    }
 }
 
 impl SinkBatch<'_> {
@@ -114,77 +134,37 @@ impl SinkBatch<'_> {
 
     async fn read_events(&mut self) -> Result<Option<Vec<SinkEvent>>> {
         let sink: Arc<str> = self.sink.name.as_str().into();
-        if matches!(self.reader, Reader::Start) {
-            let Some(ts) = self.deliveries.first().and_then(oversized) else {
+        if matches!(self.reader, Reader::Start)
+            && let Some(commit_ts) = self.deliveries.first().and_then(oversized)
+        {
+            self.reader = Reader::Parts(TransactionParts::new(commit_ts, &self.sink.ranges));
+        }
+        match &mut self.reader {
+            Reader::Start => {
                 self.reader = Reader::End;
-                return Ok(Some(self.buffered_events(&sink)).filter(|events| !events.is_empty()));
-            };
-            let unread = self.sink.ranges.iter().rev().cloned().collect();
-            self.reader = Reader::Parts {
-                ts,
-                unread,
-                held: None,
-                index: 0,
-            };
-        }
-        let Reader::Parts {
-            ts,
-            unread,
-            held,
-            index,
-        } = &mut self.reader
-        else {
-            return Ok(None);
-        };
-        while let Some(range) = unread.last() {
-            let (part, rest) = self
-                .source
-                .changes_at(range.clone(), *ts, self.before_images)
-                .await?;
-            unread.pop();
-            unread.extend(rest);
-            let mut changes: Vec<_> = held
-                .take()
-                .map(|held| *held)
-                .into_iter()
-                .chain(part.changes)
-                .collect();
-            if !unread.is_empty() {
-                *held = changes.pop().map(Box::new);
+                let events = self.buffered_events(&sink);
+                Ok((!events.is_empty()).then_some(events))
             }
-            let events: Vec<_> =
-                change_events(&sink, *ts, changes, *index, unread.is_empty()).collect();
-            *index += events.len() as u64;
-            if !events.is_empty() {
-                return Ok(Some(events));
-            }
+            Reader::Parts(parts) => parts.next(self.source, &sink, self.before_images).await,
+            Reader::End => Ok(None),
         }
-        Ok(None)
     }
 
     fn buffered_events(&self, sink: &Arc<str>) -> Vec<SinkEvent> {
         let mut events = Vec::with_capacity(self.deliveries.len());
-        let mut index = self.next.rows - count_rows(self.deliveries);
+        let mut row_index = self.next.rows - count_rows(self.deliveries);
         for delivery in self.deliveries {
             let (CursorState::Scanning { at: ts, .. } | CursorState::Streaming { after: ts }) =
                 delivery.position;
             match &delivery.event {
                 ChangeEvent::Row(row) => {
-                    let change = row_change(row);
-                    let sink = Arc::clone(sink);
-                    events.push(SinkEvent {
-                        change,
-                        ts,
-                        snapshot: true,
-                        index,
-                        last: false,
-                        sink,
-                        unreadable: None,
-                    });
-                    index += 1;
+                    events.push(SinkEvent::of_row(sink, row, ts, row_index));
+                    row_index += 1;
                 }
-                ChangeEvent::Changes(changes) => {
-                    events.extend(change_events(sink, ts, changes.changes.clone(), 0, true));
+                ChangeEvent::Changes(txn) => {
+                    let mut txn_events = SinkEvent::of_changes(sink, txn.changes.clone(), ts, 0);
+                    mark_last(&mut txn_events);
+                    events.append(&mut txn_events);
                 }
                 ChangeEvent::Progress(_) => {}
             }
@@ -275,41 +255,9 @@ pub(super) fn count_rows(deliveries: &[Delivery]) -> u64 {
         .count() as u64
 }
 
-fn change_events(
-    sink: &Arc<str>,
-    ts: Timestamp,
-    changes: Vec<Change>,
-    first: u64,
-    is_end: bool,
-) -> impl Iterator<Item = SinkEvent> {
-    let end = first + changes.len() as u64;
-    changes
-        .into_iter()
-        .zip(first..)
-        .map(move |(change, index)| {
-            let last = is_end && index + 1 == end;
-            SinkEvent {
-                change,
-                ts,
-                snapshot: false,
-                index,
-                last,
-                sink: Arc::clone(sink),
-                unreadable: None,
-            }
-        })
-}
-
-fn row_change(row: &Row) -> Change {
-    Change {
-        key: row.key.clone(),
-        value: Some(row.record.value.clone()),
-        create_ts: row.record.create_ts,
-        version: row.record.version,
-        before: BeforeImage::NotRequested,
-        lease: row.record.lease,
-        expiry: row.record.expiry,
-        replaced: None,
-        original_ts: Some(row.record.commit_ts),
+/// Marks the end of a transaction.
+fn mark_last(events: &mut [SinkEvent]) {
+    if let Some(event) = events.last_mut() {
+        event.last = true;
     }
 }

@@ -11,7 +11,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::SinkInfo;
+use super::info::SinkInfo;
 use kvorum_changelog::{Cursor, CursorState};
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
@@ -36,6 +36,10 @@ impl Position {
     pub(crate) fn watermark(&self) -> Option<Timestamp> {
         matches!(self, Self::At(cursor) if matches!(cursor.state(), CursorState::Streaming { .. }))
             .then(|| self.ts())
+    }
+
+    pub(super) fn is_clearing(&self) -> bool {
+        matches!(self, Self::Clearing(_))
     }
 
     pub(super) fn ts(&self) -> Timestamp {

@@ -5,9 +5,12 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use super::batch::oversized;
+use super::batch::{SinkBatch, oversized};
 use super::deleted_ranges::DeletedRanges;
-use super::{Comparison, SinkBatch, SinkEvent, SinkInfo, Target, TargetOptions, TargetState};
+use super::event::SinkEvent;
+use super::info::SinkInfo;
+use super::target::{Target, TargetOptions, TargetState};
+use super::verify::Comparison;
 use crate::{Client, ClientBuilder, ScanOptions};
 use kvorum_protocol::{convert, v1, validate};
 use kvorum_types::{Error, ErrorKind, Expiry, KeyRange, RequestId, Result, Timestamp, limits};

@@ -8,8 +8,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::driver::Driver;
-use super::{SinkEvent, SinkStatus};
+use super::event::SinkEvent;
+use super::info::SinkInfo;
+use super::status::{Progress, SinkStatus};
 use crate::{Client, ScanOptions};
 use kvorum_protocol::convert;
 use kvorum_routing::retry::is_transient;
@@ -32,10 +33,15 @@ pub(super) struct DeadLetters {
 }
 
 impl DeadLetters {
-    pub(super) fn new(driver: &Driver, prefix: &[u8]) -> Result<Self> {
-        let prefix = Bytes::from([prefix, driver.sink.name.as_bytes(), b"/"].concat());
+    pub(super) fn new(
+        client: &Client,
+        sink: &SinkInfo,
+        progress: &Progress,
+        prefix: &[u8],
+    ) -> Result<Self> {
+        let prefix = Bytes::from([prefix, sink.name.as_bytes(), b"/"].concat());
         if !KeyRange::prefix(prefix.clone())
-            .overlapping(&driver.sink.ranges)
+            .overlapping(&sink.ranges)
             .is_empty()
         {
             return Err(Error::invalid(format!(
@@ -43,9 +49,9 @@ impl DeadLetters {
                 convert::printable(&prefix)
             )));
         }
-        let status = Arc::clone(&driver.progress.status);
+        let status = Arc::clone(&progress.status);
         Ok(Self {
-            client: driver.client.clone(),
+            client: client.clone(),
             prefix,
             status,
             counting: tokio::sync::Mutex::default(),
@@ -69,21 +75,14 @@ impl DeadLetters {
         let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
         let mut letter =
             json!({ "ts": event.ts.0, "reason": reason, "deleted": change.value.is_none() });
-        let value = match &change.value {
-            Some(value) if value.len() <= MAX_VALUE_BYTES && event.unreadable.is_none() => {
-                Some(value)
-            }
-            _ => None,
-        };
-        for (field, bytes) in [("key", &change.key)]
-            .into_iter()
-            .chain(value.map(|value| ("value", value)))
+        set_text_or_hex(&mut letter, "key", &change.key);
+        if let Some(value) = &change.value
+            && value.len() <= MAX_VALUE_BYTES
+            && event.unreadable.is_none()
         {
-            match std::str::from_utf8(bytes) {
-                Ok(text) => letter[field] = text.into(),
-                Err(_) => letter[format!("{field}_hex")] = hex::encode(bytes).into(),
-            }
+            set_text_or_hex(&mut letter, "value", value);
         }
+
         let _counting = self.counting.lock().await;
         self.client.put(key, letter.to_string()).await?;
         self.status.lock().dead_letters += u64::from(is_new);
@@ -107,5 +106,13 @@ impl DeadLetters {
         let count = self.client.count(ScanOptions::prefix(&self.prefix)).await?;
         self.status.lock().dead_letters = count;
         Ok(count)
+    }
+}
+
+/// Stores bytes in `field`, or in `field_hex` if they are not UTF-8.
+fn set_text_or_hex(letter: &mut serde_json::Value, field: &str, bytes: &[u8]) {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => letter[field] = text.into(),
+        Err(_) => letter[format!("{field}_hex")] = hex::encode(bytes).into(),
     }
 }

@@ -19,14 +19,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::batch::{Reader, count_rows, oversized};
+use super::batch::{Reader, SinkBatch, count_rows, oversized};
 use super::checkpoint::{Checkpoint, Position};
 use super::dead_letters::DeadLetters;
-use super::handle::Progress;
+use super::info::SinkInfo;
 use super::last_copy;
 use super::read_ahead::ReadAhead;
-use super::registration::Registration;
-use super::{SinkBatch, SinkInfo, SinkState, Target, TargetOptions, TargetState};
+use super::registration::{Registration, SavedProgress};
+use super::status::{Progress, SinkState};
+use super::target::{Target, TargetOptions, TargetState};
 use crate::{ChangeEvent, Client, Cursor, Delivery, Oversized, Since, SubscribeOptions};
 use kvorum_pacing::Backoff;
 use kvorum_routing::calls::protection::HistoryProtection;
@@ -147,69 +148,8 @@ impl Driver {
 
     /// Reads the checkpoint, and makes this run its owner.
     pub(crate) async fn open(&mut self) -> Result<()> {
-        let (saved, receipt) = self
-            .registration
-            .as_deref()
-            .map(Registration::saved)
-            .unwrap_or_default();
-        self.sink.receipt = if self.may_change_destination(saved.as_deref())? {
-            Bytes::new()
-        } else {
-            receipt
-        };
-        self.sink.is_new = saved.is_none();
-        let state = self.target.open(&self.sink).await?;
-        self.is_untracked = state == TargetState::Untracked;
-        if self.is_untracked
-            && let Some(registration) = &self.registration
-        {
-            registration.wait_for_replaced().await;
-        }
-        if let Some(dead_letters) = &self.dead_letters {
-            // Another process, or a write whose reply was lost, may have added some.
-            dead_letters.count().await?;
-        }
-        self.expected = match &state {
-            TargetState::Checkpoint(stored) => Some(stored.clone()),
-            TargetState::Untracked => saved,
-            TargetState::Empty | TargetState::Occupied => None,
-        };
-        let (position, rows) = match self.expected.as_deref().map(Checkpoint::decode) {
-            Some(Ok(found)) if matches!(found.position, Position::Clearing(_)) => {
-                // An interrupted rebuild of a sink may have had another source.
-                if self.registration.is_some() && !self.sink.rebuild {
-                    self.check_source_can_replace_target().await?;
-                }
-                (found.position, 0)
-            }
-            Some(found) if !self.sink.rebuild => {
-                let found = found?;
-                if found.is_blank() && !self.is_untracked {
-                    // The target has no rows yet, so the omitted fields may still change.
-                    found.position.check(&self.sink)?;
-                } else {
-                    found.check(&self.sink)?;
-                }
-                (found.position, found.rows)
-            }
-            _ if self.sink.rebuild => (Position::Clearing(self.client.timestamp().await?), 0),
-            _ if state == TargetState::Empty || self.is_untracked => {
-                (self.start_position().await?, 0)
-            }
-            _ => {
-                return Err(Error::new(
-                    ErrorKind::TooOld,
-                    "the target has rows, but no checkpoint of this sink",
-                ));
-            }
-        };
-        let omitted = self.sink.omitted.fingerprint();
-        let checkpoint = Checkpoint {
-            owner: self.checkpoint.owner,
-            rows,
-            omitted,
-            position,
-        };
+        let state = self.open_target().await?;
+        let checkpoint = self.first_checkpoint(&state).await?;
         if self.expected == Some(checkpoint.encode()) {
             self.adopt(checkpoint).await?;
         } else {
@@ -222,23 +162,90 @@ impl Driver {
         Ok(())
     }
 
+    /// Connects to the target, and finds the stored checkpoint.
+    async fn open_target(&mut self) -> Result<TargetState> {
+        let saved = self.registration.as_deref().and_then(Registration::saved);
+        self.sink.is_new = saved.is_none();
+        self.sink.receipt = match &saved {
+            Some(saved) if !self.may_change_destination(saved)? => saved.receipt.clone(),
+            _ => Bytes::new(),
+        };
+        let state = self.target.open(&self.sink).await?;
+
+        self.is_untracked = state == TargetState::Untracked;
+        if self.is_untracked
+            && let Some(registration) = &self.registration
+        {
+            registration.wait_for_replaced().await;
+        }
+        if let Some(dead_letters) = &self.dead_letters {
+            // Another process, or a write whose reply was lost, may have added some.
+            dead_letters.count().await?;
+        }
+
+        self.expected = match &state {
+            TargetState::Checkpoint(stored) => Some(stored.clone()),
+            TargetState::Untracked => saved.map(|saved| saved.checkpoint),
+            TargetState::Empty | TargetState::Occupied => None,
+        };
+        Ok(state)
+    }
+
     /// Returns whether an untracked target may have another address than before. This requires that it gets all rows,
-    /// and has no others. `saved` is its checkpoint.
-    fn may_change_destination(&self, saved: Option<&[u8]>) -> Result<bool> {
+    /// and has no others.
+    fn may_change_destination(&self, saved: &SavedProgress) -> Result<bool> {
         if self.sink.rebuild {
             return Ok(true);
         }
-        let Some(saved) = saved else {
-            return Ok(true);
-        };
-        let saved = Checkpoint::decode(saved)?;
-        if self.sink.is_first_run && !saved.is_blank() {
+        let checkpoint = Checkpoint::decode(&saved.checkpoint)?;
+        if self.sink.is_first_run && !checkpoint.is_blank() {
             return Err(Error::invalid(format!(
                 "the sink {:?} has already sent rows, so nothing was done: remove --first-run",
                 self.sink.name
             )));
         }
-        Ok(self.sink.is_first_run || matches!(saved.position, Position::Clearing(_)))
+        Ok(self.sink.is_first_run || checkpoint.position.is_clearing())
+    }
+
+    /// Returns the checkpoint at which this run begins. Fails if it can't continue at the stored one.
+    async fn first_checkpoint(&mut self, state: &TargetState) -> Result<Checkpoint> {
+        let stored = self.expected.as_deref().map(Checkpoint::decode);
+        let mut rows = 0;
+        let position = match stored {
+            Some(Ok(stored)) if stored.position.is_clearing() => {
+                // An interrupted rebuild of a sink may have had another source.
+                if self.registration.is_some() && !self.sink.rebuild {
+                    self.check_source_can_replace_target().await?;
+                }
+                stored.position
+            }
+            // A rebuild also replaces a damaged checkpoint.
+            _ if self.sink.rebuild => Position::Clearing(self.client.timestamp().await?),
+            Some(stored) => {
+                let stored = stored?;
+                if stored.is_blank() && !self.is_untracked {
+                    // The target has no rows yet, so the omitted fields may still change.
+                    stored.position.check(&self.sink)?;
+                } else {
+                    stored.check(&self.sink)?;
+                }
+                rows = stored.rows;
+                stored.position
+            }
+            None if *state == TargetState::Occupied => {
+                return Err(Error::new(
+                    ErrorKind::TooOld,
+                    "the target has rows, but no checkpoint of this sink",
+                ));
+            }
+            None => self.start_position().await?,
+        };
+        Ok(Checkpoint {
+            owner: self.checkpoint.owner,
+            rows,
+            omitted: self.sink.omitted.fingerprint(),
+            position,
+        })
     }
 
     pub(super) async fn check_source_can_replace_target(&mut self) -> Result<()> {
@@ -270,11 +277,8 @@ impl Driver {
                 tracing::warn!(name = self.sink.name, %error, "changes can't be applied; retrying");
                 self.warned = Some(Instant::now());
             }
-            let delay = self
-                .options
-                .backoff
-                .next_delay()
-                .max(Duration::from_millis(error.retry_after_ms.into()));
+            let requested_delay = Duration::from_millis(error.retry_after_ms.into());
+            let delay = self.options.backoff.next_delay().max(requested_delay);
             self.progress.status.lock().retry_error = Some(error);
             tokio::time::sleep(delay).await;
             let Err(next) = self.open().await else {
@@ -289,17 +293,14 @@ impl Driver {
         let checkpoint = self.checkpoint.clone();
         let (target, batch) = self.batch(&[], &checkpoint);
         target.clear(&batch).await?;
+
         let position = self.start_position().await?;
         self.sink.rebuild = false;
-        Ok(self
-            .write(
-                &[],
-                Checkpoint {
-                    position,
-                    ..checkpoint
-                },
-            )
-            .await?)
+        let cleared = Checkpoint {
+            position,
+            ..checkpoint
+        };
+        Ok(self.write(&[], cleared).await?)
     }
 
     /// Applies the events after a cursor. Returns `Ok` if the checkpoint has changed unexpectedly.
@@ -335,40 +336,48 @@ impl Driver {
 
     /// Writes the first events of a queue that is not empty. Mere progress is written only from time to time.
     pub(crate) async fn process_queue(&mut self, queue: &[Delivery]) -> Result<BatchStatus> {
-        let before = self.checkpoint.position.clone();
-        if queue
-            .iter()
-            .all(|delivery| matches!(delivery.event, ChangeEvent::Progress(_)))
-            && before.watermark().is_some()
-            && self.last_write.elapsed() < self.options.idle
-            && let Some(last) = queue.last()
+        if let Some(last) = queue.last()
+            && self.may_skip_write(queue)
         {
-            crate::changes::advance(&self.progress.watermark, Position::At(last.cursor()).ts());
+            let watermark = Position::At(last.cursor()).ts();
+            crate::changes::advance(&self.progress.watermark, watermark);
             return Ok(BatchStatus::Committed(queue.len()));
         }
-        let count = queue
-            .iter()
-            .take(self.batch_events)
-            .take_while(|next| oversized(next).is_none())
-            .count()
-            .max(1);
+
+        let before = self.checkpoint.position.clone();
+        let count = self.batch_length(queue);
         let Err(error) = self.apply(&queue[..count]).await else {
-            self.batch_events = self
-                .batch_events
-                .saturating_mul(2)
-                .min(self.limits.batch_events);
+            let doubled = self.batch_events.saturating_mul(2);
+            self.batch_events = doubled.min(self.limits.batch_events);
             return Ok(BatchStatus::Committed(count));
         };
+
         // A smaller batch also has fewer conflicts, and takes less time.
         self.batch_events = (count / 2).max(1);
-        if count == 1 || matches!(error, BatchError::Other(_)) {
+        let only_needs_splitting = count > 1 && matches!(error, BatchError::TooLarge(_));
+        if !only_needs_splitting {
             self.recover(error.into()).await?;
         }
-        Ok(if self.checkpoint.position == before {
-            BatchStatus::Retry
+        if self.checkpoint.position == before {
+            Ok(BatchStatus::Retry)
         } else {
-            BatchStatus::PositionChanged
-        })
+            Ok(BatchStatus::PositionChanged)
+        }
+    }
+
+    /// Returns whether the events are mere progress after the snapshot, and the checkpoint is recent.
+    fn may_skip_write(&self, queue: &[Delivery]) -> bool {
+        let is_progress = |delivery: &Delivery| matches!(delivery.event, ChangeEvent::Progress(_));
+        queue.iter().all(is_progress)
+            && self.checkpoint.position.watermark().is_some()
+            && self.last_write.elapsed() < self.options.idle
+    }
+
+    /// Returns the number of events for the next batch. An oversized transaction is a batch of its own.
+    fn batch_length(&self, queue: &[Delivery]) -> usize {
+        let allowed = queue.iter().take(self.batch_events);
+        let ordinary = allowed.take_while(|delivery| oversized(delivery).is_none());
+        ordinary.count().max(1)
     }
 
     pub(crate) async fn apply(&mut self, deliveries: &[Delivery]) -> Result<(), BatchError> {
@@ -401,10 +410,11 @@ impl Driver {
         }
         self.last_write = Instant::now();
         if let Some(registration) = &self.registration {
-            registration.save(
-                self.is_untracked
-                    .then(|| (next.encode(), self.target.receipt())),
-            );
+            let progress = self.is_untracked.then(|| SavedProgress {
+                checkpoint: next.encode(),
+                receipt: self.target.receipt(),
+            });
+            registration.save(progress);
         }
         Ok(self.adopt(next).await?)
     }
@@ -417,13 +427,22 @@ impl Driver {
                 registration.confirm().await?;
             }
         }
-        let watermark = checkpoint.position.watermark();
-        if let (Some(protection), Position::At(_)) = (&mut self.protection, &checkpoint.position) {
-            match watermark {
+        if let Some(protection) = &mut self.protection
+            && !checkpoint.position.is_clearing()
+        {
+            match checkpoint.position.watermark() {
                 None => protection.hold(checkpoint.position.ts()).await?,
                 Some(watermark) => protection.follow(watermark).await?,
             }
         }
+        self.publish_progress(&checkpoint);
+        self.expected = Some(checkpoint.encode());
+        self.checkpoint = checkpoint;
+        Ok(())
+    }
+
+    fn publish_progress(&self, checkpoint: &Checkpoint) {
+        let watermark = checkpoint.position.watermark();
         let mut status = self.progress.status.lock();
         status.snapshot_rows = checkpoint.rows;
         status.state = match (&checkpoint.position, watermark) {
@@ -432,14 +451,13 @@ impl Driver {
             (Position::At(_), Some(_)) => SinkState::Streaming,
         };
         drop(status);
+
         if checkpoint.position != self.checkpoint.position {
             // The watermark decreases if the target was restored.
             self.progress
                 .watermark
                 .send_replace(watermark.unwrap_or_default());
         }
-        (self.expected, self.checkpoint) = (Some(checkpoint.encode()), checkpoint);
-        Ok(())
     }
 
     fn batch<'a>(

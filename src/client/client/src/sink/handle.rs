@@ -1,4 +1,4 @@
-//! The handle and the status of a running sink or projection.
+//! The handle of a running sink or projection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,77 +9,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::driver::Driver;
 use super::registration::Registration;
+use super::status::{SinkState, SinkStatus};
+use super::supervisor;
 use crate::Client;
-use kvorum_types::{Error, ErrorKind, Result, Timestamp};
-
-kvorum_types::named_enum! {
-    /// The activity of a sink or a projection.
-    #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-    pub enum SinkState {
-        /// It is reading its checkpoint.
-        #[default]
-        Starting = "starting",
-        /// Another process runs the sink, and this one waits to take over.
-        Standby = "standby",
-        /// It is deleting the target's rows before a snapshot.
-        Clearing = "clearing",
-        /// It is copying the snapshot.
-        Scanning = "scanning",
-        /// It is applying changes.
-        Streaming = "streaming",
-        /// It is retrying after a temporary error.
-        Retrying = "retrying",
-        /// It has ended with a permanent error.
-        Failed = "failed",
-        /// It was stopped on request.
-        Stopped = "stopped",
-        /// Its process has stopped reporting, and no other process has taken over.
-        Unreachable = "unreachable",
-    }
-}
-
-/// The status of a sink or a projection in this process.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
-pub struct SinkStatus {
-    /// The current activity.
-    pub state: SinkState,
-    /// The number of rows of the snapshot that have been copied, including those of earlier runs.
-    pub snapshot_rows: u64,
-    /// The length of the dead-letter list.
-    pub dead_letters: u64,
-    /// All changes up to this timestamp have been applied. Zero before the end of the initial scan.
-    pub watermark: Timestamp,
-    /// The number of events that this run has applied. A `ChangeEvent::Progress` counts only if the
-    /// checkpoint was updated for it.
-    pub events: u64,
-    /// The number of transactions that this run has committed.
-    pub commits: u64,
-    /// The transient error after which the run is retrying; `None` if it is not retrying.
-    pub retry_error: Option<Error>,
-    /// The error that stopped the run; `None` while it is running.
-    pub ended: Option<Error>,
-}
-
-impl SinkStatus {
-    /// Returns the state for users, in which errors take precedence over the driver's phase.
-    pub(super) fn shown_state(&self) -> SinkState {
-        match (&self.ended, &self.retry_error) {
-            (Some(_), _) => SinkState::Failed,
-            (None, Some(_)) => SinkState::Retrying,
-            (None, None) => self.state,
-        }
-    }
-}
-
-/// The driver's side of a [`SinkHandle`].
-#[derive(Default)]
-pub(crate) struct Progress {
-    pub(super) status: Arc<Mutex<SinkStatus>>,
-    pub(crate) watermark: watch::Sender<Timestamp>,
-    /// The highest timestamp that a caller waits for.
-    pub(super) requested: watch::Sender<Timestamp>,
-}
+use kvorum_types::{Error, Result, Timestamp};
 
 /// A running sink or projection.
 ///
@@ -103,7 +36,7 @@ impl SinkHandle {
             watermark: driver.progress.watermark.subscribe(),
             requested: driver.progress.requested.clone(),
             registration: driver.registration.clone(),
-            task: AbortOnDropHandle::new(tokio::spawn(run(driver))),
+            task: AbortOnDropHandle::new(tokio::spawn(supervisor::run(driver))),
         }
     }
 
@@ -202,35 +135,5 @@ impl SinkHandle {
                 self.name
             ))
         })
-    }
-}
-
-/// Runs the driver until there is a permanent error, and publishes that error.
-async fn run(mut driver: Driver) {
-    let registration = driver.registration.clone();
-    let dead_letters = driver.dead_letters.clone();
-    let Err(mut error) = match (&registration, &dead_letters) {
-        (None, _) => driver.run().await,
-        (Some(registration), None) => registration.supervise(&mut driver).await,
-        (Some(registration), Some(dead_letters)) => tokio::select! {
-            failed = registration.supervise(&mut driver) => failed,
-            failed = dead_letters.keep_counting() => failed,
-        },
-    };
-    if registration.is_some() && error.kind == ErrorKind::TooOld {
-        error.message += &format!(
-            ". Nothing was skipped. First check that the source is the right cluster and has the data, because the \
-             target may be the last copy. To delete the target's rows and copy them again, run `kvorum sink run {} \
-             --rebuild` with the same options",
-            driver.sink.name
-        );
-    }
-    tracing::warn!(name = driver.sink.name, %error, "changes are no longer applied");
-    {
-        let status = &mut *driver.progress.status.lock();
-        (status.retry_error, status.ended) = (None, Some(error));
-    }
-    if let Some(registration) = registration {
-        registration.release(SinkState::Failed).await;
     }
 }

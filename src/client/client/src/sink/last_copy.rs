@@ -1,7 +1,7 @@
 //! Keeps a rebuild from deleting the last copy of the rows, because the source is the wrong cluster or has lost them.
 
 use super::checkpoint::Checkpoint;
-use super::target::SinkInfo;
+use super::info::SinkInfo;
 use crate::{Client, ScanOptions};
 use kvorum_protocol::v1::consumer_request::What;
 use kvorum_types::{Error, Result};

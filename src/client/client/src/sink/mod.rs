@@ -11,28 +11,48 @@
 //! # }
 //! ```
 
-mod batch;
-pub(crate) mod checkpoint;
-mod cluster;
-mod dead_letters;
-mod deleted_ranges;
-pub(crate) mod driver;
-mod handle;
-mod last_copy;
+// Each module imports only from its own group, and from those above it.
+
+// What a sink is, and what it reports.
+mod event;
+mod info;
 mod omit;
-mod read_ahead;
+mod status;
+
+// What it stores.
+pub(crate) mod checkpoint;
+mod dead_letters;
 mod registration;
+
+// What a target sees.
+mod batch;
 mod target;
 mod verify;
+
+// The target for another cluster.
+mod cluster;
+mod deleted_ranges;
+
+// The loop that writes batches.
+pub(crate) mod driver;
+mod last_copy;
+mod read_ahead;
+
+// The task that runs this loop.
+mod handle;
+mod supervisor;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 pub use async_trait::async_trait;
-pub use batch::{SinkBatch, SinkEvent};
+pub use batch::SinkBatch;
 pub use cluster::ClusterTarget;
-pub use handle::{SinkHandle, SinkState, SinkStatus};
-pub use target::{SinkInfo, Target, TargetOptions, TargetState};
+pub use event::SinkEvent;
+pub use handle::SinkHandle;
+pub use info::SinkInfo;
+pub use status::{SinkState, SinkStatus};
+pub use target::{Target, TargetOptions, TargetState};
 pub use verify::{Comparison, Difference, Verification};
 
 use crate::{Client, Since, SubscribeOptions};
@@ -178,16 +198,23 @@ impl SinkBuilder {
             DRIVER_OPTIONS,
         );
         driver.allows_empty_source = self.allows_empty_source;
-        driver.protection = Some(
-            driver
-                .client
-                .connection()
-                .protection(format!("sink/{}", self.name)),
-        );
-        driver.registration = Some(Arc::new(Registration::new(&driver, &address, self.lease)));
-        if let Some(prefix) = &self.dead_letters {
-            driver.dead_letters = Some(Arc::new(DeadLetters::new(&driver, prefix)?));
-        }
+        let Driver {
+            client,
+            sink,
+            progress,
+            ..
+        } = &driver;
+        let protection = client
+            .connection()
+            .protection(format!("sink/{}", self.name));
+        let registration = Registration::new(client, sink, progress, &address, self.lease);
+        let dead_letters = match &self.dead_letters {
+            Some(prefix) => Some(DeadLetters::new(client, sink, progress, prefix)?),
+            None => None,
+        };
+        driver.protection = Some(protection);
+        driver.registration = Some(Arc::new(registration));
+        driver.dead_letters = dead_letters.map(Arc::new);
         Ok(SinkHandle::spawn(driver))
     }
 

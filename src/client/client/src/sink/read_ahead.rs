@@ -4,7 +4,7 @@ use std::convert::Infallible;
 
 use tokio::sync::watch;
 
-use super::TargetOptions;
+use super::target::TargetOptions;
 use crate::{ChangeEvent, ChangeStream, Delivery};
 use kvorum_types::{Error, Result, Timestamp};
 
@@ -39,7 +39,9 @@ impl ReadAhead {
     /// Waits for an event, and returns those that have arrived, up to the limits.
     pub(super) async fn take(&mut self) -> Result<Vec<Delivery>> {
         while self.queue.is_empty() {
-            self.error.take().map_or(Ok(()), Err)?;
+            if let Some(error) = self.error.take() {
+                return Err(error);
+            }
             self.receive().await;
         }
         while self.has_room()

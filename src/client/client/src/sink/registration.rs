@@ -4,17 +4,16 @@
 //! protects the data. For an untracked target, the consumer also stores the checkpoint, and the lease keeps the events in
 //! order. A rebuild takes the lease at once, but sends nothing to such a target before the replaced lease has expired.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::checkpoint::Position;
-use super::driver::Driver;
-use super::{SinkInfo, SinkState, SinkStatus};
+use super::info::SinkInfo;
+use super::status::{Progress, SinkState, SinkStatus};
 use crate::{Client, Cursor, CursorState};
 use kvorum_protocol::v1::consumer_request::What;
 use kvorum_protocol::{convert, v1};
@@ -49,70 +48,63 @@ struct OwnRecord {
     replaced_until: Option<Instant>,
 }
 
+impl OwnRecord {
+    /// Returns the record of a consumer that was just opened, or `None` if another process has its lease.
+    fn of(consumer: v1::ConsumerRecord, process: u64) -> Option<Self> {
+        let report = consumer.sink?;
+        if report.process != process {
+            return None;
+        }
+        let opened_ms = Timestamp(consumer.acknowledged_ts).ms();
+        let replaced_until_ms = Timestamp(report.replaced_until_ts).ms();
+        let remaining_ms = replaced_until_ms.checked_sub(opened_ms);
+        Some(Self {
+            epoch: consumer.epoch,
+            sequence: 0,
+            cursor: consumer.cursor,
+            checkpoint: report.checkpoint,
+            receipt: report.receipt,
+            replaced_until: remaining_ms.map(|ms| Instant::now() + Duration::from_millis(ms)),
+        })
+    }
+}
+
+/// What the source stores for an untracked target.
+pub(super) struct SavedProgress {
+    pub checkpoint: Bytes,
+    pub receipt: Bytes,
+}
+
 impl Registration {
-    pub(super) fn new(driver: &Driver, target: &str, lease: Duration) -> Self {
+    pub(super) fn new(
+        client: &Client,
+        sink: &SinkInfo,
+        progress: &Progress,
+        target: &str,
+        lease: Duration,
+    ) -> Self {
         Self {
-            client: driver.client.clone(),
-            name: driver.sink.name.clone(),
+            client: client.clone(),
+            name: sink.name.clone(),
             target: shortened(target),
             lease,
             process: rand::random(),
-            status: Arc::clone(&driver.progress.status),
+            status: Arc::clone(&progress.status),
             record: Mutex::default(),
         }
     }
 
-    /// Runs the driver whenever this process has the lease, until there is a permanent error.
-    pub(super) async fn supervise(&self, driver: &mut Driver) -> Result<Infallible> {
-        let mut reset = driver.sink.rebuild;
-        if reset {
-            self.check_rebuild(driver).await?;
-        }
-        loop {
-            let expiry = Instant::now() + self.lease;
-            match self.acquire(&driver.sink, reset).await {
-                Ok(true) => {
-                    reset = false;
-                    tokio::select! {
-                        // After a pause of the process, the expiry is noticed before the driver continues.
-                        biased;
-                        lost = self.renew(expiry) => lost?,
-                        failed = driver.run() => return failed,
-                    }
-                    tracing::warn!(
-                        sink = self.name,
-                        "the lease has ended; waiting to take over again"
-                    );
-                    self.status.lock().state = SinkState::Standby;
-                }
-                Ok(false) => {}
-                Err(error) if is_transient(&error) => self.status.lock().retry_error = Some(error),
-                Err(error) => return Err(error),
-            }
-            sleep(self.interval()).await;
-        }
+    pub(super) fn lease(&self) -> Duration {
+        self.lease
     }
 
-    /// Runs before the takeover, so that a refused rebuild changes nothing, and doesn't disturb the active process.
-    async fn check_rebuild(&self, driver: &mut Driver) -> Result<()> {
-        loop {
-            match driver.check_source_can_replace_target().await {
-                Err(error) if is_transient(&error) => {
-                    tracing::warn!(sink = self.name, %error, "can't count the rows before the rebuild; retrying");
-                    self.status.lock().retry_error = Some(error);
-                }
-                checked => return checked,
-            }
-            sleep(driver.options.backoff.next_delay()).await;
-        }
-    }
-
-    fn interval(&self) -> Duration {
+    /// Returns the interval of renewals, and of a standby's attempts to take over.
+    pub(super) fn interval(&self) -> Duration {
         (self.lease / 5).min(MAX_INTERVAL)
     }
 
     /// Returns whether this process has obtained the lease.
-    async fn acquire(&self, sink: &SinkInfo, reset: bool) -> Result<bool> {
+    pub(super) async fn acquire(&self, sink: &SinkInfo, reset: bool) -> Result<bool> {
         let report = v1::SinkReport {
             state: SinkState::Starting.name().to_owned(),
             ..self.identity()
@@ -130,29 +122,11 @@ impl Registration {
             opening: Bytes::copy_from_slice(&rand::random::<u128>().to_be_bytes()),
             sink: Some(report),
         };
-        let v1::ConsumerRecord {
-            epoch,
-            cursor,
-            sink,
-            acknowledged_ts,
-            ..
-        } = self.client.change_consumer(What::Open(open)).await?;
-        let own = sink.filter(|sink| sink.process == self.process);
+        let consumer = self.client.change_consumer(What::Open(open)).await?;
+        let own = OwnRecord::of(consumer, self.process);
         let is_active = own.is_some();
-        let remaining_ms = |ts| {
-            Timestamp(ts)
-                .ms()
-                .checked_sub(Timestamp(acknowledged_ts).ms())
-        };
-        *self.record.lock() = own.map_or_else(OwnRecord::default, |own| OwnRecord {
-            epoch,
-            sequence: 0,
-            cursor,
-            checkpoint: own.checkpoint,
-            receipt: own.receipt,
-            replaced_until: remaining_ms(own.replaced_until_ts)
-                .map(|ms| Instant::now() + Duration::from_millis(ms)),
-        });
+        *self.record.lock() = own.unwrap_or_default();
+
         let mut status = self.status.lock();
         status.state = if is_active {
             SinkState::Starting
@@ -164,7 +138,7 @@ impl Registration {
     }
 
     /// Renews the lease. Returns `Ok` when it has expired, or another process has taken over.
-    async fn renew(&self, mut expiry: Instant) -> Result<()> {
+    pub(super) async fn renew(&self, mut expiry: Instant) -> Result<()> {
         loop {
             sleep_until(expiry.min(Instant::now() + self.interval())).await;
             let sent = Instant::now();
@@ -218,48 +192,42 @@ impl Registration {
     }
 
     async fn report(&self, final_state: Option<SinkState>) -> Result<()> {
-        let status = self.status.lock().clone();
-        let error = status.ended.as_ref().or(status.retry_error.as_ref());
-        let identity = self.identity();
-        let acknowledge = {
-            let mut record = self.record.lock();
-            record.sequence += 1;
-            let report = v1::SinkReport {
-                state: final_state
-                    .unwrap_or(status.shown_state())
-                    .name()
-                    .to_owned(),
-                error: error
-                    .map(|error| shortened(&error.message))
-                    .unwrap_or_default(),
-                error_kind: error
-                    .map(|error| error.kind.name().to_owned())
-                    .unwrap_or_default(),
-                snapshot_rows: status.snapshot_rows,
-                dead_letters: status.dead_letters,
-                lease_ms: if final_state.is_some() {
-                    0
-                } else {
-                    identity.lease_ms
-                },
-                sequence: record.sequence,
-                checkpoint: record.checkpoint.clone(),
-                receipt: record.receipt.clone(),
-                ..identity
-            };
-            let name = self.name.clone();
-            let cursor = record.cursor.clone();
-            v1::Acknowledge {
-                name,
-                epoch: record.epoch,
-                cursor,
-                sink: Some(report),
-            }
-        };
+        let acknowledge = self.next_report(final_state);
         self.client
             .change_consumer(What::Acknowledge(acknowledge))
-            .await
-            .map(drop)
+            .await?;
+        Ok(())
+    }
+
+    fn next_report(&self, final_state: Option<SinkState>) -> v1::Acknowledge {
+        let status = self.status.lock().clone();
+        let mut report = self.identity();
+        report.state = final_state
+            .unwrap_or(status.shown_state())
+            .name()
+            .to_owned();
+        report.snapshot_rows = status.snapshot_rows;
+        report.dead_letters = status.dead_letters;
+        if let Some(error) = status.ended.or(status.retry_error) {
+            report.error = shortened(&error.message);
+            report.error_kind = error.kind.name().to_owned();
+        }
+        if final_state.is_some() {
+            // This releases the lease.
+            report.lease_ms = 0;
+        }
+
+        let mut record = self.record.lock();
+        record.sequence += 1;
+        report.sequence = record.sequence;
+        report.checkpoint = record.checkpoint.clone();
+        report.receipt = record.receipt.clone();
+        v1::Acknowledge {
+            name: self.name.clone(),
+            epoch: record.epoch,
+            cursor: record.cursor.clone(),
+            sink: Some(report),
+        }
     }
 
     fn identity(&self) -> v1::SinkReport {
@@ -272,19 +240,28 @@ impl Registration {
         }
     }
 
-    /// Returns the checkpoint and the receipt of an untracked target.
-    pub(super) fn saved(&self) -> (Option<Bytes>, Bytes) {
+    /// Returns `None` if the sink is new, or if its target stores the checkpoint.
+    pub(super) fn saved(&self) -> Option<SavedProgress> {
         let record = self.record.lock();
-        (
-            Some(record.checkpoint.clone()).filter(|checkpoint| !checkpoint.is_empty()),
-            record.receipt.clone(),
-        )
+        if record.checkpoint.is_empty() {
+            return None;
+        }
+        Some(SavedProgress {
+            checkpoint: record.checkpoint.clone(),
+            receipt: record.receipt.clone(),
+        })
     }
 
-    /// Sets the checkpoint and the receipt for the next report, or `None` if the target stores its own checkpoint.
-    pub(super) fn save(&self, untracked: Option<(Bytes, Bytes)>) {
-        let record = &mut *self.record.lock();
-        (record.checkpoint, record.receipt) = untracked.unwrap_or_default();
+    /// Sets the progress for the next report, or `None` if the target stores its own checkpoint.
+    pub(super) fn save(&self, progress: Option<SavedProgress>) {
+        let mut record = self.record.lock();
+        if let Some(progress) = progress {
+            record.checkpoint = progress.checkpoint;
+            record.receipt = progress.receipt;
+        } else {
+            record.checkpoint.clear();
+            record.receipt.clear();
+        }
     }
 
     /// Sets the cursor for the next report, from which the nodes compute the lag.

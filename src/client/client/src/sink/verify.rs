@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use super::SinkInfo;
 use super::checkpoint::Checkpoint;
+use super::info::SinkInfo;
 use crate::{ChangeEvent, ChangeStream, Client, Cursor, CursorState, Row, Since, SubscribeOptions};
 use kvorum_protocol::convert;
 use kvorum_types::{Error, Result, Timestamp};
