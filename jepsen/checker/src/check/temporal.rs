@@ -162,7 +162,9 @@ fn check_starts_and_reads(calls: &[ClientCall<'_>], findings: &mut Findings) {
     for read in successful(calls, Function::Read) {
         let before = |f| successful(calls, f).filter(|earlier| earlier.end < read.start);
         let events = field(read, "events");
-        if let Some(start) = before(Function::Start).next().filter(|_| events == 0) {
+        if events == 0
+            && let Some(start) = before(Function::Start).next()
+        {
             report(
                 findings,
                 LOST_START,

@@ -379,8 +379,11 @@ impl LessorCall<'_> {
             let listed = leases.len();
             for (key, row) in rows {
                 let record = decode(&row.value)?;
-                let id = keyspace::lease_of_record(&key).filter(|_| self.owns(&record));
-                leases.extend(id.and_then(|id| self.running(id, &record)));
+                if let Some(id) = keyspace::lease_of_record(&key)
+                    && self.owns(&record)
+                {
+                    leases.extend(self.running(id, &record));
+                }
             }
             kvorum_memory::charge((leases.len() - listed) * 2 * size_of::<v1::Lease>())?;
         }

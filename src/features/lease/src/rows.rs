@@ -241,17 +241,13 @@ impl LeaseRows<'_> {
                     .delete_keys(id, lease.at, &mut part, &mut permit)
                     .await?;
             let key = keyspace::lease_record(id);
-            part.writes.push(match lease.record.filter(|_| !is_last) {
-                Some(record) => TxnWrite::Put {
-                    key,
-                    value: codec::encode(&LeaseRecord {
-                        is_ending: true,
-                        ..record
-                    })
-                    .into(),
-                },
-                None => TxnWrite::Delete { key },
-            });
+            if !is_last && let Some(mut record) = lease.record {
+                record.is_ending = true;
+                let value = codec::encode(&record).into();
+                part.writes.push(TxnWrite::Put { key, value });
+            } else {
+                part.writes.push(TxnWrite::Delete { key });
+            }
             match self.rows.commit_part(lease.at, part, self.deadline).await {
                 Ok(commit_ts) if is_last => return Ok(commit_ts),
                 Ok(_) => {}

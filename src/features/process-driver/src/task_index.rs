@@ -272,7 +272,9 @@ impl ProcessRows {
         other: &IndexEntries,
     ) -> BTreeMap<Bytes, Bytes> {
         let mut rows = BTreeMap::new();
-        if let Some(at_ms) = own.timer_ms.filter(|_| own.timer_ms != other.timer_ms) {
+        if let Some(at_ms) = own.timer_ms
+            && own.timer_ms != other.timer_ms
+        {
             rows.insert(self.timer_key(process, at_ms), Bytes::new());
         }
         for (number, task) in own

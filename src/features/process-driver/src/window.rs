@@ -242,7 +242,7 @@ pub async fn read_pages(
         let all = KeyRange::prefix(row_key(partition, list, &[]));
         // A copy doesn't keep the whole page in memory.
         let position = |key: &[u8]| Bytes::copy_from_slice(&key[all.start.len()..]);
-        let end = first_end.filter(|_| cursor.is_empty());
+        let end = if cursor.is_empty() { first_end } else { None };
         let end_key = end
             .map(|end| row_key(partition, list, end))
             .or(all.end.clone());

@@ -129,10 +129,13 @@ pub(super) fn check_lost(txns: &ListTxns<'_>, orders: &ListOrders<'_>, findings:
     for txn in txns.all.iter().filter(|txn| txn.is_ok()) {
         for (key, value) in txn.appends() {
             let order = &orders.by_key[key as usize];
+            if order.broken {
+                continue;
+            }
             let later = order
                 .reads
                 .partition_point(|read| txns.all[read.txn].call.start < txn.call.end);
-            let Some(longest) = longest[key as usize].get(later).filter(|_| !order.broken) else {
+            let Some(longest) = longest[key as usize].get(later) else {
                 continue;
             };
             if longest.contains(&value) {

@@ -36,7 +36,9 @@ pub(super) fn check(txns: &ListTxns<'_>, findings: &mut Findings) {
                         let later = list[at + 1..]
                             .iter()
                             .find(|later| is_kept(txns, *key, **later));
-                        if let Some(later) = later.filter(|_| is_new(DIRTY)) {
+                        if let Some(later) = later
+                            && is_new(DIRTY)
+                        {
                             report_dirty(txns, [writer, txn], *key, [*value, *later], findings);
                         }
                     }

@@ -27,7 +27,11 @@ impl ClientTxn<'_> {
     /// Returns the commit timestamp of an acknowledged transaction. Returns `None` if the transaction was not
     /// acknowledged, or if the history contains no timestamp for it.
     pub fn acknowledged_at(&self) -> Option<u64> {
-        self.call.timestamp().filter(|_| self.call.is_ok())
+        if self.call.is_ok() {
+            self.call.timestamp()
+        } else {
+            None
+        }
     }
 }
 
@@ -120,7 +124,8 @@ impl<'a> ChangelogOps<'a> {
             _ => requested,
         };
         let txn = ClientTxn { call, writes };
-        if let Some(at) = txn.acknowledged_at().filter(|_| !txn.writes.is_empty())
+        if let Some(at) = txn.acknowledged_at()
+            && !txn.writes.is_empty()
             && let Some(other) = self.by_timestamp.insert(at, index)
         {
             let other = self.txns[other].call;

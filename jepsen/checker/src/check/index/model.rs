@@ -76,11 +76,14 @@ pub(super) fn commits<'a>(
 /// deletes, and must delete at least these rows.
 fn removal<'a>(collected: &IndexOps<'a>, deleted: &Writes<'_>) -> Option<ClientCall<'a>> {
     let is_removal = |writes: &Writes<'_>| writes.values().all(Option::is_none);
+    if !is_removal(deleted) {
+        return None;
+    }
     let mut open = collected.open.iter();
     let found = open.find(|(_, writes)| {
         is_removal(writes) && deleted.keys().all(|key| writes.contains_key(key))
     });
-    found.filter(|_| is_removal(deleted)).map(|(call, _)| *call)
+    found.map(|(call, _)| *call)
 }
 
 fn unwritten(at: u64, observed: &ObservedTxn<'_>, findings: &mut Findings) {

@@ -38,7 +38,9 @@ pub(super) fn check_attempts(ended: &FinalSaga<'_>, saga: &SagaOps<'_>, findings
             .template
             .step(&task.step)
             .is_some_and(|step| step.work == StepWork::Txn);
-        if let Some(other) = by_fence.insert(task.fence, call).filter(|_| !is_txn) {
+        if let Some(other) = by_fence.insert(task.fence, call)
+            && !is_txn
+        {
             findings.anomaly(DUPLICATE_DISPATCH, || {
                 let text = format!(
                     "{}\n{}\nTwo workers received the same attempt.",

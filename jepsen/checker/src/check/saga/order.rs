@@ -106,9 +106,11 @@ impl<'a> SagaReplay<'a> {
             let later = template.steps.iter().find(|other| {
                 other.stage > step.stage && other.has_compensation && self.open.contains(other.name)
             });
-            return match later.filter(|_| !template.is_parallel) {
-                Some(later) => wrong(format!("before step {} was compensated", later.name)),
-                None => None,
+            return match later {
+                Some(later) if !template.is_parallel => {
+                    wrong(format!("before step {} was compensated", later.name))
+                }
+                _ => None,
             };
         }
         if kind == "check" {

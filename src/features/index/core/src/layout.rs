@@ -134,9 +134,10 @@ pub(super) fn read_entry_value(definition: &IndexDefinition, value: &[u8]) -> Re
     let take = |_| Datum::take(SortOrder::Asc, &mut input);
     let covering: Option<Vec<_>> = value_fields(definition).map(take).collect();
     let has_id = definition.spec().kind == IndexKind::Text;
-    covering
-        .filter(|_| has_id || input.is_empty())
-        .ok_or_else(corrupt)
+    if !has_id && !input.is_empty() {
+        return Err(corrupt());
+    }
+    covering.ok_or_else(corrupt)
 }
 
 impl GroupValue {

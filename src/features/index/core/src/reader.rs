@@ -158,8 +158,10 @@ impl IndexReader {
 
     /// Fails with `Invalid` if the page has read too many index rows without completing a group.
     pub fn check_cost(&self, rows_read: usize) -> Result<()> {
-        let is_over = rows_read > MAX_QUERY_GROUP_ROWS && !self.has_progress();
-        let Some(grouping) = self.plan.grouping.as_ref().filter(|_| is_over) else {
+        if rows_read <= MAX_QUERY_GROUP_ROWS || self.has_progress() {
+            return Ok(());
+        }
+        let Some(grouping) = &self.plan.grouping else {
             return Ok(());
         };
         let spec = self.plan.definition.spec();
@@ -443,20 +445,18 @@ impl IndexReader {
             .shown
             .iter()
             .filter_map(|at| Some((on.get(*at)?, group.fields.get(*at)?)));
+        let extreme = |aggregate, datum: Option<Datum>| match datum {
+            Some(datum) if asked(aggregate) => Some(datum.to_json()),
+            _ => None,
+        };
         let item = GroupItem {
             fields: shown
                 .map(|(field, datum)| (field.name.clone(), datum.to_json()))
                 .collect(),
             count: asked(Aggregate::Count).then_some(group.count),
             sum: asked(Aggregate::Sum).then_some(group.sum),
-            min: group
-                .min
-                .filter(|_| asked(Aggregate::Min))
-                .map(|datum| datum.to_json()),
-            max: group
-                .max
-                .filter(|_| asked(Aggregate::Max))
-                .map(|datum| datum.to_json()),
+            min: extreme(Aggregate::Min, group.min),
+            max: extreme(Aggregate::Max, group.max),
         };
         let bound = self.plan.bound_after(group.prefix);
         self.add(ResultItem::Group(item), bound);

@@ -149,25 +149,29 @@ impl DistributedExtraction {
         delivery: &Arc<Delivery>,
         stream: &mut ProjectorStream,
     ) -> EventDeltas {
-        if self
-            .window
-            .front()
-            .is_some_and(|(expected, _)| !Arc::ptr_eq(expected, delivery))
+        if let Some((expected, _)) = self.window.front()
+            && !Arc::ptr_eq(expected, delivery)
         {
             // The previous event is repeated, because it didn't fit into its batch.
             return EventDeltas::new();
         }
-        match self.window.pop_front() {
-            Some((_, Some(result))) => match result.await {
-                Ok(deltas) => return deltas,
-                Err(_) => {
-                    (self.helpers, self.paused_until) = (Vec::new(), Instant::now() + FAILURE_PAUSE)
-                }
-            },
-            Some((_, None)) => {}
-            None if self.helpers.is_empty() => {}
-            None => self.divide(event_bytes(delivery), stream.read_ahead(WINDOW_BYTES)),
+        let Some((_, result)) = self.window.pop_front() else {
+            if !self.helpers.is_empty() {
+                self.divide(event_bytes(delivery), stream.read_ahead(WINDOW_BYTES));
+            }
+            return EventDeltas::new();
+        };
+        let Some(result) = result else {
+            // This event is in the projector's own share.
+            return EventDeltas::new();
+        };
+        if let Ok(deltas) = result.await {
+            return deltas;
         }
+
+        // The helper has failed.
+        self.helpers.clear();
+        self.paused_until = Instant::now() + FAILURE_PAUSE;
         EventDeltas::new()
     }
 
@@ -181,19 +185,23 @@ impl DistributedExtraction {
         let mut shares: HashMap<NodeId, ExtractionBatch> = HashMap::new();
         for event in events {
             let size_bytes = event_bytes(event);
-            let helper = (offset_bytes / share_bytes)
-                .checked_sub(1)
-                .and_then(|at| self.helpers.get(at));
+            let share_number = offset_bytes / share_bytes;
             offset_bytes += size_bytes;
-            let result = helper.filter(|_| size_bytes <= WINDOW_BYTES).map(|helper| {
+
+            let mut result = None;
+            if share_number > 0
+                && size_bytes <= WINDOW_BYTES
+                && let Some(helper) = self.helpers.get(share_number - 1)
+            {
                 let share = shares.entry(*helper).or_default();
-                let (sender, result) = oneshot::channel();
+                let (sender, receiver) = oneshot::channel();
                 share.events.push(rows_of(event));
                 share.results.push(sender);
-                result
-            });
+                result = Some(receiver);
+            }
             self.window.push_back((event.clone(), result));
         }
+
         for (helper, share) in shares {
             task::spawn(send(
                 self.store.clone(),

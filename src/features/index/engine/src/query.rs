@@ -118,7 +118,9 @@ impl VersionReader<'_> {
         let prefix_bytes = whole.start.len();
         let mut rows = Vec::new();
         let mut next = Some(Bytes::from([&whole.start[..], from].concat()));
-        while let Some(start) = next.take_if(|_| rows.is_empty()) {
+        while rows.is_empty()
+            && let Some(start) = next.take()
+        {
             let range = KeyRange::new(start, whole.end.clone());
             ScanPage { rows, next, .. } = self
                 .store

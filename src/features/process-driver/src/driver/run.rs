@@ -228,10 +228,11 @@ impl<E: ProcessEngine> Driver<E> {
         while self.clock.skips() {
             sleep(TICK).await;
             let record_ms = || {
-                self.records
-                    .timers
-                    .first_ms()
-                    .filter(|_| E::SKIPS_TO_RECORDS)
+                if E::SKIPS_TO_RECORDS {
+                    self.records.timers.first_ms()
+                } else {
+                    None
+                }
             };
             let first_ms = || self.timers.first_ms().into_iter().chain(record_ms()).min();
             if first_ms().is_some() && self.is_idle() && engine.may_skip_time() {

@@ -274,12 +274,12 @@ impl<E: ProcessEngine> Driver<E> {
             index_entries,
             ..
         } = &*process;
-        let tasks: Vec<_> = match changed_tasks.filter(|_| was_published) {
-            Some(numbers) => numbers
+        let tasks: Vec<_> = match changed_tasks {
+            Some(numbers) if was_published => numbers
                 .iter()
                 .filter_map(|number| index_entries.tasks.get_key_value(number))
                 .collect(),
-            None => index_entries.tasks.iter().collect(),
+            _ => index_entries.tasks.iter().collect(),
         };
         let now_ms = self.clock.now_ms();
         for (number, task) in tasks {
@@ -291,15 +291,11 @@ impl<E: ProcessEngine> Driver<E> {
                 self.queues.record_event(task, QueueEvent::Added, now_ms);
             }
         }
-        let has_passed = index_entries
+        let future_timer_ms = index_entries
             .timer_ms
-            .is_some_and(|stored_ms| stored_ms <= now_ms);
+            .filter(|stored_ms| *stored_ms > now_ms);
         if !was_published || old_timer_ms != index_entries.timer_ms {
-            self.timers.move_stored(
-                key,
-                old_timer_ms,
-                index_entries.timer_ms.filter(|_| !has_passed),
-            );
+            self.timers.move_stored(key, old_timer_ms, future_timer_ms);
         }
         self.timers.set(
             key,

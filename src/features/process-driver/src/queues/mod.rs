@@ -110,9 +110,12 @@ struct TaskQueue<M> {
 impl<M> TaskQueue<M> {
     /// Returns the rate limit if a task waits, and permits must be reserved for it.
     fn missing_permits(&self) -> Option<&QueueRate> {
-        self.permits
-            .missing()
-            .filter(|_| self.ready.first().is_some())
+        let has_waiting_task = self.ready.first().is_some();
+        if has_waiting_task {
+            self.permits.missing()
+        } else {
+            None
+        }
     }
 
     /// Whether [`TaskQueues::read_next`] has work to do.

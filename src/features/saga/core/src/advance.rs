@@ -75,9 +75,11 @@ impl SagaMachine<'_> {
     pub(super) fn schedule(&mut self, at: TaskRef) {
         let now_ms = self.now_ms;
         let fence = self.state.fence + 1;
-        let step_kind = self
-            .step_kind(at.step)
-            .filter(|_| at.kind == TaskKind::Action);
+        let step_kind = if at.kind == TaskKind::Action {
+            self.step_kind(at.step)
+        } else {
+            None
+        };
         let Some(task) = self.state.task_mut(at) else {
             return;
         };

@@ -203,8 +203,7 @@ impl Schedule {
                     self.prepare_run(name, due_ms, None);
                 }
             }
-        } else if let Some(due_ms) = self.waiting_ms.filter(|_| !last_is_open) {
-            self.waiting_ms = None;
+        } else if !last_is_open && let Some(due_ms) = self.waiting_ms.take() {
             self.prepare_run(name, due_ms, None);
         }
         Ok(())

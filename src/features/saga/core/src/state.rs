@@ -372,8 +372,9 @@ impl SagaState {
 
     /// Returns the deadline, provided that the saga can time out in its current state.
     pub(super) fn active_deadline_ms(&self, definition: &Definition) -> Option<u64> {
-        self.deadline_ms
-            .filter(|_| self.status() == SagaStatus::Running && !self.is_past_pivot(definition))
+        let deadline_ms = self.deadline_ms?;
+        let can_time_out = self.status() == SagaStatus::Running && !self.is_past_pivot(definition);
+        can_time_out.then_some(deadline_ms)
     }
 }
 

@@ -90,9 +90,12 @@ pub(super) fn view_to_proto(
                         .then(|| task_view(&tasks.compensation)),
                     check: step.check.is_some().then(|| task_view(&tasks.check)),
                     // After a reset, the row with the step's old output still exists, so check that the step is done.
-                    output: payloads
-                        .filter(|_| tasks.action.status == TaskStatus::Done)
-                        .and_then(|payloads| payloads.outputs.get(&number).cloned()),
+                    output: match payloads {
+                        Some(payloads) if tasks.action.status == TaskStatus::Done => {
+                            payloads.outputs.get(&number).cloned()
+                        }
+                        _ => None,
+                    },
                 }
             });
     v1::SagaView {
@@ -301,10 +304,11 @@ pub(super) fn schedule_to_proto(name: &str, schedule: &Schedule) -> v1::SagaSche
         start: Some(scheduled_start(spec)),
         overlap: spec.overlap.name().to_owned(),
         paused: spec.is_paused,
-        next_unix_ms: schedule
-            .next_ms
-            .filter(|_| !spec.is_paused)
-            .unwrap_or_default(),
+        next_unix_ms: if spec.is_paused {
+            0
+        } else {
+            schedule.next_ms.unwrap_or_default()
+        },
         last_id: schedule.last_id.clone().unwrap_or_default(),
         runs: schedule.runs,
         skipped: schedule.skipped,

@@ -281,14 +281,16 @@ fn groups(definition: &IndexDefinition, query: &Query, rows: &[ModelRow]) -> Vec
             fields: object(fields),
             count: asked(Aggregate::Count).then_some(rows.len() as u64),
             sum: asked(Aggregate::Sum).then(sum),
-            min: measures()
-                .min()
-                .filter(|_| asked(Aggregate::Min))
-                .map(Datum::to_json),
-            max: measures()
-                .max()
-                .filter(|_| asked(Aggregate::Max))
-                .map(Datum::to_json),
+            min: if asked(Aggregate::Min) {
+                measures().min().map(Datum::to_json)
+            } else {
+                None
+            },
+            max: if asked(Aggregate::Max) {
+                measures().max().map(Datum::to_json)
+            } else {
+                None
+            },
         }
     };
     let is_result = |group: &&Vec<Datum>| {
@@ -413,10 +415,10 @@ fn query(definition: &IndexDefinition, draft: &QueryDraft) -> Query {
         .filter(|aggregate| allowed.contains(aggregate) && is_grouping)
         .collect();
     let names: Vec<String> = spec.on.iter().map(|field| field.name.clone()).collect();
-    let group_by = draft
-        .group
-        .filter(|_| is_grouping)
-        .map(|group| names[..group.min(names.len())].to_vec());
+    let group_by = match draft.group {
+        Some(group) if is_grouping => Some(names[..group.min(names.len())].to_vec()),
+        _ => None,
+    };
     let mut fields = names.clone();
     if spec.kind.has_entries() {
         fields.extend(

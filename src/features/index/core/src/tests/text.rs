@@ -62,9 +62,11 @@ fn search(store: &Store, mut query: Query) -> Result<(Vec<SearchHit>, usize)> {
             rows_read += reader.keys().len();
             hits.extend(reader.push(&store.values(&reader.keys()))?);
         }
-        for hit in hits.iter_mut().filter(|_| reader.needs_highlights()) {
-            let value = &store.users[&hit.entry.key];
-            reader.highlight(hit, value)?;
+        if reader.needs_highlights() {
+            for hit in &mut hits {
+                let value = &store.users[&hit.entry.key];
+                reader.highlight(hit, value)?;
+            }
         }
         assert!(hits.len() <= query.limit);
         query.page_token = hits

@@ -126,12 +126,15 @@ impl Analyser {
     }
 
     fn stem(self, word: &str) -> Cow<'_, str> {
-        let stem = self
-            .0
-            .filter(|_| word.len() <= MAX_STEMMED_BYTES)
-            .map(|stemmer| stemmer.stem(word));
-        stem.filter(|stem| !stem.is_empty())
-            .unwrap_or(Cow::Borrowed(word))
+        if let Some(stemmer) = self.0
+            && word.len() <= MAX_STEMMED_BYTES
+        {
+            let stem = stemmer.stem(word);
+            if !stem.is_empty() {
+                return stem;
+            }
+        }
+        Cow::Borrowed(word)
     }
 }
 

@@ -120,10 +120,10 @@ fn timeouts() -> impl Strategy<Value = Timeouts> {
 
 fn task_spec() -> impl Strategy<Value = TaskSpec> {
     (any::<bool>(), retry(), timeouts()).prop_map(|(is_txn, retry, timeouts)| {
-        let handler = || Some("h".to_owned());
+        let handler = || "h".to_owned();
         TaskSpec {
-            activity: handler().filter(|_| !is_txn),
-            txn: handler().filter(|_| is_txn),
+            activity: (!is_txn).then(handler),
+            txn: is_txn.then(handler),
             queue: None,
             retry: Some(retry),
             timeouts: Some(timeouts),
@@ -167,7 +167,7 @@ fn definition() -> impl Strategy<Value = Definition> {
             if let Some((index, task, check)) = pivot {
                 let index = index % (stages.len() + 1);
                 let is_txn = task.txn.is_some();
-                let check = check.filter(|_| !is_txn);
+                let check = if is_txn { None } else { check };
                 // A check must be an activity.
                 let check = check.map(|task| TaskSpec {
                     activity: Some("c".to_owned()),
