@@ -27,6 +27,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
+mod checkpoint;
 mod coverage;
 mod delta;
 mod expiries;
@@ -51,16 +52,16 @@ mod unique;
 #[cfg(test)]
 mod tests;
 
+pub use checkpoint::{
+    DeadLetter, IndexCheckpoint, IndexState, checkpoint_key, dead_letter_range, definition_key,
+};
 pub use delta::{CombinedDeltas, Delta, GroupChange, from_scan};
 pub use extract::RowError;
 pub use fixed_decimal::FixedDecimal;
 pub use kvorum_definitions::index::*;
 pub use lists::ScannedRows;
 pub use plan::{QueryPlan, plan};
-pub use projection::{
-    DeadLetter, IndexCheckpoint, IndexState, ProjectionBatch, checkpoint_key, dead_letter_range,
-    definition_key,
-};
+pub use projection::ProjectionBatch;
 pub use query::{Aggregate, OrderBy, Query, QueryText};
 pub use reader::{EntryItem, GroupItem, IndexReader, ResultItem, ScanAction};
 pub use text::{

@@ -22,13 +22,13 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 
-use super::expiries::{self, ExpiryChanges};
-use super::{
-    CombinedDeltas, Delta, IndexDefinition, IndexKind, IndexVersionId, RowError, RowErrorPolicy,
+use super::checkpoint::{
+    DeadLetter, IndexCheckpoint, IndexState, checkpoint_key, dead_letter_range,
 };
-use kvorum_types::codec::{self, keyspace};
+use super::expiries::{self, ExpiryChanges};
+use super::{CombinedDeltas, Delta, IndexDefinition, IndexKind, RowError, RowErrorPolicy};
+use kvorum_types::codec;
 use kvorum_types::{BeforeImage, Change, Error, Expiry, KeyRange, Result, Timestamp, TxnWrite};
 
 /// A batch is full when it has this size, or changes this number of index rows. Larger transactions would not be faster.
@@ -40,131 +40,12 @@ const MAX_COALESCING_WRITES: usize = 20_000;
 const MAX_PART_WRITES: usize = 20_000;
 const MAX_PART_BYTES: usize = 4 * 1024 * 1024;
 const MAX_HALVINGS: u32 = 6;
+/// A batch is coalescing if at least one in this number of its rows has changed repeatedly.
+const MAX_ROWS_PER_REPEAT: usize = 100;
 /// Ends a batch even if its changes add nothing to write, so that the watermark advances while an index catches up.
 const MAX_BATCH_CHANGES: usize = 50_000;
 /// A batch with fewer user rows is so cheap that delaying it isn't worthwhile.
 const MIN_COALESCING_ROWS: usize = 200;
-
-/// The state of an index.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum IndexState {
-    /// The initial scan reads the user rows at one timestamp. The index does not serve queries yet.
-    #[default]
-    Building,
-    /// The index consumes the changelog and serves queries.
-    Ready,
-    /// The index has stopped before a row or transaction that it can't process.
-    Halted {
-        /// The key of the row that can't be indexed.
-        key: Bytes,
-        /// The commit timestamp of the transaction; zero for a row of the initial scan.
-        commit_ts: Timestamp,
-        /// Why the row or the transaction can't be processed.
-        reason: String,
-    },
-    /// The index contains only a part of the first transaction after its watermark.
-    Partial {
-        /// The number of this transaction's changes, in key order, that have been written.
-        done_changes: u64,
-        /// A timestamp before the first part was written. Queries read the index at this timestamp.
-        read_ts: Timestamp,
-    },
-}
-
-/// The progress of an index.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct IndexCheckpoint {
-    /// The encoded position in the changelog or the initial scan; empty at the start.
-    pub cursor: Bytes,
-    /// The index contains all changes of user rows up to this timestamp. Zero during the initial scan.
-    pub watermark: Timestamp,
-    /// Whether the index is building, ready or halted.
-    pub state: IndexState,
-    /// The number of rows read by the initial scan.
-    pub scanned_rows: u64,
-    /// The number of changed rows processed since the initial scan.
-    pub changed_rows: u64,
-    /// The number of dead letters.
-    pub dead_letters: u64,
-    /// The keys of rows at which the index has halted, and which a user has decided to skip. All of them
-    /// belong to the transaction that is processed next, or to the next batch of the initial scan.
-    pub skip_keys: Vec<Bytes>,
-    /// The first expiry among the user rows whose deletions the index has not received.
-    pub first_expiry: Option<Timestamp>,
-}
-
-kvorum_types::stored!(DeadLetter, IndexCheckpoint);
-
-impl IndexCheckpoint {
-    /// Decodes a stored checkpoint.
-    ///
-    /// # Errors
-    ///
-    /// `Corrupt` if the bytes are malformed.
-    pub fn decode(stored: &[u8]) -> Result<Self> {
-        codec::decode(stored, "the checkpoint of an index")
-    }
-
-    /// Resumes an index that has halted. With `skip_row`, the row at which it halted is left out of the index
-    /// and recorded as a dead letter. Returns whether the index had halted.
-    pub fn resume(&mut self, skip_row: bool) -> bool {
-        let IndexState::Halted { key, .. } = &self.state else {
-            return false;
-        };
-        // A transaction can contain several rows that can't be indexed, and the index halts at each of them
-        // in turn. Keep all their keys until the whole transaction has been processed.
-        if skip_row && !self.skip_keys.contains(key) {
-            self.skip_keys.push(key.clone());
-        }
-        self.state = if self.watermark == Timestamp::ZERO {
-            IndexState::Building
-        } else {
-            IndexState::Ready
-        };
-        true
-    }
-
-    /// Encodes the checkpoint for storage.
-    pub fn encode(&self) -> Bytes {
-        codec::encode(self).into()
-    }
-}
-
-/// Returns the key of the checkpoint of an index version.
-pub fn checkpoint_key((id, version): IndexVersionId) -> Bytes {
-    keyspace::index_prefix(id, version, keyspace::INDEX_CHECKPOINT).freeze()
-}
-
-/// Returns the key of the definition of an index version. The definition never changes.
-pub fn definition_key((id, version): IndexVersionId) -> Bytes {
-    keyspace::index_prefix(id, version, keyspace::INDEX_DEFINITION).freeze()
-}
-
-/// Returns the key range of an index version's dead letters. Each key consists of the start of this range,
-/// followed by the user key of the row that can't be indexed.
-pub fn dead_letter_range((id, version): IndexVersionId) -> KeyRange {
-    KeyRange::prefix(keyspace::index_prefix(id, version, keyspace::INDEX_DEAD_LETTER).freeze())
-}
-
-/// A record of a row that can't be indexed.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct DeadLetter {
-    /// The commit timestamp of the row. For a row that the initial scan has found, the timestamp of the scan.
-    pub commit_ts: Timestamp,
-    /// Why the row can't be indexed.
-    pub reason: String,
-}
-
-impl DeadLetter {
-    /// Decodes a stored dead letter.
-    ///
-    /// # Errors
-    ///
-    /// `Corrupt` if the bytes are malformed.
-    pub fn decode(stored: &[u8]) -> Result<Self> {
-        codec::decode(stored, "a dead letter of an index")
-    }
-}
 
 /// The changes that a projector writes in one transaction.
 #[derive(Clone, Debug)]
@@ -176,8 +57,10 @@ pub struct ProjectionBatch {
     expiries: ExpiryChanges,
     /// The checkpoint after this batch.
     checkpoint: IndexCheckpoint,
+    /// The size of `dead_letters`.
     letter_bytes: usize,
     added_changes: usize,
+    /// How often the size limits are halved.
     halvings: u32,
     staged: StagedChanges,
 }
@@ -192,6 +75,7 @@ struct StagedChanges {
     max_writes: usize,
     /// The first row that halts the index.
     halted_by: Option<RowError>,
+    /// The deltas that another node has computed, by user key.
     provided: HashMap<Bytes, Delta>,
 }
 
@@ -226,10 +110,12 @@ impl ProjectionBatch {
     pub fn add_row(&mut self, key: &Bytes, value: &Bytes, expiry: Expiry, at: Timestamp) {
         self.stage_values(key, None, Some(value));
         self.staged.expiries.replace(key, Expiry::Never, expiry);
-        if self.add(at, Timestamp::ZERO) {
-            self.checkpoint.skip_keys.clear();
-            self.checkpoint.scanned_rows += 1;
+        if self.halt_if_staged_row_fails(Timestamp::ZERO) {
+            return;
         }
+        self.combine_staged(at);
+        self.checkpoint.skip_keys.clear();
+        self.checkpoint.scanned_rows += 1;
     }
 
     /// Computes the index rows for the next changes of a transaction, as long as the batch [has capacity](Self::has_capacity).
@@ -243,9 +129,15 @@ impl ProjectionBatch {
             if !self.has_capacity() {
                 break;
             }
-            let before =
-                previous_value(change).inspect_err(|_| self.staged = StagedChanges::default())?;
+            let before = match previous_value(change) {
+                Ok(before) => before,
+                Err(error) => {
+                    self.staged = StagedChanges::default();
+                    return Err(error);
+                }
+            };
             self.stage_values(&change.key, before, change.value.as_deref());
+
             let old_expiry = change.replaced.map_or(Expiry::Never, |old| old.expiry);
             let new_expiry = if change.value.is_some() {
                 change.expiry
@@ -261,35 +153,42 @@ impl ProjectionBatch {
 
     /// Whether another change can be staged: the batch is small enough, and no row halts the index.
     pub fn has_capacity(&self) -> bool {
+        if self.is_halted() || self.staged.halted_by.is_some() {
+            return false;
+        }
         let staged_writes = self.staged.max_writes + self.staged.expiries.write_count();
         let staged_bytes = self.staged.size_bytes + self.staged.expiries.size_bytes;
-        !self.is_halted()
-            && self.staged.halted_by.is_none()
-            && self.max_writes() + staged_writes <= MAX_PART_WRITES >> self.halvings
-            && self.size_bytes() + staged_bytes <= MAX_PART_BYTES >> self.halvings
+        self.max_writes() + staged_writes <= self.reduced(MAX_PART_WRITES)
+            && self.size_bytes() + staged_bytes <= self.reduced(MAX_PART_BYTES)
+    }
+
+    /// Applies the halvings to a limit.
+    fn reduced(&self, limit: usize) -> usize {
+        limit >> self.halvings
     }
 
     /// Returns the position of the current transaction's first change that is neither written nor staged.
     pub fn next_change(&self) -> usize {
-        match self.checkpoint.state {
-            IndexState::Partial { done_changes, .. } => {
-                done_changes as usize + self.staged.deltas.len()
-            }
-            _ => self.staged.deltas.len(),
-        }
+        let written = match self.checkpoint.state {
+            IndexState::Partial { done_changes, .. } => done_changes as usize,
+            _ => 0,
+        };
+        written + self.staged.deltas.len()
     }
 
     /// Adds the staged changes as the transaction at `commit_ts`. Adds none of them if the index has already halted,
     /// or if one of them causes it to halt.
     pub fn add_staged(&mut self, commit_ts: Timestamp) {
-        let count = self.staged.deltas.len() as u64;
-        if self.add(commit_ts, commit_ts) {
-            self.checkpoint.changed_rows += count;
-            self.checkpoint.watermark = commit_ts;
-            self.checkpoint.skip_keys.clear();
-            if self.is_partial() {
-                self.checkpoint.state = IndexState::Ready;
-            }
+        if self.halt_if_staged_row_fails(commit_ts) {
+            return;
+        }
+        self.checkpoint.changed_rows += self.staged.deltas.len() as u64;
+        self.combine_staged(commit_ts);
+
+        self.checkpoint.watermark = commit_ts;
+        self.checkpoint.skip_keys.clear();
+        if self.is_partial() {
+            self.checkpoint.state = IndexState::Ready;
         }
     }
 
@@ -299,30 +198,31 @@ impl ProjectionBatch {
         let may_halt = self.definition.spec().on_error == RowErrorPolicy::Halt
             && !self.checkpoint.skip_keys.contains(&change.key);
         if may_halt && !self.is_partial() && self.staged.halted_by.is_none() {
-            self.staged.halted_by = self
+            let value = change.value.as_deref();
+            let delta = self
                 .combined
-                .delta(&self.definition, &change.key, None, change.value.as_deref())
-                .err();
+                .delta(&self.definition, &change.key, None, value);
+            self.staged.halted_by = delta.err();
         }
     }
 
     /// Adds the staged changes to an [empty](Self::is_empty) batch, as a part of the transaction at `commit_ts`. The next
     /// batch must continue this transaction. `now` is a timestamp after the commit of the previous batch.
     pub fn add_staged_part(&mut self, commit_ts: Timestamp, now: Timestamp) {
-        let count = self.staged.deltas.len() as u64;
-        let done_changes = self.next_change() as u64;
-        let read_ts = if let IndexState::Partial { read_ts, .. } = self.checkpoint.state {
-            read_ts
-        } else {
-            now
-        };
-        if self.add(commit_ts, commit_ts) {
-            self.checkpoint.changed_rows += count;
-            self.checkpoint.state = IndexState::Partial {
-                done_changes,
-                read_ts,
-            };
+        if self.halt_if_staged_row_fails(commit_ts) {
+            return;
         }
+        // Queries keep reading the index as it was before the first part.
+        let read_ts = match self.checkpoint.state {
+            IndexState::Partial { read_ts, .. } => read_ts,
+            _ => now,
+        };
+        self.checkpoint.state = IndexState::Partial {
+            done_changes: self.next_change() as u64,
+            read_ts,
+        };
+        self.checkpoint.changed_rows += self.staged.deltas.len() as u64;
+        self.combine_staged(commit_ts);
     }
 
     /// Whether the index contains only a part of a transaction after this batch.
@@ -350,9 +250,8 @@ impl ProjectionBatch {
     /// Tries again to index a row that has a dead letter. `value` is the row's value at the watermark. If the
     /// row can be indexed or no longer exists, the dead letter is deleted.
     pub fn retry_dead_letter(&mut self, key: &Bytes, value: Option<&Bytes>) {
-        if let Ok(delta) =
-            self.combined
-                .delta(&self.definition, key, None, value.map(|value| &value[..]))
+        let value = value.map(|value| &value[..]);
+        if let Ok(delta) = self.combined.delta(&self.definition, key, None, value)
             && delta.rejected.is_none()
         {
             self.combined.add(key, delta);
@@ -362,7 +261,7 @@ impl ProjectionBatch {
 
     /// Whether the index is halted after this batch. If so, no more rows or changes can be added to the batch.
     pub fn is_halted(&self) -> bool {
-        matches!(self.checkpoint.state, IndexState::Halted { .. })
+        self.checkpoint.is_halted()
     }
 
     /// Returns an upper bound for the number of rows to write, with the checkpoint, but without segments.
@@ -383,22 +282,24 @@ impl ProjectionBatch {
             _ if self.is_coalescing() => (MAX_COALESCING_WRITES, MAX_BATCH_BYTES),
             _ => (MAX_BATCH_WRITES, MAX_BATCH_BYTES),
         };
-        self.max_writes() > max_writes >> self.halvings
+        let size_bytes = self.size_bytes() + self.combined.user_key_bytes;
+        self.max_writes() > self.reduced(max_writes)
             || self.added_changes > MAX_BATCH_CHANGES
-            || self.size_bytes() + self.combined.user_key_bytes > max_bytes >> self.halvings
+            || size_bytes > self.reduced(max_bytes)
     }
 
     /// Whether many rows have changed, with at least one repeated change per 100 rows. A longer batch then writes less
     /// per change.
     pub fn is_coalescing(&self) -> bool {
-        (MIN_COALESCING_ROWS..=100 * self.combined.repeats).contains(&self.combined.user_rows())
+        let rows = self.combined.user_rows();
+        rows >= MIN_COALESCING_ROWS && rows <= MAX_ROWS_PER_REPEAT * self.combined.repeats
     }
 
     /// Whether waiting for more events saves work: rows change repeatedly, or the initial scan fills a segment.
     pub fn prefers_waiting(&self) -> bool {
-        self.is_coalescing()
-            || self.definition.spec().kind == IndexKind::Text
-                && self.checkpoint.state == IndexState::Building
+        let is_text = self.definition.spec().kind == IndexKind::Text;
+        let fills_segment = is_text && self.checkpoint.state == IndexState::Building;
+        self.is_coalescing() || fills_segment
     }
 
     /// Returns the approximate size of the keys and values to write.
@@ -465,64 +366,46 @@ impl ProjectionBatch {
         mut self,
         stored: &BTreeMap<Bytes, Bytes>,
     ) -> Result<(Vec<TxnWrite>, IndexCheckpoint)> {
-        let write = |key: Bytes, value: Option<Bytes>| match value {
-            Some(value) => TxnWrite::Put { key, value },
-            None => TxnWrite::Delete { key },
-        };
+        let id = self.definition.version_id();
         self.checkpoint.first_expiry =
             Timestamp::earlier(self.checkpoint.first_expiry, self.expiries.first_added());
         let groups = self.combined.groups()?;
-        let rows = match self.combined.text_changes(&self.definition, self.halvings) {
+        let entries = match self.combined.text_changes(&self.definition, self.halvings) {
             Some(text) => text.writes(stored)?.into_iter().collect(),
             None => self.combined.into_entries(),
         };
+
         // The rows are in key order, so that the commit needn't sort them again.
-        let mut writes = vec![write(
-            checkpoint_key(self.definition.version_id()),
-            Some(self.checkpoint.encode()),
-        )];
-        writes.extend(rows.into_iter().map(|(key, value)| write(key, value)));
+        let mut writes = vec![TxnWrite::Put {
+            key: checkpoint_key(id),
+            value: self.checkpoint.encode(),
+        }];
+        writes.extend(
+            entries
+                .into_iter()
+                .map(|(key, value)| put_or_delete(key, value)),
+        );
         for (key, change) in groups {
-            let value = change.apply(stored.get(&key).map(|value| &value[..]))?;
-            writes.push(write(key, value));
+            let old_value = stored.get(&key).map(|value| &value[..]);
+            let new_value = change.apply(old_value)?;
+            writes.push(put_or_delete(key, new_value));
         }
-        let prefix = dead_letter_range(self.definition.version_id()).start;
-        for (key, letter) in self.dead_letters {
-            let internal = [&prefix[..], &key].concat().into();
-            writes.push(write(
-                internal,
-                letter.map(|letter| codec::encode(&letter).into()),
-            ));
+        let letter_prefix = dead_letter_range(id).start;
+        for (user_key, letter) in self.dead_letters {
+            let key = [&letter_prefix[..], &user_key].concat().into();
+            let value = letter.map(|letter| codec::encode(&letter).into());
+            writes.push(put_or_delete(key, value));
         }
-        writes.extend(self.expiries.into_writes(self.definition.version_id()));
+        writes.extend(self.expiries.into_writes(id));
         Ok((writes, self.checkpoint))
     }
 
+    /// Stages the change of a row's value, or the error with which it halts the index.
     fn stage_values(&mut self, key: &Bytes, before: Option<&[u8]>, after: Option<&[u8]>) {
         if self.is_halted() || self.staged.halted_by.is_some() {
             return;
         }
-        let lenient = self
-            .checkpoint
-            .skip_keys
-            .contains(key)
-            .then(|| self.definition.with_dead_letters());
-        // A provided delta is only valid for the first change of a row in the batch.
-        let is_provided = self.staged.provided.contains_key(key) && !self.combined.contains(key);
-        let provided = if is_provided {
-            self.staged.provided.remove(key)
-        } else {
-            None
-        };
-        let compute = || {
-            self.combined.delta(
-                lenient.as_ref().unwrap_or(&self.definition),
-                key,
-                before,
-                after,
-            )
-        };
-        match provided.map_or_else(compute, Ok) {
+        match self.delta_of(key, before, after) {
             Ok(delta) => {
                 self.staged.size_bytes += key.len() + delta.size_bytes();
                 self.staged.max_writes += delta.change.max_writes();
@@ -532,43 +415,60 @@ impl ProjectionBatch {
         }
     }
 
-    /// Adds all staged changes, or none of them if the index has already halted or if one of the changes causes it
-    /// to halt. Returns whether the changes were added. New dead letters contain the timestamp `letter_ts`.
-    /// If the index halts, its state contains the timestamp `halt_ts`.
-    fn add(&mut self, letter_ts: Timestamp, halt_ts: Timestamp) -> bool {
-        let StagedChanges {
-            deltas,
-            expiries,
-            halted_by,
-            ..
-        } = std::mem::take(&mut self.staged);
-        if let Some(error) = halted_by {
-            let reason = error.reason();
+    fn delta_of(
+        &mut self,
+        key: &Bytes,
+        before: Option<&[u8]>,
+        after: Option<&[u8]>,
+    ) -> Result<Delta, RowError> {
+        // A provided delta is only valid for the first change of a row in the batch.
+        if let Some(provided) = self.staged.provided.remove(key)
+            && !self.combined.contains(key)
+        {
+            return Ok(provided);
+        }
+        // A row that a user has decided to skip becomes a dead letter, instead of halting the index again.
+        if self.checkpoint.skip_keys.contains(key) {
+            let lenient = self.definition.with_dead_letters();
+            return self.combined.delta(&lenient, key, before, after);
+        }
+        self.combined.delta(&self.definition, key, before, after)
+    }
+
+    /// Halts the index before the transaction at `commit_ts` if one of the staged rows requires it. Returns whether the
+    /// index is halted, in which case all staged changes are discarded.
+    fn halt_if_staged_row_fails(&mut self, commit_ts: Timestamp) -> bool {
+        if let Some(error) = self.staged.halted_by.take() {
             self.checkpoint.state = IndexState::Halted {
+                reason: error.reason(),
                 key: error.key,
-                commit_ts: halt_ts,
-                reason,
+                commit_ts,
             };
         }
         if self.is_halted() {
-            return false;
+            self.staged = StagedChanges::default();
         }
-        self.added_changes += deltas.len();
-        self.expiries.extend(expiries);
-        for (key, delta) in deltas {
-            let had_letter = self
-                .dead_letters
-                .get(&key)
-                .map_or(delta.rejected_before, Option::is_some);
-            let reason = delta.rejected.as_ref().map(RowError::reason);
-            self.combined.add(&key, delta);
-            let letter = reason.map(|reason| DeadLetter {
-                commit_ts: letter_ts,
-                reason,
+        self.is_halted()
+    }
+
+    /// Moves the staged changes into the batch. New dead letters get the timestamp `commit_ts`.
+    fn combine_staged(&mut self, commit_ts: Timestamp) {
+        let staged = std::mem::take(&mut self.staged);
+        self.added_changes += staged.deltas.len();
+        self.expiries.extend(staged.expiries);
+        for (key, delta) in staged.deltas {
+            // An earlier change in this batch may have created or deleted the row's dead letter.
+            let had_letter = match self.dead_letters.get(&key) {
+                Some(letter) => letter.is_some(),
+                None => delta.rejected_before,
+            };
+            let letter = delta.rejected.as_ref().map(|error| DeadLetter {
+                commit_ts,
+                reason: error.reason(),
             });
+            self.combined.add(&key, delta);
             self.set_dead_letter(key, had_letter, letter);
         }
-        true
     }
 
     fn set_dead_letter(&mut self, key: Bytes, had_letter: bool, letter: Option<DeadLetter>) {
@@ -582,6 +482,13 @@ impl ProjectionBatch {
         }
         self.letter_bytes += key.len() + letter.as_ref().map_or(0, |letter| letter.reason.len());
         self.dead_letters.insert(key, letter);
+    }
+}
+
+fn put_or_delete(key: Bytes, value: Option<Bytes>) -> TxnWrite {
+    match value {
+        Some(value) => TxnWrite::Put { key, value },
+        None => TxnWrite::Delete { key },
     }
 }
 

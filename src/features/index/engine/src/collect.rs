@@ -86,7 +86,8 @@ impl BatchCollector<'_> {
             } else {
                 self.until
             };
-            if Instant::now() >= until || is_awaited && target <= batch.checkpoint().watermark {
+            let satisfies_caller = is_awaited && target <= batch.checkpoint().watermark;
+            if satisfies_caller || Instant::now() >= until {
                 return None;
             }
             stream.request_progress(target);
@@ -143,21 +144,28 @@ impl BatchCollector<'_> {
                 .parse(size_bytes, || batch.stage_until_full(&loaded))
                 .await?;
         }
+
         let rest = unstaged(batch, changes);
         if rest.is_empty() {
             batch.add_staged(changes.commit_ts);
-        } else if batch.is_empty() {
-            if !batch.is_partial() {
-                for change in rest {
-                    self.store
-                        .parse(change.size_bytes(), || batch.check_later_change(change))
-                        .await;
-                    tokio::task::coop::consume_budget().await;
-                }
-            }
-            batch.add_staged_part(changes.commit_ts, self.client.timestamp().await?);
+            return Ok(true);
         }
-        Ok(rest.is_empty())
+        if !batch.is_empty() {
+            // The transaction may fit into the next batch.
+            return Ok(false);
+        }
+
+        // The index must not halt between two parts, so the first part checks all later changes.
+        if !batch.is_partial() {
+            for change in rest {
+                let check = || batch.check_later_change(change);
+                self.store.parse(change.size_bytes(), check).await;
+                tokio::task::coop::consume_budget().await;
+            }
+        }
+        let now = self.client.timestamp().await?;
+        batch.add_staged_part(changes.commit_ts, now);
+        Ok(false)
     }
 
     /// Returns the first changes, of about [`LOADED_BYTES`]. Events omit previous values that are too large,

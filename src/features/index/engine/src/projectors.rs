@@ -151,10 +151,10 @@ impl Projectors {
             .get(&id)
             .map(|running| running.commands.clone())
             .ok_or_else(not_running)?;
-        let (answer, answered) = oneshot::channel();
+        let (result, answered) = oneshot::channel();
         let reply = async {
             commands
-                .send((command, answer))
+                .send(AwaitedCommand { command, result })
                 .await
                 .map_err(|_| not_running())?;
             answered.await.map_err(|_| not_running())?

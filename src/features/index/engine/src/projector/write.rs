@@ -1,0 +1,157 @@
+//! Writes a batch and the next checkpoint in one transaction.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::checkpoint::CurrentCheckpoint;
+use super::{Projector, StopReason, WRITE_TIMEOUT};
+use kvorum_index_core::{IndexCheckpoint, IndexKind, ProjectionBatch};
+use kvorum_types::bugs::{self, Bug};
+use kvorum_types::{
+    ConflictReason, Direction, Error, ErrorKind, ReadAt, Result, Timestamp, TxnWrite,
+};
+
+/// How long the commit timestamp of the last checkpoint can serve as the start timestamp of the next
+/// transaction. A transaction with an older start timestamp may be rejected.
+const MAX_START_AGE: Duration = Duration::from_secs(30);
+/// The maximum age of the timestamp that is used otherwise.
+const RECENT_START_AGE: Duration = Duration::from_secs(1);
+/// The number of rows per read in the search for the next expiry.
+const EXPIRY_PAGE_ROWS: usize = 256;
+
+impl Projector {
+    /// Returns an empty batch that continues at `current`.
+    pub(super) fn new_batch(&self, current: &CurrentCheckpoint) -> ProjectionBatch {
+        ProjectionBatch::new(self.definition.clone(), current.checkpoint.clone())
+    }
+
+    /// Commits a batch, and makes its checkpoint the current one. Fails if the stored checkpoint is no longer `current`.
+    pub(super) async fn write(
+        &self,
+        current: &mut CurrentCheckpoint,
+        batch: ProjectionBatch,
+    ) -> Result<(), StopReason> {
+        let deadline = Instant::now() + WRITE_TIMEOUT;
+        // On a full disk, a built index still follows the deletions, but the initial scan must wait.
+        if current.checkpoint.is_scanning() {
+            self.check_space().await?;
+        }
+
+        let start = self.start_timestamp(current, deadline).await?;
+        let (writes, checkpoint) = self.compute_writes(batch, start, deadline).await?;
+        let mut reads = vec![self.checkpoint_key()];
+        if bugs::on(Bug::IndexIgnoresCheckpoint) {
+            reads.clear();
+        }
+
+        let commit_ts = match self.store.commit(start, reads, writes, deadline).await {
+            Ok(commit_ts) => commit_ts,
+            // Another projector has written a checkpoint. Or an earlier transaction of this projector, whose
+            // outcome was unknown, has been committed.
+            Err(error) if error.kind == ErrorKind::Conflict && !is_rolled_back(&error) => {
+                return Err(StopReason::CheckpointChanged);
+            }
+            Err(error) => return Err(StopReason::Failed(error)),
+        };
+        *current = CurrentCheckpoint::written(checkpoint, commit_ts);
+        self.publish_status(current);
+        Ok(())
+    }
+
+    /// Checks that all shards of the index have disk space for new rows.
+    async fn check_space(&self) -> Result<()> {
+        // The first shard may begin with the keys of another index.
+        self.store.check_space(&self.checkpoint_key()).await?;
+        let shards = self.store.shards(self.definition.version_id()).await?;
+        for (shard, _) in shards.iter().skip(1) {
+            self.store.check_space(&shard.range.start).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the start timestamp of the next transaction. Fails with `CheckpointChanged` if the stored
+    /// checkpoint is no longer `current` at this timestamp.
+    async fn start_timestamp(
+        &self,
+        current: &CurrentCheckpoint,
+        deadline: Instant,
+    ) -> Result<Timestamp, StopReason> {
+        if current.is_own && current.known_since.elapsed() < MAX_START_AGE {
+            return Ok(current.commit_ts);
+        }
+
+        let recent = self.store.recent(RECENT_START_AGE).await?;
+        let at = ReadAt::Snapshot(recent.max(current.commit_ts));
+        let (start, stored) = self.store.get(self.checkpoint_key(), at, deadline).await?;
+        match stored {
+            Some(stored) if stored.commit_ts == current.commit_ts => Ok(start),
+            _ => Err(StopReason::CheckpointChanged),
+        }
+    }
+
+    /// Reads the index rows that a batch depends on, and returns its writes and its checkpoint.
+    async fn compute_writes(
+        &self,
+        mut batch: ProjectionBatch,
+        start: Timestamp,
+        deadline: Instant,
+    ) -> Result<(Vec<TxnWrite>, IndexCheckpoint)> {
+        self.find_next_expiry(&mut batch, start, deadline).await?;
+        let needed_keys = batch.needed_keys()?;
+        let mut stored = self.store.values(&needed_keys, start, deadline).await?;
+        if self.definition.spec().kind != IndexKind::Text {
+            return batch.into_writes(&stored);
+        }
+
+        // The rows of a text index name the segments that the batch changes. Merging these takes long.
+        let segment_keys = batch.segment_keys(&stored)?;
+        stored.extend(self.store.values(&segment_keys, start, deadline).await?);
+        let stored_bytes: usize = stored.values().map(Bytes::len).sum();
+        let size_bytes = batch.size_bytes() + stored_bytes;
+        self.store
+            .parse(size_bytes, || batch.into_writes(&stored))
+            .await
+    }
+
+    /// If the batch removes the first expiry of the index, finds the next one for its checkpoint.
+    async fn find_next_expiry(
+        &self,
+        batch: &mut ProjectionBatch,
+        start: Timestamp,
+        deadline: Instant,
+    ) -> Result<()> {
+        let Some(mut range) = batch.begin_expiry_search() else {
+            return Ok(());
+        };
+        let at = ReadAt::Snapshot(start);
+        loop {
+            let page = self
+                .store
+                .page(
+                    range.clone(),
+                    Direction::Forward,
+                    at,
+                    EXPIRY_PAGE_ROWS,
+                    deadline,
+                )
+                .await?;
+            for (row, _) in &page.rows {
+                if batch.offer_expiry(row)? {
+                    return Ok(());
+                }
+            }
+            let Some(next) = page.next else { return Ok(()) };
+            range.start = next;
+        }
+    }
+}
+
+/// Whether a batch across shards took so long that its locks expired.
+pub(super) fn is_rolled_back(error: &Error) -> bool {
+    error
+        .conflict
+        .as_ref()
+        .is_some_and(|conflict| conflict.reason == ConflictReason::RolledBack)
+}
