@@ -75,7 +75,8 @@ impl Recorder {
     pub fn record(&self, mut op: Op) -> io::Result<u64> {
         let mut inner = self.inner.lock();
         let index = inner.next_index;
-        (op.index, op.time_ns) = (index, self.began.elapsed().as_nanos() as u64);
+        op.index = index;
+        op.time_ns = self.began.elapsed().as_nanos() as u64;
         let written = inner.write(&codec::to_form(&op));
         inner.ops.push(op);
         written.map(|()| index)

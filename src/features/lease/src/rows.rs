@@ -125,7 +125,8 @@ impl LeaseRows<'_> {
         let mut next = Some(range.start.clone());
         while found.len() < MAX_KEYS && size_bytes < MAX_KEY_BYTES {
             let Some(start) = next.take() else { break };
-            let max_rows = if permit.is_some() { MAX_KEYS } else { FEW_KEYS } - found.len();
+            let max_keys = if permit.is_some() { MAX_KEYS } else { FEW_KEYS };
+            let max_rows = max_keys - found.len();
             let rest = KeyRange::new(start, range.end.clone());
             let page = self
                 .rows
@@ -152,10 +153,13 @@ impl LeaseRows<'_> {
             if permit.is_none() && (found.len() >= FEW_KEYS || size_bytes > FEW_KEY_BYTES) {
                 // Thousands of requests may wait here, so they keep nothing, and start over.
                 drop(page.rows);
-                (found, size_bytes, next) = (Vec::new(), 0, Some(range.start.clone()));
+                found = Vec::new();
+                size_bytes = 0;
+                next = Some(range.start.clone());
                 *permit = Some(self.wait_for_permit(&self.limits.large_leases).await?);
             }
         }
+
         // Large values take long to read. Leave half of the time for the caller's transaction.
         let until = Instant::now() + self.deadline.saturating_duration_since(Instant::now()) / 2;
         let mut checked = 0;

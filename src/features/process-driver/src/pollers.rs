@@ -87,7 +87,8 @@ impl<M> WaitingPoll<M> {
     fn take(&mut self, size_bytes: u64) -> Result<()> {
         let total_bytes = self.taken_bytes + size_bytes;
         charge_tasks(&self.call, total_bytes.saturating_sub(self.charged_bytes))?;
-        (self.taken, self.taken_bytes) = (self.taken + 1, total_bytes);
+        self.taken += 1;
+        self.taken_bytes = total_bytes;
         self.charged_bytes = self.charged_bytes.max(total_bytes);
         Ok(())
     }

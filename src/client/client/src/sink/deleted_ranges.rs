@@ -52,7 +52,8 @@ impl DeletedRanges {
             return Ok(false);
         }
         if !self.is_adjacent(&change.key).await? || self.run_keys == 0 {
-            (self.run_start, self.run_keys) = (Bytes::copy_from_slice(&change.key), 0);
+            self.run_start = Bytes::copy_from_slice(&change.key);
+            self.run_keys = 0;
         }
         self.run_keys += 1;
         if self.run_keys < MIN_RANGE_KEYS {

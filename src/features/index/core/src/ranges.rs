@@ -78,12 +78,12 @@ pub(super) struct KeyRangePlan {
 /// `Invalid` if the values exceed the maximum length of a key.
 pub(super) fn ranges(key: &[&Field], header: &[u8], filter: &FilterExpr) -> Result<KeyRangePlan> {
     let required = required_conditions(filter);
-    let fixed = key
-        .iter()
-        .map(|field| values(&required, field).is_some_and(|all| all.len() == 1))
-        .collect();
+    let has_one_value = |field: &&Field| values(&required, field).is_some_and(|all| all.len() == 1);
+    let fixed = key.iter().map(has_one_value).collect();
+
     // Use fewer fields until the number of ranges is within the limit.
-    for key in (1..=key.len()).rev().map(|fields| &key[..fields]) {
+    for field_count in (1..=key.len()).rev() {
+        let key = &key[..field_count];
         let usable =
             filter.relaxed(&|condition| key.iter().any(|field| field.name == condition.field));
         let terms = normal_form(&usable);
@@ -91,36 +91,28 @@ pub(super) fn ranges(key: &[&Field], header: &[u8], filter: &FilterExpr) -> Resu
             .iter()
             .map(|term| TermScan::of(key, term))
             .collect_vec();
-        if scans
+        let range_count = scans
             .iter()
             .map(TermScan::range_count)
-            .fold(0, usize::saturating_add)
-            > MAX_QUERY_RANGES
-        {
+            .fold(0, usize::saturating_add);
+        if range_count > MAX_QUERY_RANGES {
             continue;
         }
-        let ranges = scans
-            .iter()
-            .map(|scan| scan.ranges(key, header))
-            .flatten_ok()
-            .collect::<Result<Vec<_>>>()?;
-        let is_served = |part: &&FilterExpr| {
-            scans
-                .iter()
-                .all(|scan| part.matches(|one| scan.served.contains(&one)))
-        };
-        let served = filter
-            .conjuncts()
-            .iter()
-            .filter(is_served)
-            .cloned()
-            .collect();
+
+        let mut ranges = Vec::new();
+        for scan in &scans {
+            ranges.extend(scan.ranges(key, header)?);
+        }
+        let mut served = filter.conjuncts().to_vec();
+        served.retain(|part| scans.iter().all(|scan| scan.serves(part)));
         return Ok(KeyRangePlan {
             ranges: KeyRange::merge(ranges),
             served,
             fixed,
         });
     }
+
+    // Even the first field needs too many ranges, so read the whole index.
     Ok(KeyRangePlan {
         ranges: vec![KeyRange::prefix(header.to_vec())],
         served: Vec::new(),
@@ -143,19 +135,19 @@ fn normal_form(filter: &FilterExpr) -> Vec<Conjunction<'_>> {
         FilterExpr::Condition(condition) => vec![vec![condition]],
         FilterExpr::Any(parts) => parts.iter().flat_map(normal_form).collect(),
         FilterExpr::All(parts) => {
-            parts
-                .iter()
-                .map(normal_form)
-                .fold(vec![Vec::new()], |terms, more| {
-                    if terms.len() * more.len() > MAX_TERMS {
-                        return terms;
-                    }
-                    terms
-                        .iter()
-                        .cartesian_product(&more)
-                        .map(|(left, right)| [&left[..], &right[..]].concat())
-                        .collect()
-                })
+            // (a or b) and (c or d) becomes ac or ad or bc or bd.
+            let mut terms = vec![Conjunction::new()];
+            for part in parts {
+                let alternatives = normal_form(part);
+                if terms.len() * alternatives.len() > MAX_TERMS {
+                    continue;
+                }
+                let pairs = terms.iter().cartesian_product(&alternatives);
+                terms = pairs
+                    .map(|(left, right)| [&left[..], &right[..]].concat())
+                    .collect();
+            }
+            terms
         }
     }
 }
@@ -166,6 +158,7 @@ struct TermScan<'f> {
     values: Vec<Vec<&'f Datum>>,
     /// The comparisons of the field after them.
     bounds: Conjunction<'f>,
+    /// The conditions that all keys in the ranges meet.
     served: Conjunction<'f>,
 }
 
@@ -193,6 +186,11 @@ impl<'f> TermScan<'f> {
         }
     }
 
+    /// Returns whether all keys in the ranges meet a part of the filter.
+    fn serves(&self, part: &FilterExpr) -> bool {
+        part.matches(|condition| self.served.contains(&condition))
+    }
+
     fn range_count(&self) -> usize {
         self.values
             .iter()
@@ -208,27 +206,27 @@ impl<'f> TermScan<'f> {
         for (values, field) in self.values.iter().zip(key) {
             bases = extend(&bases, values, field.order)?;
         }
-        let narrow = |base: &BytesMut| {
-            self.bounds
-                .iter()
-                .try_fold(KeyRange::prefix(base.to_vec()), |range, bound| {
-                    range.intersect(&bound_range(
-                        base,
-                        key[self.values.len()].order,
-                        &bound.predicate,
-                    )?)
-                })
-        };
-        let checked = |range: KeyRange| {
-            check_length(
-                range
-                    .start
-                    .len()
-                    .max(range.end.as_ref().map_or(0, |end| end.len())),
-            )
-            .map(|()| range)
-        };
-        bases.iter().filter_map(narrow).map(checked).collect()
+
+        let mut ranges = Vec::new();
+        for base in &bases {
+            let Some(range) = self.bounded_range(key, base) else {
+                continue;
+            };
+            let end_bytes = range.end.as_ref().map_or(0, |end| end.len());
+            check_length(range.start.len().max(end_bytes))?;
+            ranges.push(range);
+        }
+        Ok(ranges)
+    }
+
+    /// Returns the keys that begin with `base` and meet all bounds, or `None` if there are none.
+    fn bounded_range(&self, key: &[&Field], base: &[u8]) -> Option<KeyRange> {
+        let mut range = KeyRange::prefix(base.to_vec());
+        for bound in &self.bounds {
+            let order = key[self.values.len()].order;
+            range = range.intersect(&bound_range(base, order, &bound.predicate)?)?;
+        }
+        Some(range)
     }
 }
 

@@ -201,7 +201,8 @@ async fn publish(
             published.lock().as_mut(),
             batch.last().and_then(|last| position_of(last)),
         ) {
-            (published.position, position) = (last, last);
+            published.position = last;
+            position = last;
             // Ignore the error, which only means that there are no receivers at the moment.
             let _ = published.batches.send(Arc::new(batch));
         }

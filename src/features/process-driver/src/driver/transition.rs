@@ -75,17 +75,17 @@ impl<E: ProcessEngine> Driver<E> {
         let (process, is_current) = self.prepare(key, slot, freshness).await?;
         self.engine()?.refresh(&mut process.state).await?;
         let guards = E::guards(key, &process.state);
-        let (
-            ProcessChange {
-                mut writes,
-                tasks,
-                may_be_stale,
-            },
-            result,
-        ) = operation(&mut process.state);
+        let (change, result) = operation(&mut process.state);
+        let ProcessChange {
+            mut writes,
+            tasks,
+            may_be_stale,
+        } = change;
+
         if writes.is_empty() {
             // Without a commit, no conflict reveals an outdated copy.
-            if !(may_be_stale || is_current || self.check(key, process).await?) {
+            let needs_check = !may_be_stale && !is_current;
+            if needs_check && !self.check(key, process).await? {
                 return Ok(None);
             }
             self.publish(
@@ -96,6 +96,7 @@ impl<E: ProcessEngine> Driver<E> {
             );
             return Ok(Some(result));
         }
+
         // Until the commit has succeeded, the copy doesn't match the rows.
         let memory = process.memory.take();
         let old = process.index_entries.take(tasks.as_deref());
@@ -112,6 +113,7 @@ impl<E: ProcessEngine> Driver<E> {
                 Err(error)
             };
         }
+
         self.withdraw_tasks(key, &old, &new);
         process.memory = memory;
         process.index_entries.put(new);
@@ -127,15 +129,19 @@ impl<E: ProcessEngine> Driver<E> {
         freshness: Freshness,
     ) -> Result<(&'s mut CachedProcess<E::State>, bool)> {
         let mut is_current = false;
-        if let Some(process) = slot.as_mut().filter(|process| process.memory.is_some())
+        if let Some(process) = slot.as_mut()
+            && process.memory.is_some()
             && (freshness == Freshness::Checked || process.checked_at.elapsed() >= MAX_CACHE_AGE)
         {
             self.check(key, process).await?;
             is_current = true;
         }
+        // The check takes the memory of an outdated copy.
         if let Some(process) = slot.take_if(|process| process.memory.is_some()) {
             return Ok((slot.insert(process), is_current));
         }
+
+        // For a new process, a recent snapshot suffices, because the commit conflicts if the process exists by now.
         if freshness == Freshness::New && slot.is_none() {
             let process = self
                 .load(key, ReadAt::Snapshot(self.store().recent().await?))
@@ -144,6 +150,7 @@ impl<E: ProcessEngine> Driver<E> {
                 return Ok((slot.insert(process), false));
             }
         }
+
         let mut process = self.load(key, ReadAt::Latest).await?;
         self.clock.observe(process.as_of);
         E::resume(
@@ -207,7 +214,9 @@ impl<E: ProcessEngine> Driver<E> {
             process.memory = None;
             return Ok(false);
         }
-        (process.as_of, process.checked_at) = (as_of, checked_at);
+
+        process.as_of = as_of;
+        process.checked_at = checked_at;
         let is_unchanged = inputs.is_empty();
         E::set_inputs(&mut process.state, inputs)?;
         Ok(is_unchanged)
@@ -236,8 +245,9 @@ impl<E: ProcessEngine> Driver<E> {
         }
         let commit_ts = committed?;
         self.clock.observe(commit_ts);
-        (process.stored_ts, process.as_of, process.checked_at) =
-            (Some(commit_ts), commit_ts, checked_at);
+        process.stored_ts = Some(commit_ts);
+        process.as_of = commit_ts;
+        process.checked_at = checked_at;
         Ok(())
     }
 
@@ -251,12 +261,10 @@ impl<E: ProcessEngine> Driver<E> {
     }
 
     fn withdraw_tasks(&self, key: &Bytes, old: &IndexEntries, new: &IndexEntries) {
-        for (number, task) in old
-            .tasks
-            .iter()
-            .filter(|(number, task)| new.tasks.get(number) != Some(task))
-        {
-            self.queues.remove(key, *number, task);
+        for (number, task) in &old.tasks {
+            if new.tasks.get(number) != Some(task) {
+                self.queues.remove(key, *number, task);
+            }
         }
     }
 
@@ -291,24 +299,24 @@ impl<E: ProcessEngine> Driver<E> {
                 self.queues.record_event(task, QueueEvent::Added, now_ms);
             }
         }
-        let future_timer_ms = index_entries
-            .timer_ms
-            .filter(|stored_ms| *stored_ms > now_ms);
-        if !was_published || old_timer_ms != index_entries.timer_ms {
-            self.timers.move_stored(key, old_timer_ms, future_timer_ms);
+
+        // The stored timer can be earlier than the real one. Once it has passed, only a timer in memory remains.
+        let stored_ms = index_entries.timer_ms;
+        let has_passed = stored_ms.is_some_and(|stored_ms| stored_ms <= now_ms);
+        if !was_published || old_timer_ms != stored_ms {
+            let future_ms = if has_passed { None } else { stored_ms };
+            self.timers.move_stored(key, old_timer_ms, future_ms);
         }
-        self.timers.set(
-            key,
-            if has_passed {
-                E::timer(state).map(|timer| timer.due_ms)
-            } else {
-                None
-            },
-        );
+        let timer_in_memory = if has_passed { E::timer(state) } else { None };
+        self.timers
+            .set(key, timer_in_memory.map(|timer| timer.due_ms));
+
         if self.clock.skips() {
             let mut busy = self.busy.lock();
             busy.remove(key);
-            busy.extend(E::is_busy(state).then(|| key.clone()));
+            if E::is_busy(state) {
+                busy.insert(key.clone());
+            }
         }
         // This must follow the timer, which may have overwritten the timer of a delivery that has just ended.
         self.deliver_outbox(key, state);

@@ -234,7 +234,8 @@ impl<M> TaskQueues<M> {
 
     fn limit_memory(&self, inner: &mut QueuesState<M>) {
         if inner.size_bytes > MAX_WINDOW_BYTES {
-            (inner.size_bytes, inner.backlog_scan.is_current) = (0, false);
+            inner.size_bytes = 0;
+            inner.backlog_scan.is_current = false;
             for subqueue in Subqueue::ALL {
                 for window in inner
                     .queues
@@ -274,8 +275,8 @@ impl<M> TaskQueues<M> {
         }
         if inner.queues.len() >= inner.sweep_count {
             inner.queues.retain(|_, queue| queue.is_used());
-            (inner.sweep_count, inner.backlog_scan.is_current) =
-                (SWEEP_QUEUES.max(2 * inner.queues.len()), false);
+            inner.sweep_count = SWEEP_QUEUES.max(2 * inner.queues.len());
+            inner.backlog_scan.is_current = false;
         }
     }
 

@@ -75,8 +75,8 @@ impl QueuePermits {
     }
 
     pub fn grant(&mut self, reserved: &QueueRate, wait: Duration) {
-        (self.count, self.reserved_per_s) =
-            (reserved.permits_per_reservation(), reserved.tasks_per_s);
+        self.count = reserved.permits_per_reservation();
+        self.reserved_per_s = reserved.tasks_per_s;
         if !wait.is_zero() {
             self.delayed_until = Some(Instant::now() + wait);
         }

@@ -1,5 +1,6 @@
 //! The first ready tasks of a queue, merged from its two stored subqueues.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -45,23 +46,22 @@ impl ReadyQueue {
         }
         let heads = Subqueue::ALL.into_iter().filter_map(|subqueue| {
             let (position, entry) = self.windows[subqueue as usize].first()?;
-            let order = subqueue.parse(position).map(|task| {
-                let unkeyed = || {
-                    self.virtual_clocks
-                        .get(&task.priority)
-                        .map_or(0, VirtualClock::next_unkeyed)
-                };
-                (
-                    !task.priority,
-                    task.finish_tag
-                        .map_or_else(unkeyed, |finish_tag| finish_tag.number),
-                )
-            });
-            Some((order, subqueue, entry))
+            Some((subqueue, position, entry))
         });
-        heads
-            .min_by_key(|(order, ..)| *order)
-            .map(|(_, subqueue, entry)| (subqueue, entry))
+        let (subqueue, _, entry) =
+            heads.min_by_key(|(subqueue, position, _)| self.dispatch_order(*subqueue, position))?;
+        Some((subqueue, entry))
+    }
+
+    /// Returns a key by which higher priorities come first, and then lower finish tags.
+    fn dispatch_order(&self, subqueue: Subqueue, position: &[u8]) -> Option<(Reverse<u8>, u64)> {
+        let task = subqueue.parse(position)?;
+        let finish_tag = match (task.finish_tag, self.virtual_clocks.get(&task.priority)) {
+            (Some(own_tag), _) => own_tag.number,
+            (None, Some(clock)) => clock.next_unkeyed(),
+            (None, None) => 0,
+        };
+        Some((Reverse(task.priority), finish_tag))
     }
 
     pub fn pop(&mut self, rows: ProcessRows) -> Option<QueuedTask> {
@@ -125,7 +125,10 @@ impl ReadyQueue {
 
     /// Counts the stored tasks, provided that all of them are in memory.
     pub fn backlog(&self) -> Option<QueueStats> {
-        let mut stats = self.is_complete().then(QueueStats::default)?;
+        if !self.is_complete() {
+            return None;
+        }
+        let mut stats = QueueStats::default();
         for subqueue in Subqueue::ALL {
             let positions = self.windows[subqueue as usize].stored_positions();
             positions

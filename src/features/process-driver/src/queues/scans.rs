@@ -157,7 +157,8 @@ impl<M: Send + 'static> TaskQueues<M> {
         let is_needed =
             !(backlog_scan.is_current || backlog_scan.is_running || inner.initial.is_complete());
         if is_needed && backlog_scan.next_at.is_none_or(|at| at <= Instant::now()) {
-            (backlog_scan.is_current, backlog_scan.is_running) = (true, true);
+            backlog_scan.is_current = true;
+            backlog_scan.is_running = true;
             let queues = self.clone();
             let stopping = stopping.clone();
             spawn(async move {

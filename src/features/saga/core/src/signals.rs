@@ -86,7 +86,9 @@ impl SagaMachine<'_> {
             names.insert(signal.as_str());
             let is_open =
                 state.action.status != TaskStatus::Done || step.stage >= first_repeated_stage;
-            open_steps += usize::from(signal == name && is_open);
+            if signal == name && is_open {
+                open_steps += 1;
+            }
         }
 
         if !names.contains(name) {
@@ -99,14 +101,12 @@ impl SagaMachine<'_> {
                 "no step of the saga waits for the signal {name:?}; {expected}"
             )));
         }
-        if self
+        let stored = self
             .state
             .signals
             .iter()
-            .filter(|signal| signal.name == name)
-            .count()
-            >= open_steps
-        {
+            .filter(|signal| signal.name == name);
+        if stored.count() >= open_steps {
             return Err(TransitionError::invalid_state(format!(
                 "every step that waits for the signal {name:?} has already received one, so this one was not stored"
             )));

@@ -47,7 +47,9 @@ impl TextEncoder {
     pub(super) fn sorted(&mut self, mut numbers: Vec<u32>) {
         let mut previous = 0;
         for number in &mut numbers {
-            (*number, previous) = (*number - previous, *number);
+            let gap = *number - previous;
+            previous = *number;
+            *number = gap;
         }
         self.number(numbers.len());
         self.numbers(&numbers);

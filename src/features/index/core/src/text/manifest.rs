@@ -129,8 +129,11 @@ impl TextManifest {
             let Some(left) = left_bytes.checked_sub(cost_bytes) else {
                 break;
             };
-            (left_bytes, start) = (left, run.end.max(start + 1));
-            runs.extend((!run.is_empty()).then_some(run));
+            left_bytes = left;
+            start = run.end.max(start + 1);
+            if !run.is_empty() {
+                runs.push(run);
+            }
         }
         runs
     }
@@ -155,7 +158,8 @@ fn mergeable(segments: &[TextSegment], max_bytes: u64) -> usize {
         if merge_cost_bytes(segment) > max_bytes - cost_bytes || last_offset > u64::from(u32::MAX) {
             break;
         }
-        (cost_bytes, count) = (cost_bytes + merge_cost_bytes(segment), count + 1);
+        cost_bytes += merge_cost_bytes(segment);
+        count += 1;
     }
     if cost_bytes / MERGE_FACTOR >= merge_cost_bytes(first) {
         count

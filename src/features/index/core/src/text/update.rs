@@ -144,33 +144,23 @@ impl TextChanges<'_> {
     ) -> Result<NewDeletions> {
         let mut deletions = NewDeletions::new();
         for document in &self.removed {
+            // An entry consists of the covering fields and the document's id.
             let entry = stored.get(&document.entry_key(self.definition));
-            let id = entry
+            let encoded_id = entry
                 .and_then(|entry| entry.strip_prefix(&document.covering[..]))
                 .ok_or_else(malformed)?;
-            let id: u64 = TextDecoder(id).number()?;
-            let mut remove = || {
-                let at = manifest
-                    .segments
-                    .partition_point(|segment| segment.first_document <= id)
-                    .checked_sub(1)?;
-                let segment = &mut manifest.segments[at];
-                segment.live_bytes = segment
-                    .live_bytes
-                    .checked_sub(document.uncompressed_bytes())?;
-                manifest.documents = manifest.documents.checked_sub(1)?;
-                manifest.words = manifest.words.checked_sub(document.word_count.into())?;
-                Some((
-                    at,
-                    u32::try_from(id.checked_sub(segment.first_document)?).ok()?,
-                ))
-            };
-            let (at, offset) = remove().ok_or_else(malformed)?;
-            deletions.entry(at).or_default().push(offset);
+            let id: u64 = TextDecoder(encoded_id).number()?;
+
+            let place = subtract_document(manifest, id, document).ok_or_else(malformed)?;
+            deletions
+                .entry(place.segment)
+                .or_default()
+                .push(place.offset);
         }
         Ok(deletions)
     }
 
+    /// Records the removed documents in their segments, and merges the segments that are due.
     fn delete_and_merge(
         &self,
         manifest: &mut TextManifest,
@@ -178,61 +168,42 @@ impl TextChanges<'_> {
         writes: &mut TextWrites,
     ) -> Result<()> {
         let definition = self.definition;
-        let before = manifest.segments.clone();
-        let view = |at: usize| SegmentView {
+        let old_segments = manifest.segments.clone();
+        let view_of = |position: usize| SegmentView {
             definition,
-            segment: before[at],
+            segment: old_segments[position],
             stored,
         };
-        let all_deletions = |at: usize, new: Vec<u32>| -> Result<Vec<u32>> {
-            Ok(view(at)
-                .deletions()?
-                .into_iter()
-                .chain(new)
-                .sorted()
-                .collect())
-        };
-        let mut deletions = self.remove_from(manifest, stored)?;
-        // In reverse, so that the positions of the remaining runs stay valid.
-        for run in manifest
-            .merges(MAX_MERGED_BYTES >> self.halvings)
-            .into_iter()
-            .rev()
-        {
+        let mut new_deletions = self.remove_from(manifest, stored)?;
+
+        // Replace each run of segments by one with its remaining documents. In reverse, so that the positions of the
+        // other runs stay valid.
+        let runs = manifest.merges(MAX_MERGED_BYTES >> self.halvings);
+        for run in runs.into_iter().rev() {
             let mut documents = Vec::new();
-            for at in run.clone() {
-                documents.extend(view(at).restore(&all_deletions(
-                    at,
-                    deletions.remove(&at).unwrap_or_default(),
-                )?)?);
-                writes.extend(
-                    view(at)
-                        .segment
-                        .keys(definition)
-                        .into_iter()
-                        .map(|key| (key, None)),
-                );
+            for position in run.clone() {
+                let view = view_of(position);
+                let new = new_deletions.remove(&position).unwrap_or_default();
+                documents.extend(view.restore(&all_deletions(&view, new)?)?);
+                for key in view.segment.keys(definition) {
+                    writes.insert(key, None);
+                }
             }
             manifest.segments.drain(run);
-            self.add_segment(
-                manifest,
-                &documents
-                    .iter()
-                    .map(|(id, document)| (*id, document))
-                    .collect_vec(),
-                writes,
-            );
+            let remaining = documents.iter().map(|(id, document)| (*id, document));
+            self.add_segment(manifest, &remaining.collect_vec(), writes);
         }
         manifest
             .segments
             .sort_by_key(|segment| segment.first_document);
-        for (at, new) in deletions {
-            let mut value = TextEncoder::default();
-            value.sorted(all_deletions(at, new)?);
-            writes.insert(
-                before[at].key(definition, SegmentRow::Deletions),
-                Some(value.0.into()),
-            );
+
+        // The other segments only get longer lists of deletions.
+        for (position, new) in new_deletions {
+            let view = view_of(position);
+            let mut list = TextEncoder::default();
+            list.sorted(all_deletions(&view, new)?);
+            let key = view.segment.key(definition, SegmentRow::Deletions);
+            writes.insert(key, Some(list.0.into()));
         }
         Ok(())
     }
@@ -251,4 +222,42 @@ impl TextChanges<'_> {
             writes.extend(rows.into_iter().map(|(key, value)| (key, Some(value))));
         }
     }
+}
+
+/// Where a document is stored.
+struct DocumentPlace {
+    /// The position of the segment in the manifest.
+    segment: usize,
+    /// The difference between the document's id and the segment's first one.
+    offset: u32,
+}
+
+/// Subtracts a document from the statistics. Returns `None` if the manifest can't contain the document.
+fn subtract_document(
+    manifest: &mut TextManifest,
+    id: u64,
+    document: &TextDocument,
+) -> Option<DocumentPlace> {
+    let segments = &mut manifest.segments;
+    let next_position = segments.partition_point(|segment| segment.first_document <= id);
+    let position = next_position.checked_sub(1)?;
+    let segment = &mut segments[position];
+
+    segment.live_bytes = segment
+        .live_bytes
+        .checked_sub(document.uncompressed_bytes())?;
+    manifest.documents = manifest.documents.checked_sub(1)?;
+    manifest.words = manifest.words.checked_sub(document.word_count.into())?;
+
+    let offset = id.checked_sub(segment.first_document)?;
+    Some(DocumentPlace {
+        segment: position,
+        offset: u32::try_from(offset).ok()?,
+    })
+}
+
+/// Returns the sorted offsets of a segment's stored deletions, together with `new` ones.
+fn all_deletions(view: &SegmentView<'_>, new: Vec<u32>) -> Result<Vec<u32>> {
+    let stored = view.deletions()?;
+    Ok(stored.into_iter().chain(new).sorted().collect())
 }

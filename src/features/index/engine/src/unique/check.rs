@@ -31,39 +31,41 @@ impl WriteCheck for UniqueCheck {
         commit: &'a TxnCommit,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<TxnPart>> {
-        Box::pin(async move {
-            let store = &self.0;
-            let at = commit.start_ts();
-            let corrupt =
-                || Error::corrupt("a unique index for these keys has no definition: rebuild it");
-            let id = UniqueState::parse_key(rule).ok_or_else(corrupt)?;
-            let state = read_state(store, id, at, deadline).await?;
-            recovery::check_writable(store, id, state.as_ref(), at, deadline).await?;
-            let is_complete = match state {
-                None | Some(UniqueState::Ended) => return Ok(TxnPart::default()),
-                Some(state) => matches!(state, UniqueState::Complete { .. }),
-            };
-            let definition = &store
-                .definition(id, ReadAt::Snapshot(at), deadline)
-                .await?
-                .ok_or_else(corrupt)?;
-            let mut added = check_part(
-                &UniqueSnapshot {
-                    store,
-                    definition,
-                    at,
-                    deadline,
-                },
-                &commit.part,
-                is_complete,
-            )
-            .await?;
-            if bugs::on(Bug::UniqueOwnerNotValidated) {
-                added.reads.clear();
-            }
-            Ok(added)
-        })
+        Box::pin(check_commit(&self.0, rule, commit, deadline))
     }
+}
+
+/// Returns the reads and writes that the index version in `rule` adds to a commit. Fails if it would create a duplicate.
+async fn check_commit(
+    store: &IndexStore,
+    rule: &Bytes,
+    commit: &TxnCommit,
+    deadline: Instant,
+) -> Result<TxnPart> {
+    let corrupt = || Error::corrupt("a unique index for these keys has no definition: rebuild it");
+    let id = UniqueState::parse_key(rule).ok_or_else(corrupt)?;
+    let at = commit.start_ts();
+
+    let state = read_state(store, id, at, deadline).await?;
+    recovery::check_writable(store, id, state.as_ref(), at, deadline).await?;
+    let is_complete = match state {
+        None | Some(UniqueState::Ended) => return Ok(TxnPart::default()),
+        Some(UniqueState::Scanning { .. } | UniqueState::Blocked(_)) => false,
+        Some(UniqueState::Complete { .. }) => true,
+    };
+
+    let definition = store.definition(id, ReadAt::Snapshot(at), deadline).await?;
+    let snapshot = UniqueSnapshot {
+        store,
+        definition: &definition.ok_or_else(corrupt)?,
+        at,
+        deadline,
+    };
+    let mut added = check_part(&snapshot, &commit.part, is_complete).await?;
+    if bugs::on(Bug::UniqueOwnerNotValidated) {
+        added.reads.clear();
+    }
+    Ok(added)
 }
 
 async fn check_part(
@@ -90,8 +92,10 @@ async fn check_part(
         if write.value().is_some() && write.expiry().has_passed(snapshot.at) {
             rows.clear();
         }
+
         count += rows.len();
         check_count(snapshot.definition.name(), count)?;
+
         // If this sum has no unique value, no other sum has one, unless a filter decides.
         // Concurrent additions then don't conflict.
         if matches!(write, TxnWrite::Add { .. })
@@ -102,28 +106,29 @@ async fn check_part(
         values.insert(key, value);
         written.insert(key.clone(), rows);
     }
+
     let (mut added, duplicates) = snapshot.assign(written, &part.deletions).await?;
-    let mut stored = (Bytes::new(), BTreeSet::new());
+    // The duplicates of a key are adjacent, so only the stored values of the last key are kept.
+    let mut loaded_key = Bytes::new();
+    let mut stored_rows = BTreeSet::new();
     for duplicate in duplicates {
         let key = &duplicate.key;
-        if !is_complete && stored.0 != *key {
-            stored = (
-                key.clone(),
-                snapshot.owner_rows(key, snapshot.get(key).await?).await,
-            );
-            reads.push(key.clone());
-        }
         // A duplicate from before the index may keep its value, so that a blocked build doesn't disturb applications.
-        if is_complete || !stored.1.contains(&duplicate.row) {
-            let value = snapshot
-                .duplicate_value(&duplicate, values.get(key).cloned().flatten())
-                .await;
-            return Err(duplicate_error(
-                snapshot.definition.name(),
-                value.as_ref(),
-                &duplicate,
-            ));
+        if !is_complete {
+            if loaded_key != *key {
+                loaded_key = key.clone();
+                stored_rows = snapshot.owner_rows(key, snapshot.get(key).await?).await;
+                reads.push(key.clone());
+            }
+            if stored_rows.contains(&duplicate.row) {
+                continue;
+            }
         }
+
+        let new_row = values.get(key).cloned().flatten();
+        let value = snapshot.duplicate_value(&duplicate, new_row).await;
+        let index = snapshot.definition.name();
+        return Err(duplicate_error(index, value.as_ref(), &duplicate));
     }
     added.reads.extend(reads);
     Ok(added)
@@ -134,11 +139,9 @@ async fn new_value(snapshot: &UniqueSnapshot<'_>, write: &TxnWrite) -> Result<Op
     let TxnWrite::Add { key, delta, .. } = write else {
         return Ok(write.value().cloned());
     };
-    Ok(
-        counter::sum(key, snapshot.get(key).await?.as_deref(), *delta)
-            .ok()
-            .map(counter::text),
-    )
+    let stored = snapshot.get(key).await?;
+    let sum = counter::sum(key, stored.as_deref(), *delta);
+    Ok(sum.ok().map(counter::text))
 }
 
 fn check_count(index: &str, values: usize) -> Result<()> {

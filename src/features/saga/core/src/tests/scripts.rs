@@ -379,7 +379,8 @@ impl Script {
                 }
             };
             out.push(format!("{last} => {effect}"));
-            (machine.state, machine.now_ms) = (state, now_ms);
+            machine.state = state;
+            machine.now_ms = now_ms;
             let Some((now_ms, event)) = machine.next_success() else {
                 break;
             };

@@ -379,7 +379,8 @@ impl World {
             }
             SagaEvent::Cancel { .. } => {
                 assert!(!self.is_past_pivot(), "the saga can be cancelled");
-                (self.model.is_cancelled, self.model.is_stopping) = (true, true);
+                self.model.is_cancelled = true;
+                self.model.is_stopping = true;
             }
             SagaEvent::Terminate { .. } => self.model.is_terminated = true,
             SagaEvent::Reset { step } => {
@@ -388,7 +389,8 @@ impl World {
                     !self.is_past_pivot() || pivot.is_none_or(|pivot| *step > pivot),
                     "the saga can be reset to this step"
                 );
-                (self.model.is_reset, self.model.is_stopping) = (true, true);
+                self.model.is_reset = true;
+                self.model.is_stopping = true;
             }
             SagaEvent::Resolve { step, is_done } => {
                 let known = &mut self.model.steps[*step];
