@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::counter::{self, Lifetime};
 use crate::{
-    BatchResult, BatchStep, BudgetExceeded, BudgetKind, Condition, Expiry, Record, Refusal,
-    Timestamp, TxnWrite, limits,
+    BatchResult, BatchStep, BudgetExceeded, BudgetKind, Condition, Record, Refusal, Timestamp,
+    TxnWrite, limits,
 };
 
 /// Executes a batch. Contains the records of its keys, as changed by the steps that were already executed.

@@ -51,7 +51,7 @@ impl Client {
         Leases { client: self }
     }
 
-    /// Writes a key that is deleted when the lease ends. Returns the commit timestamp. A later write of the key without
+    /// Writes a key that is deleted when the lease ends. Returns the commit timestamp. A later put of the key without
     /// this lease detaches the key from the lease.
     ///
     /// # Errors
