@@ -12,7 +12,7 @@ use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::outcome::number;
-use super::{RequestOutcome, Rotation, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
+use super::{KeySpace, RequestOutcome, Rotation, Workload, WorkloadReadLevel, WorkloadRequest};
 use crate::check::register_ttl_ms;
 use crate::history::{Function, OpValue};
 
@@ -22,6 +22,7 @@ const ACTIVE_KEYS: usize = 4;
 const REQUESTS_PER_KEY: u32 = 150;
 
 pub struct RegisterWorkload {
+    keys: KeySpace,
     state: Mutex<RegisterState>,
 }
 
@@ -36,25 +37,23 @@ struct RegisterState {
     is_ending: bool,
 }
 
-impl Default for RegisterWorkload {
-    fn default() -> Self {
-        let keys = Rotation::new(ACTIVE_KEYS, REQUESTS_PER_KEY);
+impl RegisterWorkload {
+    pub fn new(keys: KeySpace) -> Self {
         let state = RegisterState {
-            keys,
+            keys: Rotation::new(ACTIVE_KEYS, REQUESTS_PER_KEY),
             next_value: 0,
             seen: HashMap::new(),
             has_expiries: false,
             is_ending: false,
         };
         Self {
+            keys,
             state: Mutex::new(state),
         }
     }
-}
 
-impl RegisterWorkload {
-    pub fn with_expiries() -> Self {
-        let workload = Self::default();
+    pub fn with_expiries(keys: KeySpace) -> Self {
+        let workload = Self::new(keys);
         workload.state.lock().has_expiries = true;
         workload
     }
@@ -130,7 +129,7 @@ impl Workload for RegisterWorkload {
     ) -> BoxFuture<'a, RequestOutcome> {
         Box::pin(async move {
             let key = request.key.as_deref().unwrap_or_default();
-            let performed = match perform(client, request, &bucket_key(key), level).await {
+            let performed = match perform(client, request, &self.keys.key(key), level).await {
                 Ok(outcome) => self.with_final_timestamp(client, outcome).await,
                 failed => failed,
             };
@@ -150,7 +149,7 @@ impl Workload for RegisterWorkload {
     }
 
     fn hot_key(&self) -> String {
-        bucket_key(&register(self.state.lock().keys.hot()))
+        self.keys.key(&register(self.state.lock().keys.hot()))
     }
 }
 
@@ -179,8 +178,8 @@ async fn perform(
 ) -> Result<RequestOutcome, Error> {
     match &request.value {
         OpValue::Nil => {
-            let at = level.read_at(client).await?;
-            let read = client.read(stored, at).await?;
+            let read = client.read(stored, level.read_at(client).await?).await?;
+            super::served_by::report_replicas(&read.read_info);
             if let (Some(record), Some(info)) = (&read.record, &read.read_info) {
                 check_unexpired(record.expiry, info.at_ts)?;
             }

@@ -6,13 +6,14 @@ use kvorum_client::Client;
 use kvorum_member::config::NodeConfig;
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::{
-    ChangePlacementRequest, GetPlacementReply, GetPlacementRequest, MoveReplica, NodeState,
-    PlacedShard, SetNodeState,
+    ChangePlacementRequest, CompactRequest, GetPlacementReply, GetPlacementRequest, MoveReplica,
+    NodeState, PlacedShard, PlacementSettings, SetNodeState,
 };
 use kvorum_sim_hosts::LinkBehavior;
+use kvorum_types::Timestamp;
 use tokio::time::sleep;
 
-use crate::support::{SECOND, Scenario, run};
+use crate::support::{SECOND, Scenario, run, run_with_tick};
 
 const KEYS: usize = 8000;
 const VALUE_BYTES: usize = 1000;
@@ -153,6 +154,22 @@ impl LoadedCluster {
         self.take_sent_bytes();
         self.nodes.start_node(2);
         self.nodes.wait_until_ready().await;
+        self.wait_until_caught_up().await;
+        self.take_sent_bytes()
+    }
+
+    /// Reads a key from the replica of a node.
+    async fn commit_ts_on(&self, at: usize, key: &'static str) -> Timestamp {
+        let client = self.nodes.client_of(at).await;
+        client
+            .get(key)
+            .await
+            .expect("read")
+            .expect("it exists")
+            .commit_ts
+    }
+
+    async fn wait_until_caught_up(&self) {
         let applied_index = |at: usize| {
             let mut replicas = self.nodes.probes().remove(at).status.replicas;
             replicas.retain(|replica| {
@@ -166,7 +183,6 @@ impl LoadedCluster {
         while applied_index(2) < applied_index(0) {
             sleep(SECOND / 10).await;
         }
-        self.take_sent_bytes()
     }
 
     /// Adds a node, and returns a move to it from a node that is neither the sender nor the placement driver.
@@ -240,6 +256,45 @@ async fn miss_log(changes_leader: bool) {
 }
 
 #[test]
+#[ignore = "slow: run scripts/test --full"]
+fn with_default_settings_a_follower_that_misses_21_000_puts_receives_at_most_twice_their_log() {
+    const PUTS: usize = 21_000;
+    run_with_tick(SECOND / 500, || async {
+        let cluster = LoadedCluster::start(KEYS, |config| config.timing = Default::default()).await;
+        cluster.drain(3).await;
+        cluster.nodes.kill(2);
+
+        // Each put has 20 bytes, so they have 0.4 MiB in all.
+        let remaining = cluster.nodes.machines[0];
+        remaining.take_work();
+        for number in 0..PUTS {
+            let key = format!("n{:05}+{number:05}", number % KEYS);
+            cluster.client.put(key, vec![7; 8]).await.expect("written");
+        }
+        let log_bytes = remaining.take_work()["log_bytes"];
+
+        sleep(3 * SECOND).await;
+        cluster.take_sent_bytes();
+        cluster.nodes.start_node(2);
+        cluster.nodes.wait_until_ready().await;
+        cluster.wait_until_caught_up().await;
+        let work: Vec<_> = cluster
+            .nodes
+            .machines
+            .iter()
+            .map(|machine| machine.take_work())
+            .collect();
+        let sent_bytes: u64 = work.iter().map(|work| work["bytes"]).sum();
+        eprintln!("{sent_bytes} bytes were sent for a log of {log_bytes} bytes");
+        assert!(sent_bytes <= 2 * log_bytes);
+        assert!(
+            work.iter()
+                .all(|work| !work.contains_key("snapshot_read_bytes"))
+        );
+    });
+}
+
+#[test]
 fn a_follower_catches_up_although_no_connection_lasts_for_a_whole_request() {
     run(|| async {
         let cluster =
@@ -279,6 +334,71 @@ fn a_follower_without_its_log_receives_at_most_a_tenth_of_the_shard() {
             );
             assert!(sent_bytes <= (KEYS * VALUE_BYTES / 10) as u64);
         }
+    });
+}
+
+#[test]
+fn a_comparison_is_throttled_and_a_new_sender_repeats_at_most_a_tenth_of_it() {
+    const SHARD_BYTES: u64 = (KEYS * VALUE_BYTES) as u64;
+    run(|| async {
+        let cluster = LoadedCluster::start(KEYS, |config| {
+            config.timing.log_keep_age = 10 * SECOND;
+            config.timing.snapshot_range_bytes = 1024;
+            // A comparison reads four times as fast, and needs about 30 seconds.
+            config.timing.snapshot_bytes_per_s = 64 << 10;
+        })
+        .await;
+        cluster.drain(3).await;
+        cluster.nodes.kill(2);
+        cluster.write(0..1).await;
+        for at in [0, 1] {
+            let mut service = cluster.nodes.service(at).await;
+            service
+                .compact(CompactRequest { shard: None })
+                .await
+                .expect("the log is purged");
+        }
+        cluster.take_sent_bytes();
+        cluster.nodes.start_node(2);
+
+        sleep(15 * SECOND).await;
+        let copy = cluster.placement().await.copies.remove(0);
+        assert!(
+            (30..70).contains(&(100 * copy.copied_bytes / copy.total_bytes)),
+            "{copy:?}"
+        );
+        // This key is in a range that has already been compared.
+        cluster.write(1000..1001).await;
+        let sender = machine_of(copy.from_node);
+        cluster.nodes.kill(sender);
+        cluster.nodes.start_node(sender);
+        cluster.nodes.wait_until_ready().await;
+        cluster.wait_until_caught_up().await;
+
+        let read_bytes: Vec<u64> = cluster
+            .nodes
+            .machines
+            .iter()
+            .map(|machine| {
+                machine
+                    .take_work()
+                    .remove("snapshot_read_bytes")
+                    .unwrap_or(0)
+            })
+            .collect();
+        eprintln!(
+            "the nodes have read {read_bytes:?} bytes of {}",
+            copy.total_bytes
+        );
+        assert!(copy.total_bytes >= SHARD_BYTES);
+        // A range that differs is read twice: for its hashes, and for its rows.
+        let limit_bytes = copy.total_bytes * 11 / 10 + 2 * copy.total_bytes / 32;
+        assert!(read_bytes[0] + read_bytes[1] <= limit_bytes);
+        assert!(read_bytes[2] <= limit_bytes);
+        assert_eq!(
+            cluster.commit_ts_on(2, "n01000").await,
+            cluster.commit_ts_on(0, "n01000").await
+        );
     });
 }
 
@@ -368,6 +488,55 @@ fn a_move_repeats_at_most_a_tenth_after_a_kill_of_the_old_replica() {
 #[test]
 fn a_move_repeats_at_most_a_tenth_after_a_kill_of_all_nodes() {
     run(|| interrupt_move(Victim::AllNodes));
+}
+
+#[test]
+fn a_shard_is_repaired_while_an_interrupted_copy_waits_for_its_receiver() {
+    run(|| async {
+        let mut cluster = LoadedCluster::start(800, |config| {
+            config.timing.snapshot_range_bytes = 1024;
+            config.timing.snapshot_bytes_per_s = 200 << 10;
+            config.timing.snapshot_stall = 300 * SECOND;
+        })
+        .await;
+        let leaving = cluster.prepare_move().await.from;
+        cluster.nodes.add_node();
+        cluster.nodes.wait_until_ready().await;
+
+        // The move would replace the leader of the system shard, but the third node is lost.
+        let from = cluster.placed(0).await.leader;
+        let to = RECEIVER as u64 + 1;
+        cluster
+            .change(What::MoveReplica(MoveReplica {
+                shard: cluster.shard,
+                from,
+                to,
+            }))
+            .await;
+        sleep(2 * SECOND).await;
+        cluster.nodes.kill(RECEIVER);
+        cluster.nodes.kill(machine_of(leaving));
+        sleep(3 * SECOND).await;
+        let lost = SetNodeState {
+            node: leaving,
+            state: NodeState::Lost.into(),
+        };
+        cluster.change(What::NodeState(lost)).await;
+        let resumed = PlacementSettings {
+            max_moves: Some(2),
+            ..Default::default()
+        };
+        cluster.change(What::Settings(resumed)).await;
+
+        // The copy would wait for five minutes.
+        let repair = MoveReplica {
+            shard: cluster.shard,
+            from: leaving,
+            to: 5,
+        };
+        let repaired = tokio::time::timeout(60 * SECOND, cluster.wait_until_moved(repair));
+        repaired.await.expect("repaired");
+    });
 }
 
 /// Moves a shard that usually is a single range. All links to the receiver are narrow.

@@ -1,10 +1,14 @@
 //! Limits the history that a node keeps for protected timestamps, and reports the gaps of backup schedules.
 //!
+//! A [*protection*](kvorum_changelog::protection) keeps the history after its timestamp. A *gap* is a time that the backups
+//! of a schedule can't restore, because its history was deleted before the next backup.
+//!
 //! Each node checks its own replicas and its own disk, so a follower with a small disk can revoke a protection, too.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
+use super::gc::estimated_now;
 use kvorum_changelog::protection::{ProtectedTimestamps, ScheduleGap};
 use kvorum_health::disk_space::DiskUsage;
 use kvorum_health::{Problem, ProblemKind};
@@ -18,34 +22,50 @@ use kvorum_rows::shard_history;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{KeyRange, Result, ShardId, Timestamp};
 
-/// Revokes the protections for which this node has no space, and updates its problems and metrics. Returns the oldest
-/// protected timestamp, which may be outdated. Wakes the system shard only if something has to change.
-pub async fn review(
+/// The protections as this node knows them. They may be outdated.
+pub struct ProtectionsView {
+    protections: ProtectedTimestamps,
+    /// An estimate of the cluster's time.
+    now: Timestamp,
+}
+
+impl ProtectionsView {
+    /// Reads the protections without waking the system shard.
+    pub async fn read(member: &Member) -> Result<Self> {
+        // A node that needs no timestamps learns only from its replicas that the cluster's time has moved ahead.
+        let mut now = estimated_now(member);
+        for group in member.multiraft().groups() {
+            now = now.max(group.state().closed);
+        }
+
+        let protections = if member.replicas().of(ShardId::SYSTEM).is_some() {
+            member.protections.applied.borrow().clone()
+        } else {
+            member
+                .call_system_leader(CALL, &ProtectionsCall::ReadApplied)
+                .await?
+        };
+        Ok(Self { protections, now })
+    }
+}
+
+/// Revokes the protections for which this node has no space, and updates its metrics. Returns the oldest protected
+/// timestamp that remains. Wakes the system shard only for a revocation.
+pub async fn revoke_oversized(
     member: &Member,
     changelog: ChangelogRetention,
-    estimated_now: Timestamp,
+    known: &ProtectionsView,
 ) -> Result<Option<Timestamp>> {
-    // A node that needs no timestamps learns only from its replicas that the cluster's time has moved ahead.
-    let closed = member
-        .multiraft()
-        .groups()
-        .iter()
-        .map(|group| group.state().closed)
-        .max();
-    let now = estimated_now.max(closed.unwrap_or_default());
-    let mut protections = if member.replicas().of(ShardId::SYSTEM).is_some() {
-        member.protections.applied.borrow().clone()
-    } else {
-        member
-            .call_system_leader(CALL, &ProtectionsCall::ReadApplied)
-            .await?
-    };
+    let now = known.now;
+    let mut protections = known.protections.clone();
     let disk_limit_bytes = member
         .disk
         .own()
         .usage
         .map_or(u64::MAX, DiskUsage::protected_bytes);
     let limit_bytes = disk_limit_bytes.min(changelog.protected_bytes.unwrap_or(u64::MAX));
+
+    // Revoke the oldest protections until the history of the others fits.
     while let Some(oldest) = protections.oldest(now) {
         let size = history_after(member, oldest).await?;
         let age = Duration::from_millis(now.ms().saturating_sub(oldest.ms()));
@@ -59,11 +79,11 @@ pub async fn review(
             .call_system_leader(CALL, &ProtectionsCall::RevokeThrough(oldest))
             .await?;
         reached("protection_revoked");
-        for (owner, _) in protections
+        let revoked = protections
             .by_owner()
             .iter()
-            .filter(|(_, protection)| protection.ts == oldest)
-        {
+            .filter(|(_, protection)| protection.ts == oldest);
+        for (owner, _) in revoked {
             tracing::warn!(
                 owner,
                 size_bytes = size.total_bytes,
@@ -72,11 +92,12 @@ pub async fn review(
             );
         }
     }
+
     let oldest = protections.oldest(now);
     if oldest.is_none() {
         set_metrics(Duration::ZERO, 0);
     }
-    update_gaps(member, &protections, now).await?;
+
     Ok(oldest)
 }
 
@@ -119,10 +140,9 @@ async fn history_after(member: &Member, ts: Timestamp) -> Result<HistorySize> {
                 tracing::debug!(shard = %group.id(), %error, "can't measure the protected history");
                 BTreeMap::new()
             });
-            largest_changelog_bytes = changelogs
-                .values()
-                .sum::<u64>()
-                .max(largest_changelog_bytes);
+            let changelog_bytes: u64 = changelogs.values().sum();
+            largest_changelog_bytes = largest_changelog_bytes.max(changelog_bytes);
+
             for (shard, change_bytes) in changelogs {
                 // Indexes and sagas have old versions, but no changelog.
                 let rows = shard_history::between(shard, ts, Timestamp::MAX);
@@ -139,7 +159,9 @@ async fn history_after(member: &Member, ts: Timestamp) -> Result<HistorySize> {
     run_blocking("measuring the protected history", measure).await
 }
 
-async fn update_gaps(member: &Member, known: &ProtectedTimestamps, now: Timestamp) -> Result<()> {
+/// Updates the gaps that this node reports. Wakes the system shard only if they seem to have changed.
+pub async fn update_gaps(member: &Member, known: &ProtectionsView) -> Result<()> {
+    let now = known.now;
     let replicas = member
         .replicas()
         .overlapping(&keyspace::user_range(&KeyRange::all()));
@@ -148,7 +170,7 @@ async fn update_gaps(member: &Member, known: &ProtectedTimestamps, now: Timestam
         .map(|replica| replica.group().state().truncated)
         .max()
         .unwrap_or_default();
-    if known.gaps(truncated, now) == *member.protections.gaps.lock() {
+    if known.protections.gaps(truncated, now) == *member.protections.gaps.lock() {
         return Ok(());
     }
     // The schedule may have advanced, and this node has applied only the truncation that followed.
@@ -159,17 +181,17 @@ async fn update_gaps(member: &Member, known: &ProtectedTimestamps, now: Timestam
     Ok(())
 }
 
+/// Returns a problem for each gap.
 pub fn problems(member: &Member) -> Vec<Problem> {
     member.protections.gaps.lock().iter().map(problem).collect()
 }
 
-fn problem(
-    ScheduleGap {
+fn problem(gap: &ScheduleGap) -> Problem {
+    let ScheduleGap {
         owner,
         after,
         before,
-    }: &ScheduleGap,
-) -> Problem {
+    } = gap;
     let time = |ts: &Timestamp| {
         humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ts.unix_ms()))
     };

@@ -127,7 +127,7 @@ fn read(
             Datum::Null if is_asked(field) => {}
             Datum::Null => return None,
             Datum::Number(number) if spec.kind == IndexKind::Sum => {
-                drop(FixedDecimal::from_number(number)?)
+                FixedDecimal::from_number(number)?;
             }
             _ if spec.kind == IndexKind::Sum => return None,
             _ => {}
