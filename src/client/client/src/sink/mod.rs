@@ -11,27 +11,48 @@
 //! # }
 //! ```
 
-mod batch;
-pub(crate) mod checkpoint;
-mod cluster;
-mod dead_letters;
-mod deleted_ranges;
-pub(crate) mod driver;
-mod handle;
+// Each module imports only from its own group, and from those above it.
+
+// What a sink is, and what it reports.
+mod event;
+mod info;
 mod omit;
-mod read_ahead;
+mod status;
+
+// What it stores.
+pub(crate) mod checkpoint;
+mod dead_letters;
 mod registration;
+
+// What a target sees.
+mod batch;
 mod target;
 mod verify;
+
+// The target for another cluster.
+mod cluster;
+mod deleted_ranges;
+
+// The loop that writes batches.
+pub(crate) mod driver;
+mod last_copy;
+mod read_ahead;
+
+// The task that runs this loop.
+mod handle;
+mod supervisor;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 pub use async_trait::async_trait;
-pub use batch::{SinkBatch, SinkEvent};
+pub use batch::SinkBatch;
 pub use cluster::ClusterTarget;
-pub use handle::{SinkHandle, SinkState, SinkStatus};
-pub use target::{SinkInfo, Target, TargetOptions, TargetState};
+pub use event::SinkEvent;
+pub use handle::SinkHandle;
+pub use info::SinkInfo;
+pub use status::{SinkState, SinkStatus};
+pub use target::{Target, TargetOptions, TargetState};
 pub use verify::{Comparison, Difference, Verification};
 
 use crate::{Client, Since, SubscribeOptions};
@@ -60,6 +81,7 @@ pub struct SinkBuilder {
     keys: SubscribeOptions,
     omitted: Vec<String>,
     rebuild: bool,
+    is_first_run: bool,
     allows_empty_source: bool,
     dead_letters: Option<Vec<u8>>,
     lease: Duration,
@@ -78,6 +100,7 @@ impl Client {
             keys: SubscribeOptions::all(),
             omitted: Vec::new(),
             rebuild: false,
+            is_first_run: false,
             allows_empty_source: false,
             dead_letters: None,
             lease: DEFAULT_LEASE,
@@ -116,8 +139,16 @@ impl SinkBuilder {
         self
     }
 
-    /// Lets a [`rebuild`](Self::rebuild) delete the target's rows even if the source has none of the sink's keys, or
-    /// fewer than half as many as the target.
+    /// Confirms that the target has no rows from an earlier sink or another source. A webhook needs this at its first
+    /// start, because it can't be asked. If an [untracked](TargetState::Untracked) target has already acknowledged rows of
+    /// this sink, the sink ends with `Invalid`.
+    pub fn first_run(mut self) -> Self {
+        self.is_first_run = true;
+        self
+    }
+
+    /// Lets a [`rebuild`](Self::rebuild) delete the target's rows even if the source has, or may have, fewer than half
+    /// as many keys.
     pub fn allow_empty_source(mut self) -> Self {
         self.allows_empty_source = true;
         self
@@ -155,6 +186,7 @@ impl SinkBuilder {
         }
         let sink = SinkInfo {
             rebuild: self.rebuild,
+            is_first_run: self.is_first_run,
             ..self.info()?
         };
         let address = self.target.describe();
@@ -166,16 +198,23 @@ impl SinkBuilder {
             DRIVER_OPTIONS,
         );
         driver.allows_empty_source = self.allows_empty_source;
-        driver.protection = Some(
-            driver
-                .client
-                .connection()
-                .protection(format!("sink/{}", self.name)),
-        );
-        driver.registration = Some(Arc::new(Registration::new(&driver, &address, self.lease)));
-        if let Some(prefix) = &self.dead_letters {
-            driver.dead_letters = Some(Arc::new(DeadLetters::new(&driver, prefix)?));
-        }
+        let Driver {
+            client,
+            sink,
+            progress,
+            ..
+        } = &driver;
+        let protection = client
+            .connection()
+            .protection(format!("sink/{}", self.name));
+        let registration = Registration::new(client, sink, progress, &address, self.lease);
+        let dead_letters = match &self.dead_letters {
+            Some(prefix) => Some(DeadLetters::new(client, sink, progress, prefix)?),
+            None => None,
+        };
+        driver.protection = Some(protection);
+        driver.registration = Some(Arc::new(registration));
+        driver.dead_letters = dead_letters.map(Arc::new);
         Ok(SinkHandle::spawn(driver))
     }
 
