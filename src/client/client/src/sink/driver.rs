@@ -19,16 +19,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::batch::{Reader, count_rows, oversized};
+use super::batch::{Reader, SinkBatch, count_rows, oversized};
 use super::checkpoint::{Checkpoint, Position};
 use super::dead_letters::DeadLetters;
-use super::handle::Progress;
+use super::info::SinkInfo;
+use super::last_copy;
 use super::read_ahead::ReadAhead;
-use super::registration::Registration;
-use super::{SinkBatch, SinkInfo, SinkState, Target, TargetOptions, TargetState};
-use crate::{
-    ChangeEvent, Client, Cursor, Delivery, Oversized, ScanOptions, Since, SubscribeOptions,
-};
+use super::registration::{Registration, SavedProgress};
+use super::status::{Progress, SinkState};
+use super::target::{Target, TargetOptions, TargetState};
+use crate::{ChangeEvent, Client, Cursor, Delivery, Oversized, Since, SubscribeOptions};
 use kvorum_pacing::Backoff;
 use kvorum_routing::calls::protection::HistoryProtection;
 use kvorum_routing::retry::is_transient;
@@ -148,21 +148,30 @@ impl Driver {
 
     /// Reads the checkpoint, and makes this run its owner.
     pub(crate) async fn open(&mut self) -> Result<()> {
-        let (saved, receipt) = self
-            .registration
-            .as_deref()
-            .map(Registration::saved)
-            .unwrap_or_default();
-        // A target without rows has nothing to lose, so a mistyped address can still be corrected.
-        let is_blank =
-            matches!(saved.as_deref().map(Checkpoint::decode), Some(Ok(saved)) if saved.is_blank());
-        self.sink.receipt = if self.sink.rebuild || is_blank {
-            Bytes::new()
+        let state = self.open_target().await?;
+        let checkpoint = self.first_checkpoint(&state).await?;
+        if self.expected == Some(checkpoint.encode()) {
+            self.adopt(checkpoint).await?;
         } else {
-            receipt
-        };
+            if let Some(registration) = &self.registration {
+                registration.confirm().await?;
+            }
+            self.write(&[], checkpoint).await?;
+        }
+        self.sink.is_first_run = false;
+        Ok(())
+    }
+
+    /// Connects to the target, and finds the stored checkpoint.
+    async fn open_target(&mut self) -> Result<TargetState> {
+        let saved = self.registration.as_deref().and_then(Registration::saved);
         self.sink.is_new = saved.is_none();
+        self.sink.receipt = match &saved {
+            Some(saved) if !self.may_change_destination(saved)? => saved.receipt.clone(),
+            _ => Bytes::new(),
+        };
         let state = self.target.open(&self.sink).await?;
+
         self.is_untracked = state == TargetState::Untracked;
         if self.is_untracked
             && let Some(registration) = &self.registration
@@ -173,77 +182,78 @@ impl Driver {
             // Another process, or a write whose reply was lost, may have added some.
             dead_letters.count().await?;
         }
+
         self.expected = match &state {
             TargetState::Checkpoint(stored) => Some(stored.clone()),
-            TargetState::Untracked => saved,
+            TargetState::Untracked => saved.map(|saved| saved.checkpoint),
             TargetState::Empty | TargetState::Occupied => None,
         };
-        let (position, rows) = match self.expected.as_deref().map(Checkpoint::decode) {
-            Some(Ok(found)) if matches!(found.position, Position::Clearing(_)) => {
+        Ok(state)
+    }
+
+    /// Returns whether an untracked target may have another address than before. This requires that it gets all rows,
+    /// and has no others.
+    fn may_change_destination(&self, saved: &SavedProgress) -> Result<bool> {
+        if self.sink.rebuild {
+            return Ok(true);
+        }
+        let checkpoint = Checkpoint::decode(&saved.checkpoint)?;
+        if self.sink.is_first_run && !checkpoint.is_blank() {
+            return Err(Error::invalid(format!(
+                "the sink {:?} has already sent rows, so nothing was done: remove --first-run",
+                self.sink.name
+            )));
+        }
+        Ok(self.sink.is_first_run || checkpoint.position.is_clearing())
+    }
+
+    /// Returns the checkpoint at which this run begins. Fails if it can't continue at the stored one.
+    async fn first_checkpoint(&mut self, state: &TargetState) -> Result<Checkpoint> {
+        let stored = self.expected.as_deref().map(Checkpoint::decode);
+        let mut rows = 0;
+        let position = match stored {
+            Some(Ok(stored)) if stored.position.is_clearing() => {
                 // An interrupted rebuild of a sink may have had another source.
                 if self.registration.is_some() && !self.sink.rebuild {
                     self.check_source_can_replace_target().await?;
                 }
-                (found.position, 0)
+                stored.position
             }
-            Some(found) if !self.sink.rebuild => {
-                let found = found?;
-                found.check(&self.sink)?;
-                (found.position, found.rows)
+            // A rebuild also replaces a damaged checkpoint.
+            _ if self.sink.rebuild => Position::Clearing(self.client.timestamp().await?),
+            Some(stored) => {
+                let stored = stored?;
+                if stored.is_blank() && !self.is_untracked {
+                    // The target has no rows yet, so the omitted fields may still change.
+                    stored.position.check(&self.sink)?;
+                } else {
+                    stored.check(&self.sink)?;
+                }
+                rows = stored.rows;
+                stored.position
             }
-            _ if self.sink.rebuild => (Position::Clearing(self.client.timestamp().await?), 0),
-            _ if state == TargetState::Empty || self.is_untracked => {
-                (self.start_position().await?, 0)
-            }
-            _ => {
+            None if *state == TargetState::Occupied => {
                 return Err(Error::new(
                     ErrorKind::TooOld,
                     "the target has rows, but no checkpoint of this sink",
                 ));
             }
+            None => self.start_position().await?,
         };
-        let omitted = self.sink.omitted.fingerprint();
-        let checkpoint = Checkpoint {
+        Ok(Checkpoint {
             owner: self.checkpoint.owner,
             rows,
-            omitted,
+            omitted: self.sink.omitted.fingerprint(),
             position,
-        };
-        if self.expected == Some(checkpoint.encode()) {
-            return self.adopt(checkpoint).await;
-        }
-        if let Some(registration) = &self.registration {
-            registration.confirm().await?;
-        }
-        Ok(self.write(&[], checkpoint).await?)
+        })
     }
 
-    /// Fails if a rebuild would lose all or most of the target's rows, which may be the last copy. A source that has lost
-    /// its data doesn't stay completely empty, because applications keep writing to it.
     pub(super) async fn check_source_can_replace_target(&mut self) -> Result<()> {
         if self.allows_empty_source {
             return Ok(());
         }
-        let mut keys = 0;
-        for range in &self.sink.ranges {
-            keys += self
-                .client
-                .count(ScanOptions::within(range.clone()))
-                .await?;
-        }
-        let shortage = match self.target.count_rows(&self.sink).await? {
-            Some(rows) if keys < rows.div_ceil(2) => {
-                format!("fewer than half as many keys ({keys}) as the target has rows ({rows})")
-            }
-            None if keys == 0 => "none of the sink's keys".to_owned(),
-            _ => return Ok(()),
-        };
-        Err(Error::invalid(format!(
-            "the source cluster {} has {shortage}. A rebuild would delete the target's rows, which may be the last \
-             copy. Nothing was deleted: check the source's address and the prefixes, restore the source, or use \
-             --rebuild --allow-empty-source",
-            self.sink.cluster
-        )))
+        let target_rows = self.target.count_rows(&self.sink).await?;
+        last_copy::check(&self.client, &self.sink, target_rows).await
     }
 
     async fn start_position(&mut self) -> Result<Position> {
@@ -267,11 +277,8 @@ impl Driver {
                 tracing::warn!(name = self.sink.name, %error, "changes can't be applied; retrying");
                 self.warned = Some(Instant::now());
             }
-            let delay = self
-                .options
-                .backoff
-                .next_delay()
-                .max(Duration::from_millis(error.retry_after_ms.into()));
+            let requested_delay = Duration::from_millis(error.retry_after_ms.into());
+            let delay = self.options.backoff.next_delay().max(requested_delay);
             self.progress.status.lock().retry_error = Some(error);
             tokio::time::sleep(delay).await;
             let Err(next) = self.open().await else {
@@ -286,17 +293,14 @@ impl Driver {
         let checkpoint = self.checkpoint.clone();
         let (target, batch) = self.batch(&[], &checkpoint);
         target.clear(&batch).await?;
+
         let position = self.start_position().await?;
         self.sink.rebuild = false;
-        Ok(self
-            .write(
-                &[],
-                Checkpoint {
-                    position,
-                    ..checkpoint
-                },
-            )
-            .await?)
+        let cleared = Checkpoint {
+            position,
+            ..checkpoint
+        };
+        Ok(self.write(&[], cleared).await?)
     }
 
     /// Applies the events after a cursor. Returns `Ok` if the checkpoint has changed unexpectedly.
@@ -332,40 +336,48 @@ impl Driver {
 
     /// Writes the first events of a queue that is not empty. Mere progress is written only from time to time.
     pub(crate) async fn process_queue(&mut self, queue: &[Delivery]) -> Result<BatchStatus> {
-        let before = self.checkpoint.position.clone();
-        if queue
-            .iter()
-            .all(|delivery| matches!(delivery.event, ChangeEvent::Progress(_)))
-            && before.watermark().is_some()
-            && self.last_write.elapsed() < self.options.idle
-            && let Some(last) = queue.last()
+        if let Some(last) = queue.last()
+            && self.may_skip_write(queue)
         {
-            crate::changes::advance(&self.progress.watermark, Position::At(last.cursor()).ts());
+            let watermark = Position::At(last.cursor()).ts();
+            crate::changes::advance(&self.progress.watermark, watermark);
             return Ok(BatchStatus::Committed(queue.len()));
         }
-        let count = queue
-            .iter()
-            .take(self.batch_events)
-            .take_while(|next| oversized(next).is_none())
-            .count()
-            .max(1);
+
+        let before = self.checkpoint.position.clone();
+        let count = self.batch_length(queue);
         let Err(error) = self.apply(&queue[..count]).await else {
-            self.batch_events = self
-                .batch_events
-                .saturating_mul(2)
-                .min(self.limits.batch_events);
+            let doubled = self.batch_events.saturating_mul(2);
+            self.batch_events = doubled.min(self.limits.batch_events);
             return Ok(BatchStatus::Committed(count));
         };
+
         // A smaller batch also has fewer conflicts, and takes less time.
         self.batch_events = (count / 2).max(1);
-        if count == 1 || matches!(error, BatchError::Other(_)) {
+        let only_needs_splitting = count > 1 && matches!(error, BatchError::TooLarge(_));
+        if !only_needs_splitting {
             self.recover(error.into()).await?;
         }
-        Ok(if self.checkpoint.position == before {
-            BatchStatus::Retry
+        if self.checkpoint.position == before {
+            Ok(BatchStatus::Retry)
         } else {
-            BatchStatus::PositionChanged
-        })
+            Ok(BatchStatus::PositionChanged)
+        }
+    }
+
+    /// Returns whether the events are mere progress after the snapshot, and the checkpoint is recent.
+    fn may_skip_write(&self, queue: &[Delivery]) -> bool {
+        let is_progress = |delivery: &Delivery| matches!(delivery.event, ChangeEvent::Progress(_));
+        queue.iter().all(is_progress)
+            && self.checkpoint.position.watermark().is_some()
+            && self.last_write.elapsed() < self.options.idle
+    }
+
+    /// Returns the number of events for the next batch. An oversized transaction is a batch of its own.
+    fn batch_length(&self, queue: &[Delivery]) -> usize {
+        let allowed = queue.iter().take(self.batch_events);
+        let ordinary = allowed.take_while(|delivery| oversized(delivery).is_none());
+        ordinary.count().max(1)
     }
 
     pub(crate) async fn apply(&mut self, deliveries: &[Delivery]) -> Result<(), BatchError> {
@@ -398,10 +410,11 @@ impl Driver {
         }
         self.last_write = Instant::now();
         if let Some(registration) = &self.registration {
-            registration.save(
-                self.is_untracked
-                    .then(|| (next.encode(), self.target.receipt())),
-            );
+            let progress = self.is_untracked.then(|| SavedProgress {
+                checkpoint: next.encode(),
+                receipt: self.target.receipt(),
+            });
+            registration.save(progress);
         }
         Ok(self.adopt(next).await?)
     }
@@ -414,13 +427,22 @@ impl Driver {
                 registration.confirm().await?;
             }
         }
-        let watermark = checkpoint.position.watermark();
-        if let (Some(protection), Position::At(_)) = (&mut self.protection, &checkpoint.position) {
-            match watermark {
+        if let Some(protection) = &mut self.protection
+            && !checkpoint.position.is_clearing()
+        {
+            match checkpoint.position.watermark() {
                 None => protection.hold(checkpoint.position.ts()).await?,
                 Some(watermark) => protection.follow(watermark).await?,
             }
         }
+        self.publish_progress(&checkpoint);
+        self.expected = Some(checkpoint.encode());
+        self.checkpoint = checkpoint;
+        Ok(())
+    }
+
+    fn publish_progress(&self, checkpoint: &Checkpoint) {
+        let watermark = checkpoint.position.watermark();
         let mut status = self.progress.status.lock();
         status.snapshot_rows = checkpoint.rows;
         status.state = match (&checkpoint.position, watermark) {
@@ -429,14 +451,13 @@ impl Driver {
             (Position::At(_), Some(_)) => SinkState::Streaming,
         };
         drop(status);
+
         if checkpoint.position != self.checkpoint.position {
             // The watermark decreases if the target was restored.
             self.progress
                 .watermark
                 .send_replace(watermark.unwrap_or_default());
         }
-        (self.expected, self.checkpoint) = (Some(checkpoint.encode()), checkpoint);
-        Ok(())
     }
 
     fn batch<'a>(

@@ -110,9 +110,12 @@ struct TaskQueue<M> {
 impl<M> TaskQueue<M> {
     /// Returns the rate limit if a task waits, and permits must be reserved for it.
     fn missing_permits(&self) -> Option<&QueueRate> {
-        self.permits
-            .missing()
-            .filter(|_| self.ready.first().is_some())
+        let has_waiting_task = self.ready.first().is_some();
+        if has_waiting_task {
+            self.permits.missing()
+        } else {
+            None
+        }
     }
 
     /// Whether [`TaskQueues::read_next`] has work to do.
@@ -231,7 +234,8 @@ impl<M> TaskQueues<M> {
 
     fn limit_memory(&self, inner: &mut QueuesState<M>) {
         if inner.size_bytes > MAX_WINDOW_BYTES {
-            (inner.size_bytes, inner.backlog_scan.is_current) = (0, false);
+            inner.size_bytes = 0;
+            inner.backlog_scan.is_current = false;
             for subqueue in Subqueue::ALL {
                 for window in inner
                     .queues
@@ -271,8 +275,8 @@ impl<M> TaskQueues<M> {
         }
         if inner.queues.len() >= inner.sweep_count {
             inner.queues.retain(|_, queue| queue.is_used());
-            (inner.sweep_count, inner.backlog_scan.is_current) =
-                (SWEEP_QUEUES.max(2 * inner.queues.len()), false);
+            inner.sweep_count = SWEEP_QUEUES.max(2 * inner.queues.len());
+            inner.backlog_scan.is_current = false;
         }
     }
 

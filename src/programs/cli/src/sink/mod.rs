@@ -61,10 +61,13 @@ pub struct RunArgs {
     /// Exit when this process has copied all changes that were committed before its start.
     #[arg(long)]
     once: bool,
+    /// Confirm that a webhook has no rows yet. Its first start needs this.
+    #[arg(long, requires = "once", conflicts_with = "rebuild")]
+    first_run: bool,
     /// Take over at once, delete the target's rows, and copy them again.
     #[arg(long)]
     rebuild: bool,
-    /// Rebuild even if the source has none of the sink's keys, or fewer than half as many as the target.
+    /// Rebuild even if the source has, or may have, fewer than half as many keys as the target.
     #[arg(long, requires = "rebuild")]
     allow_empty_source: bool,
     /// Don't stop at rows that the target refuses, but list them in the source cluster, under this prefix.
@@ -93,11 +96,16 @@ impl SinkArgs {
             Some(address) => cluster_target(address, options, context.deadline)?,
             None => kvorum_sinks::open(&url, options)?,
         };
+
         let client = context.client().await?;
-        let builder = ranges
-            .into_iter()
-            .fold(client.sink(&self.name, target), SinkBuilder::range);
-        Ok((client, self.omit.iter().fold(builder, SinkBuilder::omit)))
+        let mut builder = client.sink(&self.name, target);
+        for range in ranges {
+            builder = builder.range(range);
+        }
+        for field in &self.omit {
+            builder = builder.omit(field);
+        }
+        Ok((client, builder))
     }
 }
 
@@ -108,10 +116,9 @@ fn cluster_target(
     deadline: Duration,
 ) -> Result<Box<dyn Target>> {
     options.check("kvorum")?;
-    let (user, endpoints) = address
-        .trim_end_matches('/')
-        .rsplit_once('@')
-        .unwrap_or(("", address.trim_end_matches('/')));
+    let address = address.trim_end_matches('/');
+    let (user, endpoints) = address.rsplit_once('@').unwrap_or(("", address));
+
     let mut builder = Client::builder().endpoints([endpoints]).deadline(deadline);
     builder = match (user, options.secret) {
         ("", None) => builder,
@@ -126,9 +133,11 @@ fn cluster_target(
             ));
         }
     };
-    endpoints
-        .split(',')
-        .try_for_each(|endpoint| crate::context::check_address(endpoint, "--to"))?;
+
+    // Check the endpoints only now, so that no error shows a password from the URL.
+    for endpoint in endpoints.split(',') {
+        crate::context::check_address(endpoint, "--to")?;
+    }
     if let Some(files) = options.tls {
         builder = builder.tls(files);
     }
@@ -144,6 +153,9 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
 
 async fn run_sink(context: &CliContext, args: &RunArgs) -> Result<Exit, CliError> {
     let (client, mut builder) = args.sink.connect(context).await?;
+    if args.first_run {
+        builder = builder.first_run();
+    }
     if args.rebuild {
         builder = builder.rebuild();
     }
@@ -154,6 +166,8 @@ async fn run_sink(context: &CliContext, args: &RunArgs) -> Result<Exit, CliError
         input::check_plain_prefix("--dead-letters", prefix.as_encoded_bytes())?;
         builder = builder.dead_letters(input::bound(prefix, context.hex)?);
     }
+
+    // Run until the sink fails, until a signal arrives, or with --once, until it has reached `started`.
     let ranges = args.sink.ranges(context.hex)?;
     let started = client.timestamp().await?;
     let stop = serve::stop_on_signals()?;
@@ -166,6 +180,7 @@ async fn run_sink(context: &CliContext, args: &RunArgs) -> Result<Exit, CliError
     };
     let status = sink.status();
     sink.stop().await;
+
     let watermark = Some(status.watermark.0).filter(|ts| *ts > 0);
     let position = watermark.map(|ts| format!(" at {ts}")).unwrap_or_default();
     let text = format!(
@@ -182,6 +197,7 @@ async fn verify(context: &CliContext, args: &SinkArgs) -> Result<Exit, CliError>
     spinner.enable_steady_tick(follow::REFRESH);
     let result = builder.verify().await?;
     drop(spinner);
+
     let mut text = String::new();
     let mut examples = Vec::<Value>::new();
     for (key, difference) in &result.examples {

@@ -87,13 +87,16 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let first_write = statements
         .iter()
         .find(|statement| statement.command.writes());
-    if let Some(write) = first_write.filter(|_| args.read_only) {
+    if args.read_only
+        && let Some(write) = first_write
+    {
         return Err(Error::invalid(format!(
             "line {} writes, but the transaction is read-only: remove the line or --read-only",
             write.line
         ))
         .into());
     }
+
     let client = context.client().await?;
     let mut transaction = client.transaction();
     if args.read_only {
@@ -105,6 +108,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     if let Some(label) = args.label {
         transaction = transaction.label(label);
     }
+
     match transaction.try_run(|txn| execute(txn, &statements)).await {
         Ok(result) => report::print_results(context, &result, first_write.is_some()),
         Err(ScriptError::FailedExpectation(unmet)) => {
@@ -175,8 +179,9 @@ async fn execute(txn: Txn, statements: &[Statement]) -> Result<Vec<StatementResu
             }
             Command::Lookup(args) => {
                 let rows = Vec::from_iter(txn.lookup(&args.name, &args.values).await?);
-                rows.iter()
-                    .try_for_each(|row| add_size(&mut bytes, &row.key, Some(&row.record), line))?;
+                for row in &rows {
+                    add_size(&mut bytes, &row.key, Some(&row.record), line)?;
+                }
                 results.push(StatementResult::Scan {
                     line,
                     rows,
