@@ -1,4 +1,6 @@
-//! A running openraft instance of one group.
+//! The *core* of a group, which is its running openraft instance, and the resources that all cores of a node share.
+//!
+//! A [`Group`](crate::Group) outlives its cores: after a failure, `supervision` starts a new one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -40,6 +42,7 @@ pub(super) struct Env {
     pub engine: SharedEngine,
     pub writer: Arc<LogWriter>,
     pub log_caches: LogCacheBudget,
+    /// Limits the size of the large entries that are being applied.
     pub large_applies: ByteSemaphore,
     pub disk_budget: DiskBudget,
     pub transport: Arc<Transport>,
@@ -108,6 +111,32 @@ pub(super) struct RaftCore {
     machine_dropped: CancellationToken,
 }
 
+/// The stored parts of a replica, from which a core is started.
+struct StoredReplica {
+    machine: ReplicaStateMachine,
+    log_store: LogStore,
+    is_first_on_node: bool,
+}
+
+impl StoredReplica {
+    /// Can block.
+    fn open(env: &Env, shard: ShardId) -> Result<Self> {
+        env.rows.write_lock.wait_for_splits();
+        let engine = Arc::clone(&env.engine);
+        let writer = Arc::clone(&env.writer);
+        let record: Option<ReplicaRecord> = records::read(&*engine, shard, RecordKind::Replica)?;
+
+        // The state machine comes first, because the log store compares its log with the applied position.
+        let machine = ReplicaStateMachine::open(Arc::clone(&engine), Arc::clone(&writer), shard)?;
+        let log_store = LogStore::open(engine, writer, shard, DEFAULT_CACHE_BYTES)?;
+        Ok(Self {
+            machine,
+            log_store,
+            is_first_on_node: record.is_some_and(|record| record.is_first_on_node),
+        })
+    }
+}
+
 impl RaftCore {
     /// Opens the replica on disk and starts Raft on it. `elect` determines whether its election timer runs from the start.
     ///
@@ -120,20 +149,14 @@ impl RaftCore {
             // If an earlier sync has failed, entries may be readable without being on disk. Raft treats every
             // entry in the log as durable, so don't start unless a sync succeeds.
             env.writer.sync().await?;
-            let open = move |env: &Env| {
-                env.rows.write_lock.wait_for_splits();
-                let engine = Arc::clone(&env.engine);
-                let writer = Arc::clone(&env.writer);
-                let record: Option<ReplicaRecord> =
-                    records::read(&*engine, shard, RecordKind::Replica)?;
-                let is_first_on_node = record.is_some_and(|record| record.is_first_on_node);
-                let machine =
-                    ReplicaStateMachine::open(Arc::clone(&engine), Arc::clone(&writer), shard)?;
-                let log_store = LogStore::open(engine, writer, shard, DEFAULT_CACHE_BYTES)?;
-                Ok((machine, log_store, is_first_on_node))
-            };
-            let (machine, log_store, is_first_on_node) =
-                env.run_blocking("opening a replica", open).await?;
+            let open = move |env: &Env| StoredReplica::open(env, shard);
+            let StoredReplica {
+                machine,
+                log_store,
+                is_first_on_node,
+            } = env.run_blocking("opening a replica", open).await?;
+
+            // Connect the replica to the resources that it shares with the other replicas of the node.
             let machine = machine.connect(log_store.log(), &env.rows);
             let replica = machine.replica();
             let log = log_store.log();
@@ -146,6 +169,7 @@ impl RaftCore {
                 group: shard,
                 positions: log_positions(&log_store, &replica),
             };
+
             let config = env.timing.raft_config(elect)?;
             let raft = Raft::new(env.node_id, config, network, log_store, machine)
                 .await
@@ -184,6 +208,12 @@ impl RaftCore {
         self.metrics.borrow_watched().clone()
     }
 
+    /// Makes the leader send its whole log to all followers now, including those that it doesn't need for a majority.
+    pub fn replicate_without_delay(&self) {
+        let last_index = self.log.bounds().map_or(0, |(_, last)| last);
+        self.replica.needed_index.raise(last_index);
+    }
+
     /// Whether this core has stopped, so that another one may have opened the replica.
     pub fn has_ended(&self) -> bool {
         self.machine_dropped.is_cancelled()
@@ -202,12 +232,13 @@ impl RaftCore {
     }
 }
 
+/// Returns the positions that the network needs to decide which entries it sends, and when.
 fn log_positions(log_store: &LogStore, replica: &Arc<ReplicaData>) -> LogPositions {
     // The tasks of the replication can outlive the core, and must not keep the engine open.
     let weak = Arc::downgrade(replica);
-    let voters = move || {
-        weak.upgrade()
-            .map_or_else(Vec::new, |it| it.state().descriptor.replicas.clone())
+    let voters = move || match weak.upgrade() {
+        Some(replica) => replica.state().descriptor.replicas.clone(),
+        None => Vec::new(),
     };
     LogPositions {
         last_index: log_store.last_index.subscribe(),

@@ -1,4 +1,8 @@
 //! A group: this node's replica of one shard.
+//!
+//! [`Group`] is the handle through which the node proposes entries, reads the applied state, and follows the leadership.
+//! The work is done by its *core*, a running openraft instance. Other modules add methods for their own topics:
+//! `confirmation` for reads, `membership`, `hibernation`, `failover` and `health`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -73,11 +77,8 @@ impl Group {
     /// doesn't campaign before `delay` has passed, unless it receives a message from its group earlier.
     pub(super) async fn start(env: Arc<Env>, shard: ShardId, delay: Duration) -> Result<Arc<Self>> {
         let core = Arc::new(RaftCore::start(&env, shard, delay.is_zero()).await?);
-        let closing = env
-            .rollback_detector()
-            .damage
-            .replicas_closing
-            .child_token();
+        let damage = &env.rollback_detector().damage;
+        let closing = damage.replicas_closing.child_token();
         let group = Arc::new(Self {
             shard,
             env: ErasedBox::new(env),
@@ -99,6 +100,7 @@ impl Group {
             closing,
             ended: CancellationToken::new(),
         });
+
         if !delay.is_zero() {
             group.activity.set_hibernating();
             Arc::clone(&group).wake_after(delay);
@@ -121,6 +123,7 @@ impl Group {
         self.restarts.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Publishes the leadership that Raft reports.
     pub(super) fn publish(&self, leadership: Leadership) {
         if let Leadership::Stopped { fault } = &leadership {
             fault.clone_into(&mut self.fault.lock());
@@ -136,6 +139,7 @@ impl Group {
         self.leadership_sources.lock().gives_way
     }
 
+    /// Changes a source of the leadership, and notifies the watchers if the result is different.
     fn update_leadership(&self, update: impl FnOnce(&mut LeadershipSources)) {
         let mut sources = self.leadership_sources.lock();
         update(&mut sources);
@@ -143,12 +147,14 @@ impl Group {
             Leadership::Leading(_) if sources.gives_way => Leadership::Following { leader: None },
             other => other.clone(),
         };
+
         let has_changed = self.leadership.send_if_modified(|current| {
             let changed = *current != leadership;
             *current = leadership;
             changed
         });
         drop(sources);
+
         if has_changed {
             self.mark_active();
         }
@@ -201,9 +207,12 @@ impl Group {
     /// Waits until this replica leads, or knows a leader other than `old`. A call to `old` is then no longer worth
     /// waiting for.
     pub async fn wait_until_replaced(&self, old: NodeId) {
-        let is_replaced = |now: &Leadership| {
-            let leader = now.token().map(|_| self.node()).or(now.other_leader());
-            leader.is_some_and(|leader| leader != old)
+        let is_replaced = |leadership: &Leadership| match leadership {
+            Leadership::Leading(_) => self.node() != old,
+            Leadership::Following {
+                leader: Some(leader),
+            } => *leader != old,
+            Leadership::Following { leader: None } | Leadership::Stopped { .. } => false,
         };
         self.watch_leadership()
             .wait_for(is_replaced)
@@ -227,6 +236,7 @@ impl Group {
     pub async fn propose_in_background(&self, token: LeaderToken, body: Bytes) -> Proposal {
         self.mark_used_in_background();
         self.reach_majority_after_wake().await;
+
         let core = self.core();
         let (responder, completion) = ProgressResponder::complete_only();
         let write = core
@@ -234,7 +244,10 @@ impl Group {
             .write(Payload(body))
             .with_leader(token.0)
             .responder(responder);
-        Proposal(write.await.is_ok().then_some(completion))
+        if write.await.is_err() {
+            return Proposal::refused();
+        }
+        Proposal::queued(completion)
     }
 
     /// Returns whether a majority answers this leader's heartbeats. Without recent replies, waits for new ones.
@@ -245,6 +258,7 @@ impl Group {
         if self.has_recent_replies() {
             return true;
         }
+
         let core = self.core();
         let sends_heartbeats = core.sends_heartbeats.load(Ordering::Relaxed);
         let option =
@@ -255,11 +269,13 @@ impl Group {
             .is_ok()
     }
 
+    /// Whether a majority has answered a message that this leader has sent recently.
     pub(super) fn has_recent_replies(&self) -> bool {
         let last_answered = self.core().metrics.borrow_watched().last_quorum_acked;
         last_answered.is_some_and(|sent| sent.elapsed() < self.env.timing.recent_reply_age())
     }
 
+    /// Returns the error for a request that needs the leader: `Moved` if `leader` is another node, or else `Unavailable`.
     pub(super) fn not_leader(&self, leader: Option<NodeId>) -> Error {
         let Some(leader) = leader.filter(|leader| *leader != self.env.node_id) else {
             return Error::unavailable(format!(
@@ -267,6 +283,7 @@ impl Group {
                 self.env.node_id, self.shard
             ));
         };
+
         let message = format!(
             "node {leader} leads shard {}, not node {}",
             self.shard, self.env.node_id
@@ -316,14 +333,16 @@ impl Group {
     /// `Unavailable` after `timeout`.
     pub async fn wait_applied(&self, index: u64, timeout: Duration) -> Result<()> {
         let replica = self.replica();
-        tokio::time::timeout(timeout, replica.wait_applied(index)).await.map_err(|_| {
-            Error::unavailable(format!(
+        let waited = tokio::time::timeout(timeout, replica.wait_applied(index)).await;
+        if waited.is_err() {
+            return Err(Error::unavailable(format!(
                 "shard {} on node {} has applied only index {} instead of {index} after {timeout:?}",
                 self.shard,
                 self.env.node_id,
                 replica.applied().index()
-            ))
-        })
+            )));
+        }
+        Ok(())
     }
 
     pub fn applied_index(&self) -> u64 {
@@ -384,6 +403,7 @@ impl Group {
         }
     }
 
+    /// Returns the error for a request that has failed because the core is not running.
     pub(super) fn stopped(&self, error: impl std::fmt::Display) -> Error {
         Error::unavailable(format!(
             "shard {} on node {} is not running: {error}",
@@ -408,6 +428,7 @@ impl Group {
         Box::pin(async move {
             self.mark_used();
             self.reach_majority_after_wake().await;
+
             let core = self.core();
             let metrics = core.metrics();
             if !metrics.state.is_leader() {
@@ -416,41 +437,16 @@ impl Group {
             if to == self.env.node_id {
                 return Ok(());
             }
-            if !metrics
-                .membership_config
-                .membership()
-                .voter_ids()
-                .any(|voter| voter == to)
-            {
+            let membership = metrics.membership_config.membership();
+            let is_voter = membership.voter_ids().any(|voter| voter == to);
+            if !is_voter {
                 return Err(Error::invalid(format!(
                     "node {to} is not a voter of shard {}",
                     self.shard
                 )));
             }
-            if !self.env.transport.is_connected(to) {
-                return Err(Error::unavailable(format!(
-                    "node {to} is not connected and can't take over leadership"
-                )));
-            }
-            if self.env.is_damaged(to) {
-                return Err(Error::unavailable(format!(
-                    "node {to} has damaged data and can't take over leadership"
-                )));
-            }
-            if self.env.would_give_way(to) {
-                return Err(Error::unavailable(format!(
-                    "the disk of node {to} is slow or full, so it can't take over leadership"
-                )));
-            }
-            if self
-                .lag_of(to)
-                .is_none_or(|entries| entries > TRANSFER_LAG_ENTRIES)
-            {
-                return Err(Error::unavailable(format!(
-                    "node {to} lacks more than {TRANSFER_LAG_ENTRIES} entries of shard {}: wait until it has caught up",
-                    self.shard
-                )));
-            }
+            self.check_can_take_over(to)?;
+
             let released = task::spawn(Arc::clone(self).release_leadership(core, to));
             match tokio::time::timeout(timeout, released).await {
                 Ok(Ok(result)) => result,
@@ -463,6 +459,33 @@ impl Group {
         })
     }
 
+    /// Returns `Unavailable` if the voter `to` could not lead the group now.
+    fn check_can_take_over(&self, to: NodeId) -> Result<()> {
+        if !self.env.transport.is_connected(to) {
+            return Err(Error::unavailable(format!(
+                "node {to} is not connected and can't take over leadership"
+            )));
+        }
+        if self.env.is_damaged(to) {
+            return Err(Error::unavailable(format!(
+                "node {to} has damaged data and can't take over leadership"
+            )));
+        }
+        if self.env.would_give_way(to) {
+            return Err(Error::unavailable(format!(
+                "the disk of node {to} is slow or full, so it can't take over leadership"
+            )));
+        }
+        let lag_entries = self.lag_of(to).unwrap_or(u64::MAX);
+        if lag_entries > TRANSFER_LAG_ENTRIES {
+            return Err(Error::unavailable(format!(
+                "node {to} lacks more than {TRANSFER_LAG_ENTRIES} entries of shard {}: wait until it has caught up",
+                self.shard
+            )));
+        }
+        Ok(())
+    }
+
     /// Requests a transfer of the leadership to `to`, and returns when this replica no longer leads. Run this in
     /// its own task, so that it finishes even if the caller stops waiting.
     async fn release_leadership(self: Arc<Self>, core: Arc<RaftCore>, to: NodeId) -> Result<()> {
@@ -472,6 +495,7 @@ impl Group {
             .transfer_leader(to)
             .await
             .map_err(|error| self.stopped(error))?;
+
         let released_at = loop {
             // This request is queued behind the transfer, so it never returns a state from before the
             // transfer.
@@ -484,11 +508,10 @@ impl Group {
                 break vote;
             }
             // Writes pause until the new leader has the last entry.
-            core.replica
-                .needed_index
-                .raise(core.log.bounds().map_or(0, |(_, last)| last));
+            core.replicate_without_delay();
             tokio::time::sleep(self.env.timing.heartbeat / 10).await;
         };
+
         // Wait until the published metrics show the transfer too, because the status of the replica comes from them.
         let mut metrics = core.metrics.clone();
         let caught_up = metrics.wait_until(|metrics| {
@@ -511,19 +534,21 @@ impl Group {
             metrics.snapshot.as_ref().map_or(0, |log_id| log_id.index)
         };
         let mut metrics = core.metrics.clone();
-        if snapshot_index(&metrics.borrow_watched()) < index {
-            core.raft
-                .trigger()
-                .snapshot()
-                .await
-                .map_err(|error| self.stopped(error))?;
-            let noted = metrics.wait_until(|metrics| snapshot_index(metrics) >= index);
-            tokio::time::timeout(SNAPSHOT_TIMEOUT, noted)
-                .await
-                .map_err(|_| self.stopped("openraft has not registered a snapshot in time"))?
-                .map_err(|error| self.stopped(error))?;
+        if snapshot_index(&metrics.borrow_watched()) >= index {
+            return Ok(());
         }
-        Ok(())
+
+        let trigger = core.raft.trigger();
+        trigger
+            .snapshot()
+            .await
+            .map_err(|error| self.stopped(error))?;
+        let registered = metrics.wait_until(|metrics| snapshot_index(metrics) >= index);
+        match tokio::time::timeout(SNAPSHOT_TIMEOUT, registered).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(error)) => Err(self.stopped(error)),
+            Err(_) => Err(self.stopped("openraft has not registered a snapshot in time")),
+        }
     }
 
     /// Purges the log up to and including `index`. A registered snapshot must include this entry, and its rows must be

@@ -68,6 +68,7 @@ fn record_key(group: ShardId, number: u8) -> Bytes {
     key.freeze()
 }
 
+/// Returns the group and the number of a record, or `None` if `key` is not the key of a record.
 pub fn parse_record(mut key: &[u8]) -> Option<(ShardId, u8)> {
     let group = ordered::take_u64(&mut key)?;
     let [number] = key else { return None };

@@ -78,8 +78,13 @@ pub(super) fn leading_token(metrics: &RaftMetrics<TypeConfig>) -> Option<LeaderT
     }
     let leader_id = metrics.vote.leader_id;
     let applied = metrics.last_applied.as_ref()?;
-    (leader_id.node_id == metrics.id && applied.leader_id == leader_id)
-        .then_some(LeaderToken(leader_id))
+    let is_own_vote = leader_id.node_id == metrics.id;
+    let has_applied_own_entry = applied.leader_id == leader_id;
+    if is_own_vote && has_applied_own_entry {
+        Some(LeaderToken(leader_id))
+    } else {
+        None
+    }
 }
 
 /// A log position from which a linearizable read can be served.

@@ -22,7 +22,7 @@ impl MultiRaft {
         self.env.disk_budget.set_pressure(pressure);
     }
 
-    /// Can block.
+    /// Returns what the engine is doing now. Can block.
     pub fn store_activity(&self) -> Option<kvorum_rows::engine::EngineActivity> {
         self.env.engine.activity()
     }
@@ -43,11 +43,9 @@ impl MultiRaft {
     /// Gives up the copies of replicas that keep more than `max_bytes` of a log, so that [`shrink_log`](Self::shrink_log)
     /// can free it. They start again, and skip the ranges that are unchanged.
     pub fn release_log_of_copies(&self, max_bytes: u64) {
+        let copies = &self.env.snapshot_sender.copies;
         for group in self.groups() {
-            self.env
-                .snapshot_sender
-                .copies
-                .release_log(&group, max_bytes);
+            copies.release_log(&group, max_bytes);
         }
     }
 
@@ -58,18 +56,23 @@ impl MultiRaft {
     ///
     /// `Unavailable` if the disk fails. The node must then shut down.
     pub async fn shrink_log(&self, groups: Vec<Arc<Group>>, max_copied_bytes: u64) -> Result<()> {
-        let due: Vec<_> = groups
-            .into_iter()
-            .filter_map(|group| Some((group.clone(), last_unneeded(&group, &self.env)?)))
-            .collect();
+        let mut due = Vec::new();
+        for group in groups {
+            if let Some(index) = last_unneeded(&group, &self.env) {
+                due.push((group, index));
+            }
+        }
         purge(&self.env, due.clone()).await;
-        let writer = self.env.writer.clone();
+
+        // openraft purges in the background. The files can shrink only after that.
+        let segments = &self.env.writer.segments;
         let deadline = Instant::now() + PURGE_TIMEOUT;
         for (group, index) in due {
-            while writer.segments.entry(group.id(), index).is_some() && Instant::now() < deadline {
+            while segments.entry(group.id(), index).is_some() && Instant::now() < deadline {
                 tokio::time::sleep(PURGE_TIMEOUT / 100).await;
             }
         }
+
         change_files(&self.env, move |log| log.shrink(max_copied_bytes)).await
     }
 }

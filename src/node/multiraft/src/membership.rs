@@ -44,6 +44,18 @@ impl GroupMembers {
     }
 }
 
+/// Whether the voters for which `is_included` holds are a majority of each set. There are two sets during a change of the
+/// voters, and otherwise one.
+pub(crate) fn has_majority(
+    voter_sets: &[BTreeSet<NodeId>],
+    is_included: impl Fn(&NodeId) -> bool,
+) -> bool {
+    voter_sets.iter().all(|voters| {
+        let included = voters.iter().filter(|voter| is_included(voter)).count();
+        included > voters.len() / 2
+    })
+}
+
 /// A leader's confirmation that a node is not a member of its group.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct RemovalVote {
@@ -57,17 +69,16 @@ impl Group {
     pub fn members(&self) -> GroupMembers {
         let metrics = self.core().metrics();
         let membership = metrics.membership_config.membership();
+        let voter_sets = membership.get_joint_config();
+        let next_voters = match voter_sets.last() {
+            Some(voters) => voters.iter().copied().collect(),
+            None => Vec::new(),
+        };
         GroupMembers {
             voters: membership.voter_ids().collect(),
             learners: membership.non_write_voter_ids().collect(),
-            is_joint: membership.get_joint_config().len() > 1,
-            next_voters: membership
-                .get_joint_config()
-                .last()
-                .into_iter()
-                .flatten()
-                .copied()
-                .collect(),
+            is_joint: voter_sets.len() > 1,
+            next_voters,
         }
     }
 
@@ -84,22 +95,19 @@ impl Group {
     pub async fn removal_vote(&self, node: NodeId) -> Result<Option<RemovalVote>> {
         self.ensure_leader().await?;
         let applied = self.replica().applied();
-        let is_applied = applied.membership.membership().get_node(&node).is_some();
+        let is_applied_member = applied.membership.membership().get_node(&node).is_some();
+
         // Ask the core, because its metrics may not include the last change yet.
         let core = self.core();
         let state = core.raft.with_raft_state(move |state| {
-            let next = state
-                .membership_state
-                .effective()
-                .membership()
-                .get_node(&node)
-                .is_some();
-            (next, *state.vote_ref())
+            let newest = state.membership_state.effective().membership();
+            (newest.get_node(&node).is_some(), *state.vote_ref())
         });
-        let (is_next, vote) = state.await.map_err(|error| self.stopped(error))?;
-        if is_next || is_applied {
+        let (is_newest_member, vote) = state.await.map_err(|error| self.stopped(error))?;
+        if is_newest_member || is_applied_member {
             return Ok(None);
         }
+
         Ok(Some(RemovalVote {
             vote,
             last_applied: applied.last_log_id,
@@ -112,15 +120,12 @@ impl Group {
     /// is not a member of the group.
     pub fn lag_of(&self, node: NodeId) -> Option<u64> {
         let metrics = self.core().metrics();
-        let Some(replicated) = *metrics.replication.as_ref()?.get(&node)? else {
+        let replication = metrics.replication.as_ref()?;
+        let Some(replicated) = replication.get(&node)? else {
             return Some(u64::MAX);
         };
-        Some(
-            metrics
-                .last_log_index
-                .unwrap_or(0)
-                .saturating_sub(replicated.index),
-        )
+        let last_index = metrics.last_log_index.unwrap_or(0);
+        Some(last_index.saturating_sub(replicated.index))
     }
 
     /// Returns how many snapshot transfers to a node have failed since this node was started.

@@ -1,4 +1,14 @@
 //! [`MultiRaft`]: all Raft groups of a node, and the connections to other nodes.
+//!
+//! Most methods here start or remove a replica:
+//!
+//! ```text
+//! how a replica begins                            how it ends
+//! open_groups            it is on disk            remove_replica    the node has left the group
+//! create_group           its shard is new         remove_absorbed   this node has applied a merge
+//! create_empty_replica   it joins a group         remove_leftover   this node will never apply the merge
+//! open_new_shard         a split has created it
+//! ```
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +20,10 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 use super::core::Env;
+use super::disk_budget::DiskBudget;
 use super::health::{self, DamageState, LivenessTable, RollbackDetector};
 use super::hibernation::{self, Hibernation};
+use super::log::cache::LogCacheBudget;
 use super::log::purge::purge_logs;
 use super::log::writer::LogWriter;
 use super::net::snapshot_transfer::SnapshotSender;
@@ -23,7 +35,7 @@ use super::{AddressBook, Group, NewShard, StoredVersion, Timing, Vote};
 use crate::net::snapshot_server;
 use crate::registry::{CallHandler, GroupRegistry};
 use kvorum_platform::reached;
-use kvorum_platform::{ErasedBox, task};
+use kvorum_platform::{ByteSemaphore, ErasedBox, task};
 use kvorum_protocol::internal::v1::{Frames, SnapshotChunk, SnapshotReply};
 use kvorum_raft_log::{SegmentDirectory, SegmentLog};
 use kvorum_rows::engine::SharedEngine;
@@ -48,6 +60,38 @@ pub struct MultiRaftConfig {
     pub connector: kvorum_tls::Connector,
 }
 
+/// The parts of a node that are read from its disk when it starts.
+struct OpenedStore {
+    peers: AddressBook,
+    rollback_detector: Arc<RollbackDetector>,
+    writer: Arc<LogWriter>,
+}
+
+impl OpenedStore {
+    /// Opens the log, and completes the work that a crash has interrupted. Can block.
+    fn open(config: &MultiRaftConfig, damage: DamageState) -> Result<Self> {
+        let engine = &config.engine;
+        super::recover(engine.as_ref())?;
+        let segments = SegmentLog::open(Arc::clone(&config.log))?;
+        let segments = Arc::new(segments.with_recycling(config.timing.log_keep_bytes));
+        engine.track_operations(Arc::clone(&segments.pending));
+        bootstrap::forget_removed(engine.as_ref(), &segments)?;
+
+        let rollback_detector = RollbackDetector::open(
+            Arc::clone(engine),
+            Arc::clone(&segments),
+            config.cluster,
+            &config.node,
+            damage,
+        )?;
+        Ok(Self {
+            peers: AddressBook::open(Arc::clone(engine), config.node.id, &config.peers)?,
+            rollback_detector: Arc::new(rollback_detector),
+            writer: LogWriter::start(segments)?,
+        })
+    }
+}
+
 /// All Raft groups of a node, and the connections to other nodes. Call [`shutdown`](Self::shutdown) to stop
 /// them.
 pub struct MultiRaft {
@@ -66,64 +110,36 @@ impl MultiRaft {
     /// can't be read or written.
     pub fn start(config: MultiRaftConfig) -> BoxFuture<'static, Result<Arc<Self>>> {
         Box::pin(async move {
-            let MultiRaftConfig {
-                engine,
-                log,
-                cluster,
-                node,
-                peers,
-                timing,
-                version,
-                connector,
-            } = config;
-            timing.raft_config(true)?;
-            let node_id = node.id;
+            // Reject unusable timing before anything is written.
+            config.timing.raft_config(true)?;
             let closing = CancellationToken::new();
-            let opening = {
-                let engine = Arc::clone(&engine);
-                let node = node.clone();
-                let damage = DamageState::new(&closing);
-                task::run_blocking("opening the store", move || {
-                    super::recover(engine.as_ref())?;
-                    let segments =
-                        Arc::new(SegmentLog::open(log)?.with_recycling(timing.log_keep_bytes));
-                    engine.track_operations(Arc::clone(&segments.pending));
-                    bootstrap::forget_removed(engine.as_ref(), &segments)?;
-                    let rollback_detector = RollbackDetector::open(
-                        Arc::clone(&engine),
-                        Arc::clone(&segments),
-                        cluster,
-                        &node,
-                        damage,
-                    )?;
-                    let peers = AddressBook::open(engine, node_id, &peers)?;
-                    Ok((
-                        peers,
-                        Arc::new(rollback_detector),
-                        LogWriter::start(segments)?,
-                    ))
-                })
-            };
-            let (peers, rollback_detector, writer) = opening.await?;
-            let election_max_ms = timing.election_max.as_millis() as u64;
+            let damage = DamageState::new(&closing);
+            let open = move || Ok((OpenedStore::open(&config, damage)?, config));
+            let (store, config) = task::run_blocking("opening the store", open).await?;
+
+            // Connect to the other nodes.
+            let timing = config.timing;
+            let node_id = config.node.id;
             let identity = LocalIdentity {
-                cluster,
-                node,
-                election_max_ms,
-                rollback_detector,
-                version,
+                cluster: config.cluster,
+                node: config.node,
+                election_max_ms: timing.election_max.as_millis() as u64,
+                rollback_detector: store.rollback_detector,
+                version: config.version,
             };
+            let peers = Arc::new(store.peers);
             let transport = Arc::new(Transport::new(
                 identity,
-                Arc::new(peers),
+                peers,
                 timing.clone(),
-                connector,
+                config.connector,
             ));
             for peer in transport.peers.ids() {
                 // `link` connects in the background. A peer that accepts the connection learns this node's
                 // current address.
                 transport.link(peer);
             }
+
             let snapshot_sender = Arc::new(SnapshotSender::new(Arc::clone(&transport), &timing));
             let suspend_detector = SuspendDetector::new(
                 timing.clock_tolerance(),
@@ -131,11 +147,11 @@ impl MultiRaft {
                 kvorum_platform::wall_time(),
             );
             let env = Arc::new(Env {
-                engine,
-                writer,
-                log_caches: super::log::cache::LogCacheBudget::new(timing.log_caches_bytes),
-                large_applies: kvorum_platform::ByteSemaphore::new(timing.log_caches_bytes),
-                disk_budget: super::disk_budget::DiskBudget::default(),
+                engine: config.engine,
+                writer: store.writer,
+                log_caches: LogCacheBudget::new(timing.log_caches_bytes),
+                large_applies: ByteSemaphore::new(timing.log_caches_bytes),
+                disk_budget: DiskBudget::default(),
                 transport,
                 snapshot_sender,
                 node_id,
@@ -151,12 +167,15 @@ impl MultiRaft {
                 closing,
             });
             let registry = Arc::new(GroupRegistry::new(Arc::clone(&env)));
+
+            // These tasks run until `closing` is cancelled.
             task::spawn(purge_logs(Arc::clone(&registry)));
             task::spawn(hibernation::run(Arc::clone(&registry)));
             task::spawn(snapshot_server::discard_abandoned(Arc::clone(&registry)));
             task::spawn(health::run(Arc::clone(&registry)));
             task::spawn(crate::failover::detect_failures(Arc::clone(&registry)));
             task::spawn(delete_removed_replicas(Arc::clone(&env)));
+
             Ok(Arc::new(Self {
                 env: ErasedBox::new(env),
                 registry,
@@ -173,20 +192,21 @@ impl MultiRaft {
     /// `Corrupt` if a group can't be read.
     pub async fn open_groups(&self) -> Result<Vec<Arc<Group>>> {
         let _one_at_a_time = self.create_lock.lock().await;
-        let shards = self
-            .env
-            .run_blocking("listing the groups", |env| {
-                bootstrap::list_groups(&*env.engine)
-            })
-            .await?;
+        let list = |env: &Env| bootstrap::list_groups(&*env.engine);
+        let shards = self.env.run_blocking("listing the groups", list).await?;
+
+        // Spread the elections, so that they don't all start at the same time.
         let count = shards.len();
-        let delay = |shard| hibernation::election_delay(&self.env.timing, shard, count);
-        let opened =
-            futures::stream::iter(shards).map(|shard| self.open_stored(shard, delay(shard)));
-        opened
+        let open = |shard| {
+            let delay = hibernation::election_delay(&self.env.timing, shard, count);
+            self.open_stored(shard, delay)
+        };
+        futures::stream::iter(shards)
+            .map(open)
             .buffer_unordered(CONCURRENT_STARTS)
-            .try_for_each(|_| futures::future::ready(Ok(())))
+            .try_collect::<()>()
             .await?;
+
         self.registry.set_complete();
         Ok(self.all_groups())
     }
@@ -198,8 +218,9 @@ impl MultiRaft {
             return Ok(());
         }
         match self.open_after(shard, delay).await {
+            Ok(_) => Ok(()),
             Err(_) if self.env.rows.absorbed.contains(shard) => Ok(()),
-            opened => opened.map(drop),
+            Err(error) => Err(error),
         }
     }
 
@@ -216,6 +237,7 @@ impl MultiRaft {
             if self.env.closing.is_cancelled() {
                 return Err(Error::unavailable("the node is shutting down"));
             }
+
             let group = Group::start(Arc::clone(&self.env), shard, delay).await?;
             super::supervision::spawn(&group);
             self.registry.add(Arc::clone(&group));
@@ -238,11 +260,13 @@ impl MultiRaft {
                 descriptor.id, descriptor.replicas
             )));
         }
+
         let _one_at_a_time = self.create_lock.lock().await;
         let shard = descriptor.id;
         let is_first_replica = descriptor.replicas.first() == Some(&node_id);
         let create = move |env: &Env| bootstrap::create_groups(&*env.engine, &[descriptor]);
         let created = self.env.run_blocking("creating a shard", create).await?;
+
         let group = self.open(shard).await?;
         if created && is_first_replica {
             task::spawn(Arc::clone(&group).campaign_until_led());
@@ -271,6 +295,7 @@ impl MultiRaft {
             bootstrap::create_empty_replica(&*env.engine, shard, &range, is_first_on_node)
         };
         self.env.run_blocking("creating a replica", create).await?;
+
         reached("empty_replica_stored");
         self.open(shard).await
     }
@@ -278,11 +303,9 @@ impl MultiRaft {
     /// Waits until a replica on this node has split off a new shard, and returns the shard. Returns the same
     /// shard again until [`open_new_shard`](Self::open_new_shard) has started it.
     pub async fn next_new_shard(&self) -> NewShard {
-        let mut waiting = self.env.rows.new_shards.subscribe();
-        waiting
-            .wait_for(|waiting| !waiting.is_empty())
-            .await
-            .expect("`self` owns the sender")[0]
+        let mut new_shards = self.env.rows.new_shards.subscribe();
+        let waiting = new_shards.wait_for(|waiting| !waiting.is_empty()).await;
+        waiting.expect("`self` owns the sender")[0]
     }
 
     /// Whether there are new shards whose Raft groups have not been started.
@@ -301,16 +324,15 @@ impl MultiRaft {
         reached("split_applied");
         let group = self.open(new.id).await?;
         reached("new_shard_opened");
-        if self
-            .group(new.parent)
-            .is_some_and(|parent| parent.leadership().token().is_some())
-        {
+
+        let parent = self.group(new.parent);
+        let leads_parent = parent.is_some_and(|parent| parent.leadership().token().is_some());
+        if leads_parent {
             task::spawn(Arc::clone(&group).campaign_until_led());
         }
-        self.env
-            .rows
-            .new_shards
-            .send_modify(|waiting| waiting.retain(|other| *other != new));
+
+        let new_shards = &self.env.rows.new_shards;
+        new_shards.send_modify(|waiting| waiting.retain(|other| *other != new));
         Ok(group)
     }
 
@@ -336,16 +358,16 @@ impl MultiRaft {
             group.stop().await;
             group.replica().close();
         }
+
         reached("merge_applied");
         // After a crash, the merge may have to be applied again. Keep the log until the merge is on disk.
         self.env.sync_rows().await?;
         reached("merge_synced");
+
         let vote = self.env.writer.segments.summary(shard).vote;
-        self.env
-            .writer
-            .write_synced(bootstrap::forget(shard, vote))
-            .await?;
+        self.delete_log(shard, vote).await?;
         reached("absorbed_log_deleted");
+
         self.registry.remove(shard);
         self.env.rows.absorbed.remove(shard);
         self.env.replica_removed.notify_one();
@@ -365,27 +387,26 @@ impl MultiRaft {
         let Some(group) = self.registry.group(shard) else {
             return Ok(());
         };
+
         group.stop().await;
         group.replica().close();
+
+        // Mark the replica as removed, so that its rows are deleted even after a crash.
         let range = group.state().stored_range().clone();
         let vote = group.core().log.state.lock().vote;
         let begin = move |env: &Env| {
             let remove = || bootstrap::begin_removal(env.engine.as_ref(), shard, vote);
-            env.rows
-                .reserved_ranges
-                .unless_reserved(&range, remove)
-                .unwrap_or_else(|| {
-                    Err(Error::unavailable(format!(
-                        "a snapshot is about to replace the rows of shard {shard}: retry"
-                    )))
-                })
+            match env.rows.reserved_ranges.unless_reserved(&range, remove) {
+                Some(result) => result,
+                None => Err(Error::unavailable(format!(
+                    "a snapshot is about to replace the rows of shard {shard}: retry"
+                ))),
+            }
         };
         self.env.run_blocking("removing a replica", begin).await?;
         reached("leftover_removing");
-        self.env
-            .writer
-            .write_synced(bootstrap::forget(shard, vote))
-            .await?;
+
+        self.delete_log(shard, vote).await?;
         self.registry.remove(shard);
         self.env.replica_removed.notify_one();
         Ok(())
@@ -414,18 +435,24 @@ impl MultiRaft {
             .registry
             .group(shard)
             .ok_or_else(|| Error::invalid(format!("this node has no replica of shard {shard}")))?;
+
         let committed = group.last_committed();
         let Some(removal) = is_removed().await? else {
             return Ok(false);
         };
         group.check_removal(committed, &removal)?;
+
+        // Ask again when the replica can no longer acknowledge anything.
         group.stop().await;
-        let removed = is_removed().await;
-        let Ok(Some(removal)) = removed else {
-            self.registry.remove(shard);
-            self.reopen(shard).await;
-            return removed.map(|_| false);
+        let removal = match is_removed().await {
+            Ok(Some(removal)) => removal,
+            member_or_error => {
+                self.registry.remove(shard);
+                self.reopen(shard).await;
+                return member_or_error.map(|_| false);
+            }
         };
+
         let vote = bootstrap::newer_vote(Some(removal.vote), group.core().log.state.lock().vote);
         group.replica().close();
         self.begin_removal(shard, vote)
@@ -447,14 +474,18 @@ impl MultiRaft {
         }
     }
 
+    /// Marks a stopped replica as removed, and deletes its log.
     async fn begin_removal(&self, shard: ShardId, vote: Option<Vote>) -> Result<()> {
         let begin = move |env: &Env| bootstrap::begin_removal(&*env.engine, shard, vote);
         self.env.run_blocking("removing a replica", begin).await?;
         reached("removal_recorded");
-        self.env
-            .writer
-            .write_synced(bootstrap::forget(shard, vote))
-            .await
+        self.delete_log(shard, vote).await
+    }
+
+    /// Durably deletes the log of a stopped replica, and keeps only `vote`.
+    async fn delete_log(&self, shard: ShardId, vote: Option<Vote>) -> Result<()> {
+        let changes = bootstrap::forget(shard, vote);
+        self.env.writer.write_synced(changes).await
     }
 
     /// Returns this node's replica of a shard, or `None` if it has none. A new replica counts only after it
@@ -556,21 +587,22 @@ impl MultiRaft {
     ) -> BoxFuture<'_, Result<Bytes>> {
         Box::pin(async move {
             if to == self.env.node_id {
-                let answer =
-                    tokio::time::timeout(timeout, self.registry.call(to, call.number, body)).await;
-                return answer.unwrap_or_else(|_| {
-                    Err(Error::unavailable(format!(
+                let call = self.registry.call(to, call.number, body);
+                return match tokio::time::timeout(timeout, call).await {
+                    Ok(answer) => answer,
+                    Err(_) => Err(Error::unavailable(format!(
                         "node {to} has not answered its own call within {timeout:?}"
-                    )))
-                });
+                    ))),
+                };
             }
+
             kvorum_platform::count_work("calls", 1);
             // A call belongs to no group, so the group field of the frame contains the kind of call.
-            Ok(self
-                .env
-                .transport
+            let transport = &self.env.transport;
+            let answer = transport
                 .call(to, FrameKind::Call, call.encode(), body, timeout)
-                .await?)
+                .await?;
+            Ok(answer)
         })
     }
 
@@ -623,18 +655,22 @@ impl MultiRaft {
         is_disk_full: bool,
     ) -> BoxFuture<'_, Result<SnapshotReply, Status>> {
         Box::pin(async move {
-            let first = tokio::time::timeout(self.env.timing.snapshot_stall, chunks.message())
-                .await
-                .map_err(|_| {
-                    Status::deadline_exceeded("the first chunk did not arrive in time")
-                })??;
+            let timeout = self.env.timing.snapshot_stall;
+            let Ok(first) = tokio::time::timeout(timeout, chunks.message()).await else {
+                return Err(Status::deadline_exceeded(
+                    "the first chunk did not arrive in time",
+                ));
+            };
+            let first = first?;
             let head = first.and_then(|chunk| chunk.head).ok_or_else(|| {
                 Status::invalid_argument("the first chunk of a snapshot must contain its header")
             })?;
+
             snapshot_server::check(&self.env.transport.identity, &head)?;
             if self.faults().is_blocked(NodeId(head.from_node)) {
                 return Err(Status::unavailable("blocked by an injected network fault"));
             }
+
             let shard = ShardId(head.group);
             let group = self.registry.group(shard).ok_or_else(|| {
                 Status::not_found(format!("this node has no replica of shard {shard}"))
@@ -656,6 +692,7 @@ impl MultiRaft {
             group.stop().await;
         }
         self.env.transport.closing.cancel();
+
         let flushing = self.env.run_blocking("flushing the store", |env| {
             env.writer.stop();
             env.save_marks();

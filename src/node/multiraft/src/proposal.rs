@@ -1,7 +1,8 @@
-//! A pending proposal and its errors.
+//! A pending proposal and its errors. A *proposal* is an entry that a leader has handed to Raft, and that may or may not
+//! be committed.
 
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
@@ -37,24 +38,39 @@ type ResponseReceiver = OneshotReceiverOf<TypeConfig, ClientWriteResult<TypeConf
 /// an error if the entry was not proposed or its outcome can't be determined. Dropping it does not cancel the
 /// proposal.
 #[must_use = "the outcome of the proposal is only known after awaiting it"]
-pub struct Proposal(pub(super) Option<ResponseReceiver>);
+pub struct Proposal {
+    /// `None` if the queue of the core was closed, so that the core has not accepted the entry.
+    completion: Option<ResponseReceiver>,
+}
+
+impl Proposal {
+    /// A proposal that is in the queue of the core.
+    pub(super) fn queued(completion: ResponseReceiver) -> Self {
+        Self {
+            completion: Some(completion),
+        }
+    }
+
+    /// A proposal that has not reached the core.
+    pub(super) fn refused() -> Self {
+        Self { completion: None }
+    }
+}
 
 impl Future for Proposal {
     type Output = Result<ApplyResponse, ProposeError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        // Without a receiver, the queue of the core was closed, so the core has not accepted the entry.
-        let Some(completion) = &mut self.0 else {
+        let Some(completion) = &mut self.completion else {
             return Poll::Ready(Err(ProposeError::NotLeader { leader: None }));
         };
-        Pin::new(completion)
-            .poll(context)
-            .map(|result| match result {
-                Ok(result) => response_of(result),
-                Err(_) => Err(unknown(
-                    "the replica stopped before the proposal was applied",
-                )),
-            })
+        let outcome = match ready!(Pin::new(completion).poll(context)) {
+            Ok(result) => response_of(result),
+            Err(_) => Err(unknown(
+                "the replica stopped before the proposal was applied",
+            )),
+        };
+        Poll::Ready(outcome)
     }
 }
 

@@ -34,12 +34,11 @@ pub(crate) struct GroupRegistry {
 
 impl GroupRegistry {
     pub fn new(env: Arc<Env>) -> Self {
-        let (groups, handler, is_complete) = Default::default();
         Self {
             env: ErasedBox::new(env),
-            groups,
-            handler,
-            is_complete,
+            groups: RwLock::default(),
+            handler: RwLock::default(),
+            is_complete: AtomicBool::new(false),
         }
     }
 
@@ -57,9 +56,10 @@ impl GroupRegistry {
     }
 
     pub fn remove(&self, shard: ShardId) -> Option<Arc<Group>> {
-        let removed = self.groups.write().remove(&shard);
+        let group = self.groups.write().remove(&shard)?;
         // Remove the replica from the hibernating ones, so that a later replica of the shard doesn't inherit its role.
-        removed.inspect(|group| group.wake())
+        group.wake();
+        Some(group)
     }
 
     pub fn set_complete(&self) {
@@ -70,6 +70,7 @@ impl GroupRegistry {
         self.is_complete.load(Ordering::Acquire)
     }
 
+    /// Passes a call to the node's [`CallHandler`].
     pub fn call(&self, from: NodeId, kind: u32, body: Bytes) -> BoxFuture<'static, Result<Bytes>> {
         match self.handler.read().as_ref() {
             Some(handler) => handler(from, kind, body),
@@ -83,6 +84,7 @@ impl GroupRegistry {
         }
     }
 
+    /// Returns the group that a frame names, or `Unavailable` if this node has no replica of it.
     pub fn find(&self, group: u64) -> Result<Arc<Group>> {
         let shard = ShardId(group);
         let node = self.env.node_id;
@@ -117,6 +119,42 @@ impl GroupRegistry {
         Ok(core)
     }
 
+    /// Passes the heartbeat of a leader to its group, and returns the encoded response.
+    async fn handle_heartbeat(&self, group: u64, body: &[u8]) -> HandlerResult {
+        let request: AppendEntriesRequest<TypeConfig> = request(body, "an append request")?;
+        let group = self.find(group)?;
+        group.check_append(&request)?;
+
+        // A heartbeat names the last entry that this node has acknowledged. A new replica without data may
+        // still receive one that was meant for its predecessor.
+        let acknowledged = if group.has_data() {
+            request.prev_log_id
+        } else {
+            None
+        };
+        let answer = group
+            .core()
+            .raft
+            .append_entries(request)
+            .await
+            .map_err(stopped)?;
+
+        // A conflict therefore means that this node has lost an entry.
+        if let Err(AppendError::Conflict { .. }) = &answer
+            && let Some(acknowledged) = acknowledged
+        {
+            group.report_missing_entry(acknowledged);
+        }
+        group.env.check_quarantine()?;
+
+        let is_from_former_leader = matches!(answer, Err(AppendError::HigherVote(_)));
+        if !is_from_former_leader {
+            group.receive_from_leader();
+        }
+        Ok(encode_response(answer).into())
+    }
+
+    /// Answers a request that may have to wait: a message of Raft for one group, or a call.
     pub async fn handle(
         self: Arc<Self>,
         from: NodeId,
@@ -125,41 +163,19 @@ impl GroupRegistry {
         body: Bytes,
     ) -> HandlerResult {
         let answer = match kind {
-            FrameKind::Append => {
-                let request: AppendEntriesRequest<TypeConfig> =
-                    request(&body, "an append request")?;
-                let group = self.find(group)?;
-                group.check_append(&request)?;
-                // A heartbeat names the last entry that this node has acknowledged. A new replica without data may
-                // still receive one that was meant for its predecessor.
-                let acknowledged = request.prev_log_id.filter(|_| group.has_data());
-                let answer = group
-                    .core()
-                    .raft
-                    .append_entries(request)
-                    .await
-                    .map_err(stopped)?;
-                if let (Err(AppendError::Conflict { .. }), Some(acknowledged)) =
-                    (&answer, acknowledged)
-                {
-                    group.report_missing_entry(acknowledged);
-                }
-                group.env.check_quarantine()?;
-                if !matches!(answer, Err(AppendError::HigherVote(_))) {
-                    group.receive_from_leader();
-                }
-                encode_response(answer)
-            }
+            FrameKind::Append => return self.handle_heartbeat(group, &body).await,
             FrameKind::Vote => {
                 let request: VoteRequest<TypeConfig> = request(&body, "a vote request")?;
-                let core =
-                    self.voting_core(from, group, request.leadership_transfer_from.is_some())?;
-                codec::encode_message(&core.raft.vote(request).await.map_err(stopped)?)
+                let is_transfer = request.leadership_transfer_from.is_some();
+                let core = self.voting_core(from, group, is_transfer)?;
+                let answer = core.raft.vote(request).await.map_err(stopped)?;
+                codec::encode_message(&answer)
             }
             FrameKind::PreVote => {
                 let request: VoteRequest<TypeConfig> = request(&body, "a pre-vote request")?;
                 let core = self.voting_core(from, group, false)?;
-                codec::encode_message(&core.raft.pre_vote(request).await.map_err(stopped)?)
+                let answer = core.raft.pre_vote(request).await.map_err(stopped)?;
+                codec::encode_message(&answer)
             }
             FrameKind::TransferLeader => {
                 let request: TransferLeaderRequest<TypeConfig> =
@@ -197,6 +213,7 @@ impl GroupRegistry {
     }
 }
 
+/// Decodes the body of a request. A failure closes the connection.
 pub(crate) fn request<T: DeserializeOwned>(body: &[u8], what: &str) -> Result<T, HandlerError> {
     codec::decode_message(body, what).map_err(HandlerError::Malformed)
 }

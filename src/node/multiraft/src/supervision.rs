@@ -7,12 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{RaftMetrics, ServerState};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::DropGuard;
 
 use super::core::RaftCore;
-use super::{Group, Leadership};
+use super::{Group, Leadership, TypeConfig, Vote};
 use kvorum_pacing::Backoff;
+use kvorum_types::NodeId;
 
 /// The longest delay before a restart.
 const RESTART_MAX: Duration = Duration::from_secs(60);
@@ -25,12 +27,11 @@ const COMMIT_NOTE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Starts the supervisor of a group. [`Group::stop`] waits for it to end.
 pub(super) fn spawn(group: &Arc<Group>) {
-    kvorum_platform::task::spawn(supervise(
-        group.ended.clone().drop_guard(),
-        Arc::clone(group),
-    ));
+    let ended = group.ended.clone().drop_guard();
+    kvorum_platform::task::spawn(supervise(ended, Arc::clone(group)));
 }
 
+/// Restarts the core after each failure, until the group closes. Then stops the core for good.
 async fn supervise(_ended: DropGuard, group: Arc<Group>) {
     let env = &group.env;
     let mut backoff = Backoff::new(env.timing.restart_min, RESTART_MAX);
@@ -41,6 +42,7 @@ async fn supervise(_ended: DropGuard, group: Arc<Group>) {
             fault = watch_core(&group, &core) => fault,
             () = group.closing.cancelled() => break,
         };
+
         // The next core starts with running timers.
         group.wake();
         group.publish(Leadership::Stopped {
@@ -49,10 +51,12 @@ async fn supervise(_ended: DropGuard, group: Arc<Group>) {
         if group.closing.is_cancelled() {
             break;
         }
+
         tracing::error!(shard = %group.id(), %fault, "a replica has stopped and will be restarted");
         metrics::counter!("kvorum_replica_faults_total").increment(1);
         core.stop(&env.writer).await;
         drop(core);
+
         if started.elapsed() >= STABLE_AFTER {
             backoff.reset();
         }
@@ -60,6 +64,8 @@ async fn supervise(_ended: DropGuard, group: Arc<Group>) {
             break;
         }
     }
+
+    // The group is closing.
     let fault = match env.check_quarantine() {
         Ok(()) => "the node is shutting down, or the replica was removed".to_string(),
         Err(quarantine) => {
@@ -75,12 +81,10 @@ async fn supervise(_ended: DropGuard, group: Arc<Group>) {
 
 /// Restarts the core, retrying until it succeeds. Returns `false` if the node shuts down first.
 async fn restart(group: &Arc<Group>, backoff: &mut Backoff) -> bool {
-    while group
-        .closing
-        .run_until_cancelled(backoff.wait())
-        .await
-        .is_some()
-    {
+    loop {
+        let Some(_) = group.closing.run_until_cancelled(backoff.wait()).await else {
+            return false;
+        };
         match RaftCore::start(&group.env, group.id(), true).await {
             Ok(core) => {
                 tracing::info!(shard = %group.id(), "the replica has been restarted");
@@ -95,7 +99,25 @@ async fn restart(group: &Arc<Group>, backoff: &mut Backoff) -> bool {
             }
         }
     }
-    false
+}
+
+/// The parts of a core's metrics that the supervisor watches.
+struct ObservedCore {
+    leadership: Leadership,
+    state: ServerState,
+    vote: Vote,
+    leader: Option<NodeId>,
+}
+
+impl ObservedCore {
+    fn of(metrics: &RaftMetrics<TypeConfig>) -> Self {
+        Self {
+            leadership: Leadership::of(metrics),
+            state: metrics.state,
+            vote: metrics.vote,
+            leader: metrics.current_leader,
+        }
+    }
 }
 
 /// Publishes the leadership until the core stops, and returns why it stopped.
@@ -104,26 +126,25 @@ async fn watch_core(group: &Group, core: &RaftCore) -> String {
     let mut server_metrics = core.raft.server_metrics();
     let mut next_note = Instant::now();
     loop {
-        let (leadership, (state, vote, leader)) = {
-            let metrics = metrics.borrow_and_update();
-            (
-                Leadership::of(&metrics),
-                (metrics.state, metrics.vote, metrics.current_leader),
-            )
-        };
-        if let Leadership::Stopped { fault } = leadership {
+        let current = ObservedCore::of(&metrics.borrow_and_update());
+        if let Leadership::Stopped { fault } = current.leadership {
             return fault;
         }
-        if leadership.token().is_some() && Instant::now() >= next_note && group.note_commit() {
+
+        let leads = current.leadership.token().is_some();
+        if leads && Instant::now() >= next_note && group.note_commit() {
             next_note = Instant::now() + COMMIT_NOTE_INTERVAL;
         }
-        let leads = leadership.token().is_some();
-        group.publish(leadership);
+        group.publish(current.leadership);
+
         // The full metrics change several times for each entry, so ignore them while the role stays the same. If the
         // core ends, both channels are closed.
-        let new_role = server_metrics
-            .wait_until(|new| (new.state, new.vote, new.current_leader) != (state, vote, leader));
-        if !state.is_leader() {
+        let new_role = server_metrics.wait_until(|new| {
+            new.state != current.state
+                || new.vote != current.vote
+                || new.current_leader != current.leader
+        });
+        if !current.state.is_leader() {
             new_role.await.ok();
         } else if leads && Instant::now() < next_note {
             timeout_at(next_note, new_role).await.ok();

@@ -59,8 +59,10 @@ impl SuspendDetector {
             );
             last.woke = last.woke.max(monotonic);
         }
+
         if monotonic >= last.monotonic {
-            (last.monotonic, last.wall) = (monotonic, wall);
+            last.monotonic = monotonic;
+            last.wall = wall;
         }
         monotonic.saturating_duration_since(last.woke)
     }

@@ -34,6 +34,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize};
 
 use crate::leadership::leading_token;
+use crate::membership::has_majority;
 use crate::{Group, LeaderId, LeaderToken, ReadIndex};
 use kvorum_shard::ShardState;
 use kvorum_types::bugs::{self, Bug};
@@ -84,15 +85,16 @@ impl<T> LeaderReply<T> {
     ///
     /// `Unavailable` if the leader has counted on this replica, but the replica is not in its term.
     pub fn accept(self, witness: Option<&Group>) -> Result<T> {
-        match self.unconfirmed {
-            Some(leader) if witness.and_then(Group::stored_vote) != Some(leader) => {
-                Err(Error::unavailable(format!(
+        if let Some(leader) = self.unconfirmed {
+            let witness_vote = witness.and_then(Group::stored_vote);
+            if witness_vote != Some(leader) {
+                return Err(Error::unavailable(format!(
                     "node {} has answered as the leader of term {}, but may have been replaced: retry",
                     leader.node_id, leader.term
-                )))
+                )));
             }
-            _ => Ok(self.value),
         }
+        Ok(self.value)
     }
 }
 
@@ -106,10 +108,7 @@ struct LeaderView {
 
 /// Whether `nodes` include a majority of each set of voters.
 fn is_majority(voter_sets: &[BTreeSet<NodeId>], nodes: &[NodeId]) -> bool {
-    voter_sets.iter().all(|voters| {
-        let included = voters.iter().filter(|voter| nodes.contains(voter)).count();
-        included > voters.len() / 2
-    })
+    has_majority(voter_sets, |voter| nodes.contains(voter))
 }
 
 impl Group {
@@ -126,7 +125,10 @@ impl Group {
     pub async fn ensure_leader(&self) -> Result<ReadIndex> {
         self.mark_used();
         let token = self.leader_view()?.token;
-        let index = self.read_index(token, None).await?.accept(None)?;
+        // There is no witness, so the reply is already confirmed.
+        let reply = self.read_index(token, None).await?;
+        let index = reply.accept(None)?;
+
         if self.applied_index() < index {
             self.wait_applied(index, READ_TIMEOUT).await?;
         }
@@ -163,6 +165,7 @@ impl Group {
                 self.id()
             )));
         }
+
         // The core publishes its commit index with a short delay, so the latest acknowledged writes may be missing.
         let index = view.committed_index.max(self.applied_index());
         if self.has_bug_that_skips_majority() {
@@ -174,9 +177,15 @@ impl Group {
         if !is_majority(&view.voter_sets, &supporters) {
             Box::pin(self.ask_voters(&view, supporters)).await?;
         }
+
+        let unconfirmed = if witness.is_some() {
+            Some(token.0)
+        } else {
+            None
+        };
         Ok(LeaderReply {
             value: index,
-            unconfirmed: witness.map(|_| token.0),
+            unconfirmed,
         })
     }
 
@@ -184,8 +193,12 @@ impl Group {
     /// an earlier leader has acknowledged, and none of a later leader.
     pub fn state_in_own_term(&self) -> Option<Arc<ShardState>> {
         let token = self.leadership().token()?;
+        // Read the state before the vote: if the vote is unchanged, no later leader has changed the state.
         let state = self.state();
-        (self.stored_vote() == Some(token.0)).then_some(state)
+        if self.stored_vote() != Some(token.0) {
+            return None;
+        }
+        Some(state)
     }
 
     /// Asks the other voters for their votes, until they form a majority with `supporters`. Begins with as few as
@@ -234,18 +247,14 @@ impl Group {
         let core = self.core();
         let metrics = core.metrics.borrow_watched();
         // The metrics of a failed core still show its last state.
-        metrics
-            .running_state
-            .as_ref()
-            .map_err(|error| self.stopped(error))?;
-        let token = leading_token(&metrics);
+        if let Err(error) = &metrics.running_state {
+            return Err(self.stopped(error));
+        }
+
         let committed_index = metrics.local_committed.map_or(0, |log_id| log_id.index);
         // These may lack the newest change, but the majorities before and after a change always overlap.
-        let voter_sets = metrics
-            .membership_config
-            .membership()
-            .get_joint_config()
-            .clone();
+        let membership = metrics.membership_config.membership();
+        let voter_sets = membership.get_joint_config().clone();
         let known_leader = metrics.current_leader;
         drop(metrics);
 

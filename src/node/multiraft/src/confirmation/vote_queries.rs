@@ -45,10 +45,12 @@ impl VoteQueries {
     /// Moves the nodes that are most likely to reply quickly to the front.
     pub(crate) fn sort_by_preference(&self, nodes: &mut [NodeId]) {
         let preferred = self.preferred.lock();
-        nodes.sort_by_key(|node| Reverse(preferred.iter().rposition(|other| other == node)));
+        let recency = |node: &NodeId| preferred.iter().rposition(|other| other == node);
+        nodes.sort_by_key(|node| Reverse(recency(node)));
     }
 }
 
+/// The queries to one node.
 struct PeerQueries {
     in_flight: Semaphore,
     /// If this has a shard, a sender is waiting to send it.
@@ -66,6 +68,7 @@ impl Default for PeerQueries {
     }
 }
 
+/// One message to a node, which all of its callers share.
 #[derive(Default)]
 struct Query {
     shards: BTreeSet<ShardId>,
@@ -78,12 +81,14 @@ pub(crate) async fn ask(env: &Arc<Env>, node: NodeId, shard: ShardId) -> Option<
     reply.wait().await.get(&shard).copied()
 }
 
+/// Adds a shard to the next message for a node, and returns the place where the reply will arrive.
 fn join_next_query(env: &Arc<Env>, node: NodeId, shard: ShardId) -> Arc<SetOnce<Votes>> {
     let peer = Arc::clone(env.vote_queries.peers.lock().entry(node).or_default());
     let mut query = peer.next.lock();
+    // The first caller starts the sender of the message.
     if query.shards.is_empty() {
-        peer.senders
-            .run(send_next_query(Arc::clone(env), node, Arc::clone(&peer)));
+        let sender = send_next_query(Arc::clone(env), node, Arc::clone(&peer));
+        peer.senders.run(sender);
     }
     query.shards.insert(shard);
     Arc::clone(&query.reply)
@@ -95,13 +100,11 @@ async fn send_next_query(env: Arc<Env>, node: NodeId, peer: Arc<PeerQueries>) {
         .acquire()
         .await
         .expect("the semaphore is never closed");
+    // From here on, new callers join another message.
     let query = std::mem::take(&mut *peer.next.lock());
 
-    let votes = match env
-        .closing
-        .run_until_cancelled(call(&env, node, &query.shards))
-        .await
-    {
+    let request = call(&env, node, &query.shards);
+    let votes = match env.closing.run_until_cancelled(request).await {
         Some(Ok(votes)) => votes,
         Some(Err(error)) => {
             tracing::debug!(%node, %error, "can't get the votes of a node");
@@ -115,15 +118,10 @@ async fn send_next_query(env: Arc<Env>, node: NodeId, peer: Arc<PeerQueries>) {
 async fn call(env: &Env, node: NodeId, shards: &BTreeSet<ShardId>) -> Result<Votes> {
     kvorum_platform::count_work("vote_queries", 1);
     let request = codec::encode_message(shards).into();
+    let timeout = env.timing.election_max;
     let reply = env
         .transport
-        .call(
-            node,
-            FrameKind::VoteQuery,
-            0,
-            request,
-            env.timing.election_max,
-        )
+        .call(node, FrameKind::VoteQuery, 0, request, timeout)
         .await?;
     codec::decode_message(&reply, "the votes of another node")
 }

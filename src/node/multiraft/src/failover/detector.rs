@@ -20,6 +20,7 @@ pub(crate) struct FailureDetector {
 }
 
 impl Env {
+    /// Whether the detector has suspected a node, and no message has arrived from it since then.
     pub fn is_suspected(&self, node: NodeId) -> bool {
         self.failures.suspects.lock().contains(&node) && self.seems_failed(node)
     }
@@ -32,50 +33,59 @@ impl Env {
     /// Returns when a node will be suspected unless it sends a message, or `None` if there is no link to it yet.
     fn suspicion_time(&self, node: NodeId) -> Option<Instant> {
         let last_message = self.transport.existing_link(node)?.last_message();
-        Some(last_message.map_or_else(Instant::now, |arrival| {
-            arrival + self.timing.failure_timeout()
-        }))
+        match last_message {
+            Some(arrival) => Some(arrival + self.timing.failure_timeout()),
+            // The node has refused a connection.
+            None => Some(Instant::now()),
+        }
     }
 }
 
+/// Watches the other nodes, and replaces the leaders on those that fail, until this node stops.
 pub(crate) async fn run(registry: Arc<GroupRegistry>) {
-    registry
-        .env
-        .closing
-        .run_until_cancelled(detect(&registry))
-        .await;
+    let closing = &registry.env.closing;
+    closing.run_until_cancelled(detect(&registry)).await;
 }
 
 async fn detect(registry: &GroupRegistry) {
     let env = &registry.env;
     loop {
-        let mut trusted = env.transport.peers.ids();
-        {
-            let mut suspects = env.failures.suspects.lock();
-            suspects.retain(|node| trusted.contains(node) && env.seems_failed(*node));
-            trusted.retain(|node| !suspects.contains(node));
-        }
+        // Sleep until the first node may have been silent for too long, or a connection is refused.
+        let trusted = trusted_nodes(env);
         let suspicion_times = trusted.iter().filter_map(|node| env.suspicion_time(*node));
-        let due = suspicion_times.fold(Instant::now() + env.timing.failure_timeout(), Instant::min);
+        let latest = Instant::now() + env.timing.failure_timeout();
+        let due = suspicion_times.fold(latest, Instant::min);
         tokio::select! {
             () = sleep_until(due) => {}
             () = env.transport.connection_refused.notified() => {}
         }
 
-        trusted.retain(|node| env.seems_failed(*node));
-        if trusted.is_empty() {
+        let mut silent = trusted;
+        silent.retain(|node| env.seems_failed(*node));
+        if silent.is_empty() {
             continue;
         }
+
         // If the timer was late, this process was paused or is overloaded, and messages may be waiting.
-        sleep(
-            due.elapsed()
-                .clamp(env.timing.heartbeat / 25, env.timing.heartbeat * 2),
-        )
-        .await;
-        for node in trusted.into_iter().filter(|node| env.seems_failed(*node)) {
-            env.failures.suspects.lock().insert(node);
-            env.failures.events.send_replace(());
-            election::replace_leaders(registry, node);
+        let heartbeat = env.timing.heartbeat;
+        let grace_period = due.elapsed().clamp(heartbeat / 25, heartbeat * 2);
+        sleep(grace_period).await;
+
+        for node in silent {
+            if env.seems_failed(node) {
+                env.failures.suspects.lock().insert(node);
+                env.failures.events.send_replace(());
+                election::replace_leaders(registry, node);
+            }
         }
     }
+}
+
+/// Returns the nodes that are not suspected. First forgets the suspects that have returned or were removed.
+fn trusted_nodes(env: &Env) -> Vec<NodeId> {
+    let mut nodes = env.transport.peers.ids();
+    let mut suspects = env.failures.suspects.lock();
+    suspects.retain(|node| nodes.contains(node) && env.seems_failed(*node));
+    nodes.retain(|node| !suspects.contains(node));
+    nodes
 }

@@ -18,6 +18,7 @@ use kvorum_types::{Error, NodeId, Result, ShardId};
 /// After this many pre-votes, the election is left to Raft's timer.
 const MAX_ATTEMPTS: u32 = 8;
 
+/// Starts elections in the groups that `failed` leads: at once if a group is needed, and otherwise spread over time.
 pub(super) fn replace_leaders(registry: &GroupRegistry, failed: NodeId) {
     let mut count = 0;
     for group in registry.groups() {
@@ -38,6 +39,7 @@ pub(super) fn replace_leaders(registry: &GroupRegistry, failed: NodeId) {
     hibernation::wake_followers_of_failed(registry, failed);
 }
 
+/// Campaigns in one group until an election has begun, or `failed` is no longer suspected.
 async fn replace_leader(group: &Arc<Group>, failed: NodeId) -> Result<()> {
     let core = group.core();
     let vote = core.metrics.borrow_watched().vote;
@@ -45,6 +47,7 @@ async fn replace_leader(group: &Arc<Group>, failed: NodeId) -> Result<()> {
         return Ok(());
     }
     *group.suspected_leader.lock() = Some(vote.leader_id);
+
     // A transfer to another node has no other effect on this replica than to lift the rule.
     let request = TransferLeaderRequest::new(vote, failed, None);
     let lifted = core
@@ -62,6 +65,7 @@ async fn replace_leader(group: &Arc<Group>, failed: NodeId) -> Result<()> {
         return Ok(());
     };
     let turn = (position as u64 + group.id().0) % voters.len() as u64;
+
     let step = group.env.timing.heartbeat / 10;
     sleep(step * turn as u32).await;
     for attempt in 1..=MAX_ATTEMPTS {

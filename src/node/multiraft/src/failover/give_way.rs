@@ -11,9 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::core::Env;
 use crate::group::TRANSFER_LAG_ENTRIES;
+use crate::membership::has_majority;
 use crate::registry::GroupRegistry;
 use crate::{DiskPressure, Group};
 use kvorum_types::bugs::{self, Bug};
@@ -32,11 +34,14 @@ impl GiveWay {
         let env = &registry.env;
         let pending = &env.writer.segments.pending;
         pending.advance_clock(passed);
+
+        // Update the stall time of this node.
         let overdue = pending.overdue().max_by_key(|operation| operation.delay);
         env.disk_stall
             .lock()
             .observe(passed, overdue, env.timing.election_max);
 
+        // Give way in each group that has a healthier successor.
         let mut previous = std::mem::take(&mut self.0);
         let healthier = env.healthier_nodes();
         let groups = if healthier.is_empty() || bugs::on(Bug::StalledLeaderStays) {
@@ -49,17 +54,23 @@ impl GiveWay {
             let Some(successor) = group.successor(&healthier) else {
                 continue;
             };
-            woken += usize::from(group.is_hibernating());
-            if group.is_hibernating() && woken > MAX_WOKEN_GROUPS {
-                continue;
+            if group.is_hibernating() {
+                woken += 1;
+                if woken > MAX_WOKEN_GROUPS {
+                    continue;
+                }
             }
-            if previous.remove(&group.id()).is_none() {
+
+            let is_new = previous.remove(&group.id()).is_none();
+            if is_new {
                 tracing::warn!(shard = %group.id(), to = %successor, "giving up the leadership, because the disk is slow or full");
                 metrics::counter!("kvorum_leaderships_given_up_total").increment(1);
             }
             group.give_way(successor);
             self.0.insert(group.id(), group);
         }
+
+        // The remaining groups of the last round no longer have a reason to give way.
         for group in previous.into_values() {
             group.set_gives_way(false);
         }
@@ -74,7 +85,8 @@ impl Env {
         if !is_stalled && self.disk_budget.pressure() == DiskPressure::Normal {
             return BTreeSet::new();
         }
-        let mut heartbeats = self.node_heartbeats.recent(self.timing.health_limit());
+
+        let mut heartbeats = self.recent_heartbeats();
         heartbeats.retain(|node, heartbeat| {
             let is_better = if is_stalled {
                 stall.is_much_longer_than(heartbeat.stall_time())
@@ -93,15 +105,10 @@ impl Env {
 impl Group {
     /// Whether the voters among `nodes` are a majority. During a change of the members, they must be in both sets.
     pub(crate) fn has_majority_among(&self, nodes: &BTreeSet<NodeId>) -> bool {
-        use openraft::async_runtime::watch::WatchReceiver;
         let core = self.core();
         let metrics = core.metrics.borrow_watched();
-        let mut voter_sets = metrics
-            .membership_config
-            .membership()
-            .get_joint_config()
-            .iter();
-        voter_sets.all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
+        let voter_sets = metrics.membership_config.membership().get_joint_config();
+        has_majority(voter_sets, |voter| nodes.contains(voter))
     }
 
     /// Returns the most up-to-date voter among `healthier`, if this replica leads and they don't need it for a majority.
@@ -109,30 +116,27 @@ impl Group {
         if self.leadership().other_leader().is_some() || !self.has_majority_among(healthier) {
             return None;
         }
-        let voters = self
-            .members()
-            .voters
+
+        let mut candidates = self.members().voters;
+        candidates.retain(|voter| healthier.contains(voter));
+        let lags = candidates
             .into_iter()
-            .filter(|voter| healthier.contains(voter));
-        let (lag, successor) = voters
-            .filter_map(|voter| Some((self.lag_of(voter)?, voter)))
-            .min()?;
-        (lag <= TRANSFER_LAG_ENTRIES).then_some(successor)
+            .filter_map(|voter| Some((self.lag_of(voter)?, voter)));
+        let (lag_entries, successor) = lags.min()?;
+        if lag_entries > TRANSFER_LAG_ENTRIES {
+            return None;
+        }
+        Some(successor)
     }
 
     fn give_way(&self, successor: NodeId) {
         self.set_gives_way(true);
         self.mark_used_in_background();
         let core = self.core();
-        core.replica
-            .needed_index
-            .raise(core.log.bounds().map_or(0, |(_, last)| last));
+        core.replicate_without_delay();
+
         // If the queue of the core is full, or the core has stopped, the followers hold an election.
-        drop(
-            core.raft
-                .trigger()
-                .transfer_leader(successor)
-                .now_or_never(),
-        );
+        let trigger = core.raft.trigger();
+        drop(trigger.transfer_leader(successor).now_or_never());
     }
 }

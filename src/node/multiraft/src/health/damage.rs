@@ -1,4 +1,6 @@
 //! Damage to a node's data that Raft can't repair.
+//!
+//! If the damage could lead to wrong answers or lost writes, the node is *quarantined*: it stops all of its replicas.
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -43,34 +45,28 @@ impl DamageState {
     }
 
     pub fn is_quarantined(&self) -> bool {
-        self.worst
-            .lock()
-            .as_ref()
-            .is_some_and(|damage| damage.is_quarantined)
+        let worst = self.worst.lock();
+        worst.as_ref().is_some_and(|damage| damage.is_quarantined)
     }
 
     /// Records the damage, unless equal or worse damage is known. Returns whether it was recorded.
     pub fn raise(&self, damage: &NodeDamage) -> bool {
         let mut worst = self.worst.lock();
-        if worst
-            .as_ref()
-            .is_some_and(|known| known.is_quarantined || !damage.is_quarantined)
-        {
-            return false;
+        if let Some(known) = &*worst {
+            let is_worse = damage.is_quarantined && !known.is_quarantined;
+            if !is_worse {
+                return false;
+            }
         }
-        let NodeDamage {
-            kind,
-            evidence,
-            is_quarantined,
-        } = damage;
+
         tracing::error!(
-            ?kind,
-            evidence,
-            is_quarantined,
+            kind = ?damage.kind,
+            evidence = damage.evidence,
+            is_quarantined = damage.is_quarantined,
             "the data of this node is damaged: run `kvorum doctor`"
         );
         *worst = Some(damage.clone());
-        if *is_quarantined {
+        if damage.is_quarantined {
             self.replicas_closing.cancel();
         }
         true

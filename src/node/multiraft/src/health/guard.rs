@@ -1,5 +1,7 @@
 //! Checks the messages of leaders against two assumptions of Raft, which openraft checks only with debug assertions:
 //! a follower keeps the entries that it has acknowledged, and a leader has all committed entries.
+//!
+//! Only lost or copied data can break them. A replica that has committed an entry which its leader lacks has *forked*.
 
 use std::sync::atomic::Ordering;
 
@@ -7,7 +9,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
 
 use super::damage::{DamageKind, NodeDamage};
-use crate::{AppliedRecord, Group, LogId, RemovalVote, TypeConfig, Vote};
+use crate::{AppliedRecord, DiskPressure, Group, LogId, RemovalVote, TypeConfig, Vote};
 use kvorum_raft_log::LogChange;
 use kvorum_types::{Error, Result};
 
@@ -40,38 +42,23 @@ impl Group {
     /// `Unavailable` if its entries don't fit on the disk.
     pub(crate) fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<()> {
         self.env.check_quarantine()?;
-        let core = self.core();
         let committed = self.last_committed();
         // A former leader may lack committed entries. Raft rejects its requests.
         if self.is_former_leader(request.vote) {
             return Ok(());
         }
-        let entries = request.entries.iter().map(|entry| &entry.log_id);
-        let mut in_leader_log = request
-            .prev_log_id
-            .iter()
-            .chain(&request.leader_commit)
-            .chain(entries);
-        if let Some(own) = committed
-            && let Some(other) = in_leader_log.find(|other| {
-                contradict(&own, other)
-                    || replaces_committed(&own, other, |index| core.log.id_at(index))
-            })
-        {
-            let evidence = format!(
-                "it has committed entry {own} of shard {}, but the leader, node {}, has entry {other} instead",
-                self.id(),
-                request.vote.leader_id.node_id
-            );
-            self.quarantine(DamageKind::Forked, evidence.clone());
-            return Err(Error::unavailable(evidence));
+        if let Some(committed) = committed {
+            self.check_keeps_committed(committed, request)?;
         }
+
         let leader_commit = request.leader_commit.map_or(0, |log_id| log_id.index);
         self.progress
             .leader_commit
             .fetch_max(leader_commit, Ordering::Relaxed);
+
+        // A full disk takes no more entries, unless the group needs them here for its majority.
         if !request.entries.is_empty()
-            && self.env.disk_budget.pressure() == crate::DiskPressure::Exhausted
+            && self.env.disk_budget.pressure() == DiskPressure::Exhausted
             && self.has_majority_among(&self.env.healthier_nodes())
         {
             return Err(Error::unavailable(format!(
@@ -81,6 +68,35 @@ impl Group {
             )));
         }
         self.env.disk_budget.admit(&request.entries, leader_commit)
+    }
+
+    /// Quarantines the node if `request` names an entry that can't be in the same log as `committed`.
+    fn check_keeps_committed(
+        &self,
+        committed: LogId,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> Result<()> {
+        let core = self.core();
+        let is_conflict = |other: &LogId| {
+            contradict(&committed, other)
+                || replaces_committed(&committed, other, |index| core.log.id_at(index))
+        };
+        let mut in_leader_log = request
+            .prev_log_id
+            .into_iter()
+            .chain(request.leader_commit)
+            .chain(request.entries.iter().map(|entry| entry.log_id));
+        let Some(other) = in_leader_log.find(is_conflict) else {
+            return Ok(());
+        };
+
+        let evidence = format!(
+            "it has committed entry {committed} of shard {}, but the leader, node {}, has entry {other} instead",
+            self.id(),
+            request.vote.leader_id.node_id
+        );
+        self.quarantine(DamageKind::Forked, evidence.clone());
+        Err(Error::unavailable(evidence))
     }
 
     /// Checks a snapshot before it replaces the rows of this replica.
@@ -94,12 +110,13 @@ impl Group {
         if self.is_former_leader(sender) {
             return Ok(());
         }
-        match (self.last_committed(), snapshot.last_log_id) {
-            (Some(own), Some(last)) if snapshot.lineage.excludes(own, last) => {
-                Err(self.report_fork(own, sender))
-            }
-            _ => Ok(()),
+        if let Some(own) = self.last_committed()
+            && let Some(last) = snapshot.last_log_id
+            && snapshot.lineage.excludes(own, last)
+        {
+            return Err(self.report_fork(own, sender));
         }
+        Ok(())
     }
 
     /// Checks that the group has all entries of this replica, before the replica is deleted. `committed` is the result
@@ -113,11 +130,13 @@ impl Group {
         committed: Option<LogId>,
         leader: &RemovalVote,
     ) -> Result<()> {
-        if let Some(own) = committed
-            && leader
-                .last_applied
-                .is_none_or(|last| own.index > last.index || leader.lineage.excludes(own, last))
-        {
+        let Some(own) = committed else {
+            return Ok(());
+        };
+        let leader_has_entry = leader
+            .last_applied
+            .is_some_and(|last| own.index <= last.index && !leader.lineage.excludes(own, last));
+        if !leader_has_entry {
             return Err(self.report_fork(own, leader.vote));
         }
         Ok(())
@@ -126,19 +145,13 @@ impl Group {
     /// Returns the last entry of this replica that is known to be committed.
     pub(crate) fn last_committed(&self) -> Option<LogId> {
         let core = self.core();
-        core.replica
-            .applied()
-            .last_log_id
-            .max(core.committed_at_start)
+        let last_applied = core.replica.applied().last_log_id;
+        last_applied.max(core.committed_at_start)
     }
 
     fn is_former_leader(&self, sender: Vote) -> bool {
-        self.core()
-            .log
-            .state
-            .lock()
-            .vote
-            .is_some_and(|vote| sender.leader_id < vote.leader_id)
+        let own_vote = self.core().log.state.lock().vote;
+        own_vote.is_some_and(|vote| sender.leader_id < vote.leader_id)
     }
 
     fn report_fork(&self, committed: LogId, leader: Vote) -> Error {
@@ -154,14 +167,12 @@ impl Group {
     /// Whether the log has another entry at the index of `probed`, and has not applied it.
     pub(crate) fn has_other_entry(&self, probed: LogId) -> bool {
         let core = self.core();
-        core.log
-            .id_at(probed.index)
-            .is_some_and(|own| own != probed)
-            && core
-                .replica
-                .applied()
-                .last_log_id
-                .is_none_or(|applied| applied.index < probed.index)
+        let Some(own) = core.log.id_at(probed.index) else {
+            return false;
+        };
+        let last_applied = core.replica.applied().last_log_id;
+        let is_applied = last_applied.is_some_and(|applied| applied.index >= probed.index);
+        own != probed && !is_applied
     }
 
     /// Quarantines the node because this replica lacks `acknowledged`, which it has confirmed to its leader.
@@ -187,30 +198,27 @@ impl Group {
     pub(crate) fn note_commit(&self) -> bool {
         let core = self.core();
         let metrics = core.metrics.borrow_watched();
-        let has_followers = metrics
-            .membership_config
-            .membership()
-            .voter_ids()
-            .nth(1)
-            .is_some();
-        let Some(upto) = metrics
-            .local_committed
-            .filter(|_| metrics.state.is_leader() && has_followers)
-        else {
+        let membership = metrics.membership_config.membership();
+        let has_followers = membership.voter_ids().count() > 1;
+        if !metrics.state.is_leader() || !has_followers {
+            return false;
+        }
+        let Some(upto) = metrics.local_committed else {
             return false;
         };
-        let is_new = self
+
+        let noted_before = self
             .progress
             .noted_commit
-            .fetch_max(upto.index, Ordering::Relaxed)
-            < upto.index;
-        if is_new {
-            self.env.writer.write_ordered(LogChange::Commit {
-                group: self.id(),
-                upto,
-            });
+            .fetch_max(upto.index, Ordering::Relaxed);
+        if noted_before >= upto.index {
+            return false;
         }
-        is_new
+        self.env.writer.write_ordered(LogChange::Commit {
+            group: self.id(),
+            upto,
+        });
+        true
     }
 }
 

@@ -52,17 +52,41 @@ impl NodeHeartbeat {
 /// The last heartbeats of the nodes that have replied within [`Timing::health_limit`](crate::Timing::health_limit).
 pub type RecentHeartbeats = BTreeMap<NodeId, Arc<NodeHeartbeat>>;
 
-/// The last heartbeat of each node, and when it was requested.
+struct ReceivedHeartbeat {
+    requested_at: Instant,
+    heartbeat: Arc<NodeHeartbeat>,
+}
+
+/// The last heartbeat of each node.
 #[derive(Default)]
-pub struct LivenessTable(pub(super) Mutex<BTreeMap<NodeId, (Instant, Arc<NodeHeartbeat>)>>);
+pub struct LivenessTable(Mutex<BTreeMap<NodeId, ReceivedHeartbeat>>);
 
 impl LivenessTable {
+    /// Stores a heartbeat, unless the reply to a later request has overtaken it.
+    pub(super) fn insert(&self, node: NodeId, requested_at: Instant, heartbeat: NodeHeartbeat) {
+        let mut table = self.0.lock();
+        let is_newer = table
+            .get(&node)
+            .is_none_or(|known| known.requested_at < requested_at);
+        if is_newer {
+            let heartbeat = Arc::new(heartbeat);
+            table.insert(
+                node,
+                ReceivedHeartbeat {
+                    requested_at,
+                    heartbeat,
+                },
+            );
+        }
+    }
+
+    /// Returns the heartbeats that were requested within `limit`, and forgets the others.
     pub fn recent(&self, limit: Duration) -> RecentHeartbeats {
         let mut table = self.0.lock();
-        table.retain(|_, (requested, _)| requested.elapsed() < limit);
+        table.retain(|_, received| received.requested_at.elapsed() < limit);
         table
             .iter()
-            .map(|(node, (_, heartbeat))| (*node, Arc::clone(heartbeat)))
+            .map(|(node, received)| (*node, Arc::clone(&received.heartbeat)))
             .collect()
     }
 }

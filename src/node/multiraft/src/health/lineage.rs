@@ -1,5 +1,11 @@
 //! Which leader wrote each part of a log. A replica can therefore notice a fork even if the other replicas have
 //! deleted the entries at which the logs differ. Kafka's leader epochs (KIP-101) serve the same purpose.
+//!
+//! ```text
+//! log       index   1  2  3  4  5  6
+//!           leader  A  A  A  B  B  C
+//! lineage           A1       B4    C6      so this log can never contain an entry 5 from A
+//! ```
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,13 +25,12 @@ pub struct Lineage(Arc<VecDeque<LogId>>);
 impl Lineage {
     /// Records the next entry of the log.
     pub(crate) fn push(&mut self, entry: LogId) {
-        if self
-            .0
-            .back()
-            .is_some_and(|first| first.leader_id == entry.leader_id)
+        if let Some(newest) = self.0.back()
+            && newest.leader_id == entry.leader_id
         {
             return;
         }
+
         let first_entries = Arc::make_mut(&mut self.0);
         if first_entries.len() == MAX_LEADERS {
             first_entries.pop_front();
@@ -38,13 +43,15 @@ impl Lineage {
         if entry.index > last.index {
             return contradict(&entry, &last);
         }
-        match self.0.iter().rfind(|first| first.index <= entry.index) {
-            Some(first) => first.leader_id != entry.leader_id,
-            None => self
-                .0
-                .front()
-                .is_some_and(|oldest| oldest.leader_id <= entry.leader_id),
+
+        // Find the leader that wrote this index in this log.
+        if let Some(first) = self.0.iter().rfind(|first| first.index <= entry.index) {
+            return first.leader_id != entry.leader_id;
         }
+
+        // The index is before the lineage, so its leader must be older than all that are listed.
+        let oldest = self.0.front();
+        oldest.is_some_and(|oldest| oldest.leader_id <= entry.leader_id)
     }
 }
 

@@ -17,7 +17,7 @@ mod progress;
 mod replica;
 mod rollback_detector;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -65,6 +65,11 @@ impl Env {
         &self.transport.identity.rollback_detector
     }
 
+    /// Returns the last heartbeats of the nodes that have replied within [`Timing::health_limit`](crate::Timing::health_limit).
+    pub fn recent_heartbeats(&self) -> RecentHeartbeats {
+        self.node_heartbeats.recent(self.timing.health_limit())
+    }
+
     /// Returns `Unavailable` if this node must not take part in its cluster.
     pub fn check_quarantine(&self) -> Result<()> {
         if !self.rollback_detector().damage.is_quarantined() {
@@ -78,8 +83,8 @@ impl Env {
 
     /// Whether another node has recently reported that its data is damaged.
     pub fn is_damaged(&self, node: NodeId) -> bool {
-        self.node_heartbeats
-            .recent(self.timing.health_limit())
+        let heartbeats = self.recent_heartbeats();
+        heartbeats
             .get(&node)
             .is_some_and(|heartbeat| heartbeat.is_damaged)
     }
@@ -95,25 +100,26 @@ impl Env {
 
     /// Whether another node would give up a leadership again, because its disk is worse than that of this node.
     pub fn would_give_way(&self, node: NodeId) -> bool {
-        let heartbeats = self.node_heartbeats.recent(self.timing.health_limit());
+        let heartbeats = self.recent_heartbeats();
         let is_impaired = self.disk_budget.pressure() != DiskPressure::Normal
             || self.disk_stall.lock().time >= self.timing.election_max;
-        !is_impaired
-            && heartbeats
-                .get(&node)
-                .is_some_and(|heartbeat| !heartbeat.can_lead(&self.timing))
+        if is_impaired {
+            return false;
+        }
+        heartbeats
+            .get(&node)
+            .is_some_and(|heartbeat| !heartbeat.can_lead(&self.timing))
     }
 
+    /// Returns the operations on the disk that have been running for about the health limit, or longer.
     fn hanging_operations(&self) -> impl Iterator<Item = OverdueOperation> {
-        // The allowance of the operation has passed, too.
+        // The delay doesn't include the time that the operation was allowed to take.
         let min_delay = self.timing.health_limit() * 3 / 4;
-        self.writer
-            .segments
-            .pending
-            .overdue()
-            .filter(move |operation| operation.delay >= min_delay)
+        let overdue = self.writer.segments.pending.overdue();
+        overdue.filter(move |operation| operation.delay >= min_delay)
     }
 
+    /// See [`MultiRaftHealth::slow_operation`].
     fn slow_operation(&self) -> Option<OverdueOperation> {
         let stall = *self.disk_stall.lock();
         let is_slower_than_others = stall.time >= self.timing.health_limit()
@@ -128,91 +134,109 @@ impl Env {
         }
     }
 
+    /// Whether this node can store new log entries.
     fn stores_entries(&self) -> bool {
-        self.hanging_operations()
-            .all(|operation| operation.kind != DiskOperation::LogWrite)
+        let log_write_hangs = self
+            .hanging_operations()
+            .any(|operation| operation.kind == DiskOperation::LogWrite);
+        !log_write_hangs
             && !self.writer.has_failed()
             && !self.rollback_detector().damage.is_quarantined()
     }
 
     /// Writes what this node knows about the logs of the others. Can block.
     pub fn save_marks(&self) {
-        if let Err(error) = self
-            .rollback_detector()
-            .save_marks(&self.transport.peers.ids())
-        {
+        let peers = self.transport.peers.ids();
+        if let Err(error) = self.rollback_detector().save_marks(&peers) {
             self.writer.fail(&error);
         }
     }
 }
 
+/// Derives the health of this node from the state of its replicas, and from the last heartbeats of the other nodes.
 fn assess(registry: &GroupRegistry) -> MultiRaftHealth {
     let env = &registry.env;
-    let node_heartbeats = env.node_heartbeats.recent(env.timing.health_limit());
+    let heartbeats = env.recent_heartbeats();
     let mut silent_nodes = env.transport.peers.ids();
-    silent_nodes.retain(|node| !node_heartbeats.contains_key(node));
+    silent_nodes.retain(|node| !heartbeats.contains_key(node));
+
     // A replica hibernates only when it is up to date. After that, only trouble on another node can affect it.
-    let are_others_well = silent_nodes.is_empty()
-        && node_heartbeats
-            .values()
-            .all(|heartbeat| heartbeat.stores_entries && heartbeat.stuck.is_empty());
-    let groups = if are_others_well {
+    let is_well =
+        |heartbeat: &Arc<NodeHeartbeat>| heartbeat.stores_entries && heartbeat.stuck.is_empty();
+    let are_others_well = silent_nodes.is_empty() && heartbeats.values().all(is_well);
+    let mut voters = if are_others_well {
         registry.active_groups()
     } else {
         registry.groups()
     };
-    let voters = groups.iter().filter(|group| group.is_voter());
-    let reaches_system = registry
-        .group(ShardId::SYSTEM)
-        .is_some_and(|group| group.is_voter())
-        || node_heartbeats
-            .values()
-            .any(|heartbeat| heartbeat.leads_system && !heartbeat.stuck.contains(&ShardId::SYSTEM));
+    voters.retain(|group| group.is_voter());
+
+    let frozen_too_long = voters.iter().filter(|group| group.has_stalled_merge());
+    let stalled_merge = frozen_too_long.map(|group| group.id()).min();
+
+    let mut outages = Vec::new();
+    for group in &voters {
+        if let Some(outage) = group.outage(&heartbeats) {
+            outages.push((group.id(), outage));
+        }
+    }
+
+    let mut relays = BTreeMap::new();
+    for node in heartbeats.keys() {
+        if let Some(relay) = env.transport.relay_to(*node) {
+            relays.insert(*node, relay);
+        }
+    }
+
     MultiRaftHealth {
         damage: env.rollback_detector().damage.get(),
-        stalled_merge: voters
-            .clone()
-            .filter(|group| group.has_stalled_merge())
-            .map(|group| group.id())
-            .min(),
-        outages: voters
-            .filter_map(|group| Some((group.id(), group.outage(&node_heartbeats)?)))
-            .collect(),
-        lacks_system_shard: !reaches_system,
+        stalled_merge,
+        outages,
+        lacks_system_shard: !reaches_system_shard(registry, &heartbeats),
         silent_nodes,
-        relays: node_heartbeats
-            .keys()
-            .filter_map(|node| Some((*node, env.transport.relay_to(*node)?)))
-            .collect(),
+        relays,
         slow_operation: env.slow_operation(),
     }
 }
 
+/// Whether this node is a voter of the system shard, or hears from a working leader of it.
+fn reaches_system_shard(registry: &GroupRegistry, heartbeats: &RecentHeartbeats) -> bool {
+    let own_replica = registry.group(ShardId::SYSTEM);
+    if own_replica.is_some_and(|group| group.is_voter()) {
+        return true;
+    }
+    heartbeats
+        .values()
+        .any(|heartbeat| heartbeat.leads_system && !heartbeat.stuck.contains(&ShardId::SYSTEM))
+}
+
 /// Returns the encoded [`NodeHeartbeat`] of this node.
 pub(super) fn answer(registry: &GroupRegistry) -> Bytes {
+    let env = &registry.env;
     let health = assess(registry);
     let leads = |shard: &ShardId| {
-        registry
-            .group(*shard)
-            .is_some_and(|group| group.leadership().token().is_some())
+        let group = registry.group(*shard);
+        group.is_some_and(|group| group.leadership().token().is_some())
     };
+
+    let not_serving: BTreeSet<ShardId> = health.outages.iter().map(|(shard, _)| *shard).collect();
+    let stuck = not_serving.iter().copied().filter(leads).collect();
+    let behind = if registry.is_complete() {
+        Some(not_serving)
+    } else {
+        None
+    };
+
     let heartbeat = NodeHeartbeat {
-        mark: registry.env.rollback_detector().own_mark(),
-        stores_entries: registry.env.stores_entries(),
+        mark: env.rollback_detector().own_mark(),
+        stores_entries: env.stores_entries(),
         is_damaged: health.damage.is_some(),
         leads_system: leads(&ShardId::SYSTEM),
-        stuck: health
-            .outages
-            .iter()
-            .map(|(shard, _)| *shard)
-            .filter(leads)
-            .collect(),
-        behind: registry
-            .is_complete()
-            .then(|| health.outages.iter().map(|(shard, _)| *shard).collect()),
-        stall_ms: registry.env.disk_stall.lock().time.as_millis() as u32,
-        is_disk_full: registry.env.disk_budget.pressure() != DiskPressure::Normal,
-        without_direct_link: registry.env.transport.without_direct_link(),
+        stuck,
+        behind,
+        stall_ms: env.disk_stall.lock().time.as_millis() as u32,
+        is_disk_full: env.disk_budget.pressure() != DiskPressure::Normal,
+        without_direct_link: env.transport.without_direct_link(),
     };
     codec::encode_message(&heartbeat).into()
 }
@@ -222,46 +246,43 @@ pub(super) async fn run(registry: Arc<GroupRegistry>) {
     let env: &Arc<Env> = &registry.env;
     let mut timer = AlignedTimer::new(env.timing.heartbeat * 2);
     let mut saving: Option<tokio::task::JoinHandle<()>> = None;
-    while env
-        .closing
-        .run_until_cancelled(timer.tick())
-        .await
-        .is_some()
-    {
+    loop {
+        let Some(_) = env.closing.run_until_cancelled(timer.tick()).await else {
+            return;
+        };
+
         for node in env.transport.peers.ids() {
             let env = Arc::clone(env);
             task::spawn(async move {
-                if let Some(Err(error)) = env
-                    .closing
-                    .run_until_cancelled(request_heartbeat(&env, node))
-                    .await
-                {
+                let request = request_heartbeat(&env, node);
+                if let Some(Err(error)) = env.closing.run_until_cancelled(request).await {
                     tracing::debug!(%node, %error, "a node has not sent its heartbeat");
                 }
             });
         }
+
         if let Some(error) = env.writer.segments.corruption() {
             env.report_corruption(error);
         }
+
+        // Once all replicas have been in step with their leaders, a loss of data no longer quarantines the node.
         if registry.is_complete() {
             let health = assess(&registry);
             if health.outages.is_empty() && !health.lacks_system_shard {
-                env.rollback_detector()
-                    .has_caught_up
-                    .store(true, Ordering::Relaxed);
+                let detector = env.rollback_detector();
+                detector.has_caught_up.store(true, Ordering::Relaxed);
             }
         }
-        if saving
-            .as_ref()
-            .is_none_or(tokio::task::JoinHandle::is_finished)
-        {
-            let env = Arc::clone(env);
-            saving = Some(task::spawn(save_marks(env)));
+
+        // If the disk hangs, don't pile up further writes.
+        let is_saving = saving.as_ref().is_some_and(|task| !task.is_finished());
+        if !is_saving {
+            saving = Some(task::spawn(save_marks(Arc::clone(env))));
         }
     }
 }
 
-/// Also shows whether the node still has threads for blocking work.
+/// Calls [`Env::save_marks`] on a thread for blocking work. Also measures how long it waits for this thread.
 async fn save_marks(env: Arc<Env>) {
     let (started, has_started) = tokio::sync::oneshot::channel::<()>();
     let pending = Arc::clone(&env.writer.segments.pending);
@@ -279,27 +300,19 @@ async fn save_marks(env: Arc<Env>) {
 /// Requests the heartbeat of a node, and stores it.
 async fn request_heartbeat(env: &Env, node: NodeId) -> Result<()> {
     let requested = Instant::now();
+    let timeout = env.timing.health_limit();
     let reply = env
         .transport
-        .call(
-            node,
-            FrameKind::NodeHeartbeat,
-            0,
-            Bytes::new(),
-            env.timing.health_limit(),
-        )
+        .call(node, FrameKind::NodeHeartbeat, 0, Bytes::new(), timeout)
         .await?;
     let heartbeat: NodeHeartbeat = codec::decode_message(&reply, "the heartbeat of a node")?;
     metrics::histogram!("kvorum_peer_round_trip_seconds", "node" => node.to_string())
         .record(requested.elapsed());
-    env.transport
-        .link(node)
-        .set_without_direct_link(heartbeat.without_direct_link.clone());
+
+    let link = env.transport.link(node);
+    link.set_without_direct_link(heartbeat.without_direct_link.clone());
     env.rollback_detector()
         .remember(node, heartbeat.mark.clone());
-    let mut table = env.node_heartbeats.0.lock();
-    if table.get(&node).is_none_or(|(known, _)| *known < requested) {
-        table.insert(node, (requested, Arc::new(heartbeat)));
-    }
+    env.node_heartbeats.insert(node, requested, heartbeat);
     Ok(())
 }

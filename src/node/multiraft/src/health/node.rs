@@ -39,16 +39,16 @@ impl MultiRaft {
 
     /// Returns the nodes that have recently said that they can store log entries. This may include this node.
     pub fn storing_nodes(&self) -> BTreeSet<NodeId> {
-        let mut heartbeats = self
-            .env
-            .node_heartbeats
-            .recent(self.env.timing.health_limit());
-        heartbeats
-            .retain(|node, heartbeat| heartbeat.stores_entries && !self.env.is_suspected(*node));
-        heartbeats
-            .into_keys()
-            .chain(self.env.stores_entries().then_some(self.node_id()))
-            .collect()
+        let mut nodes = BTreeSet::new();
+        for (node, heartbeat) in self.env.recent_heartbeats() {
+            if heartbeat.stores_entries && !self.env.is_suspected(node) {
+                nodes.insert(node);
+            }
+        }
+        if self.env.stores_entries() {
+            nodes.insert(self.node_id());
+        }
+        nodes
     }
 
     /// Returns a channel that changes whenever another node seems to have failed.

@@ -18,15 +18,27 @@ pub struct GroupProgress {
     pub(super) lag: Mutex<LagTracker>,
     /// When the replica was last observed hibernating.
     pub(super) hibernated: Mutex<Option<Instant>>,
-    /// The timestamp of the latest freeze, and when it was first observed.
-    pub(super) frozen: Mutex<Option<(Timestamp, Instant)>>,
+    /// The latest freeze of the replica for a merge.
+    pub(super) frozen: Mutex<Option<ObservedFreeze>>,
+}
+
+pub(super) struct ObservedFreeze {
+    /// Tells the freezes of a replica apart.
+    pub timestamp: Timestamp,
+    pub first_observed: Instant,
+}
+
+/// The index that a replica has to reach next.
+#[derive(Clone, Copy)]
+struct Goal {
+    index: u64,
+    set_at: Instant,
 }
 
 /// Measures lag in time, not in entries: a replica keeps up if it reaches each observed goal within a limit.
 #[derive(Default)]
 pub(super) struct LagTracker {
-    /// The index that the replica has to reach next, and when it was observed.
-    goal: Option<(u64, Instant)>,
+    goal: Option<Goal>,
     pub(super) keeps_up: bool,
 }
 
@@ -39,19 +51,30 @@ impl LagTracker {
         now: Instant,
         limit: Duration,
     ) -> bool {
-        match self.goal {
-            _ if applied >= newest => {
-                *self = Self {
-                    goal: None,
-                    keeps_up: true,
+        if applied >= newest {
+            self.goal = None;
+            self.keeps_up = true;
+            return true;
+        }
+
+        if let Some(goal) = self.goal {
+            let is_in_time = now - goal.set_at < limit;
+            if applied < goal.index {
+                if !is_in_time {
+                    self.keeps_up = false;
                 }
+                return self.keeps_up;
             }
-            Some((goal, since)) if applied < goal => self.keeps_up &= now - since < limit,
-            reached => {
-                self.keeps_up |= reached.is_some_and(|(_, since)| now - since < limit);
-                self.goal = Some((newest, now));
+            if is_in_time {
+                self.keeps_up = true;
             }
         }
+
+        // There was no goal, or the replica has reached it.
+        self.goal = Some(Goal {
+            index: newest,
+            set_at: now,
+        });
         self.keeps_up
     }
 }

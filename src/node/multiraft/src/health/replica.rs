@@ -1,4 +1,4 @@
-//! Whether a replica can serve requests now.
+//! Whether a replica can serve requests now. If it can't, it has an *outage*.
 
 use std::sync::atomic::Ordering;
 
@@ -7,7 +7,8 @@ use openraft::{Instant as _, RaftMetrics};
 use tokio::time::Instant;
 
 use super::heartbeat::RecentHeartbeats;
-use super::progress::LagTracker;
+use super::progress::{LagTracker, ObservedFreeze};
+use crate::membership::has_majority;
 use crate::{Group, Leadership, TypeConfig};
 use kvorum_types::{NodeId, ShardId};
 
@@ -47,9 +48,11 @@ impl Group {
             } => self.follower_outage(leader, node_heartbeats),
             Leadership::Leading(_) => self.leader_outage(node_heartbeats),
         };
+
         if self.is_hibernating() {
             *self.progress.hibernated.lock() = Some(Instant::now());
         }
+
         let lacks_leader = matches!(
             outage,
             Some(ReplicaOutage::NoLeader | ReplicaOutage::LeaderSilent(_))
@@ -70,29 +73,38 @@ impl Group {
             return false;
         };
         let mut observed = self.progress.frozen.lock();
-        observed.take_if(|(known, _)| *known != at);
-        observed.get_or_insert((at, Instant::now())).1.elapsed() >= self.env.timing.health_limit()
+        // An earlier freeze doesn't count.
+        observed.take_if(|freeze| freeze.timestamp != at);
+        let freeze = observed.get_or_insert_with(|| ObservedFreeze {
+            timestamp: at,
+            first_observed: Instant::now(),
+        });
+        freeze.first_observed.elapsed() >= self.env.timing.health_limit()
     }
 
-    /// After the crash of a node, the elections of its hibernating groups are spread over many seconds.
+    /// Whether the group only waits for its turn to elect a leader. After the crash of a node, the elections of its
+    /// hibernating groups are spread over many seconds.
     fn is_election_queued(&self, node_heartbeats: &RecentHeartbeats) -> bool {
+        // A group that is needed doesn't wait.
+        if self.id() == ShardId::SYSTEM || self.is_in_use() {
+            return false;
+        }
+
+        // The election must be able to succeed.
         let state = self.state();
-        let limit = self.env.timing.health_limit();
         let voters = &state.descriptor.replicas;
-        let others = voters.iter().filter(|node| {
-            node_heartbeats
-                .get(node)
-                .is_some_and(|heartbeat| heartbeat.stores_entries)
-        });
-        2 * (others.count() + 1) > voters.len()
-            && self.id() != ShardId::SYSTEM
-            && !self.is_in_use()
-            && self.progress.lag.lock().keeps_up
-            && self
-                .progress
-                .hibernated
-                .lock()
-                .is_some_and(|observed| observed.elapsed() < limit)
+        let live_others = voters
+            .iter()
+            .filter(|node| is_live(node, node_heartbeats))
+            .count();
+        let has_live_majority = 2 * (live_others + 1) > voters.len();
+
+        let kept_up = self.progress.lag.lock().keeps_up;
+        let last_hibernated = *self.progress.hibernated.lock();
+        let limit = self.env.timing.health_limit();
+        let hibernated_recently =
+            last_hibernated.is_some_and(|observed| observed.elapsed() < limit);
+        has_live_majority && kept_up && hibernated_recently
     }
 
     fn follower_outage(
@@ -100,11 +112,16 @@ impl Group {
         leader: NodeId,
         node_heartbeats: &RecentHeartbeats,
     ) -> Option<ReplicaOutage> {
-        let receives_heartbeats = self.hibernates_under(leader)
+        // Both the leader of the group and its node must be heard.
+        let hears_leader = self.hibernates_under(leader)
             || self.activity.leader_message.elapsed() < self.env.timing.health_limit();
-        let Some(heartbeat) = node_heartbeats.get(&leader).filter(|_| receives_heartbeats) else {
+        if !hears_leader {
+            return Some(ReplicaOutage::LeaderSilent(leader));
+        }
+        let Some(heartbeat) = node_heartbeats.get(&leader) else {
             return Some(ReplicaOutage::LeaderSilent(leader));
         };
+
         let committed_index = self.progress.leader_commit.load(Ordering::Relaxed);
         if !self.keeps_up_with(committed_index) {
             return Some(ReplicaOutage::Behind {
@@ -112,23 +129,24 @@ impl Group {
                 committed_index,
             });
         }
-        heartbeat
-            .stuck
-            .contains(&self.id())
-            .then_some(ReplicaOutage::LeaderStuck(leader))
+        if heartbeat.stuck.contains(&self.id()) {
+            return Some(ReplicaOutage::LeaderStuck(leader));
+        }
+        None
     }
 
     fn leader_outage(&self, node_heartbeats: &RecentHeartbeats) -> Option<ReplicaOutage> {
-        let (has_quorum, last_index) = {
-            let core = self.core();
-            let metrics = core.metrics.borrow_watched();
-            (
-                self.has_quorum(&metrics, node_heartbeats),
-                metrics.last_log_index.unwrap_or(0),
-            )
-        };
-        (!self.keeps_up_with(last_index) || !has_quorum)
-            .then_some(ReplicaOutage::LeaderStuck(self.node()))
+        let core = self.core();
+        let metrics = core.metrics.borrow_watched();
+        let has_quorum = self.has_quorum(&metrics, node_heartbeats);
+        let last_index = metrics.last_log_index.unwrap_or(0);
+        drop(metrics);
+
+        let applies_entries = self.keeps_up_with(last_index);
+        if applies_entries && has_quorum {
+            return None;
+        }
+        Some(ReplicaOutage::LeaderStuck(self.node()))
     }
 
     /// Whether a majority could store the next entry of this leader.
@@ -137,57 +155,62 @@ impl Group {
         metrics: &RaftMetrics<TypeConfig>,
         node_heartbeats: &RecentHeartbeats,
     ) -> bool {
-        let limit = self.env.timing.health_limit();
-        let is_majority = |counts: &dyn Fn(&NodeId) -> bool| {
-            let mut sets = metrics
-                .membership_config
-                .membership()
-                .get_joint_config()
-                .iter();
-            sets.all(|set| {
-                2 * set
-                    .iter()
-                    .filter(|node| **node == self.node() || counts(node))
-                    .count()
-                    > set.len()
-            })
-        };
+        let voter_sets = metrics.membership_config.membership().get_joint_config();
+        has_majority(voter_sets, |voter| {
+            *voter == self.node() || self.could_store_entry(voter, metrics, node_heartbeats)
+        })
+    }
+
+    /// Whether a follower could store the next entry of this leader.
+    fn could_store_entry(
+        &self,
+        follower: &NodeId,
+        metrics: &RaftMetrics<TypeConfig>,
+        node_heartbeats: &RecentHeartbeats,
+    ) -> bool {
         // A follower that needs a snapshot answers heartbeats, but can't store entries.
-        let has_log = |node: &NodeId| {
-            let matched = metrics.replication.as_ref().and_then(|all| *all.get(node)?);
-            matched.is_some() && matched >= metrics.purged
-        };
-        let answers_heartbeats = |node: &NodeId| {
-            let sent = metrics
-                .heartbeat
-                .as_ref()
-                .and_then(|all| all.get(node)?.as_ref());
-            // The reply to a heartbeat doesn't wait for the follower's disk.
-            sent.is_some_and(|sent| sent.elapsed() < limit)
-                && node_heartbeats
-                    .get(node)
-                    .is_none_or(|heartbeat| heartbeat.stores_entries)
-        };
+        let matched = metrics
+            .replication
+            .as_ref()
+            .and_then(|all| *all.get(follower)?);
+        if matched.is_none() || matched < metrics.purged {
+            return false;
+        }
+
+        // Only the node heartbeat shows a failed disk, because the reply to a Raft heartbeat doesn't wait for the disk.
+        let node_heartbeat = node_heartbeats.get(follower);
+        if node_heartbeat.is_some_and(|heartbeat| !heartbeat.stores_entries) {
+            return false;
+        }
+
+        let limit = self.env.timing.health_limit();
+        let last_answered = metrics
+            .heartbeat
+            .as_ref()
+            .and_then(|all| all.get(follower)?.as_ref());
+        if last_answered.is_some_and(|sent| sent.elapsed() < limit) {
+            return true;
+        }
+
+        // While no answers to Raft heartbeats can be expected, the node heartbeat is sufficient.
         let expects_no_answers =
             self.is_hibernating() || self.activity.quorum_check_start.elapsed() < limit;
-        let is_live = |node: &NodeId| {
-            node_heartbeats
-                .get(node)
-                .is_some_and(|heartbeat| heartbeat.stores_entries)
-        };
-        is_majority(&|node| {
-            has_log(node) && (answers_heartbeats(node) || (expects_no_answers && is_live(node)))
-        })
+        expects_no_answers && node_heartbeat.is_some()
     }
 
     fn keeps_up_with(&self, index: u64) -> bool {
         let applied = self.applied_index();
         let limit = self.env.timing.health_limit();
-        self.progress
-            .lag
-            .lock()
-            .observe(applied, index, Instant::now(), limit)
+        let mut lag = self.progress.lag.lock();
+        lag.observe(applied, index, Instant::now(), limit)
     }
+}
+
+/// Whether another node has recently said that it can store log entries.
+fn is_live(node: &NodeId, node_heartbeats: &RecentHeartbeats) -> bool {
+    node_heartbeats
+        .get(node)
+        .is_some_and(|heartbeat| heartbeat.stores_entries)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Detects that a node was started with an old copy of its data.
 //!
 //! A node can't notice this by itself, so each node remembers how long the logs of the others were. A log never
-//! becomes shorter than it was at a sync, and each start of a node makes it longer.
+//! becomes shorter than it was at a sync, and each start of a node makes it longer. Such a length is called a *mark*.
 //!
 //! ```text
 //! node 2 runs, and its log reaches byte 9000      nodes 1 and 3 remember this
@@ -41,6 +41,7 @@ pub struct LogWatermark {
     address: String,
     /// The end of the log when the node was started.
     at_start: RecordPosition,
+    /// The end of the log at its last sync.
     synced: RecordPosition,
 }
 
@@ -48,6 +49,21 @@ impl LogWatermark {
     /// Whether the node was started without records that it had when `earlier` was made.
     fn lacks(&self, earlier: &Self) -> bool {
         self.run != earlier.run && self.at_start < earlier.synced
+    }
+}
+
+/// A stored value, with the cluster in which it was written.
+/// The marks in a Hello; see [`RollbackDetector::marks_for`].
+struct HelloMarks {
+    sender: LogWatermark,
+    /// The longest log of the receiver that the sender has seen.
+    receiver: Option<LogWatermark>,
+}
+
+impl HelloMarks {
+    fn decode(marks: &[u8]) -> Result<Self> {
+        let (sender, receiver) = codec::decode_message(marks, "the log positions in a Hello")?;
+        Ok(Self { sender, receiver })
     }
 }
 
@@ -86,10 +102,14 @@ impl RollbackDetector {
         let at_start = segments.synced_end();
         // No group has this id, so the record changes nothing else.
         segments.write(&[LogChange::Forget { group: NODE_GROUP }], true)?;
-        let stored = stored_damage(&*engine, cluster)?;
-        if let Some(stored) = &stored {
-            damage.raise(stored);
+
+        // A restart doesn't hide earlier damage. If that didn't quarantine the node, its replicas had caught up.
+        let mut has_caught_up = false;
+        if let Some(stored) = stored_damage(&*engine, cluster)? {
+            damage.raise(&stored);
+            has_caught_up = !stored.is_quarantined;
         }
+
         Ok(Self {
             marks: Mutex::new(read(&*engine, cluster, MARKS)?.unwrap_or_default()),
             own: LogWatermark {
@@ -100,7 +120,7 @@ impl RollbackDetector {
             },
             node: node.id,
             has_unsaved_marks: AtomicBool::new(false),
-            has_caught_up: AtomicBool::new(stored.is_some_and(|stored| !stored.is_quarantined)),
+            has_caught_up: AtomicBool::new(has_caught_up),
             engine,
             segments,
             cluster,
@@ -126,12 +146,16 @@ impl RollbackDetector {
     ///
     /// `TooOld` if the sender has been seen with a longer log at another address. `Denied` if this node has.
     pub fn check(self: &Arc<Self>, from: NodeId, marks: &[u8]) -> Result<()> {
-        let (theirs, remembered): (LogWatermark, Option<LogWatermark>) =
-            codec::decode_message(marks, "the log positions in a Hello")?;
+        let HelloMarks { sender, receiver } = HelloMarks::decode(marks)?;
+
+        // Refuse the connection if either node runs on a copy.
         let too_old = |error: Error| Error::new(ErrorKind::TooOld, error.message);
-        check_address(from, &theirs, self.marks.lock().get(&from)).map_err(too_old)?;
-        check_address(self.node, &self.own, remembered.as_ref())?;
-        let (own, Some(earlier)) = (self.own_mark(), remembered) else {
+        check_address(from, &sender, self.marks.lock().get(&from)).map_err(too_old)?;
+        check_address(self.node, &self.own, receiver.as_ref())?;
+
+        // Check whether this node has lost records that the sender has seen.
+        let own = self.own_mark();
+        let Some(earlier) = receiver else {
             return Ok(());
         };
         let seen = format!("node {from} has seen it reach {}", earlier.synced);
@@ -161,26 +185,26 @@ impl RollbackDetector {
 
     /// Remembers the sender's mark from a Hello that has passed all checks.
     pub fn accept(&self, from: NodeId, marks: &[u8]) -> Result<()> {
-        let (theirs, _): (LogWatermark, Option<LogWatermark>) =
-            codec::decode_message(marks, "the log positions in a Hello")?;
+        let mark = HelloMarks::decode(marks)?.sender;
         // Keep the proof of a loss until the node has received it. Its next heartbeat replaces the mark.
-        if !self
+        let has_lost_records = self
             .marks
             .lock()
             .get(&from)
-            .is_some_and(|earlier| theirs.lacks(earlier))
-        {
-            self.remember(from, theirs);
+            .is_some_and(|earlier| mark.lacks(earlier));
+        if !has_lost_records {
+            self.remember(from, mark);
         }
         Ok(())
     }
 
+    /// Remembers the mark of a node if its log is longer than any that was seen before.
     pub fn remember(&self, node: NodeId, mark: LogWatermark) {
         let mut marks = self.marks.lock();
-        if marks
+        let is_longer = marks
             .get(&node)
-            .is_none_or(|known| known.synced < mark.synced)
-        {
+            .is_none_or(|known| known.synced < mark.synced);
+        if is_longer {
             marks.insert(node, mark);
             self.has_unsaved_marks.store(true, Ordering::Relaxed);
         }
@@ -201,15 +225,13 @@ impl RollbackDetector {
         if !self.damage.raise(&damage) {
             return;
         }
-        let rollback_detector = Arc::clone(self);
+
+        let detector = Arc::clone(self);
         kvorum_platform::task::spawn_blocking(move || {
-            let record = HealthRecord(rollback_detector.cluster, damage);
-            if let Err(error) = keys::write_node_record(
-                &*rollback_detector.engine,
-                DAMAGE,
-                &record,
-                Durability::Synced,
-            ) {
+            let record = HealthRecord(detector.cluster, damage);
+            let written =
+                keys::write_node_record(&*detector.engine, DAMAGE, &record, Durability::Synced);
+            if let Err(error) = written {
                 tracing::error!(%error, "can't store that this node is damaged: don't restart it with the same data");
             }
         });
@@ -225,29 +247,36 @@ pub fn stored_damage(engine: &dyn Engine, cluster: ClusterId) -> Result<Option<N
     read(engine, cluster, DAMAGE)
 }
 
+/// Reads a record of this module. Ignores it if it was written in another cluster.
 fn read<T>(engine: &dyn Engine, cluster: ClusterId, number: u8) -> Result<Option<T>>
 where
     HealthRecord<T>: codec::Stored,
 {
     let stored: Option<HealthRecord<T>> =
         keys::read_node_record(engine, number, "a record about the health of the node")?;
-    Ok(stored
-        .and_then(|HealthRecord(written_in, record)| (written_in == cluster).then_some(record)))
+    match stored {
+        Some(HealthRecord(written_in, record)) if written_in == cluster => Ok(Some(record)),
+        _ => Ok(None),
+    }
 }
 
+/// Returns `Denied` if `node` was seen with a longer log at another address.
 fn check_address(
     node: NodeId,
     current: &LogWatermark,
     earlier: Option<&LogWatermark>,
 ) -> Result<()> {
-    match earlier.filter(|earlier| current.lacks(earlier) && current.address != earlier.address) {
-        None => Ok(()),
-        Some(earlier) => Err(Error::denied(format!(
+    if let Some(earlier) = earlier
+        && current.lacks(earlier)
+        && current.address != earlier.address
+    {
+        return Err(Error::denied(format!(
             "node {node} at {} lacks writes that node {node} at {} has stored, so one of them runs on a copy of the \
              data directory. Stop the copy, or start it with an empty directory",
             current.address, earlier.address
-        ))),
+        )));
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,4 +1,8 @@
 //! When a replica was last used, and whether it hibernates.
+//!
+//! ```text
+//! AWAKE ── is idle ──▶ HIBERNATING ── is used ──▶ WOKEN ── hears from a majority ──▶ AWAKE
+//! ```
 
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
@@ -20,9 +24,8 @@ pub struct AtomicInstant {
 
 impl AtomicInstant {
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis())
-            .unwrap_or(u64::MAX)
-            .max(1)
+        let elapsed_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        elapsed_ms.max(NEVER + 1)
     }
 
     pub fn set_now(&self) {
@@ -49,6 +52,7 @@ pub struct GroupActivity {
     pub used: AtomicInstant,
     /// The last use by a background task of any node, which keeps the replica awake only briefly.
     pub used_in_background: AtomicInstant,
+    /// The last message from the leader of the group.
     pub leader_message: AtomicInstant,
     /// The time without replies from a quorum is measured from here, for example after the group has hibernated.
     pub quorum_check_start: AtomicInstant,
@@ -66,7 +70,8 @@ impl GroupActivity {
             used: at(NEVER),
             used_in_background: at(NEVER),
             leader_message: at(NEVER),
-            quorum_check_start: at(1),
+            // The check starts now.
+            quorum_check_start: at(NEVER + 1),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Hibernation of a single replica.
+//! Hibernation of a single replica: when it may begin, and what ends it.
 
 use std::sync::atomic::Ordering;
 
@@ -17,6 +17,13 @@ use kvorum_types::NodeId;
 const BACKGROUND_SHARE: u32 = 10;
 /// If more replicas than this are awake on a node, they hibernate sooner.
 const MANY_AWAKE: usize = 50;
+
+/// The state of a group that could hibernate, as its leader sees it.
+pub struct IdleState {
+    pub idle: IdleGroup,
+    /// The voters on other nodes, which must hibernate too.
+    pub followers: Vec<NodeId>,
+}
 
 impl Group {
     /// Whether the replica hibernates: it sends and expects no heartbeats until the group is used again.
@@ -37,16 +44,9 @@ impl Group {
     /// The time after which the group hibernates if no client uses it. It is shorter if many replicas are awake,
     /// for example after a client has scanned all shards. This limits the CPU time for heartbeats.
     fn hibernate_after(&self) -> Duration {
-        let awake = self
-            .env
-            .hibernation
-            .awake
-            .load(Ordering::Relaxed)
-            .max(MANY_AWAKE);
-        self.env
-            .timing
-            .hibernate_after
-            .mul_f64(MANY_AWAKE as f64 / awake as f64)
+        let awake = self.env.hibernation.awake.load(Ordering::Relaxed);
+        let factor = MANY_AWAKE as f64 / awake.max(MANY_AWAKE) as f64;
+        self.env.timing.hibernate_after.mul_f64(factor)
     }
 
     fn min_background_idle(&self) -> Duration {
@@ -88,6 +88,7 @@ impl Group {
         if !self.is_hibernating() {
             return;
         }
+
         let role = table.remove(self.id());
         self.activity.set_woken();
         self.core().set_election_timer(true);
@@ -113,6 +114,8 @@ impl Group {
         if self.is_hibernating() && table.role(self.id()).is_some() {
             return false;
         }
+
+        // Set the state first, and then check for a use; see `GroupActivity`.
         self.activity.set_hibernating();
         let is_used_by_leader = role == HibernatingRole::Leader
             && self.activity.used_in_background.elapsed() < self.min_background_idle();
@@ -121,14 +124,15 @@ impl Group {
             core.set_election_timer(true);
             return false;
         }
+
         core.set_election_timer(false);
         table.insert(self.id(), role);
         true
     }
 
-    /// Lets this replica hibernate if it leads an idle group whose replicas all have the same log. Returns the
-    /// state of the group and its other voters, which must hibernate too.
-    pub(super) fn hibernate_as_leader(&self) -> Option<(IdleGroup, Vec<NodeId>)> {
+    /// Lets this replica hibernate if it leads an idle group whose replicas all have the same log. Returns `None` if it
+    /// stays awake.
+    pub(super) fn hibernate_as_leader(&self) -> Option<IdleState> {
         let hibernate_after = self.hibernate_after();
         let idle_time = self.activity.used.elapsed();
         if self.is_hibernating()
@@ -137,45 +141,55 @@ impl Group {
         {
             return None;
         }
+
         let core = self.core();
-        let (idle, others) = self.idle_state()?;
+        let state = self.idle_state()?;
+        let is_connected = |node: &NodeId| self.env.transport.is_connected(*node);
         let is_ready = core.active_transfers.load(Ordering::SeqCst) == 0
             && self.state().counts.locks == 0
-            && others
-                .iter()
-                .all(|node| self.env.transport.is_connected(*node));
-        (is_ready && self.hibernate(&core, HibernatingRole::Leader, idle_time))
-            .then_some((idle, others))
+            && state.followers.iter().all(is_connected);
+        if !is_ready {
+            return None;
+        }
+
+        let hibernates = self.hibernate(&core, HibernatingRole::Leader, idle_time);
+        if hibernates { Some(state) } else { None }
     }
 
-    /// Returns the state of the group and its other voters, if this replica leads the group, all voters have the
-    /// complete log, and the members aren't being changed.
-    pub(super) fn idle_state(&self) -> Option<(IdleGroup, Vec<NodeId>)> {
+    /// Returns `None` unless this replica leads the group, all voters have the complete log, and the members aren't
+    /// being changed.
+    pub(super) fn idle_state(&self) -> Option<IdleState> {
         let core = self.core();
         let metrics = core.metrics.borrow_watched();
-        metrics.running_state.as_ref().ok()?;
+        if metrics.running_state.is_err() {
+            return None;
+        }
         let leader = leading_token(&metrics)?.0;
         let last = metrics.last_applied?;
+
         let membership = metrics.membership_config.membership();
-        let is_stable = membership.get_joint_config().len() == 1
-            && membership.non_write_voter_ids().next().is_none();
-        let voters: Vec<NodeId> = membership.voter_ids().collect();
+        let is_joint = membership.get_joint_config().len() != 1;
+        let has_learners = membership.non_write_voter_ids().next().is_some();
+        let is_voter = membership.voter_ids().any(|voter| voter == self.node());
+        if is_joint || has_learners || !is_voter {
+            return None;
+        }
+
+        let mut followers: Vec<NodeId> = membership.voter_ids().collect();
+        followers.retain(|node| *node != self.node());
         let replication = metrics.replication.as_ref()?;
-        let others = voters.iter().copied().filter(|node| *node != self.node());
-        let have_complete_log = metrics.last_log_index == Some(last.index)
-            && others
-                .clone()
-                .all(|node| replication.get(&node) == Some(&Some(last)));
-        (is_stable && voters.contains(&self.node()) && have_complete_log).then(|| {
-            (
-                IdleGroup {
-                    shard: self.id(),
-                    leader,
-                    last,
-                },
-                others.collect(),
-            )
-        })
+        let has_last_entry = |node: &NodeId| replication.get(node) == Some(&Some(last));
+        let has_applied_all = metrics.last_log_index == Some(last.index);
+        if !has_applied_all || !followers.iter().all(has_last_entry) {
+            return None;
+        }
+
+        let idle = IdleGroup {
+            shard: self.id(),
+            leader,
+            last,
+        };
+        Some(IdleState { idle, followers })
     }
 
     /// Lets this replica hibernate if it follows the given leader, and has applied the same log.
@@ -190,9 +204,13 @@ impl Group {
                 && metrics.last_log_index == Some(idle.last.index)
                 && metrics.last_applied == Some(idle.last)
         };
+        if !has_same_state {
+            return false;
+        }
+
         let role = HibernatingRole::Follower {
             leader: idle.leader.node_id,
         };
-        has_same_state && self.hibernate(&core, role, Duration::ZERO)
+        self.hibernate(&core, role, Duration::ZERO)
     }
 }

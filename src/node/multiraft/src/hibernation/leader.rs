@@ -1,12 +1,13 @@
 //! The messages that a node sends to the followers of its hibernating groups.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
 
+use super::group::IdleState;
 use super::messages::{HibernationReply, HibernationRequest, IdleGroup};
 use crate::Group;
 use crate::core::Env;
@@ -22,9 +23,7 @@ pub const MAX_GROUPS_PER_MESSAGE: usize = 512;
 /// A group whose leader has turned off its timers, and whose followers have yet to agree.
 pub struct PreparingGroup {
     pub group: Arc<Group>,
-    pub idle: IdleGroup,
-    /// The voters on other nodes.
-    pub others: Vec<NodeId>,
+    pub state: IdleState,
 }
 
 async fn call(
@@ -57,49 +56,46 @@ async fn ask(
 
 /// Asks the followers of the groups to hibernate. Wakes the groups whose followers don't all agree.
 pub async fn ask_followers(env: Arc<Env>, groups: Vec<PreparingGroup>) {
+    // Send one message to each node, about all of its groups.
     let mut by_node: BTreeMap<NodeId, Vec<IdleGroup>> = BTreeMap::new();
-    for preparing in &groups {
-        for node in &preparing.others {
-            by_node
-                .entry(*node)
-                .or_default()
-                .push(preparing.idle.clone());
+    for PreparingGroup { state, .. } in &groups {
+        for node in &state.followers {
+            by_node.entry(*node).or_default().push(state.idle.clone());
         }
     }
-    let ask_node = async |(node, idle): (NodeId, Vec<IdleGroup>)| {
-        let _guard = env.hibernation.node_locks.of(node).lock_owned().await;
-        // The followers wait for at least `election_max` before they campaign.
-        let agreed = ask(&env, node, idle, env.timing.election_max / 2)
-            .await
-            .unwrap_or_else(|error| {
-                tracing::debug!(%node, %error, "can't ask a node to let its replicas hibernate");
-                HashSet::new()
-            });
-        let mut table = env.hibernation.table.lock();
-        for shard in &agreed {
-            table.add_follower(*shard, node);
-        }
-        (node, agreed)
-    };
-    let agreed: HashMap<NodeId, HashSet<ShardId>> = join_all(by_node.into_iter().map(ask_node))
-        .await
+    let nodes: Vec<NodeId> = by_node.keys().copied().collect();
+    let requests = by_node
         .into_iter()
-        .collect();
-    for PreparingGroup {
-        group,
-        idle,
-        others,
-    } in groups
-    {
-        let agrees = |node: &NodeId| {
-            agreed
-                .get(node)
-                .is_some_and(|shards| shards.contains(&idle.shard))
-        };
-        if !others.iter().all(agrees) {
+        .map(|(node, idle)| ask_and_record(&env, node, idle));
+    let replies = join_all(requests).await;
+    let agreed: BTreeMap<NodeId, HashSet<ShardId>> = nodes.into_iter().zip(replies).collect();
+
+    for PreparingGroup { group, state } in groups {
+        let agrees = |node: &NodeId| agreed[node].contains(&state.idle.shard);
+        if !state.followers.iter().all(agrees) {
             group.wake();
         }
     }
+}
+
+/// Like [`ask`], but also records the followers that hibernate. A node that doesn't reply agrees to nothing.
+async fn ask_and_record(env: &Env, node: NodeId, groups: Vec<IdleGroup>) -> HashSet<ShardId> {
+    let _guard = env.hibernation.node_locks.of(node).lock_owned().await;
+    // The followers wait for at least `election_max` before they campaign.
+    let timeout = env.timing.election_max / 2;
+    let agreed = match ask(env, node, groups, timeout).await {
+        Ok(agreed) => agreed,
+        Err(error) => {
+            tracing::debug!(%node, %error, "can't ask a node to let its replicas hibernate");
+            HashSet::new()
+        }
+    };
+
+    let mut table = env.hibernation.table.lock();
+    for shard in &agreed {
+        table.add_follower(*shard, node);
+    }
+    agreed
 }
 
 /// Sends a heartbeat to each node with hibernating followers, without waiting for the replies.
@@ -120,33 +116,25 @@ pub fn send_heartbeats(registry: &Arc<GroupRegistry>) {
     }
 }
 
+/// Sends a heartbeat to one node. If the nodes disagree about which groups hibernate, repairs this.
 async fn send_heartbeat(registry: &GroupRegistry, node: NodeId) -> Result<()> {
     let env = &registry.env;
     let digest = env.hibernation.table.lock().led.digest(node);
-    let followed = match call(
-        env,
-        node,
-        &HibernationRequest::Heartbeat(digest),
-        env.timing.heartbeat,
-    )
-    .await?
-    {
+    let timeout = env.timing.heartbeat;
+    let heartbeat = HibernationRequest::Heartbeat(digest);
+    let followed = match call(env, node, &heartbeat, timeout).await? {
         HibernationReply::Ok => return Ok(()),
         HibernationReply::Different(followed) => followed,
         HibernationReply::Hibernating(_) => {
             return Err(Error::corrupt("unexpected reply to a heartbeat"));
         }
     };
+
     let differences = env.hibernation.table.lock().compare(node, &followed);
     ask_again(registry, node, &differences.only_here).await?;
     if !differences.only_there.is_empty() {
-        call(
-            env,
-            node,
-            &HibernationRequest::Wake(differences.only_there),
-            env.timing.heartbeat,
-        )
-        .await?;
+        let wake = HibernationRequest::Wake(differences.only_there);
+        call(env, node, &wake, timeout).await?;
     }
     Ok(())
 }
@@ -160,15 +148,15 @@ async fn ask_again(registry: &GroupRegistry, node: NodeId, shards: &[ShardId]) -
             .iter()
             .filter_map(|shard| registry.group(*shard))
             .collect();
-        let idle = groups
-            .iter()
-            .filter_map(|group| Some(group.idle_state()?.0))
-            .collect();
+        let states = groups.iter().filter_map(|group| group.idle_state());
+        let idle = states.map(|state| state.idle).collect();
+
         let agreed = ask(&registry.env, node, idle, registry.env.timing.heartbeat).await?;
-        groups
-            .iter()
-            .filter(|group| !agreed.contains(&group.id()))
-            .for_each(|group| group.wake());
+        for group in &groups {
+            if !agreed.contains(&group.id()) {
+                group.wake();
+            }
+        }
     }
     Ok(())
 }

@@ -72,47 +72,46 @@ pub(super) async fn run(registry: Arc<GroupRegistry>) {
     let mut preparing = Vec::new();
     let mut give_way = GiveWay::default();
     let mut timer = AlignedTimer::new(interval);
-    while env
-        .closing
-        .run_until_cancelled(timer.tick())
-        .await
-        .is_some()
-    {
+    loop {
+        let Some(_) = env.closing.run_until_cancelled(timer.tick()).await else {
+            return;
+        };
+
         // If this process was paused, messages of other nodes may be waiting. So don't count the whole pause.
         let passed = last_round.elapsed().min(interval * 2);
         last_round = Instant::now();
         check_leaders(&registry, passed);
         // After a pause, an operation on the disk needs a moment to return. It must not count as overdue.
         give_way.check(&registry, passed.min(interval));
+
         // These leaders turned off their timers in the previous round. By now, the followers have received
         // all earlier heartbeats, which would otherwise wake them again.
         if !preparing.is_empty() {
-            task::spawn(leader::ask_followers(
-                Arc::clone(env),
-                std::mem::take(&mut preparing),
-            ));
+            let groups = std::mem::take(&mut preparing);
+            task::spawn(leader::ask_followers(Arc::clone(env), groups));
         }
+
         registry.remove_inactive();
         let mut awake = registry.active_groups();
         awake.retain(|group| !group.is_hibernating());
         env.hibernation.awake.store(awake.len(), Ordering::Relaxed);
+
+        // Send the heartbeats of the leaders that are awake, and turn off the timers of those that are idle.
         for group in awake {
             group.fire_timer();
             if preparing.len() < leader::MAX_GROUPS_PER_MESSAGE
-                && let Some((idle, others)) = group.hibernate_as_leader()
+                && let Some(state) = group.hibernate_as_leader()
             {
-                preparing.push(leader::PreparingGroup {
-                    group,
-                    idle,
-                    others,
-                });
+                preparing.push(leader::PreparingGroup { group, state });
             }
         }
+
         leader::send_heartbeats(&registry);
     }
 }
 
-/// Adds `passed` to the time since the last message of each node that leads hibernating groups.
+/// Adds `passed` to the time since the last message of each node that leads hibernating groups. Wakes the groups of a
+/// node that has been silent for too long.
 fn check_leaders(registry: &GroupRegistry, passed: Duration) {
     let leaders = registry.env.hibernation.table.lock().followed.nodes();
     let mut silences = registry.env.hibernation.silences.lock();
@@ -141,14 +140,10 @@ pub(super) fn election_delay(timing: &Timing, shard: ShardId, count: usize) -> D
 /// Wakes all groups that `leader` leads, because it has sent no heartbeats for `silence`. The groups then elect
 /// new leaders.
 fn wake_followers_of(registry: &GroupRegistry, leader: NodeId, silence: Duration) {
-    let shards = registry
-        .env
-        .hibernation
-        .table
-        .lock()
-        .followed
-        .shards(leader);
+    let hibernation = &registry.env.hibernation;
+    let shards = hibernation.table.lock().followed.shards(leader);
     tracing::info!(%leader, groups = shards.len(), "a node sends no heartbeats: waking the groups that it leads");
+
     let timing = &registry.env.timing;
     let count = shards.len();
     for group in shards.into_iter().filter_map(|shard| registry.group(shard)) {
@@ -159,17 +154,12 @@ fn wake_followers_of(registry: &GroupRegistry, leader: NodeId, silence: Duration
 
 /// Wakes the groups of a leader that the failure detector suspects. Their elections are only spread out, not delayed.
 pub(super) fn wake_followers_of_failed(registry: &GroupRegistry, leader: NodeId) {
-    let follows = registry
-        .env
-        .hibernation
-        .table
-        .lock()
-        .followed
-        .nodes()
-        .contains(&leader);
-    if follows {
+    let leaders = registry.env.hibernation.table.lock().followed.nodes();
+    if leaders.contains(&leader) {
+        // Act as if the fixed part of the election timeout had already passed.
         let timing = &registry.env.timing;
-        wake_followers_of(registry, leader, timing.election_max + timing.election_min);
+        let silence = timing.election_max + timing.election_min;
+        wake_followers_of(registry, leader, silence);
     }
 }
 
@@ -230,15 +220,20 @@ pub(super) fn answer(registry: &GroupRegistry, from: NodeId, body: &[u8]) -> Res
     let env = &registry.env;
     let request: HibernationRequest = codec::decode_message(body, "a message about hibernation")?;
     env.hibernation.silences.lock().insert(from, Duration::ZERO);
+
     let reply = match request {
         HibernationRequest::Hibernate(groups) => {
-            let agreed = groups.iter().filter(|idle| {
-                let group = registry
-                    .group(idle.shard)
-                    .filter(|_| idle.leader.node_id == from);
-                group.is_some_and(|group| group.hibernate_as_follower(idle))
-            });
-            HibernationReply::Hibernating(agreed.map(|idle| idle.shard).collect())
+            let mut agreed = Vec::new();
+            for idle in &groups {
+                let is_from_leader = idle.leader.node_id == from;
+                if is_from_leader
+                    && let Some(group) = registry.group(idle.shard)
+                    && group.hibernate_as_follower(idle)
+                {
+                    agreed.push(idle.shard);
+                }
+            }
+            HibernationReply::Hibernating(agreed)
         }
         HibernationRequest::Heartbeat(digest) => {
             let table = env.hibernation.table.lock();

@@ -26,9 +26,8 @@ pub struct GroupScan {
 impl GroupScan {
     /// Like [`next`](Self::next), but includes replicas without data.
     pub(crate) fn next_in(&mut self, registry: &GroupRegistry) -> Vec<Arc<Group>> {
-        if self
-            .last_full_scan
-            .is_some_and(|last| last.elapsed() < FULL_SCAN_INTERVAL)
+        if let Some(last) = self.last_full_scan
+            && last.elapsed() < FULL_SCAN_INTERVAL
         {
             return registry.active_groups();
         }
@@ -53,10 +52,10 @@ impl GroupRegistry {
         for shard in shards {
             // Check under the lock. A task first makes a replica active, and then takes the lock to record this.
             let mut table = self.env.hibernation.table.lock();
-            if !self
+            let is_active = self
                 .group(shard)
-                .is_some_and(|group| group.is_active(&table))
-            {
+                .is_some_and(|group| group.is_active(&table));
+            if !is_active {
                 table.set_inactive(shard, STAYS_ACTIVE);
             }
         }

@@ -26,27 +26,43 @@ fn hash(shard: ShardId) -> u64 {
     xxhash_rust::xxh3::xxh3_64(&shard.0.to_le_bytes())
 }
 
-/// For each other node, a set of hibernating groups and its summary.
+/// A set of shards that keeps its summary up to date.
 #[derive(Default)]
-pub struct ShardsByNode(BTreeMap<NodeId, (BTreeSet<ShardId>, ShardSetDigest)>);
+struct ShardSet {
+    shards: BTreeSet<ShardId>,
+    digest: ShardSetDigest,
+}
 
-impl ShardsByNode {
-    fn insert(&mut self, node: NodeId, shard: ShardId) {
-        let (shards, digest) = self.0.entry(node).or_default();
-        if shards.insert(shard) {
-            digest.count += 1;
-            digest.hash ^= hash(shard);
+impl ShardSet {
+    fn insert(&mut self, shard: ShardId) {
+        if self.shards.insert(shard) {
+            self.digest.count += 1;
+            self.digest.hash ^= hash(shard);
         }
     }
 
     fn remove(&mut self, shard: ShardId) {
-        self.0.retain(|_, (shards, digest)| {
-            if shards.remove(&shard) {
-                digest.count -= 1;
-                digest.hash ^= hash(shard);
-            }
-            !shards.is_empty()
-        });
+        if self.shards.remove(&shard) {
+            self.digest.count -= 1;
+            self.digest.hash ^= hash(shard);
+        }
+    }
+}
+
+/// For each other node, a set of hibernating groups.
+#[derive(Default)]
+pub struct ShardsByNode(BTreeMap<NodeId, ShardSet>);
+
+impl ShardsByNode {
+    fn insert(&mut self, node: NodeId, shard: ShardId) {
+        self.0.entry(node).or_default().insert(shard);
+    }
+
+    fn remove(&mut self, shard: ShardId) {
+        for set in self.0.values_mut() {
+            set.remove(shard);
+        }
+        self.0.retain(|_, set| !set.shards.is_empty());
     }
 
     /// Returns the nodes with at least one group.
@@ -55,15 +71,14 @@ impl ShardsByNode {
     }
 
     pub fn shards(&self, node: NodeId) -> Vec<ShardId> {
-        self.0
-            .get(&node)
-            .map_or(Vec::new(), |(shards, _)| shards.iter().copied().collect())
+        match self.0.get(&node) {
+            Some(set) => set.shards.iter().copied().collect(),
+            None => Vec::new(),
+        }
     }
 
     pub fn digest(&self, node: NodeId) -> ShardSetDigest {
-        self.0
-            .get(&node)
-            .map_or_else(ShardSetDigest::default, |(_, digest)| *digest)
+        self.0.get(&node).map(|set| set.digest).unwrap_or_default()
     }
 }
 
@@ -104,10 +119,8 @@ impl HibernationTable {
 
     /// Removes a replica from the active ones, unless it has changed within `min_age`.
     pub fn set_inactive(&mut self, shard: ShardId, min_age: Duration) {
-        if self
-            .active
-            .get(&shard)
-            .is_some_and(|changed| changed.elapsed() >= min_age)
+        if let Some(changed) = self.active.get(&shard)
+            && changed.elapsed() >= min_age
         {
             self.active.remove(&shard);
         }

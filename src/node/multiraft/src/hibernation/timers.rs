@@ -29,7 +29,9 @@ fn sends_heartbeats(silence: Duration, timeout: Duration, probe_interval: Durati
     let Some(expired) = silence.checked_sub(timeout) else {
         return true;
     };
-    (expired.as_nanos() / probe_interval.as_nanos().max(1)) % 2 == 1
+    // The first interval after the timeout is a pause.
+    let finished_intervals = expired.as_nanos() / probe_interval.as_nanos().max(1);
+    finished_intervals % 2 == 1
 }
 
 impl RaftCore {
@@ -57,20 +59,21 @@ impl Group {
     pub(super) fn fire_timer(&self) {
         let core = self.core();
         let timing = &self.env.timing;
-        let silence = {
-            let metrics = core.metrics.borrow_watched();
-            let acknowledged = metrics
-                .last_quorum_acked
-                .as_ref()
-                .map(|sent| sent.elapsed());
-            metrics.state.is_leader().then_some(acknowledged)
-        };
-        let Some(acknowledged) = silence else {
+        let metrics = core.metrics.borrow_watched();
+        let is_leader = metrics.state.is_leader();
+        let last_answered = metrics.last_quorum_acked;
+        drop(metrics);
+        if !is_leader {
+            // If this replica becomes the leader, its time without replies begins here.
             self.activity.quorum_check_start.set_now();
             return;
-        };
-        let checked = self.activity.quorum_check_start.elapsed();
-        let silence = acknowledged.map_or(checked, |acknowledged| acknowledged.min(checked));
+        }
+
+        let mut silence = self.activity.quorum_check_start.elapsed();
+        if let Some(sent) = last_answered {
+            silence = silence.min(sent.elapsed());
+        }
+
         let sends = !self.gives_way()
             && sends_heartbeats(silence, timing.election_max, timing.quorum_loss_probe);
         core.sends_heartbeats.store(sends, Ordering::Relaxed);

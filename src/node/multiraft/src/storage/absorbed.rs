@@ -21,7 +21,11 @@ pub(crate) struct ReplicaFence {
 impl ReplicaFence {
     /// Returns a guard that must be held during a write, or `None` if the replica must not write any more.
     pub fn enter(&self) -> Option<RwLockReadGuard<'_, bool>> {
-        Some(self.is_closed.read()).filter(|is_closed| !**is_closed)
+        let is_closed = self.is_closed.read();
+        if *is_closed {
+            return None;
+        }
+        Some(is_closed)
     }
 
     /// Waits for writes in progress, and prevents all later ones.
@@ -67,10 +71,11 @@ impl AbsorbedReplicas {
             return;
         }
         let mut waiting = self.waiting.lock();
-        let completed = waiting
-            .iter_mut()
-            .filter(|replica| shards.contains(&replica.shard));
-        completed.for_each(|replica| replica.is_complete = true);
+        for replica in waiting.iter_mut() {
+            if shards.contains(&replica.shard) {
+                replica.is_complete = true;
+            }
+        }
         self.added.notify_one();
     }
 
@@ -82,24 +87,23 @@ impl AbsorbedReplicas {
     /// Returns the first absorbed replica whose Raft core or log still exists. Waits if there is none.
     pub async fn first(&self) -> ShardId {
         loop {
-            if let Some(first) = self
-                .waiting
-                .lock()
-                .iter()
-                .find(|replica| replica.is_complete)
-            {
-                return first.shard;
+            if let Some(shard) = self.first_complete() {
+                return shard;
             }
             self.added.notified().await;
         }
     }
 
+    fn first_complete(&self) -> Option<ShardId> {
+        let waiting = self.waiting.lock();
+        let replica = waiting.iter().find(|replica| replica.is_complete)?;
+        Some(replica.shard)
+    }
+
     /// Whether the log of an absorbed replica may still exist.
     pub fn is_waiting(&self, shard: ShardId) -> bool {
-        self.waiting
-            .lock()
-            .iter()
-            .any(|replica| replica.shard == shard)
+        let waiting = self.waiting.lock();
+        waiting.iter().any(|replica| replica.shard == shard)
     }
 
     /// Call this after the replica has been stopped and its log has been deleted.

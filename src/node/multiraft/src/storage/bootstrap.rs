@@ -10,7 +10,7 @@
 //! When a replica is removed, its records, log and rows are deleted. Until this is complete, a record marks
 //! the replica as removed, so that the deletion continues after a crash.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use openraft::Membership;
@@ -76,23 +76,18 @@ pub fn put_group(batch: &mut WriteBatch, state: ShardState) {
     let seed = LogId::new(leader, 1);
     let voters: BTreeSet<NodeId> = state.descriptor.replicas.iter().copied().collect();
     let group = state.descriptor.id;
+    let membership = Membership::new_with_defaults(vec![voters], []);
     let applied = AppliedRecord {
         last_log_id: Some(seed),
-        membership: StoredMembership::new(
-            Some(seed),
-            Membership::new_with_defaults(vec![voters], []),
-        ),
+        membership: StoredMembership::new(Some(seed), membership),
         state: Arc::new(state),
         lineage: crate::Lineage::default(),
     };
-    records::put(
-        batch,
-        group,
-        RecordKind::Replica,
-        &ReplicaRecord {
-            is_first_on_node: true,
-        },
-    );
+
+    let replica = ReplicaRecord {
+        is_first_on_node: true,
+    };
+    records::put(batch, group, RecordKind::Replica, &replica);
     applied.put(batch);
 }
 
@@ -116,13 +111,10 @@ pub fn create_empty_replica(
     if exists(engine, group)? {
         return Ok(false);
     }
+
     let mut batch = WriteBatch::new();
-    records::put(
-        &mut batch,
-        group,
-        RecordKind::Replica,
-        &ReplicaRecord { is_first_on_node },
-    );
+    let replica = ReplicaRecord { is_first_on_node };
+    records::put(&mut batch, group, RecordKind::Replica, &replica);
     engine.write(batch, Durability::Synced)?;
     Ok(true)
 }
@@ -131,16 +123,16 @@ pub fn create_empty_replica(
 /// the rows with [`delete_removed`]. After a crash, the next start of the node has to do this.
 pub(crate) fn begin_removal(engine: &dyn Engine, group: ShardId, vote: Option<Vote>) -> Result<()> {
     let applied = AppliedRecord::read(engine.view().as_ref(), group)?;
+    let applied = applied.unwrap_or_else(|| AppliedRecord::empty(group));
     // If the installation of a snapshot was interrupted, there may be rows anywhere in the range that it
     // replaces.
     let installing: Option<InstallingRecord> =
         records::read(engine, group, RecordKind::Installing)?;
-    let spans = installing.map(|record| record.replaced).unwrap_or_else(|| {
-        applied
-            .unwrap_or_else(|| AppliedRecord::empty(group))
-            .state
-            .spans()
-    });
+    let spans = match installing {
+        Some(record) => record.replaced,
+        None => applied.state.spans(),
+    };
+
     let mut batch = WriteBatch::new();
     put_removal(&mut batch, group, RemovingRecord { spans, vote });
     engine.write(batch, Durability::Synced)
@@ -177,18 +169,22 @@ pub(crate) fn delete_removed(
     is_cancelled: &dyn Fn() -> bool,
 ) -> Result<usize> {
     let mut removed = removed_replicas(engine)?;
-    removed.retain(|(group, _)| !has_log(*group));
+    removed.retain(|group, _| !has_log(*group));
     if removed.is_empty() {
         return Ok(0);
     }
-    for (_, record) in &removed {
-        if !delete_rows(engine, lock, &record.spans, is_cancelled)? {
+
+    for record in removed.values() {
+        let is_finished = delete_rows(engine, lock, &record.spans, is_cancelled)?;
+        if !is_finished {
             return Ok(0);
         }
     }
     reached("removed_rows_deleted");
+
+    // Delete the marks last. The sync also makes the deletion of the rows durable.
     let mut batch = WriteBatch::new();
-    for (group, _) in &removed {
+    for group in removed.keys() {
         tracing::info!(%group, "deleted the data of a removed replica");
         batch.delete(Family::Group, keys::record(*group, RecordKind::Removing));
     }
@@ -197,12 +193,12 @@ pub(crate) fn delete_removed(
 }
 
 /// Returns the removed replicas whose rows have not been deleted completely.
-fn removed_replicas(engine: &dyn Engine) -> Result<Vec<(ShardId, RemovingRecord)>> {
-    let mut removed = Vec::new();
+fn removed_replicas(engine: &dyn Engine) -> Result<BTreeMap<ShardId, RemovingRecord>> {
+    let mut removed = BTreeMap::new();
     for group in groups_with(engine, RecordKind::Removing)? {
-        removed.extend(
-            records::read(engine, group, RecordKind::Removing)?.map(|record| (group, record)),
-        );
+        if let Some(record) = records::read(engine, group, RecordKind::Removing)? {
+            removed.insert(group, record);
+        }
     }
     Ok(removed)
 }
@@ -227,36 +223,35 @@ pub(crate) fn check_free(
     closed: Timestamp,
 ) -> Result<Vec<(ShardId, ReplicaSpans)>> {
     let refuse = |why: String| Err(Error::unavailable(format!("{why}: retry later")));
-    if let Some((other, _)) = removed_replicas(engine)?
-        .iter()
-        .find(|(_, record)| record.spans.range.intersect(range).is_some())
-    {
-        return refuse(format!(
-            "this node is still deleting the data of an earlier replica of shard {other}"
-        ));
+    for (other, record) in removed_replicas(engine)? {
+        if record.spans.range.intersect(range).is_some() {
+            return refuse(format!(
+                "this node is still deleting the data of an earlier replica of shard {other}"
+            ));
+        }
     }
+
     let view = engine.view();
     let mut absorbed = Vec::new();
-    for other in list_groups(engine)?
-        .into_iter()
-        .filter(|other| *other != group)
-    {
-        let Some(applied) = AppliedRecord::read(view.as_ref(), other)? else {
+    for other in list_groups(engine)? {
+        if other == group {
+            continue;
+        }
+        let Some(AppliedRecord { state, .. }) = AppliedRecord::read(view.as_ref(), other)? else {
             continue;
         };
-        if applied.state.stored_range().intersect(range).is_none() {
+        if state.stored_range().intersect(range).is_none() {
             continue;
         }
-        match &applied.state.frozen {
-            Some(frozen) if frozen.into == group && closed > frozen.at => {
-                absorbed.push((other, applied.state.spans()));
-            }
-            _ => {
-                return refuse(format!(
-                    "the replica of shard {other} on this node still has keys of shard {group}"
-                ));
-            }
+
+        let frozen = state.frozen.as_ref();
+        let is_absorbed = frozen.is_some_and(|frozen| frozen.into == group && closed > frozen.at);
+        if !is_absorbed {
+            return refuse(format!(
+                "the replica of shard {other} on this node still has keys of shard {group}"
+            ));
         }
+        absorbed.push((other, state.spans()));
     }
     Ok(absorbed)
 }
@@ -264,49 +259,42 @@ pub(crate) fn check_free(
 /// Deletes the logs of removed replicas, in case a crash has interrupted the removal. Must run before any
 /// group is opened.
 pub(crate) fn forget_removed(engine: &dyn Engine, log: &SegmentLog) -> Result<()> {
-    let removed = removed_replicas(engine)?;
-    let changes: Vec<LogChange> = removed
-        .iter()
-        .flat_map(|(group, record)| {
-            forget(*group, newer_vote(record.vote, log.summary(*group).vote))
-        })
-        .collect();
-    if changes.is_empty() {
-        Ok(())
-    } else {
-        log.write(&changes, true).map(drop)
+    let mut changes = Vec::new();
+    for (group, record) in removed_replicas(engine)? {
+        let vote = newer_vote(record.vote, log.summary(group).vote);
+        changes.extend(forget(group, vote));
     }
+    if !changes.is_empty() {
+        log.write(&changes, true)?;
+    }
+    Ok(())
 }
 
 /// Returns the changes that delete the log of a removed replica, and store `vote`. The node may later receive
 /// a new replica of the same group. Because of the vote, the new replica neither follows nor elects leaders
 /// from before the removal. These leaders may still count the old replica as a voter.
 pub(crate) fn forget(group: ShardId, vote: Option<Vote>) -> Vec<LogChange> {
-    // A committed vote means that its candidate was elected. If the candidate was this node, the new replica
-    // could consider itself the leader. So store the vote as uncommitted.
-    let vote = vote.map(|vote| LogChange::Vote {
-        group,
-        vote: Vote {
-            committed: false,
-            ..vote
-        },
-    });
-    std::iter::once(LogChange::Forget { group })
-        .chain(vote)
-        .collect()
+    let mut changes = vec![LogChange::Forget { group }];
+    if let Some(mut vote) = vote {
+        // A committed vote means that its candidate was elected. If the candidate was this node, the new replica
+        // could consider itself the leader. So store the vote as uncommitted.
+        vote.committed = false;
+        changes.push(LogChange::Vote { group, vote });
+    }
+    changes
 }
 
 /// Returns the vote with the higher leader id.
 pub(crate) fn newer_vote(a: Option<Vote>, b: Option<Vote>) -> Option<Vote> {
-    a.into_iter()
-        .chain(b)
-        .reduce(|a, b| if b.leader_id > a.leader_id { b } else { a })
+    match (a, b) {
+        (Some(a), Some(b)) if b.leader_id > a.leader_id => Some(b),
+        _ => a.or(b),
+    }
 }
 
 pub(super) fn exists(engine: &dyn Engine, group: ShardId) -> Result<bool> {
-    Ok(engine
-        .get(Family::Group, &keys::record(group, RecordKind::Replica))?
-        .is_some())
+    let record = engine.get(Family::Group, &keys::record(group, RecordKind::Replica))?;
+    Ok(record.is_some())
 }
 
 pub fn list_groups(engine: &dyn Engine) -> Result<Vec<ShardId>> {
@@ -319,18 +307,15 @@ pub(super) fn groups_with(engine: &dyn Engine, wanted: RecordKind) -> Result<Vec
     let mut groups = Vec::new();
     for row in view.scan(Family::Group, &KeyRange::all(), Direction::Forward) {
         let (key, _) = row?;
-        match keys::parse_record(&key) {
-            Some((group, kind)) if group != NODE_GROUP && kind == wanted as u8 => {
-                groups.push(group)
-            }
-            Some(_) => {}
-            None => {
-                return Err(Error::corrupt(format!(
-                    "family {} has a key that does not belong to a group: {}",
-                    Family::Group.name(),
-                    hex::encode(&key)
-                )));
-            }
+        let Some((group, kind)) = keys::parse_record(&key) else {
+            return Err(Error::corrupt(format!(
+                "family {} has a key that does not belong to a group: {}",
+                Family::Group.name(),
+                hex::encode(&key)
+            )));
+        };
+        if group != NODE_GROUP && kind == wanted as u8 {
+            groups.push(group);
         }
     }
     Ok(groups)

@@ -21,6 +21,40 @@ struct KeySubscriber {
     sender: mpsc::Sender<KeyChange>,
 }
 
+impl KeySubscriber {
+    /// Returns the changes in `batch` that pass the filter.
+    fn changes_in(&self, batch: &WriteBatch) -> Vec<KeyChange> {
+        let mut changes = Vec::new();
+        for (key, row) in batch.puts(Family::Current) {
+            if !(self.filter)(key) {
+                continue;
+            }
+            // If a row can't be decoded, report that its key was written, not that it was deleted.
+            // The subscriber gets the error when it reads the row.
+            let is_deleted = mvcc::is_tombstone(row).unwrap_or(false);
+            // A copy doesn't keep the whole log entry in memory while the change waits.
+            let key = Bytes::copy_from_slice(key);
+            changes.push(KeyChange { key, is_deleted });
+        }
+        changes
+    }
+}
+
+/// The changes of one batch for one subscriber. They are sent after the batch has become readable.
+pub(crate) struct Notification {
+    sender: mpsc::Sender<KeyChange>,
+    changes: Vec<KeyChange>,
+}
+
+impl Notification {
+    pub fn send(self) {
+        for change in self.changes {
+            // The queue has room, so this fails only if the subscriber has been dropped.
+            let _ = self.sender.try_send(change);
+        }
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct KeySubscribers(Mutex<Vec<KeySubscriber>>);
 
@@ -31,37 +65,25 @@ impl KeySubscribers {
         receiver
     }
 
-    /// Collects the written keys of a batch for each subscriber. Its queue has room for them.
-    pub fn changes(&self, batch: &WriteBatch) -> Vec<(mpsc::Sender<KeyChange>, Vec<KeyChange>)> {
-        let mut changes = Vec::new();
+    /// Collects the written keys of a batch for each subscriber. Ends the subscriptions whose queues lack the room.
+    pub fn notifications(&self, batch: &WriteBatch) -> Vec<Notification> {
+        let mut notifications = Vec::new();
         self.0.lock().retain(|subscriber| {
-            let keys = batch
-                .puts(Family::Current)
-                .filter(|(key, _)| (subscriber.filter)(key))
-                .map(|(key, row)| {
-                    // If a row can't be decoded, report that its key was written, not that it was deleted.
-                    // The subscriber gets the error when it reads the row.
-                    let is_deleted = mvcc::is_tombstone(row).unwrap_or(false);
-                    // A copy doesn't keep the whole log entry in memory while the change waits.
-                    KeyChange {
-                        key: Bytes::copy_from_slice(key),
-                        is_deleted,
-                    }
-                });
-            let keys: Vec<_> = keys.collect();
-            if keys.len() > subscriber.sender.capacity() {
+            let changes = subscriber.changes_in(batch);
+            if changes.len() > subscriber.sender.capacity() {
                 tracing::warn!(
                     limit = MAX_QUEUED_CHANGES,
                     "an engine has too many unread changes, and is restarted"
                 );
                 return false;
             }
-            if !keys.is_empty() {
-                changes.push((subscriber.sender.clone(), keys));
+            if !changes.is_empty() {
+                let sender = subscriber.sender.clone();
+                notifications.push(Notification { sender, changes });
             }
             !subscriber.sender.is_closed()
         });
-        changes
+        notifications
     }
 }
 
@@ -78,10 +100,8 @@ mod tests {
             .for_each(|_| batch.put(Family::Current, Bytes::from_static(b"key"), Bytes::new()));
         for _ in 0..=MAX_QUEUED_CHANGES / 1000 {
             assert!(!receiver.is_closed());
-            for (sender, keys) in subscribers.changes(&batch) {
-                for key in keys {
-                    sender.try_send(key).expect("there is room");
-                }
+            for notification in subscribers.notifications(&batch) {
+                notification.send();
             }
         }
         assert!(receiver.is_closed() && receiver.len() == MAX_QUEUED_CHANGES);

@@ -1,9 +1,18 @@
-//! The last log entry for which readers on followers may be waiting.
+//! The *needed index*: the last log entry for which a reader on a follower may be waiting.
 //!
-//! A leader may delay its messages about later entries. These contain, for example, the rows of sagas, workflows and
-//! indexes, which have no changelog and therefore no subscribers. They also contain changes to the keys of users, unless a
-//! follower has recently asked for a read index. A follower with subscribers asks regularly. All this affects only latency:
-//! every read checks that its replica has the entries that it needs.
+//! A leader sends the entries up to this index to all followers at once. It may delay later entries for the followers
+//! that it doesn't need for a majority. This affects only latency, because every read checks that its replica has the
+//! entries that it needs.
+//!
+//! ```text
+//! the entry changes                                 is it needed?
+//! the locks, range or members of the shard          yes
+//! system keys                                       yes
+//! the keys of users                                 only if a follower has recently asked for a read index
+//! the rows of sagas, workflows or indexes           no: they have no changelog, and therefore no subscribers
+//! ```
+//!
+//! A follower with subscribers asks for a read index regularly, so that its entries remain needed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -16,20 +25,32 @@ use kvorum_types::NodeId;
 /// After a follower has asked for a read index, the changes in this many further entries are needed.
 const READER_ENTRIES: u64 = 256;
 
+/// The last time that a follower told its leader about its subscribers.
+#[derive(Clone, Copy)]
+struct Announcement {
+    leader: NodeId,
+    applied_index: u64,
+}
+
 #[derive(Default)]
 pub struct NeededIndex {
     index: watch::Sender<u64>,
     /// On a leader: all changes up to this index are needed.
     readers_until: AtomicU64,
-    /// On a follower: the leader that it last told about its subscribers, and its applied index at that time.
-    announced: Mutex<Option<(NodeId, u64)>>,
+    /// Used only on a follower.
+    announced: Mutex<Option<Announcement>>,
 }
 
 impl NeededIndex {
     /// Notes that a follower will wait until it has applied the entry at `index`.
     pub fn raise(&self, index: u64) {
-        self.index
-            .send_if_modified(|needed| std::mem::replace(needed, index.max(*needed)) < index);
+        self.index.send_if_modified(|needed| {
+            let is_higher = index > *needed;
+            if is_higher {
+                *needed = index;
+            }
+            is_higher
+        });
     }
 
     /// Notes that a follower has asked for the read index, which was `index`.
@@ -42,12 +63,18 @@ impl NeededIndex {
     /// that it has asked.
     pub fn begin_announcement(&self, leader: NodeId, applied_index: u64) -> bool {
         let mut announced = self.announced.lock();
-        let is_due = announced
-            .is_none_or(|(told, at)| told != leader || applied_index >= at + READER_ENTRIES / 2);
-        if is_due {
-            *announced = Some((leader, applied_index));
+        // Renew an announcement halfway through the entries that it covers.
+        if let Some(last) = *announced
+            && last.leader == leader
+            && applied_index < last.applied_index + READER_ENTRIES / 2
+        {
+            return false;
         }
-        is_due
+        *announced = Some(Announcement {
+            leader,
+            applied_index,
+        });
+        true
     }
 
     /// Raises the index if subscribers or the cluster map can see the difference between two states.
@@ -67,7 +94,8 @@ impl NeededIndex {
             || old.descriptor != new.descriptor
             || before.membership != after.membership;
         // Raft's own entries close no timestamp.
-        if is_visible || old.closed == new.closed {
+        let is_from_raft = old.closed == new.closed;
+        if is_visible || is_from_raft {
             self.raise(after.index());
         }
     }
@@ -97,7 +125,8 @@ mod tests {
             index,
         ));
         let state = Arc::make_mut(&mut after.state);
-        (state.closed, state.changes.entries) = (Timestamp(index), changes);
+        state.closed = Timestamp(index);
+        state.changes.entries = changes;
         needed.note_applied(&before, &after, false);
         *needed.watch().borrow() == index
     }

@@ -1,4 +1,6 @@
-//! Reads a replica of a stopped node without changing it. Its most recent rows are only in the log.
+//! Reads a replica of a stopped node without changing it.
+//!
+//! The most recent rows are only in the log. They are applied in memory, on top of the rows in the store.
 
 use super::records;
 use crate::keys::RecordKind;
@@ -23,7 +25,12 @@ pub struct OfflineReplica {
     pub gap: Option<Error>,
 }
 
-type OwnedRange = (KeyRange, (Timestamp, OwnershipProof));
+/// A range of which a replica has all rows; see [`RangeCopy::owned`].
+struct OwnedRange {
+    range: KeyRange,
+    closed: Timestamp,
+    proof: OwnershipProof,
+}
 
 impl OfflineReplica {
     /// Reads a replica. Returns `None` if it was waiting for a snapshot, or was installing one.
@@ -32,59 +39,71 @@ impl OfflineReplica {
     ///
     /// `Corrupt` if an entry or record is damaged.
     pub fn read(view: &dyn View, log: &SegmentLog, shard: ShardId) -> Result<Option<Self>> {
-        let has = |kind| records::has(view, shard, kind);
-        let is_installing = has(RecordKind::Installing)?;
-        let mut has_diverged = has(RecordKind::Diverged)?;
-        let Some(mut applied) = AppliedRecord::read(view, shard)?.filter(|_| !is_installing) else {
+        let is_installing = records::has(view, shard, RecordKind::Installing)?;
+        let mut has_diverged = records::has(view, shard, RecordKind::Diverged)?;
+        let Some(mut applied) = AppliedRecord::read(view, shard)? else {
             return Ok(None);
         };
+        if is_installing {
+            return Ok(None);
+        }
         let Some(mut last) = applied.last_log_id else {
             return Ok(None);
         };
         let applied_index = last.index;
         let stored = applied.state.clone();
+
+        // Apply the entries that follow in the log, as far as they are usable.
         let mut state = ShardState::clone(&stored);
         let mut rows = Overlay::new(view);
         let mut ranges = Vec::new();
         let continues = continues_after(log, shard, last);
-        while continues == Ok(true)
-            && let Some(next) = log.read(shard, last.index + 1)?
+        while continues == Ok(true) {
+            let Some(next) = log.read(shard, last.index + 1)? else {
+                break;
+            };
             // In a damaged log, the record that has truncated this entry may be missing.
-            && next.entry.log_id.leader_id >= last.leader_id
-        {
             let id = next.entry.log_id;
+            if id.leader_id < last.leader_id {
+                break;
+            }
+
             let mut after = state.clone();
             let mut batch = WriteBatch::new();
             let result = applied.apply(&mut after, &rows, &mut batch, next.entry)?;
             has_diverged |= result.has_diverged;
-            let absorbed = result
-                .absorbed
-                .into_iter()
-                .map(|other| frozen_range(view, other, &after));
-            // If the neighbour has been unfrozen, neither this entry nor a later one was committed.
-            let Some(absorbed) = absorbed.collect::<Result<Option<Vec<_>>>>()? else {
+            // If a neighbour has been unfrozen, neither this entry nor a later one was committed.
+            let Some(absorbed) = frozen_ranges(view, &result.absorbed, &after)? else {
                 break;
             };
+
             ranges.extend(absorbed);
             add_rows(&mut rows, batch)?;
-            (state, last) = (after, id);
+            state = after;
+            last = id;
         }
+
+        // Besides the absorbed ranges, the replica has the range that is in the store.
         let is_unfrozen = stored.frozen.is_some() && stored.frozen != state.frozen;
         let proof = if is_unfrozen {
             OwnershipProof::Unfrozen
         } else {
             OwnershipProof::Applied
         };
-        ranges.push((stored.stored_range().clone(), (stored.closed, proof)));
-        let last_entry = (last.leader_id.term, last.leader_id.node_id, last.index);
-        let copy = |(range, owned)| RangeCopy {
+        ranges.push(OwnedRange {
+            range: stored.stored_range().clone(),
+            closed: stored.closed,
+            proof,
+        });
+
+        let to_copy = |owned: OwnedRange| RangeCopy {
             shard,
-            range,
-            owned,
-            last_entry,
+            range: owned.range,
+            owned: (owned.closed, owned.proof),
+            last_entry: (last.leader_id.term, last.leader_id.node_id, last.index),
             has_diverged,
         };
-        let copies = ranges.into_iter().map(copy).collect();
+        let copies = ranges.into_iter().map(to_copy).collect();
         Ok(Some(Self {
             applied_index,
             last_index: last.index,
@@ -98,36 +117,43 @@ impl OfflineReplica {
 
 /// Whether the entries after the applied index follow the applied entry, and not an entry that it has replaced.
 fn continues_after(log: &SegmentLog, shard: ShardId, applied: LogId) -> Result<bool> {
-    match log.summary(shard).purged {
-        Some(purged) if purged.index > applied.index => Err(Error::corrupt(format!(
+    if let Some(purged) = log.summary(shard).purged
+        && purged.index > applied.index
+    {
+        return Err(Error::corrupt(format!(
             "the log of shard {shard} begins after entry {}, but its rows in the store end with entry {}",
             purged.index, applied.index
-        ))),
-        _ => Ok(log
-            .entry(shard, applied.index)
-            .is_none_or(|entry| entry.log_id == applied)),
+        )));
     }
+    let in_log = log.entry(shard, applied.index);
+    Ok(in_log.is_none_or(|entry| entry.log_id == applied))
 }
 
-/// Returns the range of `neighbour` if it is still frozen for the merge that results in the state `merged`.
-fn frozen_range(
+/// Returns the ranges of `neighbours`, or `None` unless all are still frozen for the merge that results in `merged`.
+fn frozen_ranges(
     view: &dyn View,
-    neighbour: ShardId,
+    neighbours: &[ShardId],
     merged: &ShardState,
-) -> Result<Option<OwnedRange>> {
-    let Some(AppliedRecord { state, .. }) = AppliedRecord::read(view, neighbour)? else {
-        return Ok(None);
-    };
-    let frozen = state
-        .frozen
-        .as_ref()
-        .filter(|frozen| frozen.into == merged.descriptor.id && frozen.at < merged.range_since);
-    Ok(frozen.map(|frozen| {
-        (
-            frozen.range.clone(),
-            (state.closed, OwnershipProof::Absorbed),
-        )
-    }))
+) -> Result<Option<Vec<OwnedRange>>> {
+    let mut ranges = Vec::new();
+    for neighbour in neighbours {
+        let Some(AppliedRecord { state, .. }) = AppliedRecord::read(view, *neighbour)? else {
+            return Ok(None);
+        };
+        let Some(frozen) = &state.frozen else {
+            return Ok(None);
+        };
+        let is_this_merge = frozen.into == merged.descriptor.id && frozen.at < merged.range_since;
+        if !is_this_merge {
+            return Ok(None);
+        }
+        ranges.push(OwnedRange {
+            range: frozen.range.clone(),
+            closed: state.closed,
+            proof: OwnershipProof::Absorbed,
+        });
+    }
+    Ok(Some(ranges))
 }
 
 fn add_rows(rows: &mut Overlay<'_>, batch: WriteBatch) -> Result<()> {

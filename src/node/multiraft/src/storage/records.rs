@@ -107,6 +107,7 @@ impl AppliedRecord {
                     state.descriptor.replicas = replicas;
                     state.descriptor.epoch = Epoch(state.descriptor.epoch.0 + 1);
                 }
+
                 let is_joint = membership.get_joint_config().len() > 1;
                 if is_joint {
                     kvorum_platform::reached("joint_voters_applied");
@@ -190,9 +191,8 @@ pub(crate) fn read<T: codec::Stored>(
 }
 
 pub(crate) fn has(view: &dyn View, group: ShardId, kind: RecordKind) -> Result<bool> {
-    Ok(view
-        .get(Family::Group, &keys::record(group, kind))?
-        .is_some())
+    let record = view.get(Family::Group, &keys::record(group, kind))?;
+    Ok(record.is_some())
 }
 
 pub(crate) fn put(

@@ -10,14 +10,16 @@ use kvorum_platform::task;
 /// interrupted when the node last stopped.
 pub(crate) async fn delete_removed_replicas(env: Arc<Env>) {
     loop {
-        let task = Arc::clone(&env);
+        let thread_env = Arc::clone(&env);
         let delete = move || {
-            let has_log = |shard| task.rows.absorbed.is_waiting(shard);
+            let env = thread_env;
+            let has_log = |shard| env.rows.absorbed.is_waiting(shard);
+            let is_cancelled = || env.closing.is_cancelled();
             bootstrap::delete_removed(
-                task.engine.as_ref(),
-                &task.rows.write_lock,
+                env.engine.as_ref(),
+                &env.rows.write_lock,
                 &has_log,
-                &|| task.closing.is_cancelled(),
+                &is_cancelled,
             )
         };
         match task::spawn_blocking(delete).await {
@@ -29,6 +31,7 @@ pub(crate) async fn delete_removed_replicas(env: Arc<Env>) {
                 tracing::debug!(%error, "the deletion of removed replicas was interrupted")
             }
         }
+
         tokio::select! {
             () = env.replica_removed.notified() => {}
             () = env.closing.cancelled() => return,

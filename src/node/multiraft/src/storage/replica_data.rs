@@ -103,13 +103,16 @@ impl ReplicaData {
                 self.group
             )));
         }
+
         let before = self.installs.load(Ordering::Acquire);
         let view = self.deleted_spans.view(&*self.engine, tier);
-        let is_complete =
-            before.is_multiple_of(2) && self.installs.load(Ordering::Acquire) == before;
+        // As with a sequence lock, the view is complete if no installation was running, and none has begun meanwhile.
+        let was_installing = !before.is_multiple_of(2);
+        let is_complete = !was_installing && self.installs.load(Ordering::Acquire) == before;
         if is_complete && !self.is_closed.load(Ordering::Acquire) {
             return Ok(view);
         }
+
         Err(Error::unavailable(format!(
             "this replica of shard {} is installing a snapshot, or was removed: read from another replica, or retry",
             self.group
@@ -147,6 +150,7 @@ impl ReplicaData {
         if contains_keys(&state.descriptor.range) && contains_keys(&current.descriptor.range) {
             return Ok((state, view));
         }
+
         let message = format!(
             "shard {} does not contain the requested keys: refresh the cluster map",
             self.group
@@ -206,6 +210,7 @@ impl ReplicaData {
         self.subscribers.add(filter)
     }
 
+    /// Makes an applied state visible to readers. Its rows must already be in the engine.
     pub(super) fn publish(&self, applied: AppliedRecord) {
         let progress = progress_of(&applied);
         *self.applied.write() = Arc::new(applied);

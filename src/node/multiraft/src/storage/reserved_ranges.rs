@@ -10,8 +10,20 @@ use kvorum_rows::engine::Engine;
 use kvorum_rows::mvcc::ReplicaSpans;
 use kvorum_types::{Error, KeyRange, Result, ShardId, Timestamp};
 
+#[derive(Debug)]
+struct Reservation {
+    shard: ShardId,
+    range: KeyRange,
+}
+
+impl Reservation {
+    fn overlaps(&self, range: &KeyRange) -> bool {
+        self.range.intersect(range).is_some()
+    }
+}
+
 #[derive(Default, Debug)]
-pub(crate) struct ReservedRanges(Mutex<Vec<(ShardId, KeyRange)>>);
+pub(crate) struct ReservedRanges(Mutex<Vec<Reservation>>);
 
 impl ReservedRanges {
     /// Reserves a range for the snapshot of a shard, until the result is dropped. Also returns the shards
@@ -29,41 +41,44 @@ impl ReservedRanges {
         closed: Timestamp,
     ) -> Result<(ReservedRange, Vec<(ShardId, ReplicaSpans)>)> {
         let mut reserved = self.0.lock();
-        if let Some((other, _)) = reserved
-            .iter()
-            .find(|(_, other)| other.intersect(range).is_some())
-        {
+        if let Some(other) = reserved.iter().find(|other| other.overlaps(range)) {
             return Err(Error::unavailable(format!(
-                "this node is already installing a snapshot of shard {other} that contains some of these keys: retry later"
+                "this node is already installing a snapshot of shard {} that contains some of these keys: retry later",
+                other.shard
             )));
         }
         let absorbed = check_free(engine, shard, range, closed)?;
-        reserved.push((shard, range.clone()));
-        reserved.extend(
-            absorbed
-                .iter()
-                .map(|(_, spans)| (shard, spans.range.clone())),
-        );
-        Ok((
-            ReservedRange {
-                all: Arc::clone(self),
+
+        // The snapshot also replaces all rows of the absorbed replicas.
+        reserved.push(Reservation {
+            shard,
+            range: range.clone(),
+        });
+        for (_, spans) in &absorbed {
+            reserved.push(Reservation {
                 shard,
-            },
-            absorbed,
-        ))
+                range: spans.range.clone(),
+            });
+        }
+        let guard = ReservedRange {
+            all: Arc::clone(self),
+            shard,
+        };
+        Ok((guard, absorbed))
     }
 
     /// Calls `remove` to remove a replica with the given range. If a snapshot is being installed in this
     /// range, returns `None` instead.
     pub fn unless_reserved<T>(&self, range: &KeyRange, remove: impl FnOnce() -> T) -> Option<T> {
         let reserved = self.0.lock();
-        reserved
-            .iter()
-            .all(|(_, other)| other.intersect(range).is_none())
-            .then(remove)
+        if reserved.iter().any(|other| other.overlaps(range)) {
+            return None;
+        }
+        Some(remove())
     }
 }
 
+/// Ends the reservations of a shard when it is dropped.
 #[derive(Debug)]
 pub(crate) struct ReservedRange {
     all: Arc<ReservedRanges>,
@@ -72,6 +87,6 @@ pub(crate) struct ReservedRange {
 
 impl Drop for ReservedRange {
     fn drop(&mut self) {
-        self.all.0.lock().retain(|(shard, _)| *shard != self.shard);
+        self.all.0.lock().retain(|other| other.shard != self.shard);
     }
 }

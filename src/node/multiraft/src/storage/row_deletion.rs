@@ -1,7 +1,8 @@
 //! Deletes the rows of a replica that was removed, or that a snapshot replaces.
 //!
-//! Most rows are deleted as whole ranges. Only the expiry queue, and the parts of shard histories that another replica may
-//! share, are read and deleted row by row. Views that are already open still contain the rows.
+//! Most rows are deleted as whole ranges. In the *mixed* families, which are the expiry queue and the shard histories, rows
+//! of different replicas can alternate. The parts of them that another replica may share are therefore read, and deleted
+//! row by row. Views that are already open still contain the rows.
 
 use super::records::{AppliedRecord, InstallingRecord};
 use super::row_write_lock::RowWriteLock;
@@ -26,12 +27,14 @@ pub(crate) fn delete_rows(
     if spans.range.is_empty() {
         return Ok(true);
     }
+
     let mut batch = WriteBatch::new();
     for (family, range) in ranges_by_key(spans) {
         batch.delete_range(family, range);
     }
     engine.write(batch, Durability::Buffered)?;
     kvorum_platform::reached("removed_ranges_deleted");
+
     delete_unshared_histories(engine, lock, spans, None)?;
     delete_mixed_rows(engine, spans, is_cancelled)
 }
@@ -65,31 +68,31 @@ pub(crate) fn delete_unshared_histories(
     let _deleting = lock.deleting_histories.lock();
     let view = engine.view();
     let others = spans_except(view.as_ref(), replaced)?;
+
     let mut batch = WriteBatch::new();
     for shard in spans.own_histories() {
-        let shared = others
-            .iter()
-            .map(|other| other.last_in(shard))
-            .max()
-            .unwrap_or_default();
-        let range = shard_history::between(shard, shared, Timestamp::MAX);
+        // Other replicas can have rows in this history only up to this timestamp.
+        let last_shared = others.iter().map(|other| other.last_in(shard)).max();
+        let range = shard_history::between(shard, last_shared.unwrap_or_default(), Timestamp::MAX);
+        if range.is_empty() {
+            continue;
+        }
+        // Deleting a range bypasses the write buffers of the engine, so skip it if there are no rows.
         for family in shard_history::FAMILIES {
-            if !range.is_empty()
-                && view
-                    .scan(family, &range, Direction::Forward)
-                    .next()
-                    .transpose()?
-                    .is_some()
-            {
+            let first_row = view
+                .scan(family, &range, Direction::Forward)
+                .next()
+                .transpose()?;
+            if first_row.is_some() {
                 batch.delete_range(family, range.clone());
             }
         }
     }
+
     if batch.is_empty() {
-        Ok(())
-    } else {
-        engine.write(batch, Durability::Buffered)
+        return Ok(());
     }
+    engine.write(batch, Durability::Buffered)
 }
 
 /// Returns the spans of the replicas on this node, and of the snapshots that they are installing.
@@ -97,19 +100,21 @@ fn spans_except(view: &dyn View, skipped: Option<ShardId>) -> Result<Vec<Replica
     let mut all_spans = Vec::new();
     for row in view.scan(Family::Group, &KeyRange::all(), Direction::Forward) {
         let (key, value) = row?;
-        match keys::parse_record(&key)
-            .filter(|(group, _)| *group != NODE_GROUP && Some(*group) != skipped)
-        {
-            Some((group, kind)) if kind == RecordKind::Applied as u8 => {
-                all_spans
-                    .extend(AppliedRecord::read(view, group)?.map(|applied| applied.state.spans()));
+        let Some((group, kind)) = keys::parse_record(&key) else {
+            continue;
+        };
+        if group == NODE_GROUP || Some(group) == skipped {
+            continue;
+        }
+
+        if kind == RecordKind::Applied as u8 {
+            if let Some(applied) = AppliedRecord::read(view, group)? {
+                all_spans.push(applied.state.spans());
             }
-            Some((_, kind)) if kind == RecordKind::Installing as u8 => {
-                let record: InstallingRecord =
-                    codec::decode(&value, "the record of a received snapshot")?;
-                all_spans.push(record.applied.state.spans());
-            }
-            _ => {}
+        } else if kind == RecordKind::Installing as u8 {
+            let record: InstallingRecord =
+                codec::decode(&value, "the record of a received snapshot")?;
+            all_spans.push(record.applied.state.spans());
         }
     }
     Ok(all_spans)
@@ -123,10 +128,10 @@ pub(crate) fn delete_mixed_rows(
     is_cancelled: &dyn Fn() -> bool,
 ) -> Result<bool> {
     let view = engine.view();
-    for family in Family::SHARD_DATA
-        .into_iter()
-        .filter(|family| is_mixed(*family))
-    {
+    for family in Family::SHARD_DATA {
+        if !is_mixed(family) {
+            continue;
+        }
         for rows in spans.all_rows(view.as_ref(), family)? {
             let mut scan = view
                 .scan(family, &rows.range, Direction::Forward)

@@ -1,4 +1,4 @@
-//! A lock with which garbage collection briefly blocks all writes to this node's rows.
+//! The locks that order the writes to this node's rows. With them, garbage collection can briefly block all writes.
 
 use std::time::Duration;
 

@@ -1,5 +1,14 @@
 //! The state machine of a group. Applies log entries to the shard and writes the changed rows together with
 //! the applied position, in one batch.
+//!
+//! The committed entries that are available at the same time form a *chunk*, which passes through these steps:
+//!
+//! ```text
+//! evaluate   the shard applies each entry to a copy of its state, and adds the rows to a batch
+//! write      the batch goes to the engine, without a sync
+//! publish    readers see the new state
+//! respond    subscribers and the callers of `propose` are notified
+//! ```
 
 use std::io;
 use std::sync::Arc;
@@ -70,6 +79,28 @@ pub(crate) struct RowCoordination {
     pub receiving: KeyedLocks<ShardId>,
 }
 
+/// The effects of a chunk, before any of them is written.
+struct EvaluatedChunk {
+    /// The position and state after the last entry.
+    applied: AppliedRecord,
+    batch: WriteBatch,
+    /// One for each entry.
+    responses: Vec<ApplyResponse>,
+    /// The initial states of the shards that are split off.
+    new_shards: Vec<ShardState>,
+    absorbed: Vec<ShardId>,
+    has_diverged: bool,
+}
+
+/// Whether a batch of `shard` writes a key of the system keyspace.
+fn writes_system_keys(shard: ShardId, batch: &WriteBatch) -> bool {
+    if shard != ShardId::SYSTEM {
+        return false;
+    }
+    let mut puts = batch.puts(Family::Current);
+    puts.any(|(key, _)| key.first() == Some(&keyspace::SYSTEM))
+}
+
 #[derive(Clone)]
 pub struct ReplicaStateMachine {
     replica: Arc<ReplicaData>,
@@ -131,6 +162,45 @@ impl ReplicaStateMachine {
         self.replica.clone()
     }
 
+    /// Applies a chunk to a copy of `current`. Changes nothing.
+    fn evaluate(
+        &self,
+        current: &AppliedRecord,
+        chunk: &[EntryResponder<TypeConfig>],
+        tier: ReadTier,
+    ) -> Result<EvaluatedChunk> {
+        let mut evaluated = EvaluatedChunk {
+            applied: current.clone(),
+            batch: WriteBatch::new(),
+            responses: Vec::with_capacity(chunk.len()),
+            new_shards: Vec::new(),
+            absorbed: Vec::new(),
+            has_diverged: false,
+        };
+        let mut state = ShardState::clone(&current.state);
+        let stored = self.replica.deleted_spans.view(&*self.replica.engine, tier);
+
+        for (entry, _) in chunk {
+            let applied = &mut evaluated.applied;
+            self.check_follows(applied.last_log_id, entry.log_id)?;
+            let result =
+                applied.apply(&mut state, &*stored, &mut evaluated.batch, entry.clone())?;
+
+            let response = if result.is_ignored {
+                ApplyResponse::Ignored
+            } else {
+                ApplyResponse::Applied
+            };
+            evaluated.responses.push(response);
+            evaluated.has_diverged |= result.has_diverged;
+            evaluated.new_shards.extend(result.new_shards);
+            evaluated.absorbed.extend(result.absorbed);
+        }
+
+        evaluated.applied.state = Arc::new(state);
+        Ok(evaluated)
+    }
+
     /// Applies entries in one batch, then completes their proposals. If a staged value is not in `tier`, fails without
     /// any effect, and leaves the entries in `chunk`.
     fn apply_chunk(
@@ -138,60 +208,52 @@ impl ReplicaStateMachine {
         chunk: &mut Vec<EntryResponder<TypeConfig>>,
         tier: ReadTier,
     ) -> Result<()> {
-        let current = self.replica.applied();
-        let mut applied = AppliedRecord::clone(&current);
-        let mut state = ShardState::clone(&current.state);
-        let mut answers = Vec::with_capacity(chunk.len());
-        let mut new_shards = Vec::new();
-        let mut absorbed = Vec::new();
-        let mut batch = WriteBatch::new();
-        let mut has_diverged = false;
-        let stored = self.replica.deleted_spans.view(&*self.replica.engine, tier);
-        for (entry, _) in chunk.iter() {
-            self.check_follows(applied.last_log_id, entry.log_id)?;
-            let result = applied.apply(&mut state, &*stored, &mut batch, entry.clone())?;
-            answers.push(if result.is_ignored {
-                ApplyResponse::Ignored
-            } else {
-                ApplyResponse::Applied
-            });
-            has_diverged |= result.has_diverged;
-            new_shards.extend(result.new_shards);
-            absorbed.extend(result.absorbed);
-        }
-        drop(stored);
+        let replica = &self.replica;
+        let current = replica.applied();
+        let EvaluatedChunk {
+            applied,
+            mut batch,
+            responses,
+            new_shards,
+            absorbed,
+            has_diverged,
+        } = self.evaluate(&current, chunk, tier)?;
+
+        // Add the records of this replica, and those of the replicas that a split or a merge affects.
         if has_diverged {
-            tracing::error!(shard = %self.replica.group, "this replica lacks the value of a lock; it will be replaced");
-            self.replica.has_diverged.store(true, Ordering::Release);
-            records::put(&mut batch, self.replica.group, RecordKind::Diverged, &());
+            tracing::error!(shard = %replica.group, "this replica lacks the value of a lock; it will be replaced");
+            self.put_diverged(&mut batch);
         }
-        applied.state = Arc::new(state);
         applied.put(&mut batch);
-        let splitting = (!new_shards.is_empty()).then(|| self.rows.write_lock.splitting.lock());
+        let splitting = if new_shards.is_empty() {
+            None
+        } else {
+            Some(self.rows.write_lock.splitting.lock())
+        };
         let new_shards = self.put_new_shards(&mut batch, new_shards)?;
         self.absorb(&mut batch, &absorbed)?;
-        let has_system_keys = applied.state.descriptor.id == ShardId::SYSTEM
-            && batch
-                .puts(Family::Current)
-                .any(|(key, _)| key.first() == Some(&keyspace::SYSTEM));
-        let changes = self.replica.subscribers.changes(&batch);
+
+        // Inspect the batch now, because the write consumes it.
+        let descriptor = &applied.state.descriptor;
+        let has_system_keys = writes_system_keys(descriptor.id, &batch);
+        let notifications = replica.subscribers.notifications(&batch);
+
         // If the left neighbour has absorbed this replica, drop the entries: the replica will be stopped
         // soon, and a frozen shard refuses all commands anyway.
         let Some(permission) = self.fence.enter() else {
             return Ok(());
         };
         let applying = self.rows.write_lock.applying.read();
-        let announced = self
-            .replica
-            .deleted_spans
-            .begin_write(&batch, &applied.state.descriptor.range);
+        let announced = replica.deleted_spans.begin_write(&batch, &descriptor.range);
+
         // No sync is needed: if a crash loses these rows, they are restored from the Raft log, which keeps
         // each entry until its rows are on disk.
-        self.replica
-            .engine
-            .write(batch, Durability::Buffered)
-            .inspect_err(|error| self.writer.fail(error))?;
+        if let Err(error) = replica.engine.write(batch, Durability::Buffered) {
+            self.writer.fail(&error);
+            return Err(error);
+        }
         reached("entries_applied");
+
         // Add the new shards before publishing the smaller range. Otherwise, garbage collection could see the
         // smaller range, but not the new shards, and delete data that they need.
         for new in new_shards {
@@ -199,19 +261,21 @@ impl ReplicaStateMachine {
                 .new_shards
                 .send_modify(|waiting| waiting.push(new));
         }
-        self.replica
+        replica
             .needed_index
             .note_applied(&current, &applied, has_system_keys);
-        self.replica.publish(applied);
-        drop((announced, applying, permission, splitting));
+        replica.publish(applied);
+        drop(announced);
+        drop(applying);
+        drop(permission);
+        drop(splitting);
+
+        // The entries are readable now, so notify everything that waits for them.
         self.rows.absorbed.complete(&absorbed);
-        for (subscriber, keys) in changes {
-            for key in keys {
-                // The subscriber may have been dropped.
-                let _ = subscriber.try_send(key);
-            }
+        for notification in notifications {
+            notification.send();
         }
-        for ((_, responder), response) in chunk.drain(..).zip(answers) {
+        for ((_, responder), response) in chunk.drain(..).zip(responses) {
             if let Some(responder) = responder {
                 responder.send(response);
             }
@@ -226,23 +290,26 @@ impl ReplicaStateMachine {
         size_bytes: u64,
     ) -> Result<()> {
         if size_bytes < BLOCKING_BYTES && self.replica.engine.has_capacity() {
-            match self
-                .replica
-                .write_timer
-                .measure(|| self.apply_chunk(&mut chunk, ReadTier::Memory))
-            {
-                Err(error) if is_not_cached(&error) => {}
-                result => return result,
+            let timer = &self.replica.write_timer;
+            let result = timer.measure(|| self.apply_chunk(&mut chunk, ReadTier::Memory));
+            let needs_disk = result.as_ref().is_err_and(is_not_cached);
+            if !needs_disk {
+                return result;
             }
         }
+
         let machine = self.clone();
         let apply = move || {
-            machine
-                .replica
-                .write_timer
-                .measure(|| machine.apply_chunk(&mut chunk, ReadTier::Disk))
+            let timer = &machine.replica.write_timer;
+            timer.measure(|| machine.apply_chunk(&mut chunk, ReadTier::Disk))
         };
         task::run_blocking("applying entries", apply).await
+    }
+
+    /// Marks this replica as diverged: at once in memory, and on disk when `batch` is written.
+    fn put_diverged(&self, batch: &mut WriteBatch) {
+        self.replica.has_diverged.store(true, Ordering::Release);
+        records::put(batch, self.replica.group, RecordKind::Diverged, &());
     }
 
     /// Creates this node's replicas of shards that were split off. A replica may already exist if the node
@@ -255,18 +322,18 @@ impl ReplicaStateMachine {
         let mut created = Vec::new();
         for state in states {
             let id = state.descriptor.id;
-            if !bootstrap::exists(&*self.replica.engine, id)? {
-                tracing::info!(shard = %self.replica.group, new = %id, "split the shard");
-                bootstrap::put_group(batch, state);
-                // The new replica has the same wrong rows.
-                if self.replica.has_diverged() {
-                    records::put(batch, id, RecordKind::Diverged, &());
-                }
-                created.push(NewShard {
-                    id,
-                    parent: self.replica.group,
-                });
+            if bootstrap::exists(&*self.replica.engine, id)? {
+                continue;
             }
+
+            let parent = self.replica.group;
+            tracing::info!(shard = %parent, new = %id, "split the shard");
+            bootstrap::put_group(batch, state);
+            // The new replica has the same wrong rows.
+            if self.replica.has_diverged() {
+                records::put(batch, id, RecordKind::Diverged, &());
+            }
+            created.push(NewShard { id, parent });
         }
         Ok(created)
     }
@@ -279,18 +346,18 @@ impl ReplicaStateMachine {
             // The merge began only after all replicas of the absorbed shard were frozen. Without this replica,
             // rows would be missing.
             let applied = AppliedRecord::read(view.as_ref(), *shard)?;
-            let frozen = applied.and_then(|applied| applied.state.frozen.clone());
-            if frozen.is_none_or(|frozen| frozen.into != self.replica.group) {
+            let frozen_into = applied.and_then(|applied| Some(applied.state.frozen.as_ref()?.into));
+            if frozen_into != Some(self.replica.group) {
                 return Err(Error::corrupt(format!(
                     "shard {0} absorbs shard {shard}, but this node has no frozen replica of shard {shard}: \
                      rebuild this node's replica of shard {0}",
                     self.replica.group
                 )));
             }
+
             tracing::info!(shard = %self.replica.group, absorbed = %shard, "merged two shards");
             if records::has(&*view, *shard, RecordKind::Diverged)? {
-                self.replica.has_diverged.store(true, Ordering::Release);
-                records::put(batch, self.replica.group, RecordKind::Diverged, &());
+                self.put_diverged(batch);
             }
             bootstrap::put_absorbed(batch, *shard);
             reached("merge_applying");
@@ -299,18 +366,21 @@ impl ReplicaStateMachine {
         Ok(())
     }
 
+    /// Returns `Corrupt` unless `next` directly follows `last`.
     fn check_follows(&self, last: Option<LogId>, next: LogId) -> Result<()> {
-        match last {
-            Some(last) if next.index != last.index + 1 && self.without_gaps => {
-                Err(Error::corrupt(format!(
-                    "group {} can't apply entry {next} after {last}: entries are missing",
-                    self.replica.group
-                )))
-            }
-            _ => Ok(()),
+        if self.without_gaps
+            && let Some(last) = last
+            && next.index != last.index + 1
+        {
+            return Err(Error::corrupt(format!(
+                "group {} can't apply entry {next} after {last}: entries are missing",
+                self.replica.group
+            )));
         }
+        Ok(())
     }
 
+    /// Replaces the rows and the applied state with those of a snapshot.
     async fn install(&self, meta: &SnapshotMeta, data: SnapshotData) -> Result<()> {
         let replica = self.replica.clone();
         let mut received = match data {
@@ -326,9 +396,12 @@ impl ReplicaStateMachine {
         received.check(self.replica.group, meta)?;
         // Entries can be applied while the snapshot is queued. The error then restarts the replica with its old rows.
         received.check_kept(&replica.applied())?;
+
+        // Hold the reservation and the locks until the rows have been replaced.
         let _reserved = received.reserved.take();
         let lock = received.lock.take();
         let _installing = self.rows.write_lock.installing.read().await;
+
         // After a split, the snapshot may cover only a part of the rows that this replica has. The other rows
         // must be deleted as well.
         let previous = replica.state().spans();
@@ -336,15 +409,18 @@ impl ReplicaStateMachine {
         let record = received
             .into_record(previous)
             .ok_or_else(|| Error::corrupt("can't install a snapshot without its rows"))?;
+
         let mut batch = WriteBatch::new();
         for shard in &absorbed {
             tracing::info!(shard = %replica.group, absorbed = %shard, "installing a snapshot that merges two shards");
             bootstrap::put_absorbed(&mut batch, *shard);
         }
         records::put(&mut batch, replica.group, RecordKind::Installing, &record);
+
         // Openraft may have removed log entries that contradict the snapshot. Sync the log before the first
         // row is replaced. Otherwise, a crash could bring these entries back.
         self.writer.sync().await?;
+
         let writer = self.writer.clone();
         let fence = self.fence.clone();
         let rows = self.rows.clone();
@@ -356,6 +432,8 @@ impl ReplicaStateMachine {
             let Some(_permission) = fence.enter() else {
                 return Ok(());
             };
+
+            // After this write, a restart completes the installation. Reads fail until it is complete.
             rows.absorbed.begin(&absorbed);
             replica.engine.write(batch, Durability::Synced)?;
             replica.installs.fetch_add(1, Ordering::AcqRel);
@@ -363,6 +441,8 @@ impl ReplicaStateMachine {
             if !absorbed.is_empty() {
                 reached("install_merges_shards");
             }
+
+            // Replace the rows.
             let _announced = replica
                 .deleted_spans
                 .begin_replacement(&record.applied.state.descriptor.range);
@@ -373,6 +453,8 @@ impl ReplicaStateMachine {
                 Some(replica.group),
             )?;
             snapshot::finish_install(replica.engine.as_ref(), replica.group)?;
+
+            // Let readers see them.
             replica.has_snapshot.store(true, Ordering::Release);
             replica.publish(record.applied);
             replica.has_diverged.store(false, Ordering::Release);
@@ -398,33 +480,41 @@ impl RaftStateMachine<TypeConfig> for ReplicaStateMachine {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut entries = std::pin::pin!(match &self.log {
-            Some(log) => log
-                .with_payloads(entries.try_collect().await?)
-                .left_stream()
-                .fuse(),
-            None => entries.right_stream().fuse(),
-        });
+        // While Raft runs, its entries lack their payloads, which the log adds.
+        let entries = match &self.log {
+            Some(log) => {
+                let entries = entries.try_collect().await?;
+                log.with_payloads(entries).left_stream()
+            }
+            None => entries.right_stream(),
+        };
+        let mut entries = std::pin::pin!(entries.fuse());
+
         while let Some(first) = entries.next().await {
             let first = first?;
-            let mut bytes = applied_bytes(&first.0);
+            let mut size_bytes = applied_bytes(&first.0);
             let mut chunk = vec![first];
-            let mut failed = None;
+
             // Add the entries that are already available.
-            while chunk.len() < CHUNK_ENTRIES && bytes < CHUNK_BYTES {
-                match entries.next().now_or_never() {
-                    Some(Some(Ok(next))) => {
-                        bytes += applied_bytes(&next.0);
-                        chunk.push(next);
+            let mut failed = None;
+            while chunk.len() < CHUNK_ENTRIES && size_bytes < CHUNK_BYTES {
+                let Some(available) = entries.next().now_or_never().flatten() else {
+                    break;
+                };
+                match available {
+                    Ok((entry, responder)) => {
+                        size_bytes += applied_bytes(&entry);
+                        chunk.push((entry, responder));
                     }
-                    Some(Some(Err(error))) => {
+                    Err(error) => {
                         failed = Some(error);
                         break;
                     }
-                    Some(None) | None => break,
                 }
             }
-            self.apply_on_any_thread(chunk, bytes)
+
+            // Even after an error, apply the entries that came before it.
+            self.apply_on_any_thread(chunk, size_bytes)
                 .await
                 .map_err(io::Error::other)?;
             if let Some(error) = failed {
@@ -435,7 +525,10 @@ impl RaftStateMachine<TypeConfig> for ReplicaStateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder(self.replica.clone(), self.fence.clone())
+        SnapshotBuilder {
+            replica: self.replica.clone(),
+            fence: self.fence.clone(),
+        }
     }
 
     async fn install_snapshot(
@@ -449,34 +542,36 @@ impl RaftStateMachine<TypeConfig> for ReplicaStateMachine {
     /// Returns a handle to the live replica. The rows are read when the snapshot is sent, so they may be
     /// newer than the returned metadata.
     async fn get_current_snapshot(&mut self) -> Result<Option<GroupSnapshot>, io::Error> {
-        Ok(self
-            .replica
-            .has_snapshot
-            .load(Ordering::Acquire)
-            .then(|| self.replica.snapshot()))
+        if !self.replica.has_snapshot.load(Ordering::Acquire) {
+            return Ok(None);
+        }
+        Ok(Some(self.replica.snapshot()))
     }
 }
 
 /// Builds snapshots for openraft. Nothing is copied, because the replica's applied data on disk serves as the
 /// snapshot.
-pub struct SnapshotBuilder(Arc<ReplicaData>, Arc<ReplicaFence>);
+pub struct SnapshotBuilder {
+    replica: Arc<ReplicaData>,
+    fence: Arc<ReplicaFence>,
+}
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<GroupSnapshot, io::Error> {
-        let snapshot = self.0.snapshot();
+        let replica = &self.replica;
+        let snapshot = replica.snapshot();
         let mut batch = WriteBatch::new();
         let record = SnapshotRecord(snapshot.meta.last_log_id);
-        records::put(&mut batch, self.0.group, RecordKind::Snapshot, &record);
+        records::put(&mut batch, replica.group, RecordKind::Snapshot, &record);
+
         // An absorbed replica must not write records any more.
-        if let Some(_permission) = self.1.enter() {
-            self.0
-                .engine
-                .write(batch, Durability::Buffered)
-                .map_err(io::Error::other)?;
+        if let Some(_permission) = self.fence.enter() {
+            let written = replica.engine.write(batch, Durability::Buffered);
+            written.map_err(io::Error::other)?;
         }
-        self.0.has_snapshot.store(true, Ordering::Release);
+        replica.has_snapshot.store(true, Ordering::Release);
         Ok(snapshot)
     }
 }

@@ -15,10 +15,8 @@ impl WriteTimer {
     pub fn measure<T>(&self, work: impl FnOnce() -> T) -> T {
         let before = cpu_time();
         let result = work();
-        self.total_ns.fetch_add(
-            cpu_time().saturating_sub(before).as_nanos() as u64,
-            Ordering::Relaxed,
-        );
+        let used_ns = cpu_time().saturating_sub(before).as_nanos() as u64;
+        self.total_ns.fetch_add(used_ns, Ordering::Relaxed);
         result
     }
 

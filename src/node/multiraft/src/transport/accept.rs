@@ -21,7 +21,7 @@ use super::link::{PeerLink, superseded};
 use super::send_queue::{FramePriority, SendQueue, send_queue};
 use super::{APPEND_WINDOW, Initiator, Transport};
 use kvorum_platform::task;
-use kvorum_protocol::internal::v1::{Frame, Frames};
+use kvorum_protocol::internal::v1::{Frame, Frames, Hello};
 use kvorum_types::{Error, NodeId};
 
 /// How long to wait for the Hello on a new connection.
@@ -37,7 +37,9 @@ pub enum HandlerError {
 
 pub type HandlerResult = Result<Bytes, HandlerError>;
 
+/// Handles the requests that arrive on a connection.
 pub trait FrameHandler: Send + Sync + 'static {
+    /// Handles a request that has a single response.
     fn answer(
         self: Arc<Self>,
         from: NodeId,
@@ -62,42 +64,40 @@ pub async fn accept(
     handler: Arc<dyn FrameHandler>,
     mut frames: Streaming<Frames>,
 ) -> Result<FrameStream, Status> {
-    let first = tokio::time::timeout(HELLO_TIMEOUT, frames.message())
-        .await
-        .map_err(|_| {
-            Status::deadline_exceeded(format!("no Hello received within {HELLO_TIMEOUT:?}"))
-        })??;
-    let hello = first.and_then(|frames| frames.hello).ok_or_else(|| {
-        tracing::warn!("rejected a connection that did not begin with a Hello");
-        Status::invalid_argument("the first message of a connection must be a Hello")
-    })?;
+    let hello = receive_hello(&mut frames).await?;
     // Otherwise, the peer would count this node as connected until it notices that the stream has ended.
     if transport.closing.is_cancelled() {
         return Err(shutting_down());
     }
+
+    // Check who the peer is.
     let claimed = NodeId(hello.from_node);
     let process = hello.from_process;
-    if let Some(copy) = transport
-        .find_original(&hello)
-        .await
-        .map_err(|error| refusal(&error))?
-    {
-        return Err(Status::already_exists(copy.refusal().message));
+    match transport.find_original(&hello).await {
+        Ok(None) => {}
+        Ok(Some(copy)) => return Err(Status::already_exists(copy.refusal().message)),
+        Err(error) => return Err(refusal(&error)),
     }
-    let from = transport.check_hello(hello).await.map_err(|error| {
-        if transport.record_failure(Initiator::Remote, claimed, &error.message) {
-            tracing::error!(from = claimed.0, error = %error.message, "rejected a connection");
+    let from = match transport.check_hello(hello).await {
+        Ok(from) => from,
+        Err(error) => {
+            let is_new = transport.record_failure(Initiator::Remote, claimed, &error.message);
+            if is_new {
+                tracing::error!(from = claimed.0, error = %error.message, "rejected a connection");
+            }
+            return Err(refusal(&error));
         }
-        refusal(&error)
-    })?;
+    };
     if transport.faults.is_blocked(from) {
         return Err(Status::unavailable("blocked by an injected network fault"));
     }
     transport.clear_failure(Initiator::Remote, from);
+
     // The peer is running, so reconnect without waiting for the retry delay.
     let link = transport.link(from);
     link.record_message();
     link.wake();
+
     let (send_queue, messages) = send_queue();
     let reader = FrameReader {
         from,
@@ -114,6 +114,20 @@ pub async fn accept(
     Ok(transport.outgoing(from, messages).boxed())
 }
 
+async fn receive_hello(frames: &mut Streaming<Frames>) -> Result<Hello, Status> {
+    let Ok(first) = tokio::time::timeout(HELLO_TIMEOUT, frames.message()).await else {
+        let message = format!("no Hello received within {HELLO_TIMEOUT:?}");
+        return Err(Status::deadline_exceeded(message));
+    };
+    let Some(hello) = first?.and_then(|frames| frames.hello) else {
+        tracing::warn!("rejected a connection that did not begin with a Hello");
+        return Err(Status::invalid_argument(
+            "the first message of a connection must be a Hello",
+        ));
+    };
+    Ok(hello)
+}
+
 fn shutting_down() -> Status {
     Status::unavailable("the node is shutting down")
 }
@@ -121,12 +135,14 @@ fn shutting_down() -> Status {
 /// Reads the frames of a connection. It never waits for a group, so that a slow group can't block the others.
 struct FrameReader {
     from: NodeId,
+    /// The process that has opened the connection; see `processes`.
     process: u64,
     link: Arc<PeerLink>,
     transport: Arc<Transport>,
     handler: Arc<dyn FrameHandler>,
     send_queue: SendQueue,
     calls: [CallRunner; PeerCallClass::ALL.len()],
+    /// The open append streams, by the id of their call.
     appends: HashMap<u64, mpsc::Sender<Bytes>>,
     pieces: FrameReassembler,
 }
@@ -150,6 +166,7 @@ impl FrameReader {
                     break;
                 }
             };
+
             if !self.transport.is_current(self.from, self.process) {
                 self.send_queue.end_with(refusal(&superseded(self.from)));
                 break;
@@ -158,6 +175,7 @@ impl FrameReader {
             if !is_blocked {
                 self.link.record_message();
             }
+
             for frame in message.frames {
                 if let Err(error) = self.receive(frame, is_blocked) {
                     malformed(&self.send_queue, self.from, &error);
@@ -167,6 +185,7 @@ impl FrameReader {
         }
     }
 
+    /// Dispatches one frame. While an injected fault blocks the peer, only receipts are answered.
     fn receive(&mut self, frame: Frame, is_blocked: bool) -> Result<(), Error> {
         let Some(frame) = self.pieces.assemble(frame)? else {
             return Ok(());
@@ -198,6 +217,7 @@ impl FrameReader {
         }
     }
 
+    /// Starts to handle a request that has a single response.
     fn answer(&mut self, kind: FrameKind, frame: Frame) -> Result<(), Error> {
         let send_queue = self.send_queue.clone();
         let class = if kind == FrameKind::Call {
@@ -205,6 +225,7 @@ impl FrameReader {
         } else {
             PeerCallClass::Raft
         };
+
         let runner = &self.calls[class as usize];
         let Some(permit) = runner.admit() else {
             let busy = Error::unavailable(format!(
@@ -213,31 +234,23 @@ impl FrameReader {
                 self.from
             ));
             // If the send queue is full, the error is not sent, and the caller times out.
-            send_queue
-                .try_send(
-                    FramePriority::Urgent,
-                    reply(frame.call, FrameKind::Reply, Err(busy)),
-                )
-                .ok();
+            let refusal = reply(frame.call, FrameKind::Reply, Err(busy));
+            send_queue.try_send(FramePriority::Urgent, refusal).ok();
             return Ok(());
         };
+
         let request_bytes = frame.body.len();
         let answer = Arc::clone(&self.handler).answer(self.from, kind, frame.group, frame.body);
         let from = self.from;
         runner.run(request_bytes, async move {
-            respond(
-                &send_queue,
-                from,
-                frame.call,
-                FrameKind::Reply,
-                answer.await,
-            )
-            .await;
+            let result = answer.await;
+            respond(&send_queue, from, frame.call, FrameKind::Reply, result).await;
             drop(permit);
         });
         Ok(())
     }
 
+    /// Opens an append stream, and starts the task that sends its responses.
     fn open(&mut self, frame: &Frame) -> Result<(), Error> {
         let (stream, requests) = mpsc::channel(APPEND_WINDOW);
         let call = frame.call;
@@ -246,6 +259,7 @@ impl FrameReader {
                 "append stream {call} was opened twice"
             )));
         }
+
         let mut replies = self.handler.append(frame.group, requests);
         let send_queue = self.send_queue.clone();
         let from = self.from;
@@ -259,23 +273,24 @@ impl FrameReader {
         Ok(())
     }
 
+    /// Passes a request to its append stream.
     fn append(&mut self, frame: Frame) -> Result<(), Error> {
         // The stream may already have ended on this side, because of a conflict or a stopped group. Ignore
         // requests that the peer has sent before it noticed.
         let Some(stream) = self.appends.get(&frame.call) else {
             return Ok(());
         };
-        let sent = stream.try_send(frame.body);
-        if let Err(TrySendError::Full(_)) = sent {
-            return Err(Error::invalid(format!(
+        match stream.try_send(frame.body) {
+            Ok(()) => Ok(()),
+            Err(TrySendError::Closed(_)) => {
+                self.appends.remove(&frame.call);
+                Ok(())
+            }
+            Err(TrySendError::Full(_)) => Err(Error::invalid(format!(
                 "append stream {} has more than {APPEND_WINDOW} requests waiting",
                 frame.call
-            )));
+            ))),
         }
-        if sent.is_err() {
-            self.appends.remove(&frame.call);
-        }
-        Ok(())
     }
 }
 
@@ -295,12 +310,11 @@ async fn respond(
             return false;
         }
     };
-    queue
-        .send(FramePriority::Urgent, reply(call, kind, result))
-        .await
-        .is_ok()
+    let response = reply(call, kind, result);
+    queue.send(FramePriority::Urgent, response).await.is_ok()
 }
 
+/// Closes the connection because of a malformed frame.
 fn malformed(send_queue: &SendQueue, from: NodeId, error: &Error) {
     tracing::error!(%from, error = %error.message, "closed a connection after a malformed frame");
     send_queue.end_with(Status::invalid_argument(&error.message));

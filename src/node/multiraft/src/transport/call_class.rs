@@ -49,9 +49,12 @@ impl CallId {
     }
 
     pub(crate) fn decode(group: u64) -> Result<Self> {
-        let class = PeerCallClass::ALL.get((group >> CLASS_SHIFT) as usize);
-        let class =
-            *class.ok_or_else(|| Error::invalid(format!("{group} is not a valid kind of call")))?;
+        let class_index = (group >> CLASS_SHIFT) as usize;
+        let Some(&class) = PeerCallClass::ALL.get(class_index) else {
+            return Err(Error::invalid(format!(
+                "{group} is not a valid kind of call"
+            )));
+        };
         Ok(Self {
             class,
             number: group as u32,

@@ -1,4 +1,7 @@
 //! An established connection to another node, with its pending calls.
+//!
+//! Each call has an id, which its frames and their responses carry. While a call waits, it has a *slot* under this id,
+//! through which it receives its responses.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -61,11 +64,8 @@ impl OpenCall {
         kind: FrameKind,
         body: Bytes,
     ) -> Result<(), CallError> {
-        let sent = self
-            .connection
-            .send_queue
-            .send(lane, frame(self.id, kind, self.group, body))
-            .await;
+        let frame = frame(self.id, kind, self.group, body);
+        let sent = self.connection.send_queue.send(lane, frame).await;
         sent.map_err(|QueueClosed| self.connection.lost())
     }
 }
@@ -103,13 +103,13 @@ impl PeerConnection {
         }
     }
 
+    /// Registers a new call. Sends nothing yet.
     fn open(self: &Arc<Self>, group: u64, slot: ReplySlot) -> Result<OpenCall, CallError> {
         let id = self.next_call.fetch_add(1, Ordering::Relaxed);
-        self.slots
-            .lock()
-            .as_mut()
-            .ok_or_else(|| self.lost())?
-            .insert(id, slot);
+        match self.slots.lock().as_mut() {
+            Some(slots) => slots.insert(id, slot),
+            None => return Err(self.lost()),
+        };
         Ok(OpenCall {
             connection: Arc::clone(self),
             id,
@@ -117,6 +117,7 @@ impl PeerConnection {
         })
     }
 
+    /// Sends a request, and waits for its single response.
     pub async fn call(
         self: &Arc<Self>,
         kind: FrameKind,
@@ -133,16 +134,20 @@ impl PeerConnection {
                 FramePriority::Urgent
             };
             call.send(lane, kind, body).await?;
-            answer
-                .await
-                .map_err(|_| self.lost())?
-                .map_err(|error| CallError::Refused { to: self.to, error })
+            match answer.await {
+                Ok(Ok(body)) => Ok(body),
+                Ok(Err(error)) => Err(CallError::Refused { to: self.to, error }),
+                Err(_) => Err(self.lost()),
+            }
         };
-        let result = tokio::time::timeout(timeout, exchange).await;
-        result.unwrap_or(Err(CallError::Timeout {
-            to: self.to,
-            timeout,
-        }))
+
+        match tokio::time::timeout(timeout, exchange).await {
+            Ok(result) => result,
+            Err(_) => Err(CallError::Timeout {
+                to: self.to,
+                timeout,
+            }),
+        }
     }
 
     pub async fn open_append(self: &Arc<Self>, group: u64) -> Result<AppendCall, CallError> {
@@ -221,38 +226,34 @@ impl AppendCall {
 
     /// Returns the response to the oldest unacknowledged request. Cancel safe.
     pub async fn recv(&mut self) -> Result<Bytes, CallError> {
-        let reply = self
-            .replies
-            .recv()
-            .await
-            .ok_or_else(|| self.call.connection.lost())?;
-        reply.map_err(|error| CallError::Refused {
-            to: self.call.connection.to,
-            error,
-        })
+        let connection = &self.call.connection;
+        match self.replies.recv().await {
+            Some(Ok(body)) => Ok(body),
+            Some(Err(error)) => Err(CallError::Refused {
+                to: connection.to,
+                error,
+            }),
+            None => Err(connection.lost()),
+        }
     }
 }
 
 impl Drop for AppendCall {
     fn drop(&mut self) {
-        let close = frame(
-            self.call.id,
-            FrameKind::AppendClose,
-            self.call.group,
-            Bytes::new(),
-        );
+        let call = &self.call;
+        let close = frame(call.id, FrameKind::AppendClose, call.group, Bytes::new());
         // Use the same lane as for the requests, so that this frame can't overtake the one that opens the
         // stream.
-        if self
-            .call
-            .connection
-            .send_queue
+        let send_queue = &call.connection.send_queue;
+        if send_queue
             .try_send(FramePriority::Bulk, close.clone())
             .is_ok()
         {
             return;
         }
-        let send_queue = self.call.connection.send_queue.clone();
+
+        // The lane is full, and `drop` can't wait.
+        let send_queue = send_queue.clone();
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             // An error means that the connection is closed, so there is no stream to close.
             runtime.spawn(async move { send_queue.send(FramePriority::Bulk, close).await.ok() });

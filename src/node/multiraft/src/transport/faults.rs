@@ -10,6 +10,7 @@ use kvorum_types::NodeId;
 /// The nodes with which this node can't communicate. Empty unless a test adds some.
 #[derive(Default)]
 pub struct Faults {
+    /// Whether `blocked` has any node. Saves its lock in the usual case.
     any: AtomicBool,
     blocked: RwLock<HashSet<NodeId>>,
 }

@@ -26,64 +26,98 @@ pub const RECEIPT_BYTES: u64 = 16 * 1024;
 /// How long data may queue on the link.
 const QUEUE_DELAY: Duration = Duration::from_millis(50);
 
+/// A receipt that was requested, but has not arrived.
+struct ReceiptRequest {
+    position: u64,
+    sent_at: Instant,
+}
+
+struct Receipt {
+    /// The delivered position before this receipt.
+    delivered_before: u64,
+    arrived_at: Instant,
+}
+
 /// The sender's state. A position is the number of bytes that were sent before it.
 #[derive(Default)]
 pub struct FlowWindow {
     sent: u64,
     pub delivered: u64,
-    /// The positions whose receipts are outstanding, and when they were requested.
-    requests: VecDeque<(u64, Instant)>,
-    /// The recent receipts: the delivered position before each of them, and when it arrived.
-    receipts: VecDeque<(u64, Instant)>,
+    /// The outstanding requests, oldest first.
+    requests: VecDeque<ReceiptRequest>,
+    /// The recent receipts, oldest first.
+    receipts: VecDeque<Receipt>,
     /// The shortest round trip since the link was last idle.
     min_round_trip: Duration,
+    /// Whether the link has been idle since the last receipt.
     was_idle: bool,
 }
 
 impl FlowWindow {
     /// Returns the number of bytes that may be sent now: either 0, or at least [`RECEIPT_BYTES`].
     pub fn available_bytes(&mut self, now: Instant) -> u64 {
+        // Forget the receipts that are older than a round trip and a margin.
         let period = self.min_round_trip * 5 / 4 + QUEUE_DELAY;
-        self.receipts
-            .drain(..self.receipts.partition_point(|(_, at)| now - *at > period));
-        let window_bytes = MIN_WINDOW_BYTES
-            + self
-                .receipts
-                .front()
-                .map_or(0, |(before, _)| self.delivered - before);
-        let available_bytes = window_bytes.saturating_sub(self.sent - self.delivered);
-        // With several messages in each window, the link doesn't fall idle before a receipt.
+        let expired = self
+            .receipts
+            .partition_point(|receipt| now - receipt.arrived_at > period);
+        self.receipts.drain(..expired);
+
+        // The link can carry as much as it has delivered in this period.
+        let recently_delivered_bytes = match self.receipts.front() {
+            Some(oldest) => self.delivered - oldest.delivered_before,
+            None => 0,
+        };
+        let window_bytes = MIN_WINDOW_BYTES + recently_delivered_bytes;
+        let in_flight_bytes = self.sent - self.delivered;
+        let available_bytes = window_bytes.saturating_sub(in_flight_bytes);
         if available_bytes < RECEIPT_BYTES {
-            0
-        } else {
-            available_bytes.min(window_bytes / 2)
+            return 0;
         }
+
+        // With several messages in each window, the link doesn't fall idle before a receipt.
+        available_bytes.min(window_bytes / 2)
     }
 
     /// Counts sent bytes. Returns the position for which a receipt must be requested now.
     pub fn record_sent(&mut self, size_bytes: u64, now: Instant) -> Option<u64> {
         self.sent += size_bytes;
-        let requested = self
-            .requests
-            .back()
-            .map_or(self.delivered, |(position, _)| *position);
-        (self.sent - requested >= RECEIPT_BYTES).then(|| {
-            self.was_idle |= self.requests.is_empty();
-            self.requests.push_back((self.sent, now));
-            self.sent
-        })
+        let last_requested = match self.requests.back() {
+            Some(request) => request.position,
+            None => self.delivered,
+        };
+        if self.sent - last_requested < RECEIPT_BYTES {
+            return None;
+        }
+
+        if self.requests.is_empty() {
+            self.was_idle = true;
+        }
+        self.requests.push_back(ReceiptRequest {
+            position: self.sent,
+            sent_at: now,
+        });
+        Some(self.sent)
     }
 
+    /// Records that everything up to `position` was delivered.
     pub fn record_receipt(&mut self, position: u64, now: Instant) {
         let answered = self
             .requests
-            .partition_point(|(requested, _)| *requested <= position);
-        for (delivered, at) in self.requests.drain(..answered) {
-            if std::mem::take(&mut self.was_idle) || now - at < self.min_round_trip {
-                self.min_round_trip = now - at;
+            .partition_point(|request| request.position <= position);
+        for request in self.requests.drain(..answered) {
+            // On an idle link, nothing was queued, so the measurement starts again.
+            let round_trip = now - request.sent_at;
+            if self.was_idle || round_trip < self.min_round_trip {
+                self.min_round_trip = round_trip;
             }
-            self.receipts
-                .push_back((std::mem::replace(&mut self.delivered, delivered), now));
+            self.was_idle = false;
+
+            self.receipts.push_back(Receipt {
+                delivered_before: self.delivered,
+                arrived_at: now,
+            });
+            self.delivered = request.position;
         }
     }
 }
@@ -109,14 +143,19 @@ impl FrameReassembler {
                 "the pieces exceed their announced size of {total_bytes} bytes, or the limit of {max_bytes}"
             )));
         }
+
         self.0.reserve(total_bytes - self.0.len());
         self.0.extend_from_slice(&frame.body);
         if self.0.len() < total_bytes {
             return Ok(None);
         }
-        let whole = Frame::decode(std::mem::take(&mut self.0).freeze());
-        whole
-            .map(Some)
-            .map_err(|error| Error::invalid(format!("the pieces don't form a frame: {error}")))
+
+        let encoded = std::mem::take(&mut self.0).freeze();
+        match Frame::decode(encoded) {
+            Ok(whole) => Ok(Some(whole)),
+            Err(error) => Err(Error::invalid(format!(
+                "the pieces don't form a frame: {error}"
+            ))),
+        }
     }
 }

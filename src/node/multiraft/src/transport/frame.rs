@@ -1,4 +1,5 @@
-//! Frame kinds, and the encoding of errors in responses.
+//! Frame kinds, and the encoding of errors in responses. A *frame* is one request or response between two nodes. A
+//! message on their connection carries many frames.
 
 use bytes::Bytes;
 
@@ -88,7 +89,9 @@ pub fn reply_result(frame: Frame) -> Result<Bytes, Error> {
 
 /// Returns the approximate size of a frame in a message.
 pub fn frame_bytes(frame: &Frame) -> usize {
-    frame.body.len() + frame.error.as_ref().map_or(0, prost::Message::encoded_len) + 32
+    const HEADER_BYTES: usize = 32;
+    let error_bytes = frame.error.as_ref().map_or(0, prost::Message::encoded_len);
+    HEADER_BYTES + frame.body.len() + error_bytes
 }
 
 #[cfg(test)]

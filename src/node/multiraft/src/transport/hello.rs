@@ -58,6 +58,8 @@ impl LocalIdentity {
             hello.min_cluster_version,
             hello.max_cluster_version,
         )?;
+
+        // The sender must be another node of this cluster, with the same timing.
         let cluster: ClusterId = hello.cluster_id.parse()?;
         if cluster != self.cluster {
             peers.identity_conflicts().record_foreign_caller(
@@ -92,20 +94,24 @@ impl LocalIdentity {
                 "node {from} has connected to itself: check the configured addresses"
             )));
         }
+
+        // Both nodes must support the newer one of their stored versions.
         let version = self
             .version
             .get()
             .max(ClusterVersion(hello.cluster_version));
         theirs.check(&sender, "the cluster", version)?;
-        self.version.supported().check(
-            &format!("node {}", self.node.id),
-            "the cluster",
-            version,
-        )?;
+        let this_node = format!("node {}", self.node.id);
+        self.version
+            .supported()
+            .check(&this_node, "the cluster", version)?;
+
         // The log of a wiped node is unrelated to the old one. `learn` rejects such a node.
         if peers.get(from).is_some_and(|known| known.store == store) {
             self.rollback_detector.check(from, &hello.log_marks)?;
         }
+
+        // Store what the Hello has shown.
         peers.learn(&NodeRecord {
             id: from,
             store,

@@ -83,6 +83,7 @@ impl PeerLink {
         Instant::now() >= self.replies_due()
     }
 
+    /// The time at which the connection stops working, unless a reply arrives.
     pub(super) fn replies_due(&self) -> Instant {
         *self.last_reply.lock() + self.reply_limit
     }
@@ -110,8 +111,8 @@ impl PeerLink {
     }
 
     pub(super) fn can_relay_to(&self, node: NodeId) -> bool {
-        self.without_direct_link
-            .lock()
+        let unreachable = self.without_direct_link.lock();
+        unreachable
             .as_ref()
             .is_some_and(|nodes| !nodes.contains(&node))
     }

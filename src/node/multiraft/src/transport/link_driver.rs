@@ -1,5 +1,14 @@
 //! The task of a link. It reconnects with exponential backoff, and switches between the [routes](super::routes) to its
 //! node. A connection is replaced only after the next one has completed its handshake.
+//!
+//! ```text
+//! state                   event                               next state
+//! Connecting              a handshake is complete             Up, direct or through a relay
+//! Up                      no more replies arrive              Up, through a relay, if there is one
+//! Up, through a relay     a direct handshake is complete      Up, direct
+//! Connecting or Up        the attempt or connection fails     Down
+//! Down                    the backoff ends                    Connecting
+//! ```
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -31,6 +40,7 @@ pub(super) struct LinkDriver {
     pub transport: Arc<Transport>,
 }
 
+/// A connection that has completed its handshake.
 struct OpenConnection {
     connection: Arc<PeerConnection>,
     replies: Streaming<Frames>,
@@ -40,10 +50,9 @@ struct OpenConnection {
 
 impl LinkDriver {
     pub async fn run(self) {
-        self.transport
-            .closing
-            .run_until_cancelled(self.keep_connected())
-            .await;
+        let closing = &self.transport.closing;
+        closing.run_until_cancelled(self.keep_connected()).await;
+
         let is_removed = self.transport.peers.is_removed(self.link.to);
         let reason = if is_removed {
             "the node was removed from the cluster"
@@ -69,10 +78,10 @@ impl LinkDriver {
                 Err(error) => error,
             };
             self.down(&error);
+
             // After the loss of a connection, find out at once whether the process is gone.
-            if self.link.replies_due() > began + 2 * timing.election_max
-                && !self.link.lacks_replies()
-            {
+            let has_worked_for_a_while = self.link.replies_due() > began + 2 * timing.election_max;
+            if has_worked_for_a_while && !self.link.lacks_replies() {
                 continue;
             }
             tokio::select! {
@@ -93,10 +102,10 @@ impl LinkDriver {
     /// Publishes why there is no connection. Repeated failures with the same reason are logged only once.
     fn down(&self, reason: &Error) {
         let to = self.link.to;
-        if self
+        let is_new = self
             .transport
-            .record_failure(Initiator::Local, to, &reason.message)
-        {
+            .record_failure(Initiator::Local, to, &reason.message);
+        if is_new {
             tracing::warn!(%to, error = %reason.message, "no connection to node");
         }
         self.publish(LinkState::Down(reason.message.as_str().into()));
@@ -114,7 +123,12 @@ impl LinkDriver {
             result = &mut direct => result,
             Some(open) = relayed => return Ok(open),
         };
-        let Err(error) = result else { return result };
+        let error = match result {
+            Ok(open) => return Ok(open),
+            Err(error) => error,
+        };
+
+        // A failure before the timeout means that the connection was refused.
         if began.elapsed() < self.transport.connect_timeout() {
             self.link.record_refusal();
             self.transport.connection_refused.notify_one();
@@ -125,34 +139,27 @@ impl LinkDriver {
     async fn connect_directly(&self) -> Result<OpenConnection> {
         let to = self.link.to;
         let suggested = self.transport.peers.take_suggestion(to);
-        let address = suggested
-            .clone()
-            .unwrap_or_else(|| self.transport.address_of(to));
-        self.open(
-            self.transport.connect_directly(to, &address),
-            None,
-            suggested.is_some(),
-        )
-        .await
+        let is_suggested = suggested.is_some();
+        let address = suggested.unwrap_or_else(|| self.transport.address_of(to));
+        let channel = self.transport.connect_directly(to, &address);
+        self.open(channel, None, is_suggested).await
     }
 
     async fn connect_through_relay(&self) -> Option<OpenConnection> {
         let to = self.link.to;
         let relay = self.transport.choose_relay(to)?;
-        let opened = self
-            .open(
-                self.transport.connect_through(relay, to),
-                Some(relay),
-                false,
-            )
-            .await;
-        opened
-            .inspect_err(
-                |error| tracing::debug!(%to, %relay, %error, "can't connect through a relay"),
-            )
-            .ok()
+        let channel = self.transport.connect_through(relay, to);
+        match self.open(channel, Some(relay), false).await {
+            Ok(open) => Some(open),
+            Err(error) => {
+                tracing::debug!(%to, %relay, %error, "can't connect through a relay");
+                None
+            }
+        }
     }
 
+    /// Connects and exchanges Hellos, within the time limit. `is_suggested` means that the address is not the one in the
+    /// address book, so that a copy of the node may run there.
     async fn open(
         &self,
         channel: impl Future<Output = Result<PeerChannel>> + Send,
@@ -165,10 +172,15 @@ impl LinkDriver {
                 "node {to} is blocked by an injected network fault"
             )));
         }
+
         let limit = self.transport.connect_timeout();
         let opening = async { self.shake_hands(channel.await?, relay, is_suggested).await };
-        let opened = timeout(limit, opening.boxed()).await;
-        opened.map_err(|_| Error::unavailable(format!("connecting took longer than {limit:?}")))?
+        match timeout(limit, opening.boxed()).await {
+            Ok(opened) => opened,
+            Err(_) => Err(Error::unavailable(format!(
+                "connecting took longer than {limit:?}"
+            ))),
+        }
     }
 
     async fn shake_hands(
@@ -181,6 +193,8 @@ impl LinkDriver {
         let mut client = NodeClient::new(channel)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
+
+        // Open the stream. Its first message in each direction is a Hello.
         let (send_queue, messages) = send_queue();
         // Only the side that has accepted a connection queues errors.
         let requests = Arc::clone(&self.transport)
@@ -198,6 +212,8 @@ impl LinkDriver {
                 "node {to} responded without a Hello: is it a kvorum node?"
             ))
         })?;
+
+        // Check who has responded.
         if is_suggested && let Some(copy) = self.transport.find_original(&hello).await? {
             return Err(copy.refusal());
         }
@@ -219,18 +235,20 @@ impl LinkDriver {
     /// Converts the status of a failed handshake. If this process was refused as a copy, closes all connections:
     /// otherwise, the copy would take the place of the original during the original's next restart.
     fn handle_refusal(&self, status: &tonic::Status) -> Error {
-        if status.code() == tonic::Code::OutOfRange {
-            self.transport
-                .identity
-                .rollback_detector
-                .report_loss(status.message().to_owned());
-        }
-        if status.code() == tonic::Code::AlreadyExists {
-            self.transport.closing.cancel();
-            self.transport
-                .peers
-                .identity_conflicts()
-                .record_own_refusal(Error::denied(status.message()));
+        let transport = &self.transport;
+        match status.code() {
+            // The other node has seen a longer log of this node.
+            tonic::Code::OutOfRange => {
+                let evidence = status.message().to_owned();
+                transport.identity.rollback_detector.report_loss(evidence);
+            }
+            // The other node is connected to the original.
+            tonic::Code::AlreadyExists => {
+                transport.closing.cancel();
+                let conflicts = transport.peers.identity_conflicts();
+                conflicts.record_own_refusal(Error::denied(status.message()));
+            }
+            _ => {}
         }
         Error::unavailable(status.message())
     }
@@ -250,6 +268,8 @@ impl LinkDriver {
                 connection: Arc::clone(&open.connection),
                 relay,
             });
+
+            // Use the connection until it ends, or a better one is open.
             let began = Instant::now();
             let next = tokio::select! {
                 error = self.dispatch_replies(&mut open) => Err(error),
@@ -259,6 +279,7 @@ impl LinkDriver {
             if relay.is_none() && began.elapsed() >= STABLE_AFTER {
                 direct_backoff.reset();
             }
+
             match next {
                 Ok(next) => open = next,
                 Err(error) => return error,
@@ -272,8 +293,11 @@ impl LinkDriver {
             sleep_until(self.link.replies_due()).await;
             // If this process was paused, replies may be waiting.
             sleep(self.transport.timing.heartbeat).await;
-            if self.link.lacks_replies()
-                && let Some(open) = self.connect_through_relay().await
+            if !self.link.lacks_replies() {
+                continue;
+            }
+            // Replies may have resumed while the new connection was opened.
+            if let Some(open) = self.connect_through_relay().await
                 && self.link.lacks_replies()
             {
                 return open;
@@ -293,7 +317,7 @@ impl LinkDriver {
         }
     }
 
-    /// Returns why the connection has ended.
+    /// Delivers responses to their callers. Returns why the connection has ended.
     async fn dispatch_replies(&self, open: &mut OpenConnection) -> Error {
         let to = self.link.to;
         loop {
@@ -307,6 +331,8 @@ impl LinkDriver {
                     return Error::unavailable(format!("connection lost: {}", status.message()));
                 }
             };
+
+            // An injected fault drops everything except the receipts, which keep the flow control consistent.
             if self.transport.faults.is_blocked(to) {
                 message
                     .frames
@@ -314,12 +340,10 @@ impl LinkDriver {
             } else {
                 self.link.record_reply();
             }
-            if let Err(error) = message
-                .frames
-                .into_iter()
-                .try_for_each(|reply| open.connection.receive(reply))
-            {
-                return error;
+            for reply in message.frames {
+                if let Err(error) = open.connection.receive(reply) {
+                    return error;
+                }
             }
         }
     }

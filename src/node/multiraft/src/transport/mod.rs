@@ -63,12 +63,17 @@ pub const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// The maximum number of unacknowledged requests in one append stream.
 pub(super) const APPEND_WINDOW: usize = 64;
 
+/// The limit for the remembered failures, so that connections from unknown nodes can't use up the memory.
+const MAX_RECORDED_FAILURES: usize = 1000;
+
+/// The node that has opened a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Initiator {
     Local,
     Remote,
 }
 
+/// The connections of this node. It has one [`PeerLink`] to each other node.
 pub(super) struct Transport {
     pub identity: LocalIdentity,
     pub peers: Arc<AddressBook>,
@@ -118,9 +123,8 @@ impl Transport {
     ) -> Result<Bytes, CallError> {
         let started = tokio::time::Instant::now();
         let connection = self.link(to).connection(timeout).await?;
-        connection
-            .call(kind, group, body, timeout.saturating_sub(started.elapsed()))
-            .await
+        let remaining = timeout.saturating_sub(started.elapsed());
+        connection.call(kind, group, body, remaining).await
     }
 
     /// Returns an empty string if the address is unknown.
@@ -142,11 +146,14 @@ impl Transport {
             hello: Some(self.identity.hello(to)),
             frames: Vec::new(),
         };
-        let queued = futures::stream::unfold(Some((messages, self)), move |mut state| async move {
-            let (messages, transport) = state.as_mut()?;
+        // The state is `None` after an error, which ends the stream.
+        let queued = futures::stream::unfold(Some((messages, self)), move |state| async move {
+            let (mut messages, transport) = state?;
             let message = messages.next(|| transport.faults.is_blocked(to)).await?;
-            let rest = state.filter(|_| message.is_ok());
-            Some((message, rest))
+            if message.is_err() {
+                return Some((message, None));
+            }
+            Some((message, Some((messages, transport))))
         });
         futures::stream::iter([Ok(hello)]).chain(queued)
     }
@@ -181,13 +188,12 @@ impl Transport {
     /// Records a connection failure. Returns whether it differs from the last one and should be logged.
     fn record_failure(&self, initiator: Initiator, node: NodeId, reason: &str) -> bool {
         let mut last_failures = self.last_failures.lock();
-        // Limit the number of entries, so that connections from unknown nodes can't use up the memory.
-        if last_failures.len() > 1000 && !last_failures.contains_key(&(initiator, node)) {
+        let key = (initiator, node);
+        if last_failures.len() > MAX_RECORDED_FAILURES && !last_failures.contains_key(&key) {
             return false;
         }
-        last_failures
-            .insert((initiator, node), reason.to_string())
-            .is_none_or(|before| before != reason)
+        let previous = last_failures.insert(key, reason.to_string());
+        previous.as_deref() != Some(reason)
     }
 
     fn clear_failure(&self, initiator: Initiator, node: NodeId) {
@@ -197,17 +203,17 @@ impl Transport {
     /// Returns the link to a node. The first call creates it and starts to connect.
     pub fn link(self: &Arc<Self>, to: NodeId) -> Arc<PeerLink> {
         let mut links = self.links.lock();
-        let start = || {
-            let link = Arc::new(PeerLink::new(to, &self.timing));
-            kvorum_platform::task::spawn(
-                LinkDriver {
-                    link: Arc::clone(&link),
-                    transport: Arc::clone(self),
-                }
-                .run(),
-            );
-            link
+        if let Some(link) = links.get(&to) {
+            return Arc::clone(link);
+        }
+
+        let link = Arc::new(PeerLink::new(to, &self.timing));
+        let driver = LinkDriver {
+            link: Arc::clone(&link),
+            transport: Arc::clone(self),
         };
-        Arc::clone(links.entry(to).or_insert_with(start))
+        kvorum_platform::task::spawn(driver.run());
+        links.insert(to, Arc::clone(&link));
+        link
     }
 }

@@ -28,22 +28,24 @@ impl Transport {
     /// `Unavailable` if the known process doesn't reply, but its connection is still open.
     pub(super) async fn find_original(&self, hello: &Hello) -> Result<Option<DuplicateNode>> {
         let from = NodeId(hello.from_node);
-        // `LocalIdentity::check` handles all other senders.
-        let Some(known) = self.peers.get(from).filter(|known| {
-            known.store.to_string() == hello.from_store
-                && self.identity.cluster.to_string() == hello.cluster_id
-        }) else {
+        // `LocalIdentity::check` handles new nodes, and those with another store or cluster.
+        let Some(known) = self.peers.get(from) else {
             return Ok(None);
         };
+        let has_same_ids = known.store.to_string() == hello.from_store
+            && self.identity.cluster.to_string() == hello.cluster_id;
+        if !has_same_ids {
+            return Ok(None);
+        }
+
         let is_restart = known.grpc_addr == hello.grpc_addr && !self.is_connected(from);
         if is_restart || self.is_current(from, hello.from_process) {
             return Ok(None);
         }
-        match tokio::time::timeout(PROBE_TIMEOUT, self.process_of(&known))
-            .await
-            .ok()
-            .flatten()
-        {
+
+        // Ask who runs at the known address. A timeout counts as no reply.
+        let probe = tokio::time::timeout(PROBE_TIMEOUT, self.process_of(&known)).await;
+        match probe.unwrap_or(None) {
             Some(process) if process != hello.from_process => {
                 let copy = DuplicateNode::new(&known, &hello.grpc_addr);
                 self.peers
@@ -67,11 +69,13 @@ impl Transport {
     /// Returns the process that runs as `node` at the node's address.
     async fn process_of(&self, node: &NodeRecord) -> Option<u64> {
         let channel = self.connect_directly(node.id, &node.grpc_addr).await.ok()?;
-        let reply = NodeClient::new(channel)
+        let response = NodeClient::new(channel)
             .probe(ProbeRequest::default())
-            .await
-            .ok()?
-            .into_inner();
-        (reply.store_id == node.store.to_string()).then_some(reply.process_id)
+            .await;
+        let reply = response.ok()?.into_inner();
+        if reply.store_id != node.store.to_string() {
+            return None;
+        }
+        Some(reply.process_id)
     }
 }

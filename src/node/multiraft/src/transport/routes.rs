@@ -54,10 +54,8 @@ impl Transport {
     }
 
     pub(super) async fn connect_directly(&self, to: NodeId, address: &str) -> Result<PeerChannel> {
-        Ok(InterceptedService::new(
-            self.dial(to, address, self.ping_timeout()).await?,
-            RelayHeader(None),
-        ))
+        let channel = self.dial(to, address, self.ping_timeout()).await?;
+        Ok(InterceptedService::new(channel, RelayHeader(None)))
     }
 
     pub(super) async fn connect_through(&self, relay: NodeId, to: NodeId) -> Result<PeerChannel> {
@@ -90,11 +88,8 @@ impl Transport {
     }
 
     fn relay_header(&self, to: NodeId) -> RelayHeader {
-        RelayHeader(Some(
-            format!("{}/{to}", self.identity.cluster)
-                .parse()
-                .expect("ids are ASCII"),
-        ))
+        let destination = format!("{}/{to}", self.identity.cluster);
+        RelayHeader(Some(destination.parse().expect("ids are ASCII")))
     }
 
     async fn dial(&self, node: NodeId, address: &str, ping_timeout: Duration) -> Result<Channel> {
@@ -134,13 +129,12 @@ impl Transport {
         if bugs::on(Bug::NoRelay) {
             return None;
         }
+        let can_relay = |relay: NodeId| {
+            let link = self.existing_link(relay);
+            link.is_some_and(|link| link.is_direct() && link.can_relay_to(to))
+        };
         let mut relays = self.peers.ids();
-        relays.retain(|relay| {
-            *relay != to
-                && self
-                    .existing_link(*relay)
-                    .is_some_and(|link| link.is_direct() && link.can_relay_to(to))
-        });
+        relays.retain(|relay| *relay != to && can_relay(*relay));
         relays.choose(&mut rand::rng()).copied()
     }
 }

@@ -1,4 +1,10 @@
 //! The send queue of a connection. It is bounded in frames and bytes, and combines frames into messages.
+//!
+//! ```text
+//! urgent lane   heartbeats, votes, calls ────────────────────┐
+//!                                                            ├─▶ message ─▶ connection
+//! bulk lane     log entries ── as much as the window allows ─┘
+//! ```
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -45,6 +51,7 @@ struct QueuedFrame {
     _permit: Option<BytePermit>,
 }
 
+/// The side of the queue that tasks use to send frames.
 #[derive(Clone)]
 pub struct SendQueue {
     urgent: mpsc::Sender<QueuedFrame>,
@@ -54,6 +61,7 @@ pub struct SendQueue {
     flow: Arc<SharedFlow>,
 }
 
+/// The side of the queue from which the connection takes its messages.
 pub struct QueuedMessages {
     urgent: mpsc::Receiver<QueuedFrame>,
     bulk: mpsc::Receiver<QueuedFrame>,
@@ -62,6 +70,7 @@ pub struct QueuedMessages {
     partial: Option<PartialFrame>,
 }
 
+/// The state of the flow control, which both sides of the queue use.
 #[derive(Default)]
 struct SharedFlow {
     window: Mutex<FlowWindow>,
@@ -79,18 +88,28 @@ struct PartialFrame {
     _permit: Option<BytePermit>,
 }
 
+impl PartialFrame {
+    fn take_piece(&mut self, max_bytes: usize) -> Frame {
+        let piece = self.rest.split_to(self.rest.len().min(max_bytes));
+        super::frame::frame(0, FrameKind::Piece, self.total_bytes, piece)
+    }
+}
+
 /// A timeout that is extended while the bulk lane is delivering the frames that were queued when it first expired.
 pub struct StallTimer {
     flow: Arc<SharedFlow>,
     limit: Duration,
     deadline: Instant,
+    /// The delivered position at the last check.
     delivered: u64,
+    /// The end of the frames that were queued when the timer first expired.
     goal: Option<u64>,
 }
 
 impl StallTimer {
     pub fn restart(&mut self) {
-        (self.deadline, self.goal) = (Instant::now() + self.limit, None);
+        self.deadline = Instant::now() + self.limit;
+        self.goal = None;
         self.delivered = self.flow.window.lock().delivered;
     }
 
@@ -98,11 +117,15 @@ impl StallTimer {
     pub async fn expired(&mut self) {
         loop {
             tokio::time::sleep_until(self.deadline).await;
-            let goal = *self
-                .goal
-                .get_or_insert_with(|| self.flow.queued_bytes.load(Ordering::Relaxed));
-            let before = std::mem::replace(&mut self.delivered, self.flow.window.lock().delivered);
-            if before >= goal || before == self.delivered {
+            let queued_bytes = self.flow.queued_bytes.load(Ordering::Relaxed);
+            let goal = *self.goal.get_or_insert(queued_bytes);
+            let delivered_before = self.delivered;
+            self.delivered = self.flow.window.lock().delivered;
+
+            // Extend the deadline only while these frames are still on their way.
+            let was_delivered = delivered_before >= goal;
+            let has_stalled = self.delivered == delivered_before;
+            if was_delivered || has_stalled {
                 return;
             }
             self.deadline = Instant::now() + self.limit;
@@ -116,36 +139,35 @@ pub fn send_queue() -> (SendQueue, QueuedMessages) {
     let (end, end_out) = mpsc::channel(1);
     let bulk_capacity = ByteSemaphore::new(BULK_BYTES);
     let flow = Arc::<SharedFlow>::default();
-    (
-        SendQueue {
-            urgent,
-            bulk,
-            bulk_capacity,
-            end,
-            flow: flow.clone(),
-        },
-        QueuedMessages {
-            urgent: urgent_out,
-            bulk: bulk_out,
-            end: end_out,
-            flow,
-            partial: None,
-        },
-    )
+
+    let queue = SendQueue {
+        urgent,
+        bulk,
+        bulk_capacity,
+        end,
+        flow: flow.clone(),
+    };
+    let messages = QueuedMessages {
+        urgent: urgent_out,
+        bulk: bulk_out,
+        end: end_out,
+        flow,
+        partial: None,
+    };
+    (queue, messages)
 }
 
 impl SendQueue {
     /// Queues a frame. Waits while the lane is full.
     pub async fn send(&self, lane: FramePriority, frame: Frame) -> Result<(), QueueClosed> {
         match lane {
-            FramePriority::Urgent => self
-                .urgent
-                .send(QueuedFrame {
+            FramePriority::Urgent => {
+                let queued = QueuedFrame {
                     frame,
                     _permit: None,
-                })
-                .await
-                .map_err(|_| QueueClosed),
+                };
+                self.urgent.send(queued).await.map_err(|_| QueueClosed)
+            }
             FramePriority::Bulk => {
                 // Closing the lane does not wake a caller that waits for the semaphore, so watch both.
                 let permit = tokio::select! {
@@ -153,9 +175,8 @@ impl SendQueue {
                     () = self.bulk.closed() => return Err(QueueClosed),
                 };
                 let slot = self.bulk.reserve().await.map_err(|_| QueueClosed)?;
-                self.flow
-                    .queued_bytes
-                    .fetch_add(frame.encoded_len() as u64, Ordering::Relaxed);
+
+                self.count_bulk(frame.encoded_len());
                 slot.send(QueuedFrame {
                     frame,
                     _permit: Some(permit),
@@ -167,19 +188,23 @@ impl SendQueue {
 
     /// Queues a frame without waiting. Fails if the lane is full or closed.
     pub fn try_send(&self, lane: FramePriority, frame: Frame) -> Result<(), QueueClosed> {
-        let (lane, bulk_bytes) = match lane {
+        let (sender, bulk_bytes) = match lane {
             FramePriority::Urgent => (&self.urgent, 0),
-            FramePriority::Bulk => (&self.bulk, frame.encoded_len() as u64),
+            FramePriority::Bulk => (&self.bulk, frame.encoded_len()),
         };
-        lane.try_send(QueuedFrame {
+        let queued = QueuedFrame {
             frame,
             _permit: None,
-        })
-        .map_err(|_| QueueClosed)?;
+        };
+        sender.try_send(queued).map_err(|_| QueueClosed)?;
+        self.count_bulk(bulk_bytes);
+        Ok(())
+    }
+
+    fn count_bulk(&self, size_bytes: usize) {
         self.flow
             .queued_bytes
-            .fetch_add(bulk_bytes, Ordering::Relaxed);
-        Ok(())
+            .fetch_add(size_bytes as u64, Ordering::Relaxed);
     }
 
     /// Sends a receipt that the other node has requested. It replaces earlier ones that have not been sent yet.
@@ -224,26 +249,35 @@ impl QueuedMessages {
     /// the peer. Frames are discarded while `is_blocked` returns true. Not cancel safe.
     pub async fn next(&mut self, is_blocked: impl Fn() -> bool) -> Option<Result<Frames, Status>> {
         loop {
+            // Wait until there may be something to send. A frame that ends the wait becomes the first of its lane.
             let has_capacity = self.flow.window.lock().available_bytes(Instant::now()) > 0;
-            let (urgent, bulk) = tokio::select! {
+            let mut first_urgent = None;
+            let mut first_bulk = None;
+            tokio::select! {
                 biased;
                 Some(status) = self.end.recv() => return Some(Err(status)),
-                () = std::future::ready(()), if has_capacity && self.partial.is_some() => (None, None),
-                Some(waiting) = self.bulk.recv(), if has_capacity => (None, Some(waiting)),
-                waiting = self.urgent.recv() => (Some(waiting?), None),
-                () = self.flow.changed.notified() => (None, None),
-            };
+                () = std::future::ready(()), if has_capacity && self.partial.is_some() => {}
+                Some(queued) = self.bulk.recv(), if has_capacity => first_bulk = Some(queued),
+                queued = self.urgent.recv() => first_urgent = Some(queued?),
+                () = self.flow.changed.notified() => {}
+            }
             // Let the tasks that are ready add their frames, because a message costs much more than a frame.
             tokio::task::yield_now().await;
 
-            let mut frames = self.take_urgent(urgent);
+            // Fill the message in the order of priority.
+            let mut frames = self.take_urgent(first_urgent);
             let is_blocked = is_blocked();
-            frames.retain(|_| !is_blocked);
-            let owed = self.flow.owed_receipt.swap(0, Ordering::Relaxed);
-            frames.extend((owed > 0).then(|| receipt(owed)));
-            if has_capacity {
-                self.take_bulk(bulk, is_blocked, &mut frames);
+            if is_blocked {
+                frames.clear();
             }
+            let owed = self.flow.owed_receipt.swap(0, Ordering::Relaxed);
+            if owed > 0 {
+                frames.push(receipt(owed));
+            }
+            if has_capacity {
+                self.take_bulk(first_bulk, is_blocked, &mut frames);
+            }
+
             if !frames.is_empty() {
                 metrics::counter!("kvorum_peer_messages_total").increment(1);
                 return Some(Ok(Frames {
@@ -254,19 +288,21 @@ impl QueuedMessages {
         }
     }
 
+    /// Returns `first` and the following frames of the urgent lane, up to the limits of a message.
     fn take_urgent(&mut self, mut first: Option<QueuedFrame>) -> Vec<Frame> {
         let mut frames = Vec::new();
         let mut size_bytes = 0;
-        while size_bytes < MESSAGE_BYTES
-            && frames.len() < MESSAGE_FRAMES
-            && let Some(waiting) = first.take().or_else(|| self.urgent.try_recv().ok())
-        {
-            size_bytes += frame_bytes(&waiting.frame);
-            frames.push(waiting.frame);
+        while size_bytes < MESSAGE_BYTES && frames.len() < MESSAGE_FRAMES {
+            let Some(queued) = first.take().or_else(|| self.urgent.try_recv().ok()) else {
+                break;
+            };
+            size_bytes += frame_bytes(&queued.frame);
+            frames.push(queued.frame);
         }
         frames
     }
 
+    /// Adds `first` and the following frames of the bulk lane to `frames`, as far as the window allows.
     fn take_bulk(
         &mut self,
         mut first: Option<QueuedFrame>,
@@ -274,58 +310,47 @@ impl QueuedMessages {
         frames: &mut Vec<Frame>,
     ) {
         let now = Instant::now();
-        let mut size_bytes = 0;
+        let window_bytes = self.flow.window.lock().available_bytes(now);
+        let available_bytes = window_bytes.max(RECEIPT_BYTES) as usize;
+        let max_bytes = available_bytes.min(MESSAGE_BYTES);
         let max_frames = frames.len() + MESSAGE_FRAMES;
-        let available_bytes = self
-            .flow
-            .window
-            .lock()
-            .available_bytes(now)
-            .max(RECEIPT_BYTES) as usize;
-        while size_bytes < available_bytes.min(MESSAGE_BYTES) && frames.len() < max_frames {
-            if let Some(PartialFrame {
-                rest, total_bytes, ..
-            }) = &mut self.partial
-            {
-                let piece = rest.split_to(
-                    rest.len()
-                        .min(available_bytes.min(MESSAGE_BYTES) - size_bytes),
-                );
-                size_bytes += piece.len();
-                frames.push(super::frame::frame(
-                    0,
-                    FrameKind::Piece,
-                    *total_bytes,
-                    piece,
-                ));
-                self.partial.take_if(|partial| partial.rest.is_empty());
+
+        let mut size_bytes = 0;
+        while size_bytes < max_bytes && frames.len() < max_frames {
+            // A frame that is being sent in pieces goes first.
+            if let Some(partial) = &mut self.partial {
+                let piece = partial.take_piece(max_bytes - size_bytes);
+                size_bytes += piece.body.len();
+                frames.push(piece);
+                if partial.rest.is_empty() {
+                    self.partial = None;
+                }
                 continue;
             }
-            let Some(QueuedFrame { frame, _permit }) =
-                first.take().or_else(|| self.bulk.try_recv().ok())
-            else {
+
+            let Some(queued) = first.take().or_else(|| self.bulk.try_recv().ok()) else {
                 break;
             };
-            let total_bytes = frame.encoded_len();
-            if total_bytes > available_bytes && !is_blocked {
-                let rest = frame.encode_to_vec().into();
-                self.partial = Some(PartialFrame {
-                    rest,
-                    total_bytes: total_bytes as u64,
-                    _permit,
-                });
-            } else {
+            let total_bytes = queued.frame.encoded_len();
+            if is_blocked {
+                // The frame is dropped, but counts as sent.
                 size_bytes += total_bytes;
-                frames.extend((!is_blocked).then_some(frame));
+            } else if total_bytes <= available_bytes {
+                size_bytes += total_bytes;
+                frames.push(queued.frame);
+            } else {
+                self.partial = Some(PartialFrame {
+                    rest: queued.frame.encode_to_vec().into(),
+                    total_bytes: total_bytes as u64,
+                    _permit: queued._permit,
+                });
             }
         }
-        frames.extend(
-            self.flow
-                .window
-                .lock()
-                .record_sent(size_bytes as u64, now)
-                .map(receipt),
-        );
+
+        let receipt_position = self.flow.window.lock().record_sent(size_bytes as u64, now);
+        if let Some(position) = receipt_position {
+            frames.push(receipt(position));
+        }
     }
 }
 
