@@ -39,9 +39,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     // This condition must be the same as in the build script of librocksdb-sys.
     let compiles = env::var("ROCKSDB_COMPILE")
         .is_ok_and(|value| value == "1" || value.to_lowercase() == "true");
-    let Some(library_dir) = env::var_os("ROCKSDB_LIB_DIR").filter(|_| !compiles) else {
+    if compiles {
+        return Ok(());
+    }
+    let Some(library_dir) = env::var_os("ROCKSDB_LIB_DIR") else {
         return Ok(());
     };
+
     println!("cargo::rustc-cfg=system_rocksdb");
     if env::var("PROFILE").is_ok_and(|profile| profile == "release") {
         println!(
@@ -54,6 +58,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         "cargo::rustc-env=KVORUM_SYSTEM_ROCKSDB_MAJOR={}",
         major_version(&include)?
     );
+
+    // Compile the functions that this library lacks.
     let declared = fs::read_to_string(include.join(HEADER))?;
     let mut shim = cc::Build::new();
     shim.cpp(true)
@@ -79,10 +85,8 @@ fn major_version(include: &Path) -> Result<u32, Box<dyn Error>> {
     let major = text
         .lines()
         .find_map(|line| line.strip_prefix("#define ROCKSDB_MAJOR"));
-    Ok(major
-        .ok_or("rocksdb/version.h doesn't define ROCKSDB_MAJOR")?
-        .trim()
-        .parse()?)
+    let major = major.ok_or("rocksdb/version.h doesn't define ROCKSDB_MAJOR")?;
+    Ok(major.trim().parse()?)
 }
 
 /// Finds the headers that belong to the library in `library_dir`, such as `PREFIX/lib` or `PREFIX/lib/TARGET`. The shim
@@ -97,11 +101,12 @@ fn include_dir(library_dir: &Path) -> Result<PathBuf, String> {
             .map(|relative| library_dir.join(relative))
             .into(),
     };
-    candidates.iter().find(|dir| dir.join(HEADER).exists()).cloned().ok_or_else(|| {
-        format!(
+    match candidates.iter().find(|dir| dir.join(HEADER).exists()) {
+        Some(dir) => Ok(dir.clone()),
+        None => Err(format!(
             "{HEADER} is in none of the directories {candidates:?}. Install the headers of the RocksDB in \
              ROCKSDB_LIB_DIR (Debian: librocksdb-dev), set ROCKSDB_SYSTEM_INCLUDE_DIR to their directory, or set \
              ROCKSDB_COMPILE=1 to compile the bundled version"
-        )
-    })
+        )),
+    }
 }

@@ -69,24 +69,22 @@ pub fn counted_bytes(entry: &LogEntry) -> u64 {
     }
 }
 
+/// Appends an entry to `buffer`.
 pub fn encode_into(entry: &LogEntry, end_position: u64, buffer: &mut Vec<u8>) {
-    let (body, payload) = match &entry.payload {
-        EntryPayload::Blank => (EntryBody::Blank, None),
-        EntryPayload::Normal(payload) => {
-            (EntryBody::Normal(payload.0.len() as u64), Some(&payload.0))
-        }
-        EntryPayload::Membership(membership) => (EntryBody::Membership(membership.clone()), None),
+    let body = match &entry.payload {
+        EntryPayload::Blank => EntryBody::Blank,
+        EntryPayload::Normal(payload) => EntryBody::Normal(payload.0.len() as u64),
+        EntryPayload::Membership(membership) => EntryBody::Membership(membership.clone()),
     };
-    codec::encode_into(
-        &EntryHeader {
-            log_id: entry.log_id,
-            end_position,
-            body,
-        },
-        buffer,
-    );
-    if let Some(payload) = payload {
-        buffer.extend_from_slice(payload);
+    let header = EntryHeader {
+        log_id: entry.log_id,
+        end_position,
+        body,
+    };
+    codec::encode_into(&header, buffer);
+
+    if let EntryPayload::Normal(payload) = &entry.payload {
+        buffer.extend_from_slice(&payload.0);
     }
 }
 
@@ -98,10 +96,9 @@ pub fn encode_into(entry: &LogEntry, end_position: u64, buffer: &mut Vec<u8>) {
 pub fn decode(bytes: &Bytes) -> Result<StoredEntry> {
     let (head, used): (EntryHeader, usize) = codec::decode_prefix(bytes, "a log entry")?;
     let rest = bytes.slice(used..);
-    let expected = if let EntryBody::Normal(payload_bytes) = head.body {
-        payload_bytes
-    } else {
-        0
+    let expected = match head.body {
+        EntryBody::Normal(payload_bytes) => payload_bytes,
+        EntryBody::Blank | EntryBody::Membership(_) => 0,
     };
     if rest.len() as u64 != expected {
         return Err(Error::corrupt(format!(
@@ -110,6 +107,7 @@ pub fn decode(bytes: &Bytes) -> Result<StoredEntry> {
             rest.len()
         )));
     }
+
     let payload = match head.body {
         EntryBody::Blank => EntryPayload::Blank,
         EntryBody::Normal(_) => EntryPayload::Normal(Payload(rest)),

@@ -1,4 +1,6 @@
 //! The files of the log's segments, on disk or in memory.
+//!
+//! A new segment is written under a temporary name, synced, and then renamed. So a crash never leaves half of one.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind::{QuotaExceeded, StorageFull};
@@ -82,6 +84,19 @@ fn io_error(action: &str, path: &Path) -> impl FnOnce(std::io::Error) -> Error {
     move |error| Error::unavailable(format!("can't {action} {}: {error}", path.display()))
 }
 
+fn has_extension(path: &Path, extension: &str) -> bool {
+    path.extension().is_some_and(|found| found == extension)
+}
+
+/// Returns the number of a finished segment, or `None` for any other file.
+fn segment_number(path: &Path) -> Option<u64> {
+    if !has_extension(path, EXTENSION) {
+        return None;
+    }
+    path.file_stem()?.to_str()?.parse().ok()
+}
+
+/// Segments in a directory on disk.
 pub struct DiskSegments {
     path: PathBuf,
     /// The file of the [`SyncMark`]. `None` if the directory is read-only.
@@ -106,11 +121,9 @@ impl DiskSegments {
             path: path.to_owned(),
             mark: Some(mark),
         };
+
         for file in directory.files()? {
-            if file
-                .extension()
-                .is_some_and(|extension| extension == UNFINISHED)
-            {
+            if has_extension(&file, UNFINISHED) {
                 file_system()
                     .remove_file(&file)
                     .map_err(io_error("delete", &file))?;
@@ -125,6 +138,10 @@ impl DiskSegments {
             path: path.to_owned(),
             mark: None,
         }
+    }
+
+    fn is_read_only(&self) -> bool {
+        self.mark.is_none()
     }
 
     fn files(&self) -> Result<Vec<PathBuf>> {
@@ -142,12 +159,15 @@ impl DiskSegments {
     fn finish(&self, number: u64, mode: OpenMode, contents: &[u8]) -> Result<Arc<dyn SegmentFile>> {
         let unfinished = self.file(number, UNFINISHED);
         let path = self.file(number, EXTENSION);
-        let written = file_system().open(&unfinished, mode).and_then(|file| {
+        let write = || {
+            let file = file_system().open(&unfinished, mode)?;
             file.write_all_at(contents, 0)?;
-            file.sync_all().map(|()| file)
-        });
-        let file = written.map_err(io_error("write", &unfinished))?;
+            file.sync_all()?;
+            Ok(file)
+        };
+        let file = write().map_err(io_error("write", &unfinished))?;
         reached("segment_written");
+
         file_system()
             .rename(&unfinished, &path)
             .map_err(io_error("create", &path))?;
@@ -165,22 +185,18 @@ fn sync_directory(path: &Path) -> Result<()> {
 
 impl SegmentDirectory for DiskSegments {
     fn list(&self) -> Result<Vec<u64>> {
-        let number = |path: &PathBuf| {
-            let is_segment = path
-                .extension()
-                .is_some_and(|extension| extension == EXTENSION);
-            is_segment
-                .then(|| path.file_stem()?.to_str()?.parse().ok())
-                .flatten()
-        };
-        let mut numbers: Vec<u64> = self.files()?.iter().filter_map(number).collect();
+        let files = self.files()?;
+        let mut numbers: Vec<u64> = files
+            .iter()
+            .filter_map(|path| segment_number(path))
+            .collect();
         numbers.sort_unstable();
         Ok(numbers)
     }
 
     fn open(&self, number: u64) -> Result<Arc<dyn SegmentFile>> {
         let path = self.file(number, EXTENSION);
-        let mode = if self.mark.is_none() {
+        let mode = if self.is_read_only() {
             OpenMode::Read
         } else {
             OpenMode::Write
@@ -208,17 +224,18 @@ impl SegmentDirectory for DiskSegments {
     }
 
     fn rewrite(&self, number: u64, contents: &[u8]) -> Result<Arc<dyn SegmentFile>> {
-        if self.mark.is_none() {
+        if self.is_read_only() {
             return self.open(number);
         }
+
         let path = self.file(number, EXTENSION);
         let length = contents.len() as u64;
-        if !file_system()
-            .space(&path)
-            .is_ok_and(|space| space.free_bytes < 2 * length)
-        {
+        let space = file_system().space(&path);
+        let is_short_of_space = space.is_ok_and(|space| space.free_bytes < 2 * length);
+        if !is_short_of_space {
             return self.create(number, contents);
         }
+
         // There is no space for a copy. An interruption does no harm, because each byte is overwritten with itself.
         let written = file_system().open(&path, OpenMode::Write).and_then(|file| {
             file.write_all_at(contents, 0)?;
@@ -251,12 +268,14 @@ impl SegmentDirectory for DiskSegments {
             return Ok(());
         };
         let written = match end {
-            Some(end) => SyncMark {
-                file: end.segment,
-                length_bytes: end.offset,
-                checksum: 0,
+            Some(end) => {
+                let mark = SyncMark {
+                    file: end.segment,
+                    length_bytes: end.offset,
+                    checksum: 0,
+                };
+                mark.write(file)
             }
-            .write(file),
             None => SyncMark::default()
                 .write(file)
                 .and_then(|()| file.sync_all()),
@@ -295,10 +314,9 @@ impl SegmentFile for DiskSegment {
     }
 
     fn pad(&self, size_bytes: u64) -> Result<()> {
-        match self.file.write_all_at(
-            &vec![0; size_bytes as usize],
-            self.end.load(Ordering::Relaxed),
-        ) {
+        let zeros = vec![0; size_bytes as usize];
+        let end = self.end.load(Ordering::Relaxed);
+        match self.file.write_all_at(&zeros, end) {
             // The remaining space may still be enough for the records.
             Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => Ok(()),
             written => written.map_err(io_error("write", &self.path)),

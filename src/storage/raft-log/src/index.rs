@@ -1,4 +1,7 @@
 //! The index of the log: where each group's entries are, and its vote.
+//!
+//! The index exists only in memory. It is the result of applying all changes in the order of writing, so recovery
+//! rebuilds it by reading the segments.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +24,16 @@ pub(super) struct GroupIndex {
     pub purged: Option<LogId>,
     pub committed: Option<LogId>,
     pub entries: BTreeMap<u64, IndexedEntry>,
+}
+
+impl GroupIndex {
+    /// Returns the index of the last entry, even if it has been purged.
+    fn last_index(&self) -> Option<u64> {
+        match self.entries.last_key_value() {
+            Some((index, _)) => Some(*index),
+            None => self.purged.map(|purged| purged.index),
+        }
+    }
 }
 
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -73,6 +86,7 @@ impl LogIndex {
         self.groups.entry(group).or_default()
     }
 
+    /// Stops counting the space of entries that were removed.
     fn release(&mut self, entries: impl IntoIterator<Item = IndexedEntry>) {
         for entry in entries {
             if let Some(used) = self.used_bytes.get_mut(&entry.location.segment) {
@@ -97,42 +111,39 @@ impl LogIndex {
     /// Returns entries that are stored in a segment, until their total size reaches `limit_bytes`. The entry
     /// that reaches the limit is included.
     pub fn entries_in(&self, segment: u64, limit_bytes: u64) -> Vec<(ShardId, IndexedEntry)> {
-        let all = self
-            .groups
-            .iter()
-            .flat_map(|(group, index)| index.entries.values().map(move |entry| (*group, *entry)));
-        let mut bytes = 0;
-        all.filter(|(_, entry)| entry.location.segment == segment)
-            .take_while(|(_, entry)| {
-                let is_below = bytes < limit_bytes;
-                bytes += u64::from(entry.location.length);
-                is_below
-            })
-            .collect()
+        let mut found = Vec::new();
+        let mut size_bytes = 0;
+        for (group, index) in &self.groups {
+            for entry in index.entries.values() {
+                if size_bytes >= limit_bytes {
+                    return found;
+                }
+                if entry.location.segment == segment {
+                    size_bytes += u64::from(entry.location.length);
+                    found.push((*group, *entry));
+                }
+            }
+        }
+        found
     }
 
     /// Returns changes with the current vote and purge position of each group. Each new segment begins with
     /// these changes, so that older segments are needed only for their entries.
     pub fn votes_and_purges(&self) -> Vec<LogChange> {
         let mut changes = Vec::new();
-        for (group, index) in &self.groups {
-            changes.extend(index.vote.map(|vote| LogChange::Vote {
-                group: *group,
-                vote,
-            }));
-            changes.extend(index.purged.map(|upto| LogChange::Purge {
-                group: *group,
-                upto,
-            }));
-            changes.extend(index.committed.map(|upto| LogChange::Commit {
-                group: *group,
-                upto,
-            }));
-            let last = index.entries.keys().next_back();
-            changes.extend(last.map(|index| LogChange::Reached {
-                group: *group,
-                index: *index,
-            }));
+        for (&group, log) in &self.groups {
+            if let Some(vote) = log.vote {
+                changes.push(LogChange::Vote { group, vote });
+            }
+            if let Some(upto) = log.purged {
+                changes.push(LogChange::Purge { group, upto });
+            }
+            if let Some(upto) = log.committed {
+                changes.push(LogChange::Commit { group, upto });
+            }
+            if let Some((&index, _)) = log.entries.last_key_value() {
+                changes.push(LogChange::Reached { group, index });
+            }
         }
         changes
     }
@@ -145,23 +156,20 @@ impl LogIndex {
     /// `Corrupt` if an entry is missing.
     pub fn check(&self, reached: &BTreeMap<ShardId, u64>) -> Result<()> {
         for (group, expected) in reached {
-            let last = |log: &GroupIndex| {
-                log.entries
-                    .keys()
-                    .next_back()
-                    .copied()
-                    .or(log.purged.map(|id| id.index))
-            };
-            if self.groups.get(group).and_then(last) < Some(*expected) {
+            let last_index = self.groups.get(group).and_then(GroupIndex::last_index);
+            if last_index.is_none_or(|last| last < *expected) {
                 return Err(Error::corrupt(format!(
                     "the log of group {group} has lost entry {expected}"
                 )));
             }
         }
+
         for (group, index) in &self.groups {
             let mut next = index.purged.map(|purged| purged.index + 1);
             for found in index.entries.keys() {
-                if let Some(missing) = next.filter(|next| next != found) {
+                if let Some(missing) = next
+                    && missing != *found
+                {
                     return Err(Error::corrupt(format!(
                         "the log of group {group} has a gap: entry {missing} is missing before {found}"
                     )));

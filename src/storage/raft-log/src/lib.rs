@@ -13,7 +13,7 @@
 //!
 //! Each segment starts with the votes and purge positions of all groups. So the oldest segment can be deleted
 //! when its entries have been purged. If a group that is rarely written keeps an old segment alive, its
-//! entries are copied to the end of the log.
+//! entries are copied to the end of the log. This is called *cleaning*, and each write does at most one step of it.
 //!
 //! A busy log doesn't delete its oldest file, but *recycles* it for the next segment. Overwriting a file allocates no
 //! blocks and doesn't change its size, so a sync writes no metadata. For the same reason, a new file is *padded* with zeros
@@ -44,7 +44,7 @@ pub use index::IndexedEntry;
 pub use record::{LogChange, RecordPosition};
 
 use entry::{LogId, StoredEntry, Vote};
-use index::{GroupIndex, LogIndex};
+use index::LogIndex;
 use kvorum_platform::{reached, tunable};
 use kvorum_rows::pending_operations::{DiskOperation, PendingOperations};
 use kvorum_types::{Error, Result, ShardId};
@@ -70,6 +70,7 @@ pub struct LogSummary {
     pub last: Option<IndexedEntry>,
 }
 
+/// The last segment, to which records are appended.
 struct Tail {
     number: u64,
     file: Arc<dyn SegmentFile>,
@@ -91,8 +92,18 @@ struct Tail {
 impl Tail {
     /// Runs `write` unless an earlier write has failed, and remembers its error.
     fn try_write<T>(&mut self, write: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
-        self.failed.clone().map_or(Ok(()), Err)?;
+        if let Some(error) = &self.failed {
+            return Err(error.clone());
+        }
         write(self).inspect_err(|error| self.failed = Some(error.clone()))
+    }
+
+    /// The position of the next record.
+    fn end(&self) -> RecordPosition {
+        RecordPosition {
+            segment: self.number,
+            offset: self.length,
+        }
     }
 }
 
@@ -125,9 +136,8 @@ impl SegmentLog {
         for number in directory.list()? {
             directory.remove(number)?;
         }
-        directory
-            .create(1, &record::header(rand::random()))
-            .map(drop)
+        directory.create(1, &record::header(rand::random()))?;
+        Ok(())
     }
 
     /// Whether anything has been written to the log in a directory since it was created.
@@ -148,11 +158,8 @@ impl SegmentLog {
     ///
     /// `Unavailable` if a file can't be read; `Corrupt` if an intact record has an unknown format.
     pub fn salvage(directory: Arc<dyn SegmentDirectory>) -> Result<Self> {
-        let log = Self::new(
-            recovery::recover(directory.as_ref())?,
-            directory,
-            SEGMENT_BYTES,
-        )?;
+        let recovered = recovery::recover(directory.as_ref())?;
+        let log = Self::new(recovered, directory, SEGMENT_BYTES)?;
         log.stop(&Error::unavailable(
             "the Raft log was opened only for reading",
         ));
@@ -171,11 +178,15 @@ impl SegmentLog {
 
     fn open_with(directory: Arc<dyn SegmentDirectory>, segment_bytes: u64) -> Result<Self> {
         let mut recovered = recovery::recover(directory.as_ref())?;
-        recovered.damage.take().map_or(Ok(()), Err)?;
+        if let Some(damage) = recovered.damage.take() {
+            return Err(damage);
+        }
+
         // Write the last segment again: after a failed sync, the data that was read may exist only in the
         // page cache and not on disk. All other segments were synced before the next one was created.
         if let Some(mut last) = recovered.files.last_entry() {
-            last.insert(directory.rewrite(*last.key(), &recovered.tail)?);
+            let rewritten = directory.rewrite(*last.key(), &recovered.tail)?;
+            last.insert(rewritten);
         }
         Self::new(recovered, directory, segment_bytes)
     }
@@ -185,23 +196,16 @@ impl SegmentLog {
         directory: Arc<dyn SegmentDirectory>,
         segment_bytes: u64,
     ) -> Result<Self> {
-        let recovery::Recovered {
-            index,
-            files,
-            tail,
-            salt,
-            damage,
-            ..
-        } = recovered;
-        let (number, file, length) = match files.last_key_value() {
-            Some((number, file)) => (*number, file.clone(), tail.len() as u64),
+        let (number, file) = match recovered.files.last_key_value() {
+            Some((number, file)) => (*number, file.clone()),
             // Only a salvaged log can be without segments, and it is never written.
-            None => (0, MemorySegments::default().create(0, &[])?, 0),
+            None => (0, MemorySegments::default().create(0, &[])?),
         };
+        let length = recovered.tail.len() as u64;
         let tail = Tail {
             number,
             file,
-            salt,
+            salt: recovered.salt,
             length,
             file_bytes: length,
             synced: length,
@@ -209,30 +213,23 @@ impl SegmentLog {
             failed: None,
             buffer: Vec::new(),
         };
-        let size_bytes = AtomicU64::new(
-            files
-                .values()
-                .map(|file| file.length())
-                .sum::<Result<_>>()?,
-        );
-        let tail = Mutex::new(tail);
-        let index = RwLock::new(index);
-        let files = RwLock::new(files);
-        let synced_end = Mutex::new(RecordPosition {
-            segment: number,
-            offset: length,
-        });
+
+        let mut size_bytes = 0;
+        for file in recovered.files.values() {
+            size_bytes += file.length()?;
+        }
+
         Ok(Self {
             pending: Arc::default(),
-            synced_end,
-            corruption: damage.map(OnceLock::from).unwrap_or_default(),
+            synced_end: Mutex::new(tail.end()),
+            corruption: recovered.damage.map(OnceLock::from).unwrap_or_default(),
             directory,
             segment_bytes,
             recycling_limit_bytes: 0,
-            tail,
-            index,
-            files,
-            size_bytes,
+            tail: Mutex::new(tail),
+            index: RwLock::new(recovered.index),
+            files: RwLock::new(recovered.files),
+            size_bytes: AtomicU64::new(size_bytes),
         })
     }
 
@@ -260,11 +257,13 @@ impl SegmentLog {
         let position = |segment: u64, offset: u64| segment * self.segment_bytes + offset;
         let end = self.synced_end();
         let kept_from = position(end.segment, end.offset).saturating_sub(kept_bytes);
+        let is_old = |entry: &&IndexedEntry| {
+            position(entry.location.segment, entry.location.offset) < kept_from
+        };
+
         let index = self.index.read();
-        let mut entries = index.groups.get(&group)?.entries.values();
-        let old = entries
-            .rfind(|entry| position(entry.location.segment, entry.location.offset) < kept_from);
-        old.map(|entry| entry.log_id.index)
+        let last_old = index.groups.get(&group)?.entries.values().rfind(is_old)?;
+        Some(last_old.log_id.index)
     }
 
     /// Completes the cleaning of old segments, of which each write does only one step.
@@ -275,7 +274,8 @@ impl SegmentLog {
     pub fn finish_cleaning(&self) -> Result<()> {
         loop {
             let mut tail = self.tail.lock();
-            if !tail.try_write(|tail| self.clean(tail, MIN_SEGMENTS))? {
+            let has_more = tail.try_write(|tail| self.clean(tail, MIN_SEGMENTS))?;
+            if !has_more {
                 return Ok(());
             }
             // Let a waiting write go first.
@@ -310,26 +310,33 @@ impl SegmentLog {
     /// The same as for [`write`](Self::write).
     pub fn shrink(&self, max_copied_bytes: u64) -> Result<()> {
         let last = self.tail.lock().number;
-        let step = |tail: &mut Tail| {
-            let oldest = self
-                .files
-                .read()
-                .keys()
-                .next()
-                .copied()
-                .unwrap_or(tail.number);
-            if oldest > last || self.index.read().used_bytes(oldest) > max_copied_bytes {
-                return Ok(false);
-            }
-            if oldest == tail.number {
-                self.start_segment(tail).map(|()| true)
-            } else {
-                self.clean(tail, 0)
-            }
-        };
         // Release the lock after each step, so that writes continue.
-        while self.tail.lock().try_write(step)? {}
-        Ok(())
+        loop {
+            let step = |tail: &mut Tail| self.shrink_step(tail, last, max_copied_bytes);
+            let has_more = self.tail.lock().try_write(step)?;
+            if !has_more {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Does one step to delete the oldest segment, unless it is newer than `last`. Returns whether there may be more to do.
+    fn shrink_step(&self, tail: &mut Tail, last: u64, max_copied_bytes: u64) -> Result<bool> {
+        let oldest = self.oldest_segment(tail);
+        if oldest > last || self.index.read().used_bytes(oldest) > max_copied_bytes {
+            return Ok(false);
+        }
+        if oldest == tail.number {
+            // The tail can't be deleted, so start a new one first.
+            self.start_segment(tail)?;
+            return Ok(true);
+        }
+        self.clean(tail, 0)
+    }
+
+    fn oldest_segment(&self, tail: &Tail) -> u64 {
+        let files = self.files.read();
+        files.keys().next().copied().unwrap_or(tail.number)
     }
 
     /// Rejects all further writes with this error.
@@ -337,48 +344,49 @@ impl SegmentLog {
         self.tail.lock().failed.get_or_insert_with(|| error.clone());
     }
 
+    /// Appends one record to the tail, and returns its size in bytes. Without changes, only syncs.
     fn append(&self, tail: &mut Tail, changes: &[LogChange], sync: bool) -> Result<u64> {
-        let mut bytes = 0;
+        let mut record_bytes = 0;
         let mut locations = Vec::new();
         if !changes.is_empty() {
             tail.buffer.clear();
-            let position = RecordPosition {
-                segment: tail.number,
-                offset: tail.length,
-            };
-            locations =
-                record::encode(changes, position, tail.salt, tail.synced, &mut tail.buffer)?;
+            locations = record::encode(
+                changes,
+                tail.end(),
+                tail.salt,
+                tail.synced,
+                &mut tail.buffer,
+            )?;
             tail.file.append(&tail.buffer)?;
             reached("log_appended");
-            bytes = tail.buffer.len() as u64;
-            tail.length += bytes;
+
+            record_bytes = tail.buffer.len() as u64;
+            tail.length += record_bytes;
             if tail.length > tail.file_bytes {
-                self.grow(tail, bytes)?;
+                self.grow(tail, record_bytes)?;
             }
         }
+
         if sync {
             tail.file.sync()?;
             reached("log_synced");
             tail.synced = tail.length;
-            let end = RecordPosition {
-                segment: tail.number,
-                offset: tail.length,
-            };
-            self.directory.set_synced_end(Some(end))?;
-            *self.synced_end.lock() = end;
+            self.directory.set_synced_end(Some(tail.end()))?;
+            *self.synced_end.lock() = tail.end();
         }
+
+        // Readers see the changes only now, after the write has succeeded.
         let mut index = self.index.write();
         for (change, location) in changes.iter().zip(locations) {
             index.apply(change, location);
         }
-        Ok(bytes)
+        Ok(record_bytes)
     }
 
     /// Accounts for a record that has extended the file, and pads the file if several such records fit into the padding.
     fn grow(&self, tail: &mut Tail, record_bytes: u64) -> Result<()> {
-        let padding_bytes = MAX_PADDING_BYTES
-            .min(tail.length / 4)
-            .min(self.segment_bytes.saturating_sub(tail.length));
+        let remaining_bytes = self.segment_bytes.saturating_sub(tail.length);
+        let padding_bytes = MAX_PADDING_BYTES.min(tail.length / 4).min(remaining_bytes);
         if padding_bytes >= 4 * record_bytes {
             tail.file.pad(padding_bytes)?;
         }
@@ -386,6 +394,7 @@ impl SegmentLog {
         Ok(())
     }
 
+    /// Records the new size of the tail's file.
     fn set_file_bytes(&self, tail: &mut Tail, file_bytes: u64) {
         // The addition wraps around if the file shrinks.
         self.size_bytes
@@ -393,10 +402,12 @@ impl SegmentLog {
         tail.file_bytes = file_bytes;
     }
 
+    /// Removes a segment from the state in memory. The caller deletes or recycles its file.
     fn forget_segment(&self, number: u64) -> Result<()> {
-        let file = self.files.write().remove(&number);
-        self.size_bytes
-            .fetch_sub(file.map_or(Ok(0), |file| file.length())?, Ordering::Relaxed);
+        let removed = self.files.write().remove(&number);
+        if let Some(file) = removed {
+            self.size_bytes.fetch_sub(file.length()?, Ordering::Relaxed);
+        }
         self.index.write().forget_segment(number);
         Ok(())
     }
@@ -407,6 +418,8 @@ impl SegmentLog {
         reached("segment_trimmed");
         self.set_file_bytes(tail, tail.length);
         tail.file.sync()?;
+
+        // The new segment begins with everything from the older ones, except for their entries.
         let number = tail.number + 1;
         let salt = rand::random();
         let mut contents = record::header(salt);
@@ -418,17 +431,20 @@ impl SegmentLog {
             };
             record::encode(&changes, position, salt, 0, &mut contents)?;
         }
-        let oldest = self.files.read().keys().next().copied();
-        tail.file = match oldest
-            .filter(|old| *old < tail.number && self.index.read().used_bytes(*old) == 0)
-        {
-            Some(old) => {
-                self.forget_segment(old)?;
-                self.directory.recycle(old, number, &contents)?
-            }
-            None => self.directory.create(number, &contents)?,
+
+        // Reuse the file of the oldest segment if nothing in it is needed.
+        let oldest = self.oldest_segment(tail);
+        let can_recycle = oldest < tail.number && self.index.read().used_bytes(oldest) == 0;
+        tail.file = if can_recycle {
+            self.forget_segment(oldest)?;
+            self.directory.recycle(oldest, number, &contents)?
+        } else {
+            self.directory.create(number, &contents)?
         };
-        (tail.number, tail.salt, tail.file_bytes) = (number, salt, tail.file.length()?);
+
+        tail.file_bytes = tail.file.length()?;
+        tail.number = number;
+        tail.salt = salt;
         tail.length = contents.len() as u64;
         tail.synced = tail.length;
         self.size_bytes
@@ -440,35 +456,34 @@ impl SegmentLog {
     /// Deletes the oldest segment if its entries are no longer needed, unless it will be recycled. If few of them are
     /// needed, or most of the log is unused, copies some to the end of the log. Returns whether there may be more to do.
     fn clean(&self, tail: &mut Tail, min_segments: u64) -> Result<bool> {
-        let (oldest, count) = {
-            let files = self.files.read();
-            (
-                files.keys().next().copied().unwrap_or(tail.number),
-                files.len() as u64,
-            )
-        };
+        let oldest = self.oldest_segment(tail);
         if oldest == tail.number {
             return Ok(false);
         }
-        let (used, total_used) = {
-            let index = self.index.read();
-            (index.used_bytes(oldest), index.total_used_bytes())
-        };
-        if used > 0 {
-            let is_mostly_unused =
-                count.saturating_sub(min_segments) * self.segment_bytes > 2 * total_used;
-            let copies =
-                is_mostly_unused || (count > min_segments && used <= self.segment_bytes / 64);
-            if copies {
-                self.copy_to_end(tail, oldest)?;
-                reached("segment_copied");
+        let segments = self.files.read().len() as u64;
+        let used_bytes = self.index.read().used_bytes(oldest);
+        let total_used_bytes = self.used_bytes();
+
+        // Entries that are still needed must first be copied, which is not always worth it.
+        if used_bytes > 0 {
+            let extra_segments = segments.saturating_sub(min_segments);
+            let is_log_mostly_unused = extra_segments * self.segment_bytes > 2 * total_used_bytes;
+            let is_cheap = extra_segments > 0 && used_bytes <= self.segment_bytes / 64;
+            if !is_log_mostly_unused && !is_cheap {
+                return Ok(false);
             }
-            return Ok(copies);
+            self.copy_to_end(tail, oldest)?;
+            reached("segment_copied");
+            return Ok(true);
         }
-        let is_busy = total_used >= self.segment_bytes;
-        if min_segments > 0 && is_busy && self.size_bytes() <= self.recycling_limit_bytes {
+
+        // A busy log keeps the unused segment, and recycles it later.
+        let is_shrinking = min_segments == 0;
+        let is_busy = total_used_bytes >= self.segment_bytes;
+        if !is_shrinking && is_busy && self.size_bytes() <= self.recycling_limit_bytes {
             return Ok(false);
         }
+
         // The copies and purges that make the segment unnecessary must be on disk before it is deleted.
         tail.file.sync()?;
         tail.synced = tail.length;
@@ -478,6 +493,7 @@ impl SegmentLog {
         Ok(true)
     }
 
+    /// Copies about [`COPIED_BYTES`] of a segment's entries to the end of the log. The index then refers to the copies.
     fn copy_to_end(&self, tail: &mut Tail, segment: u64) -> Result<()> {
         let entries = self.index.read().entries_in(segment, COPIED_BYTES);
         let mut changes = Vec::with_capacity(entries.len());
@@ -489,27 +505,20 @@ impl SegmentLog {
                 end_position: stored.end_position,
             });
         }
-        self.append(tail, &changes, false).map(drop)
+        self.append(tail, &changes, false)?;
+        Ok(())
     }
 
     pub fn summary(&self, group: ShardId) -> LogSummary {
         let index = self.index.read();
-        let Some(GroupIndex {
-            vote,
-            purged,
-            entries,
-            ..
-        }) = index.groups.get(&group)
-        else {
+        let Some(log) = index.groups.get(&group) else {
             return LogSummary::default();
         };
-        let first = entries.first_key_value().map(|(_, entry)| *entry);
-        let last = entries.last_key_value().map(|(_, entry)| *entry);
         LogSummary {
-            vote: *vote,
-            purged: *purged,
-            first,
-            last,
+            vote: log.vote,
+            purged: log.purged,
+            first: log.entries.values().next().copied(),
+            last: log.entries.values().next_back().copied(),
         }
     }
 
@@ -527,13 +536,8 @@ impl SegmentLog {
     }
 
     pub fn entry(&self, group: ShardId, index: u64) -> Option<IndexedEntry> {
-        self.index
-            .read()
-            .groups
-            .get(&group)?
-            .entries
-            .get(&index)
-            .copied()
+        let log_index = self.index.read();
+        log_index.groups.get(&group)?.entries.get(&index).copied()
     }
 
     /// Reads an entry. Returns `None` if the log does not contain it.
@@ -563,6 +567,7 @@ impl SegmentLog {
                 indexed.log_id, location.segment
             ))
         };
+
         let file = self.files.read().get(&location.segment).cloned();
         let file = file.ok_or_else(|| damaged("the segment is missing"))?;
         let pending = self
@@ -570,14 +575,17 @@ impl SegmentLog {
             .begin_large(DiskOperation::LogRead, location.length.into());
         let bytes = file.read(location.offset, location.length as usize)?;
         drop(pending);
+
         if xxh3_64(&bytes) != location.checksum {
             let error = damaged("its checksum is wrong");
-            // Otherwise, the file may have been recycled during the read.
-            if self.entry(group, indexed.log_id.index) == Some(*indexed) {
+            // If the entry has moved, its file may have been recycled during the read, and nothing is damaged.
+            let is_unmoved = self.entry(group, indexed.log_id.index) == Some(*indexed);
+            if is_unmoved {
                 self.corruption.get_or_init(|| error.clone());
             }
             return Err(error);
         }
+
         let stored = entry::decode(&bytes)?;
         if stored.entry.log_id != indexed.log_id {
             return Err(damaged(&format!("found {} instead", stored.entry.log_id)));

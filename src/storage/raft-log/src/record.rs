@@ -70,15 +70,44 @@ const COMMIT: u8 = 6;
 const REACHED: u8 = 7;
 
 impl LogChange {
-    const fn kind(&self) -> (u8, ShardId) {
+    const fn kind(&self) -> u8 {
         match self {
-            Self::Vote { group, .. } => (VOTE, *group),
-            Self::Append { group, .. } => (APPEND, *group),
-            Self::Truncate { group, .. } => (TRUNCATE, *group),
-            Self::Purge { group, .. } => (PURGE, *group),
-            Self::Forget { group } => (FORGET, *group),
-            Self::Commit { group, .. } => (COMMIT, *group),
-            Self::Reached { group, .. } => (REACHED, *group),
+            Self::Vote { .. } => VOTE,
+            Self::Append { .. } => APPEND,
+            Self::Truncate { .. } => TRUNCATE,
+            Self::Purge { .. } => PURGE,
+            Self::Forget { .. } => FORGET,
+            Self::Commit { .. } => COMMIT,
+            Self::Reached { .. } => REACHED,
+        }
+    }
+
+    const fn group(&self) -> ShardId {
+        match self {
+            Self::Vote { group, .. }
+            | Self::Append { group, .. }
+            | Self::Truncate { group, .. }
+            | Self::Purge { group, .. }
+            | Self::Forget { group }
+            | Self::Commit { group, .. }
+            | Self::Reached { group, .. } => *group,
+        }
+    }
+
+    /// Appends the content, which follows the header of the change.
+    fn encode_content(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Vote { vote, .. } => codec::encode_into(&StoredVote(*vote), out),
+            Self::Append {
+                entry,
+                end_position,
+                ..
+            } => entry::encode_into(entry, *end_position, out),
+            Self::Truncate { from: index, .. } | Self::Reached { index, .. } => out.put_u64(*index),
+            Self::Purge { upto, .. } | Self::Commit { upto, .. } => {
+                codec::encode_into(&StoredLogId(*upto), out)
+            }
+            Self::Forget { .. } => {}
         }
     }
 }
@@ -108,11 +137,11 @@ pub(super) fn header(salt: u64) -> Vec<u8> {
 
 /// Returns the salt of a segment, or `None` if it doesn't begin with a valid [`header`].
 pub(super) fn salt_of(contents: &[u8]) -> Option<u64> {
-    contents
-        .get(MAGIC.len()..)?
-        .try_get_u64()
-        .ok()
-        .filter(|salt| contents.starts_with(&header(*salt)))
+    let salt = contents.get(MAGIC.len()..)?.try_get_u64().ok()?;
+    if !contents.starts_with(&header(salt)) {
+        return None;
+    }
+    Some(salt)
 }
 
 /// Returns the salt of a segment whose header is damaged: the copy with which the first record is valid.
@@ -133,42 +162,31 @@ pub(super) fn encode(
     synced: u64,
     out: &mut Vec<u8>,
 ) -> Result<Vec<ChangeLocation>> {
+    // Leave room for the header, which depends on the body.
     let start = out.len();
     out.put_bytes(0, RECORD_HEAD_BYTES);
+
     let mut locations = Vec::with_capacity(changes.len());
     for change in changes {
-        let (kind, group) = change.kind();
-        out.put_u8(kind);
-        out.put_u64(group.0);
+        out.put_u8(change.kind());
+        out.put_u64(change.group().0);
         let length_at = out.len();
         out.put_u32(0);
         let content_at = out.len();
-        match change {
-            LogChange::Vote { vote, .. } => codec::encode_into(&StoredVote(*vote), out),
-            LogChange::Append {
-                entry,
-                end_position,
-                ..
-            } => entry::encode_into(entry, *end_position, out),
-            LogChange::Truncate { from: index, .. } | LogChange::Reached { index, .. } => {
-                out.put_u64(*index)
-            }
-            LogChange::Purge { upto, .. } | LogChange::Commit { upto, .. } => {
-                codec::encode_into(&StoredLogId(*upto), out)
-            }
-            LogChange::Forget { .. } => {}
-        }
+        change.encode_content(out);
+
+        // The length is known only now.
         let length = length_of(out.len() - content_at)?;
         out[length_at..content_at].copy_from_slice(&length.to_be_bytes());
-        let offset = position.offset + (content_at - start) as u64;
-        let checksum = xxh3_64(&out[content_at..]);
         locations.push(ChangeLocation {
             segment: position.segment,
-            offset,
+            offset: position.offset + (content_at - start) as u64,
             length,
-            checksum,
+            checksum: xxh3_64(&out[content_at..]),
         });
     }
+
+    // Fill in the header.
     let body_at = start + RECORD_HEAD_BYTES;
     let length = length_of(out.len() - body_at)?;
     let mut head = Vec::with_capacity(RECORD_HEAD_BYTES);
@@ -213,23 +231,26 @@ impl LogRecord {
             segment,
             offset: offset as u64,
         };
-        let (checked, mut expected_head) = head.split_at(RECORD_HEAD_BYTES - 8);
+
         // If a record is damaged, recovery calls this function at every later offset to search for valid
         // records. So check the header, which is small, before reading the body.
+        let (checked_part, mut stored_checksum) = head.split_at(RECORD_HEAD_BYTES - 8);
         if head.get_u32() != MARK
-            || head_checksum(checked, position, salt) != expected_head.get_u64()
+            || head_checksum(checked_part, position, salt) != stored_checksum.get_u64()
         {
             return None;
         }
         let length = usize::try_from(head.get_u32()).ok()?;
         let synced = head.get_u64();
-        let expected = head.get_u64();
+        let body_checksum = head.get_u64();
+
         let start = offset + RECORD_HEAD_BYTES;
-        let end = start
-            .checked_add(length)
-            .filter(|end| *end <= contents.len())?;
+        let end = start.checked_add(length)?;
+        if xxh3_64(contents.get(start..end)?) != body_checksum {
+            return None;
+        }
         let body = contents.slice(start..end);
-        (xxh3_64(&body) == expected).then_some(Self {
+        Some(Self {
             body,
             position,
             synced,
@@ -257,59 +278,63 @@ impl LogRecord {
             let kind = rest.get_u8();
             let group = ShardId(rest.get_u64());
             let length = rest.get_u32();
+
             let offset = self.position.offset + (self.length() - rest.len()) as u64;
-            let content = rest
-                .get(..length as usize)
-                .ok_or_else(|| self.unreadable("the content of a change is incomplete"))?;
-            rest.advance(length as usize);
-            let log_id = |what| codec::decode(content, what).map(|StoredLogId(log_id)| log_id);
-            let change = match kind {
-                VOTE => {
-                    let StoredVote(vote) = codec::decode(content, "a vote in the log")?;
-                    LogChange::Vote { group, vote }
-                }
-                APPEND => {
-                    let StoredEntry {
-                        entry,
-                        end_position,
-                    } = entry::decode(&self.body.slice_ref(content))?;
-                    LogChange::Append {
-                        group,
-                        entry,
-                        end_position,
-                    }
-                }
-                TRUNCATE if length == 8 => LogChange::Truncate {
-                    group,
-                    from: (&content[..]).get_u64(),
-                },
-                REACHED if length == 8 => LogChange::Reached {
-                    group,
-                    index: (&content[..]).get_u64(),
-                },
-                PURGE => LogChange::Purge {
-                    group,
-                    upto: log_id("a purge in the log")?,
-                },
-                COMMIT => LogChange::Commit {
-                    group,
-                    upto: log_id("a commit in the log")?,
-                },
-                FORGET if length == 0 => LogChange::Forget { group },
-                _ => return Err(self.unreadable(&format!("a change has the unknown kind {kind}"))),
+            let Some(content) = rest.get(..length as usize) else {
+                return Err(self.unreadable("the content of a change is incomplete"));
             };
-            let segment = self.position.segment;
-            changes.push((
-                change,
-                ChangeLocation {
-                    segment,
-                    offset,
-                    length,
-                    checksum: xxh3_64(content),
-                },
-            ));
+            rest.advance(content.len());
+
+            let change = self.decode_change(kind, group, content)?;
+            let location = ChangeLocation {
+                segment: self.position.segment,
+                offset,
+                length,
+                checksum: xxh3_64(content),
+            };
+            changes.push((change, location));
         }
         Ok(changes)
+    }
+
+    /// Decodes one change. `content` must be a part of the body.
+    fn decode_change(&self, kind: u8, group: ShardId, mut content: &[u8]) -> Result<LogChange> {
+        let change = match kind {
+            VOTE => {
+                let StoredVote(vote) = codec::decode(content, "a vote in the log")?;
+                LogChange::Vote { group, vote }
+            }
+            APPEND => {
+                let StoredEntry {
+                    entry,
+                    end_position,
+                } = entry::decode(&self.body.slice_ref(content))?;
+                LogChange::Append {
+                    group,
+                    entry,
+                    end_position,
+                }
+            }
+            PURGE => {
+                let StoredLogId(upto) = codec::decode(content, "a purge in the log")?;
+                LogChange::Purge { group, upto }
+            }
+            COMMIT => {
+                let StoredLogId(upto) = codec::decode(content, "a commit in the log")?;
+                LogChange::Commit { group, upto }
+            }
+            TRUNCATE if content.len() == 8 => LogChange::Truncate {
+                group,
+                from: content.get_u64(),
+            },
+            REACHED if content.len() == 8 => LogChange::Reached {
+                group,
+                index: content.get_u64(),
+            },
+            FORGET if content.is_empty() => LogChange::Forget { group },
+            _ => return Err(self.unreadable(&format!("a change has the unknown kind {kind}"))),
+        };
+        Ok(change)
     }
 
     fn unreadable(&self, why: &str) -> Error {

@@ -1,4 +1,13 @@
 //! Reads the segments of the Raft log when a node starts.
+//!
+//! Recovery must tell an interrupted write, which is harmless, from the loss of synced data:
+//!
+//! ```text
+//! invalid bytes in an earlier segment                                 damage
+//! in the last segment, and a later record says that they were synced  damage
+//! the log ends before the position that was noted as synced           damage
+//! any other invalid bytes in the last segment                         the end of the log
+//! ```
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,31 +48,36 @@ pub(super) fn recover(directory: &dyn SegmentDirectory) -> Result<Recovered> {
             before + 1
         ));
     }
+
     for number in &numbers {
         let file = directory.open(*number)?;
         let length = usize::try_from(file.length()?).map_err(|_| {
             Error::corrupt(format!("segment {number} of the Raft log is too large"))
         })?;
+        // Free the previous segment before the next one is read.
         log.tail = Bytes::new();
-        log.replay(
-            *number,
-            &file.read(0, length)?,
-            Some(number) == numbers.last(),
-        )?;
+        let contents = file.read(0, length)?;
+        let is_last = Some(number) == numbers.last();
+        log.replay(*number, &contents, is_last)?;
         log.files.insert(*number, file);
     }
-    let end = numbers.last().map(|last| RecordPosition {
-        segment: *last,
-        offset: log.tail.len() as u64,
-    });
-    match (end, directory.synced_end()?) {
-        (None, _) => log.report("the Raft log of this node is missing".into()),
-        (Some(end), Some(synced)) if end < synced => {
+
+    // Check that nothing is missing at the end of the log, or from a group.
+    let synced_end = directory.synced_end()?;
+    if let Some(last) = numbers.last() {
+        let end = RecordPosition {
+            segment: *last,
+            offset: log.tail.len() as u64,
+        };
+        if let Some(synced) = synced_end
+            && end < synced
+        {
             log.report(format!(
                 "the Raft log is damaged: it ends at {end}, but was synced up to {synced}"
             ));
         }
-        _ => {}
+    } else {
+        log.report("the Raft log of this node is missing".into());
     }
     if let Err(gap) = log.index.check(&log.reached) {
         log.report(gap.message);
@@ -78,14 +92,16 @@ impl Recovered {
 
     /// Adds the changes of a segment to the index, and makes it the tail.
     fn replay(&mut self, number: u64, contents: &Bytes, is_last: bool) -> Result<()> {
-        let salt = record::salt_of(contents).or_else(|| {
+        let mut salt = record::salt_of(contents);
+        if salt.is_none() {
             self.report(format!(
                 "segment {number} of the Raft log has an unknown format: it is damaged, or was written by another \
                  version of kvorum"
             ));
-            record::guess_salt(number, contents)
-        });
+            salt = record::guess_salt(number, contents);
+        }
         let Some(salt) = salt else { return Ok(()) };
+
         let read = |offset| LogRecord::read(number, salt, contents, offset);
         let mut offset = HEADER_BYTES;
         while offset < contents.len() {
@@ -94,32 +110,39 @@ impl Recovered {
                 offset += record.length();
                 continue;
             }
-            let mut later = offset + 1..contents.len();
-            if is_last
-                && !later
-                    .clone()
-                    .filter_map(read)
-                    .any(|record| record.synced > offset as u64)
-            {
-                break;
+
+            // The bytes here are invalid. At the end of the log, this is normal, unless they had been synced.
+            let mut later_offsets = offset + 1..contents.len();
+            if is_last {
+                let mut later_records = later_offsets.clone().filter_map(read);
+                let was_synced = later_records.any(|record| record.synced > offset as u64);
+                if !was_synced {
+                    break;
+                }
             }
+
+            // Continue with the next intact record, so that a damaged log can be salvaged.
             self.report(format!(
                 "segment {number} of the Raft log is damaged at byte {offset}, although it was on disk"
             ));
-            offset = later
-                .find(|at| read(*at).is_some())
-                .unwrap_or(contents.len());
+            let next_record = later_offsets.find(|at| read(*at).is_some());
+            offset = next_record.unwrap_or(contents.len());
         }
-        (self.salt, self.tail) = (salt, contents.slice(..offset));
+
+        self.salt = salt;
+        self.tail = contents.slice(..offset);
         Ok(())
     }
 
     fn apply(&mut self, record: &LogRecord) -> Result<()> {
         for (change, location) in record.changes()? {
             match change {
-                LogChange::Reached { group, index } => _ = self.reached.insert(group, index),
+                LogChange::Reached { group, index } => {
+                    self.reached.insert(group, index);
+                }
+                // The group may now have fewer entries.
                 LogChange::Truncate { group, .. } | LogChange::Forget { group } => {
-                    _ = self.reached.remove(&group)
+                    self.reached.remove(&group);
                 }
                 _ => {}
             }

@@ -39,27 +39,26 @@ struct MetadataLayout {
 
 impl BlockCache {
     pub fn new(capacity_bytes: usize) -> Self {
-        let (searches, layout, mut options): (_, _, LruCacheOptions) = Default::default();
+        let parts = (capacity_bytes / MIN_PART_BYTES).clamp(1, MAX_PARTS);
+        let mut options = LruCacheOptions::default();
         options.set_capacity(capacity_bytes);
-        options.set_num_shard_bits(
-            (capacity_bytes / MIN_PART_BYTES)
-                .clamp(1, MAX_PARTS)
-                .ilog2() as i32,
-        );
+        options.set_num_shard_bits(parts.ilog2() as i32);
         Self {
             cache: Cache::new_lru_cache_opts(&options),
             capacity_bytes,
-            searches,
-            layout,
+            searches: AtomicUsize::new(0),
+            layout: Mutex::default(),
         }
     }
 
     /// Returns whether the next search for several keys should add its blocks to the cache.
     pub fn admits_search(&self) -> bool {
-        self.searches
-            .fetch_add(1, Ordering::Relaxed)
-            .is_multiple_of(SEARCHES_PER_ADMISSION)
-            || self.cache.get_usage() < self.capacity_bytes / 8 * 7
+        let search = self.searches.fetch_add(1, Ordering::Relaxed);
+        if search.is_multiple_of(SEARCHES_PER_ADMISSION) {
+            return true;
+        }
+        let full_bytes = self.capacity_bytes / 8 * 7;
+        self.cache.get_usage() < full_bytes
     }
 
     /// Chooses the layout of the next files of `table`, after rows of this size were added. Pass `usize::MAX` if the size is
@@ -71,10 +70,12 @@ impl BlockCache {
             return;
         }
         layout.bytes_until_check = self.capacity_bytes / 2;
+
         let fits = self.fits_metadata(db, table) == Some(true);
         if fits == layout.may_be_whole {
             return;
         }
+
         let format = if fits {
             WHOLE_METADATA
         } else {
@@ -95,6 +96,8 @@ impl BlockCache {
         if keys as f64 > MAX_KEYS_PER_BYTE * self.capacity_bytes as f64 {
             return Some(false);
         }
+
+        // The properties have the form "name=value; name=value".
         let properties = db
             .property_value_cf(table, "rocksdb.aggregated-table-properties")
             .ok()??;
@@ -104,10 +107,8 @@ impl BlockCache {
                 .find(|property| property.starts_with(name))?;
             property.rsplit('=').next()?.parse::<usize>().ok()
         };
-        Some(
-            size_bytes("index block size")? + size_bytes("filter block size")?
-                <= self.capacity_bytes / 3 * 2,
-        )
+        let metadata_bytes = size_bytes("index block size")? + size_bytes("filter block size")?;
+        Some(metadata_bytes <= self.capacity_bytes / 3 * 2)
     }
 }
 
@@ -120,7 +121,9 @@ mod tests {
 
     #[test]
     fn only_a_full_cache_admits_a_sample() {
-        let admitted = |cache: BlockCache| (0..80).filter(|_| cache.admits_search()).count();
+        let admitted = |cache: BlockCache| -> usize {
+            (0..80).map(|_| usize::from(cache.admits_search())).sum()
+        };
         assert_eq!([1 << 20, 0].map(BlockCache::new).map(admitted), [80, 10]);
     }
 

@@ -18,23 +18,25 @@ use rocksdb::ColumnFamily;
 use super::database::{Database, TableReader};
 use kvorum_rows::engine::rows::{self, EncodedRows, RowWrite};
 use kvorum_rows::engine::{Family, KeyValue, RowIter};
-use kvorum_types::{Direction, Error, KeyRange, Result};
+use kvorum_types::{Direction, Error, KeyRange, Result, key_after};
 
 const BLOCK_BYTES: usize = 16 * 1024;
 /// For fewer rows, finding the end of their stream costs more than packing saves.
 const MIN_PACKED_ROWS: usize = 16;
 
+/// Returns the stream of a key, or `None` if the key is too short to have one.
 pub(super) fn stream_of(key: &[u8]) -> Option<u64> {
     key.first_chunk().copied().map(u64::from_be_bytes)
 }
 
-/// Returns the first key after the stream of `key`.
-fn after_stream(key: &[u8]) -> Option<Bytes> {
-    Some(Bytes::copy_from_slice(
-        &stream_of(key)?.checked_add(1)?.to_be_bytes(),
-    ))
+/// Returns the range from `key` to the end of its stream.
+fn rest_of_stream(key: &[u8]) -> KeyRange {
+    let next_stream = stream_of(key).and_then(|stream| stream.checked_add(1));
+    let end = next_stream.map(|stream| Bytes::copy_from_slice(&stream.to_be_bytes()));
+    KeyRange::new(Bytes::copy_from_slice(key), end)
 }
 
+/// Returns `Corrupt` if the decoding of a block has stopped before its end.
 fn check_complete(rest: &EncodedRows<'_>) -> Result<()> {
     if rest.0.is_empty() {
         return Ok(());
@@ -44,62 +46,110 @@ fn check_complete(rest: &EncodedRows<'_>) -> Result<()> {
     ))
 }
 
-/// Returns whether `key` is between the first and the last row of a block.
-pub(super) fn spans((last, rows): &KeyValue, key: &[u8]) -> bool {
-    key <= &last[..]
-        && EncodedRows(rows)
-            .next()
-            .is_none_or(|(first, _)| first <= key)
+/// Consecutive rows of one stream.
+pub(super) struct Block {
+    /// The key of the last row, under which the block is stored.
+    last_key: Bytes,
+    encoded: Bytes,
 }
 
-/// Returns the value of a key in a block.
-pub(super) fn value_in((_, rows): &KeyValue, key: &[u8]) -> Result<Option<Bytes>> {
-    let mut rows = EncodedRows(rows);
-    match rows.find(|(found, _)| *found == key) {
-        Some((_, value)) => Ok(value.map(Bytes::copy_from_slice)),
-        None => check_complete(&rows).map(|()| None),
+impl Block {
+    fn from_row((last_key, encoded): KeyValue) -> Self {
+        Self { last_key, encoded }
+    }
+
+    fn rows(&self) -> EncodedRows<'_> {
+        EncodedRows(&self.encoded)
+    }
+
+    /// Returns `None` if the block is malformed.
+    fn first_key(&self) -> Option<&[u8]> {
+        let (key, _) = self.rows().next()?;
+        Some(key)
+    }
+
+    /// Returns whether `key` is between the first and the last row.
+    pub fn spans(&self, key: &[u8]) -> bool {
+        key <= &self.last_key[..] && self.first_key().is_none_or(|first| first <= key)
+    }
+
+    /// Returns the value of a key.
+    pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        let mut rows = self.rows();
+        if let Some((_, value)) = rows.find(|(found, _)| *found == key) {
+            return Ok(value.map(Bytes::copy_from_slice));
+        }
+        check_complete(&rows)?;
+        Ok(None)
+    }
+
+    /// Returns the rows in `range`. They share the memory of the block.
+    fn unpack(&self, range: &KeyRange, direction: Direction) -> Result<Vec<Result<KeyValue>>> {
+        let mut encoded = self.rows();
+        let mut rows = Vec::new();
+        for (key, value) in &mut encoded {
+            if range.contains(key)
+                && let Some(value) = value
+            {
+                rows.push(Ok((
+                    self.encoded.slice_ref(key),
+                    self.encoded.slice_ref(value),
+                )));
+            }
+        }
+        check_complete(&encoded)?;
+
+        if direction == Direction::Reverse {
+            rows.reverse();
+        }
+        Ok(rows)
     }
 }
 
-/// Returns the block that [spans] a key.
+/// Returns the first block whose last key is in `range`.
+fn first_block(
+    reader: &TableReader<'_>,
+    blocks: &ColumnFamily,
+    range: &KeyRange,
+) -> Result<Option<Block>> {
+    let first = reader
+        .scan(blocks, range, Direction::Forward)
+        .next()
+        .transpose()?;
+    Ok(first.map(Block::from_row))
+}
+
+/// Returns the block that [spans](Block::spans) a key.
 pub(super) fn find(
     reader: &TableReader<'_>,
     blocks: &ColumnFamily,
     key: &[u8],
-) -> Result<Option<KeyValue>> {
-    Ok(next_block(reader, blocks, key)?.filter(|block| spans(block, key)))
+) -> Result<Option<Block>> {
+    let candidate = first_block(reader, blocks, &rest_of_stream(key))?;
+    Ok(candidate.filter(|block| block.spans(key)))
 }
 
-/// Returns the first block at or after a key, in the stream of this key.
-fn next_block(
-    reader: &TableReader<'_>,
-    blocks: &ColumnFamily,
-    key: &[u8],
-) -> Result<Option<KeyValue>> {
-    let rest = KeyRange::new(Bytes::copy_from_slice(key), after_stream(key));
-    reader
-        .scan(blocks, &rest, Direction::Forward)
-        .next()
-        .transpose()
-}
-
-/// Returns the blocks that [span](spans) any of the keys. Seeks once for each block, because a seek may have to skip
-/// many deleted ones.
+/// Returns the blocks that [span](Block::spans) any of the keys. Seeks once for each block, because a seek may have to
+/// skip many deleted ones.
 fn find_all(
     reader: &TableReader<'_>,
     blocks: &ColumnFamily,
     mut keys: Vec<&[u8]>,
-) -> Result<Vec<KeyValue>> {
+) -> Result<Vec<Block>> {
     keys.retain(|key| stream_of(key).is_some());
     keys.sort_unstable();
+
     let mut found = Vec::new();
-    for mut rest in keys.chunk_by(|a, b| stream_of(a) == stream_of(b)) {
-        while let Some(first) = rest.first()
-            && let Some(block) = next_block(reader, blocks, first)?
-        {
-            let passed;
-            (passed, rest) = rest.split_at(rest.partition_point(|key| *key <= &block.0[..]));
-            if passed.last().is_some_and(|key| spans(&block, key)) {
+    for mut remaining in keys.chunk_by(|a, b| stream_of(a) == stream_of(b)) {
+        while let Some(first) = remaining.first() {
+            let Some(block) = first_block(reader, blocks, &rest_of_stream(first))? else {
+                break;
+            };
+            // No other block can contain the keys up to the end of this one.
+            let count = remaining.partition_point(|key| *key <= &block.last_key[..]);
+            let (passed, later) = remaining.split_at(count);
+            remaining = later;
+            if passed.last().is_some_and(|key| block.spans(key)) {
                 found.push(block);
             }
         }
@@ -114,39 +164,31 @@ pub(super) fn scan<'a>(
     range: &KeyRange,
     direction: Direction,
 ) -> RowIter<'a> {
-    let inside = reader.scan(blocks, range, direction);
-    let at_end = range
-        .end
-        .clone()
+    // The rows are in the blocks that end inside the range, and in the one that spans its end. That one is looked up only
+    // when the scan reaches it.
+    let inside = reader
+        .scan(blocks, range, direction)
+        .map(|row| row.map(Block::from_row));
+    let end = range.end.clone();
+    let at_end = end
         .into_iter()
         .filter_map(move |end| find(reader, blocks, &end).transpose());
-    let found: RowIter<'a> = match direction {
+    let found: Box<dyn Iterator<Item = Result<Block>> + 'a> = match direction {
         Direction::Forward => Box::new(inside.chain(at_end)),
         Direction::Reverse => Box::new(at_end.chain(inside)),
     };
+
     let range = range.clone();
     let rows = found.flat_map(move |block| {
-        block
-            .and_then(|(_, rows)| unpack(&rows, &range, direction))
-            .unwrap_or_else(|error| vec![Err(error)])
+        let unpacked = block.and_then(|block| block.unpack(&range, direction));
+        unpacked.unwrap_or_else(|error| vec![Err(error)])
     });
+
     // Callers may keep a few rows for a long time, so these must not refer to their blocks.
     Box::new(rows.map(|row| {
-        row.map(|(key, value)| (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
+        let (key, value) = row?;
+        Ok((Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
     }))
-}
-
-fn unpack(block: &Bytes, range: &KeyRange, direction: Direction) -> Result<Vec<Result<KeyValue>>> {
-    let mut encoded = EncodedRows(block);
-    let rows = encoded.by_ref().filter(|(key, _)| range.contains(key));
-    let mut rows: Vec<_> = rows
-        .filter_map(|(key, value)| Some(Ok((block.slice_ref(key), block.slice_ref(value?)))))
-        .collect();
-    check_complete(&encoded)?;
-    if direction == Direction::Reverse {
-        rows.reverse();
-    }
-    Ok(rows)
 }
 
 /// Returns a range of blocks that contain only rows of `range`.
@@ -155,23 +197,17 @@ pub(super) fn within(
     blocks: &ColumnFamily,
     range: &KeyRange,
 ) -> Result<Option<KeyRange>> {
-    let first = reader
-        .scan(blocks, range, Direction::Forward)
-        .next()
-        .transpose()?;
-    Ok(first.map(|(last, rows)| {
-        let is_inside = EncodedRows(&rows)
-            .next()
-            .is_some_and(|(first, _)| range.contains(first));
-        KeyRange::new(
-            if is_inside {
-                last
-            } else {
-                kvorum_types::key_after(&last)
-            },
-            range.end.clone(),
-        )
-    }))
+    let Some(first) = first_block(reader, blocks, range)? else {
+        return Ok(None);
+    };
+    // Only the first block can have rows before the range.
+    let is_inside = first.first_key().is_some_and(|key| range.contains(key));
+    let start = if is_inside {
+        first.last_key
+    } else {
+        key_after(&first.last_key)
+    };
+    Ok(Some(KeyRange::new(start, range.end.clone())))
 }
 
 /// The changes of one family: first the ranges are deleted, and then the rows are written.
@@ -192,34 +228,44 @@ impl FamilyWrites<'_> {
     ) -> Result<()> {
         let reader = database.reader();
         let (loose, blocks) = database.tables(family)?;
-        for table in [loose].into_iter().chain(blocks) {
-            for range in &self.deleted {
-                // RocksDB requires an end.
-                let end = match &range.end {
-                    Some(end) => Some(end.clone()),
-                    None => reader
-                        .last_key(table, range)?
-                        .map(|last| kvorum_types::key_after(&last)),
-                };
-                end.inspect(|end| batch.delete_range_cf(table, &range.start, end));
-            }
-        }
+        self.delete_ranges(batch, &reader, loose)?;
         let Some(blocks) = blocks else {
             add_loose(batch, loose, &self.rows);
             return Ok(());
         };
+
+        self.delete_ranges(batch, &reader, blocks)?;
         self.cut_blocks(batch, &reader, blocks)
             .map_err(|error| database.report(error))?;
-        let mut rest = &self.rows[..];
-        while let Some((first, _)) = rest.first() {
-            // A binary search reads only a few keys, which are scattered in memory.
-            let is_same = |(key, _): &RowWrite<'_>| stream_of(key) == stream_of(first);
-            let stream;
-            (stream, rest) =
-                rest.split_at(stream_of(first).map_or(1, |_| rest.partition_point(is_same)));
-            let (late, new) = stream.split_at(count_loose(&reader, [loose, blocks], stream));
+
+        // In each stream, only the rows after its stored end can be packed.
+        let mut remaining = &self.rows[..];
+        while !remaining.is_empty() {
+            let (stream, later) = remaining.split_at(count_first_stream(remaining));
+            let (late, new) = stream.split_at(count_loose(&reader, loose, blocks, stream));
             add_loose(batch, loose, late);
             pack(batch, blocks, new.iter().copied());
+            remaining = later;
+        }
+        Ok(())
+    }
+
+    fn delete_ranges(
+        &self,
+        batch: &mut rocksdb::WriteBatch,
+        reader: &TableReader<'_>,
+        table: &ColumnFamily,
+    ) -> Result<()> {
+        for range in &self.deleted {
+            // RocksDB requires an end.
+            let end = match &range.end {
+                Some(end) => end.clone(),
+                None => match reader.last_key(table, range)? {
+                    Some(last) => key_after(&last),
+                    None => continue,
+                },
+            };
+            batch.delete_range_cf(table, &range.start, &end);
         }
         Ok(())
     }
@@ -231,24 +277,23 @@ impl FamilyWrites<'_> {
         reader: &TableReader<'_>,
         blocks: &ColumnFamily,
     ) -> Result<()> {
-        let keys: Vec<_> = self
-            .rows
-            .iter()
-            .filter(|(_, value)| value.is_none())
-            .map(|(key, _)| *key)
-            .collect();
-        let bounds = self
-            .deleted
-            .iter()
-            .flat_map(|range| [&range.start[..]].into_iter().chain(range.end.as_deref()));
-        let cut = find_all(reader, blocks, bounds.chain(keys.iter().copied()).collect())?;
+        let deletions = self.rows.iter().filter(|(_, value)| value.is_none());
+        let deleted_keys: Vec<&[u8]> = deletions.map(|(key, _)| *key).collect();
+
+        // A block is cut if it spans a deleted key, or a bound of a deleted range.
+        let mut cut_at = deleted_keys.clone();
+        for range in &self.deleted {
+            cut_at.push(&range.start);
+            cut_at.extend(range.end.as_deref());
+        }
+
         let is_kept = |(key, _): &RowWrite<'_>| {
-            keys.binary_search(key).is_err()
+            deleted_keys.binary_search(key).is_err()
                 && !self.deleted.iter().any(|range| range.contains(key))
         };
-        for (key, rows) in cut {
-            let mut rows = EncodedRows(&rows);
-            batch.delete_cf(blocks, key);
+        for block in find_all(reader, blocks, cut_at)? {
+            let mut rows = block.rows();
+            batch.delete_cf(blocks, &block.last_key);
             pack(batch, blocks, rows.by_ref().filter(is_kept));
             check_complete(&rows)?;
         }
@@ -256,24 +301,38 @@ impl FamilyWrites<'_> {
     }
 }
 
+/// Returns how many of the sorted rows are in the stream of the first one. A row without a stream is alone.
+fn count_first_stream(rows: &[RowWrite<'_>]) -> usize {
+    let (first_key, _) = rows[0];
+    let Some(stream) = stream_of(first_key) else {
+        return 1;
+    };
+    // A binary search reads only a few keys, which are scattered in memory.
+    rows.partition_point(|(key, _)| stream_of(key) == Some(stream))
+}
+
 /// Returns how many of the first rows of a stream can't be packed.
 fn count_loose(
     reader: &TableReader<'_>,
-    tables: [&ColumnFamily; 2],
+    loose: &ColumnFamily,
+    blocks: &ColumnFamily,
     rows: &[RowWrite<'_>],
 ) -> usize {
-    if rows.len() < MIN_PACKED_ROWS || stream_of(rows[0].0).is_none() {
+    let (first_key, _) = rows[0];
+    if rows.len() < MIN_PACKED_ROWS || stream_of(first_key).is_none() {
         return rows.len();
     }
-    let rest = KeyRange::new(Bytes::copy_from_slice(rows[0].0), after_stream(rows[0].0));
-    let count = |table| match reader.last_key(table, &rest) {
-        Ok(last) => last.map_or(0, |last| rows.partition_point(|(key, _)| *key <= &last[..])),
+
+    let rest = rest_of_stream(first_key);
+    let count_up_to_end = |table| match reader.last_key(table, &rest) {
+        Ok(Some(last)) => rows.partition_point(|(key, _)| *key <= &last[..]),
+        Ok(None) => 0,
         Err(error) => {
             tracing::warn!(%error, "can't find the end of a shard history; storing its new rows one by one");
             rows.len()
         }
     };
-    count(tables[0]).max(count(tables[1]))
+    count_up_to_end(loose).max(count_up_to_end(blocks))
 }
 
 fn add_loose(batch: &mut rocksdb::WriteBatch, table: &ColumnFamily, rows: &[RowWrite<'_>]) {
@@ -285,6 +344,7 @@ fn add_loose(batch: &mut rocksdb::WriteBatch, table: &ColumnFamily, rows: &[RowW
     }
 }
 
+/// Writes the sorted rows of one stream as blocks. Deletions are left out.
 fn pack<'a>(
     batch: &mut rocksdb::WriteBatch,
     blocks: &ColumnFamily,
@@ -292,10 +352,10 @@ fn pack<'a>(
 ) {
     let mut block = Vec::new();
     let mut rows = rows.filter(|(_, value)| value.is_some()).peekable();
-    while let Some(row) = rows.next() {
-        rows::append(&mut block, row);
+    while let Some((key, value)) = rows.next() {
+        rows::append(&mut block, (key, value));
         if block.len() >= BLOCK_BYTES || rows.peek().is_none() {
-            batch.put_cf(blocks, row.0, &block);
+            batch.put_cf(blocks, key, &block);
             block.clear();
         }
     }

@@ -1,11 +1,12 @@
 //! The write buffer: recent batches that RocksDB may not have yet.
 //!
-//! A write only appends its encoded rows, which share the memory of their log entry.
-//! The first read that needs them adds them to a hash table, and the first scan to a
-//! sorted index. So nobody pays for an index that isn't used, and a write never waits for a read.
+//! A write only appends its *segments*: the encoded rows of one family, which share the memory of their log entry. The
+//! first get that needs them adds them to a hash table, and the first scan to a sorted index. So an index that isn't used
+//! costs nothing, and a write never waits for a read.
 //!
 //! Each family is a *lane* with its own indexes, and so is each keyspace of `current`. Otherwise, the regular scans of a
-//! few system keys would make every replica sort the keys of all users.
+//! few system keys would make every replica sort the keys of all users. The lanes of the keyspaces follow those of the
+//! families.
 //!
 //! ```text
 //! batch 1   a=1 b=1        hash table   a → batch 3 → batch 1
@@ -54,9 +55,8 @@ pub(super) struct WriteBuffer {
 struct BufferIndex {
     /// The segments whose rows are indexed.
     segments: Vec<Bytes>,
-    /// The last write of each key, with the hash of the key. The keys themselves stay in the segments, so that a get
-    /// causes few cache misses.
-    latest: HashTable<(u32, IndexedRow)>,
+    /// The last write of each key. The keys themselves stay in the segments, so that a get causes few cache misses.
+    latest: HashTable<LatestWrite>,
     hasher: RandomState,
     /// The earlier writes.
     replaced: Vec<IndexedRow>,
@@ -67,20 +67,53 @@ struct BufferIndex {
     sorted_bytes: usize,
 }
 
-/// A buffer is much smaller than 4 GiB, so its positions have 32 bits.
+struct LatestWrite {
+    /// The hash of the key.
+    hash: u32,
+    row: IndexedRow,
+}
+
+impl LatestWrite {
+    fn has_key(&self, hash: u32, key: &[u8], segments: &[Bytes]) -> bool {
+        self.hash == hash && self.row.key(segments) == key
+    }
+}
+
+/// The position of a write. A buffer is much smaller than 4 GiB, so its positions have 32 bits.
 #[derive(Clone, Copy)]
 struct IndexedRow {
     segment: u32,
     offset: u32,
-    /// The position in `replaced` of the key's previous write, or `u32::MAX`.
+    /// The position in `replaced` of the key's previous write, or [`NO_PREVIOUS`].
     previous: u32,
 }
+
+const NO_PREVIOUS: u32 = u32::MAX;
 
 impl IndexedRow {
     fn read(self, segments: &[Bytes]) -> RowWrite<'_> {
         let mut rest = EncodedRows(&segments[self.segment as usize][self.offset as usize..]);
         rest.next().expect("only complete rows are indexed")
     }
+
+    fn key(self, segments: &[Bytes]) -> &[u8] {
+        let (key, _) = self.read(segments);
+        key
+    }
+}
+
+/// The write of a key that a read sees.
+struct VisibleWrite<'a> {
+    /// The segment that contains `value`.
+    segment: &'a Bytes,
+    /// `None` for a deletion.
+    value: Option<&'a [u8]>,
+}
+
+/// The keys that a scan has yet to read.
+struct RemainingKeys {
+    lower: Bound<Bytes>,
+    upper: Bound<Bytes>,
 }
 
 /// A hash table uses both the lowest and the highest bits of a hash.
@@ -99,6 +132,7 @@ fn lane_of(family: Family, key: &[u8]) -> usize {
 
 /// Returns the lanes whose indexes have the keys of a range.
 pub(super) fn lanes_of(family: Family, range: &KeyRange) -> RangeInclusive<usize> {
+    // An end that consists of one byte is the beginning of a keyspace, so the range ends in the previous one.
     let last: &[u8] = match range.end.as_deref() {
         Some([first]) => &[first.saturating_sub(1)],
         Some(end) => end,
@@ -111,22 +145,23 @@ impl WriteBuffer {
     /// Adds a batch, and advances `end`, the position after the last batch.
     pub fn append(&self, batch: Vec<RowSegment>, end: &mut BufferPosition) {
         let mut size_bytes = 0;
-        for RowSegment {
-            family,
-            rows,
-            count,
-            keyspaces,
-            ..
-        } in batch
-        {
-            size_bytes += rows.len() + count * ROW_OVERHEAD_BYTES;
-            let parts = (FAMILIES..LANES)
-                .filter(|lane| family == Family::Current && keyspaces[lane - FAMILIES]);
-            for lane in parts.chain([family as usize]) {
-                self.segments[lane].lock().push(rows.clone());
+        for segment in batch {
+            size_bytes += segment.rows.len() + segment.count * ROW_OVERHEAD_BYTES;
+            let mut add_to = |lane: usize| {
+                self.segments[lane].lock().push(segment.rows.clone());
                 end[lane] += 1;
                 size_bytes += ENTRY_OVERHEAD_BYTES;
+            };
+
+            // Reads of `current` use the lanes of its keyspaces. The write-back uses the lane of the family.
+            if segment.family == Family::Current {
+                for keyspace in 0..KEYSPACES {
+                    if segment.keyspaces[keyspace] {
+                        add_to(FAMILIES + keyspace);
+                    }
+                }
             }
+            add_to(segment.family as usize);
         }
         self.size_bytes.fetch_add(size_bytes, Ordering::Relaxed);
     }
@@ -136,6 +171,7 @@ impl WriteBuffer {
         self.size_bytes.load(Ordering::Relaxed)
     }
 
+    /// Returns the segments of a family between two positions.
     pub fn segments(
         &self,
         start: &BufferPosition,
@@ -149,10 +185,12 @@ impl WriteBuffer {
     /// Returns the last write of a key before `end`: `Some(None)` for a deletion, `None` if there is no write.
     pub fn get(&self, end: &BufferPosition, family: Family, key: &[u8]) -> Option<Option<Bytes>> {
         let lane = lane_of(family, key);
-        let end = Some(end[lane]).filter(|end| *end > 0)?;
-        let index = self.index(lane, end, false);
-        let (_, value) = index.visible(key, end)?;
-        Some(value.map(Bytes::copy_from_slice))
+        if end[lane] == 0 {
+            return None;
+        }
+        let index = self.index(lane, end[lane], false);
+        let write = index.visible(key, end[lane])?;
+        Some(write.value.map(Bytes::copy_from_slice))
     }
 
     /// Returns the last write before `end` of each key of a lane in a range, which must not be empty.
@@ -164,21 +202,26 @@ impl WriteBuffer {
         direction: Direction,
     ) -> impl Iterator<Item = (Bytes, Option<Bytes>)> + use<'_> {
         let end = end[lane];
-        let upper = range.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
-        let mut rest = (Bound::Included(range.start.clone()), upper);
-        let mut step = 2;
+        let mut remaining = RemainingKeys {
+            lower: Bound::Included(range.start.clone()),
+            upper: range.end.clone().map_or(Bound::Unbounded, Bound::Excluded),
+        };
+
+        // Many scans need only their first rows, so the steps begin small.
+        let mut step_keys = 2;
         let steps = std::iter::from_fn(move || {
-            step = MAX_SCAN_STEP.min(step * 2);
-            self.index(lane, end, true)
-                .scan_step(&mut rest, direction, step, end)
+            step_keys = MAX_SCAN_STEP.min(step_keys * 2);
+            let index = self.index(lane, end, true);
+            index.scan_step(&mut remaining, direction, step_keys, end)
         });
+
         // Callers may keep the rows for a long time, so they must not refer to a segment.
         steps
             .flatten()
             .map(|(key, value)| (key, value.as_deref().map(Bytes::copy_from_slice)))
     }
 
-    /// Returns an index of at least `end` segments.
+    /// Returns an index of at least `end` segments. With `needs_order`, all of its keys are sorted.
     fn index(
         &self,
         lane: usize,
@@ -187,21 +230,27 @@ impl WriteBuffer {
     ) -> RwLockReadGuard<'_, BufferIndex> {
         let lock = &self.indexes[lane];
         let index = lock.read();
-        if index.segments.len() >= end && (!needs_order || index.unsorted.is_empty()) {
+        let has_segments = index.segments.len() >= end;
+        let lacks_order = needs_order && !index.unsorted.is_empty();
+        if has_segments && !lacks_order {
             return index;
         }
         drop(index);
+
+        // Bring the index up to date.
         let mut index = lock.write();
         let before_bytes = index.size_bytes();
         let missing = self.segments[lane].lock()[index.segments.len()..].to_vec();
+        let only_keyspace = lane.checked_sub(FAMILIES);
         for segment in missing {
-            index.add(segment, lane.checked_sub(FAMILIES));
+            index.add(segment, only_keyspace);
         }
         if needs_order {
             index.sort();
         }
-        self.size_bytes
-            .fetch_add(index.size_bytes() - before_bytes, Ordering::Relaxed);
+
+        let added_bytes = index.size_bytes() - before_bytes;
+        self.size_bytes.fetch_add(added_bytes, Ordering::Relaxed);
         RwLockWriteGuard::downgrade(index)
     }
 }
@@ -211,40 +260,37 @@ impl BufferIndex {
         (self.latest.len() + self.sorted.len()) * ENTRY_OVERHEAD_BYTES + self.sorted_bytes
     }
 
+    /// Adds the rows of a segment to the hash table. The lane of a keyspace skips the rows of other keyspaces.
     fn add(&mut self, segment: Bytes, only_keyspace: Option<usize>) {
         let number = self.segments.len();
-        let mut next_offset = 0;
         self.segments.push(segment);
-        for row in EncodedRows(&self.segments[number]) {
-            let offset = next_offset;
-            next_offset += rows::encoded_bytes(row) as u32;
-            if only_keyspace.is_some_and(|keyspace| keyspace != keyspace_of(row.0)) {
+
+        let mut next_offset = 0;
+        for (key, value) in EncodedRows(&self.segments[number]) {
+            let mut row = IndexedRow {
+                segment: number as u32,
+                offset: next_offset,
+                previous: NO_PREVIOUS,
+            };
+            next_offset += rows::encoded_bytes((key, value)) as u32;
+            if only_keyspace.is_some_and(|keyspace| keyspace != keyspace_of(key)) {
                 continue;
             }
-            let hash = self.hash(row.0);
-            let write = IndexedRow {
-                segment: number as u32,
-                offset,
-                previous: u32::MAX,
-            };
-            let has_key = |other: &(u32, IndexedRow)| {
-                other.0 == hash && other.1.read(&self.segments).0 == row.0
-            };
-            match self
-                .latest
-                .entry(widen(hash), has_key, |other| widen(other.0))
-            {
-                Entry::Occupied(latest) => {
-                    let write = IndexedRow {
-                        previous: self.replaced.len() as u32,
-                        ..write
-                    };
-                    self.replaced
-                        .push(std::mem::replace(&mut latest.into_mut().1, write));
+
+            let hash = self.hash(key);
+            let has_key = |other: &LatestWrite| other.has_key(hash, key, &self.segments);
+            let rehash = |other: &LatestWrite| widen(other.hash);
+            match self.latest.entry(widen(hash), has_key, rehash) {
+                Entry::Occupied(entry) => {
+                    // Older views still need the replaced write.
+                    let latest = entry.into_mut();
+                    row.previous = self.replaced.len() as u32;
+                    self.replaced.push(latest.row);
+                    latest.row = row;
                 }
-                Entry::Vacant(place) => {
-                    place.insert((hash, write));
-                    self.unsorted.push(write);
+                Entry::Vacant(entry) => {
+                    entry.insert(LatestWrite { hash, row });
+                    self.unsorted.push(row);
                 }
             }
         }
@@ -254,56 +300,68 @@ impl BufferIndex {
         self.hasher.hash_one(key) as u32
     }
 
+    /// Adds the new keys to `sorted`.
     fn sort(&mut self) {
-        let missing = self
-            .unsorted
-            .drain(..)
-            .map(|row| Bytes::copy_from_slice(row.read(&self.segments).0));
-        let missing = missing.inspect(|key| self.sorted_bytes += key.len());
+        let new_keys = self.unsorted.drain(..).map(|row| {
+            let key = row.key(&self.segments);
+            self.sorted_bytes += key.len();
+            Bytes::copy_from_slice(key)
+        });
+        // Building a whole tree is faster than inserting its keys one by one.
         if self.sorted.is_empty() {
-            self.sorted = missing.collect();
+            self.sorted = new_keys.collect();
         } else {
-            self.sorted.extend(missing);
+            self.sorted.extend(new_keys);
         }
     }
 
-    /// Finds the last write of a key in the first `end` segments. Returns its segment and value.
-    fn visible(&self, key: &[u8], end: usize) -> Option<(&Bytes, Option<&[u8]>)> {
+    /// Finds the last write of a key in the first `end` segments.
+    fn visible(&self, key: &[u8], end: usize) -> Option<VisibleWrite<'_>> {
         let hash = self.hash(key);
-        let has_key =
-            |other: &(u32, IndexedRow)| other.0 == hash && other.1.read(&self.segments).0 == key;
-        let (_, mut row) = *self.latest.find(widen(hash), has_key)?;
+        let has_key = |other: &LatestWrite| other.has_key(hash, key, &self.segments);
+        let mut row = self.latest.find(widen(hash), has_key)?.row;
         while row.segment as usize >= end {
+            // `NO_PREVIOUS` is not a valid position, so it ends the search.
             row = *self.replaced.get(row.previous as usize)?;
         }
-        Some((
-            &self.segments[row.segment as usize],
-            row.read(&self.segments).1,
-        ))
+
+        let (_, value) = row.read(&self.segments);
+        let segment = &self.segments[row.segment as usize];
+        Some(VisibleWrite { segment, value })
     }
 
-    /// Reads the next `count` keys, and removes them from `rest`. Returns `None` if there are none.
+    /// Reads the next `count` keys, and removes them from `remaining`. Returns `None` if there are none.
     fn scan_step(
         &self,
-        rest: &mut (Bound<Bytes>, Bound<Bytes>),
+        remaining: &mut RemainingKeys,
         direction: Direction,
         count: usize,
         end: usize,
     ) -> Option<Vec<(Bytes, Option<Bytes>)>> {
-        let keys = self.sorted.range(rest.clone());
-        let (keys, bound): (Vec<&Bytes>, _) = match direction {
-            Direction::Forward => (keys.take(count).collect(), &mut rest.0),
-            Direction::Reverse => (keys.rev().take(count).collect(), &mut rest.1),
+        let in_range = self
+            .sorted
+            .range((remaining.lower.clone(), remaining.upper.clone()));
+        let keys: Vec<&Bytes> = match direction {
+            Direction::Forward => in_range.take(count).collect(),
+            Direction::Reverse => in_range.rev().take(count).collect(),
         };
-        *bound = Bound::Excluded(Bytes::clone(keys.last()?));
+        let after_step = Bound::Excluded(Bytes::clone(keys.last()?));
+        match direction {
+            Direction::Forward => remaining.lower = after_step,
+            Direction::Reverse => remaining.upper = after_step,
+        }
+
         // Find all rows first, so that their cache misses can overlap. The atomic operation of a clone would prevent this.
         let mut found = Vec::with_capacity(keys.len());
-        found.extend(
-            keys.into_iter()
-                .filter_map(|key| Some((key, self.visible(key, end)?))),
-        );
-        let rows = found.into_iter().map(|(key, (segment, value))| {
-            (key.clone(), value.map(|value| segment.slice_ref(value)))
+        for key in keys {
+            if let Some(write) = self.visible(key, end) {
+                found.push((key, write));
+            }
+        }
+
+        let rows = found.into_iter().map(|(key, write)| {
+            let value = write.value.map(|value| write.segment.slice_ref(value));
+            (key.clone(), value)
         });
         Some(rows.collect())
     }
@@ -311,21 +369,26 @@ impl BufferIndex {
 
 /// Returns the last write of each key in the segments of a family, sorted by key.
 pub(super) fn last_writes(family: Family, segments: &[Bytes]) -> Vec<RowWrite<'_>> {
-    let writes = segments.iter().flat_map(|segment| EncodedRows(segment));
-    // Hashing is much cheaper than sorting, but the rows of a shard history are unique, and often sorted
-    // already. They are compared while they are in the CPU's cache.
-    let mut previous = None;
-    let mut is_sorted = options::blocks_name(family).is_some();
-    let mut writes: Vec<_> = if is_sorted {
-        writes
-            .inspect(|(key, _)| is_sorted = is_sorted && previous.replace(*key) < Some(*key))
-            .collect()
-    } else {
-        writes
-            .collect::<IndexMap<_, _, RandomState>>()
-            .into_iter()
-            .collect()
-    };
+    let all_writes = segments.iter().flat_map(|segment| EncodedRows(segment));
+
+    // Hashing is much cheaper than sorting, so remove the replaced writes first.
+    let is_packed = options::blocks_name(family).is_some();
+    if !is_packed {
+        let by_key: IndexMap<_, _, RandomState> = all_writes.collect();
+        let mut writes = by_key.into_iter().collect();
+        rows::sort_and_keep_last(&mut writes);
+        return writes;
+    }
+
+    // The rows of a shard history are unique, and often sorted already. Compare them while they are in the CPU's cache.
+    let mut writes: Vec<RowWrite<'_>> = Vec::new();
+    let mut is_sorted = true;
+    for (key, value) in all_writes {
+        if is_sorted && let Some((previous, _)) = writes.last() {
+            is_sorted = *previous < key;
+        }
+        writes.push((key, value));
+    }
     if !is_sorted {
         rows::sort_and_keep_last(&mut writes);
     }

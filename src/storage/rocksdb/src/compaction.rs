@@ -26,12 +26,11 @@ impl CompactionFilterFactory for GcFilterFactory {
     type Filter = CompactionGcFilter;
 
     fn create(&mut self, _context: CompactionFilterContext) -> CompactionGcFilter {
-        let filter = self.gc.filter_for(self.family);
-        CompactionGcFilter(if self.has_blocks {
-            filter.map(for_blocks)
-        } else {
-            filter
-        })
+        let mut filter = self.gc.filter_for(self.family);
+        if self.has_blocks {
+            filter = filter.map(for_blocks);
+        }
+        CompactionGcFilter(filter)
     }
 
     fn name(&self) -> &CStr {
@@ -43,7 +42,10 @@ impl CompactionFilterFactory for GcFilterFactory {
 fn for_blocks(may_drop: GcFilter) -> GcFilter {
     Box::new(move |_, block| {
         let mut rows = EncodedRows(block);
-        rows.all(|(key, value)| may_drop(key, value.unwrap_or_default())) && rows.0.is_empty()
+        let may_drop_all = rows.all(|(key, value)| may_drop(key, value.unwrap_or_default()));
+        // A malformed block is kept.
+        let is_complete = rows.0.is_empty();
+        may_drop_all && is_complete
     })
 }
 

@@ -38,6 +38,7 @@ pub(super) struct Database {
     failed: OnceLock<Error>,
     /// Held during a flush. Syncs that wait for it together then need only one more flush.
     flushing: Mutex<()>,
+    /// The last mark of the manifest that this process has written; see `manifest`.
     mark: Mutex<SyncMark>,
 }
 
@@ -50,17 +51,20 @@ impl Database {
             DB::open_cf_descriptors(&db_options, path, tables)
                 .map_err(|error| open_error(path, &error))
         })?;
-        database.update_mark().map(|()| database)
+        database.update_mark()?;
+        Ok(database)
     }
 
     /// Records how much of the manifest the next start must find.
     pub fn update_mark(&self) -> Result<()> {
         let path = self.db.path();
-        manifest::update_mark(path, &mut self.mark.lock()).map_err(|error| {
-            self.failed
-                .get_or_init(|| io_error("update", &SyncMark::path(path), &error))
-                .clone()
-        })
+        let updated = manifest::update_mark(path, &mut self.mark.lock());
+        updated.map_err(|error| self.fail(io_error("update", &SyncMark::path(path), &error)))
+    }
+
+    /// Rejects all further writes. Returns the first failure, which may be an earlier one than `error`.
+    fn fail(&self, error: Error) -> Error {
+        self.failed.get_or_init(|| error).clone()
     }
 
     pub fn open_read_only(path: &Path, options: &RocksOptions) -> Result<Self> {
@@ -70,10 +74,10 @@ impl Database {
             DB::open_cf_descriptors_read_only(&db_options, path, tables, false)
                 .map_err(|error| open_error(path, &error))
         })?;
-        Ok(Self {
-            failed: Error::unavailable("the database was opened only for reading").into(),
-            ..database
-        })
+        database.fail(Error::unavailable(
+            "the database was opened only for reading",
+        ));
+        Ok(database)
     }
 
     fn open_with(
@@ -106,18 +110,16 @@ impl Database {
 
     /// Returns the table for single rows of a family, and the table for its blocks.
     pub fn tables(&self, family: Family) -> Result<(&ColumnFamily, Option<&ColumnFamily>)> {
-        Ok((
-            self.table(family.name())?,
-            options::blocks_name(family)
-                .map(|name| self.table(name))
-                .transpose()?,
-        ))
+        let loose = self.table(family.name())?;
+        let blocks = match options::blocks_name(family) {
+            Some(name) => Some(self.table(name)?),
+            None => None,
+        };
+        Ok((loose, blocks))
     }
 
     pub fn all_tables(&self) -> Result<Vec<&ColumnFamily>> {
-        Family::ALL
-            .into_iter()
-            .flat_map(options::table_names)
+        options::all_table_names()
             .map(|name| self.table(name))
             .collect()
     }
@@ -130,56 +132,52 @@ impl Database {
         }
     }
 
+    /// Registers an operation, so that the node notices if it hangs.
     pub fn begin(&self, kind: DiskOperation, size_bytes: usize) -> Option<PendingOperation<'_>> {
-        self.pending
-            .get()
-            .map(|pending| pending.begin_large(kind, size_bytes as u64))
+        let pending = self.pending.get()?;
+        Some(pending.begin_large(kind, size_bytes as u64))
     }
 
     pub fn check_writable(&self) -> Result<()> {
-        self.failed.get().cloned().map_or(Ok(()), Err)
+        match self.failed.get() {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Runs an operation that changes the database. After a failure, all further calls return the same error.
     fn change(&self, doing: &str, run: impl FnOnce() -> Result<(), rocksdb::Error>) -> Result<()> {
         self.check_writable()?;
-        run().map_err(|error| {
-            self.failed
-                .get_or_init(|| engine_error(doing, &error))
-                .clone()
-        })
+        run().map_err(|error| self.fail(engine_error(doing, &error)))
     }
 
     pub fn write(&self, batch: rocksdb::WriteBatch) -> Result<()> {
         disable_perf_counters();
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        self.change("write", || {
-            self.empty_ranges
-                .while_adding(|| self.db.write_opt(batch, &options))
-        })
+        let write = || self.db.write_opt(batch, &options);
+        self.change("write", || self.empty_ranges.while_adding(write))
     }
 
     /// Calls [`BlockCache::choose_layout`] for the table of `current`.
     pub fn choose_layout(&self, added_bytes: usize) -> Result<()> {
-        self.table(Family::Current.name())
-            .map(|table| self.block_cache.choose_layout(&self.db, table, added_bytes))
+        let table = self.table(Family::Current.name())?;
+        self.block_cache.choose_layout(&self.db, table, added_bytes);
+        Ok(())
     }
 
     /// Returns the value of a property for each table that reports it.
     pub fn property_of_tables(&self, property: &'static str) -> impl Iterator<Item = u64> {
-        let names = Family::ALL.into_iter().flat_map(options::table_names);
-        names.filter_map(move |name| {
-            self.db
-                .property_int_value_cf(self.db.cf_handle(name)?, property)
-                .ok()?
+        options::all_table_names().filter_map(move |name| {
+            let table = self.db.cf_handle(name)?;
+            self.db.property_int_value_cf(table, property).ok()?
         })
     }
 
     /// Returns the largest number of files that a table has in level 0.
     pub fn level_zero_files(&self) -> u64 {
-        self.property_of_tables("rocksdb.num-files-at-level0")
-            .fold(0, u64::max)
+        let counts = self.property_of_tables("rocksdb.num-files-at-level0");
+        counts.max().unwrap_or(0)
     }
 
     /// Whether a flush is queued or in progress.
@@ -221,6 +219,7 @@ impl Database {
         }
     }
 
+    /// Returns a reader that doesn't see later writes.
     pub fn snapshot(&self, tier: ReadTier) -> TableReader<'_> {
         TableReader {
             db: &self.db,
@@ -237,24 +236,21 @@ impl Database {
         }
     }
 
-    pub fn compact(&self, table: &str, range: &KeyRange) -> Result<()> {
+    /// Compacts a range of a table, a few files at a time.
+    pub fn compact(&self, name: &str, range: &KeyRange) -> Result<()> {
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        let bounds = self.compaction_bounds(name, range)?;
+        let table = self.table(name)?;
+
         let mut start = range.start.clone();
-        for end in self
-            .compaction_bounds(table, range)?
-            .into_iter()
-            .map(Some)
-            .chain([range.end.clone()])
-        {
-            self.compact_part(
-                self.table(table)?,
-                &KeyRange::new(start, end.clone()),
-                &options,
-            )?;
-            start = end.unwrap_or_default();
+        for end in bounds {
+            let part = KeyRange::new(start, Some(end.clone()));
+            self.compact_part(table, &part, &options)?;
+            start = end;
         }
-        Ok(())
+        let last_part = KeyRange::new(start, range.end.clone());
+        self.compact_part(table, &last_part, &options)
     }
 
     /// RocksDB's C interface discards the result of a compaction, so this compares its count of failures.
@@ -284,32 +280,48 @@ impl Database {
     /// Returns keys that divide a range into parts of a few files. Despite `max_compaction_bytes`, one manual compaction
     /// can include all files of its range, and then needs space for a copy of them.
     fn compaction_bounds(&self, table: &str, range: &KeyRange) -> Result<Vec<Bytes>> {
-        let files = self
-            .db
-            .live_files()
-            .map_err(|error| engine_error("list the files of", &error))?;
-        let files = files
-            .into_iter()
-            .filter(|file| file.column_family_name == table);
-        let mut files: Vec<_> = files
-            .filter_map(|file| Some((file.start_key?, file.size)))
-            .collect();
-        files.sort_unstable();
-        let part_bytes = 3 * files
-            .iter()
-            .map(|(_, size_bytes)| *size_bytes)
-            .fold(1 << 20, usize::max);
-        let mut bounds = Vec::new();
-        let mut bytes = 0;
-        for (start, size_bytes) in files.into_iter().filter(|(start, _)| range.contains(start)) {
-            if bytes >= part_bytes {
-                bounds.push(start.into());
-                bytes = 0;
+        const MIN_FILE_BYTES: usize = 1024 * 1024;
+
+        let live_files = self.db.live_files();
+        let mut files = Vec::new();
+        for file in live_files.map_err(|error| engine_error("list the files of", &error))? {
+            if file.column_family_name == table
+                && let Some(start) = file.start_key
+            {
+                files.push(TableFile {
+                    start,
+                    size_bytes: file.size,
+                });
             }
-            bytes += size_bytes;
+        }
+        files.sort_unstable();
+
+        // A part ends when it has the size of three of the largest files.
+        let largest_bytes = files
+            .iter()
+            .map(|file| file.size_bytes)
+            .fold(MIN_FILE_BYTES, usize::max);
+        let mut bounds = Vec::new();
+        let mut part_bytes = 0;
+        for file in files {
+            if !range.contains(&file.start) {
+                continue;
+            }
+            if part_bytes >= 3 * largest_bytes {
+                bounds.push(file.start.into());
+                part_bytes = 0;
+            }
+            part_bytes += file.size_bytes;
         }
         Ok(bounds)
     }
+}
+
+/// A file of a table. Files are ordered by their first keys.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct TableFile {
+    start: Vec<u8>,
+    size_bytes: usize,
 }
 
 /// By default, RocksDB counts each comparison of keys in thread-local statistics, which kvorum never reads.
@@ -328,11 +340,12 @@ impl<'a> PendingReads<'a> {
     /// The allowance includes one block for each key.
     fn begin(self, keys: usize) -> Option<PendingOperation<'a>> {
         const BLOCK_BYTES: u64 = 16 * 1024;
-        self.0
-            .map(|pending| pending.begin_large(DiskOperation::StoreRead, keys as u64 * BLOCK_BYTES))
+        let pending = self.0?;
+        Some(pending.begin_large(DiskOperation::StoreRead, keys as u64 * BLOCK_BYTES))
     }
 }
 
+/// Reads the tables of RocksDB, without the write buffers.
 pub(super) struct TableReader<'a> {
     db: &'a DB,
     snapshot: Option<SnapshotWithThreadMode<'a, DB>>,
@@ -356,11 +369,8 @@ impl TableReader<'_> {
 
     pub fn get(&self, table: &ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         let _pending = self.pending.begin(1);
-        match self
-            .db
-            .get_cf_opt(table, key, &self.options())
-            .map_err(|error| read_error(&error))?
-        {
+        let found = self.db.get_cf_opt(table, key, &self.options());
+        match found.map_err(|error| read_error(&error))? {
             // RocksDB 7.8 returns an empty value instead of an error if it would have to open a file.
             Some(value) if value.is_empty() && self.tier == ReadTier::Memory => Err(not_cached()),
             value => Ok(value.map(Bytes::from)),
@@ -410,11 +420,11 @@ impl TableReader<'_> {
     }
 
     pub fn last_key(&self, table: &ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
-        Ok(self
+        let last = self
             .scan(table, range, Direction::Reverse)
             .next()
-            .transpose()?
-            .map(|(key, _)| key))
+            .transpose()?;
+        Ok(last.map(|(key, _)| key))
     }
 }
 
@@ -433,24 +443,32 @@ impl Iterator for RocksRows<'_> {
     fn next(&mut self) -> Option<Self::Item> {
         let rows = self.rows.as_mut()?;
         let _pending = self.pending.begin(1);
-        match (std::mem::replace(&mut self.has_begun, true), self.direction) {
-            (false, Direction::Forward) => rows.seek_to_first(),
-            (false, Direction::Reverse) => rows.seek_to_last(),
-            (true, Direction::Forward) => rows.next(),
-            (true, Direction::Reverse) => rows.prev(),
+        match self.direction {
+            Direction::Forward if self.has_begun => rows.next(),
+            Direction::Reverse if self.has_begun => rows.prev(),
+            Direction::Forward => rows.seek_to_first(),
+            Direction::Reverse => rows.seek_to_last(),
         }
+        self.has_begun = true;
         if let Some((key, value)) = rows.item() {
             return Some(Ok((
                 Bytes::copy_from_slice(key),
                 Bytes::copy_from_slice(value),
             )));
         }
-        self.rows
-            .take()?
-            .status()
-            .err()
-            .map(|error| Err(read_error(&error)))
+
+        // Only the status tells an error from the end of the range.
+        let status = rows.status();
+        self.rows = None;
+        match status {
+            Ok(()) => None,
+            Err(error) => Some(Err(read_error(&error))),
+        }
     }
+}
+
+fn mentions_any(text: &str, causes: &[&str]) -> bool {
+    causes.iter().any(|cause| text.contains(cause))
 }
 
 fn read_error(error: &rocksdb::Error) -> Error {
@@ -459,10 +477,7 @@ fn read_error(error: &rocksdb::Error) -> Error {
     }
     let mut error = engine_error("read", error);
     // A bad sector or a missing table is damage, too. RocksDB reports the cause only as text.
-    if ["Input/output error", "No such file"]
-        .iter()
-        .any(|cause| error.message.contains(cause))
-    {
+    if mentions_any(&error.message, &["Input/output error", "No such file"]) {
         error.kind = ErrorKind::Corrupt;
     }
     error
@@ -474,15 +489,12 @@ fn refuse_unknown_families(options: &Options, path: &Path) -> Result<()> {
     if !path.join("CURRENT").exists() {
         return Ok(());
     }
-    let names = DB::list_cf(options, path).map_err(|error| open_error(path, &error))?;
-    let known = |name: &String| {
-        name == DEFAULT_FAMILY
-            || Family::ALL
-                .into_iter()
-                .flat_map(options::table_names)
-                .any(|known| known == name)
+
+    let mut unknown = DB::list_cf(options, path).map_err(|error| open_error(path, &error))?;
+    let is_known = |name: &str| {
+        name == DEFAULT_FAMILY || options::all_table_names().any(|known| known == name)
     };
-    let unknown: Vec<String> = names.into_iter().filter(|name| !known(name)).collect();
+    unknown.retain(|name| !is_known(name));
     if unknown.is_empty() {
         return Ok(());
     }
@@ -497,7 +509,7 @@ fn refuse_unknown_families(options: &Options, path: &Path) -> Result<()> {
 fn open_error(path: &Path, error: &rocksdb::Error) -> Error {
     let text = error.to_string();
     if error.kind() == rocksdb::ErrorKind::IOError
-        && (text.contains("While lock file") || text.contains("lock hold"))
+        && mentions_any(&text, &["While lock file", "lock hold"])
     {
         return Error::unavailable(format!(
             "the database in {} is in use by another process: stop the other kvorum process with this data \
@@ -505,18 +517,17 @@ fn open_error(path: &Path, error: &rocksdb::Error) -> Error {
             path.display()
         ));
     }
-    let mut failed = engine_error("open", error);
+
     // RocksDB's kind doesn't tell whether a file is damaged, or only inaccessible.
-    if [
+    let mut failed = engine_error("open", error);
+    let inaccessible = [
         "Permission denied",
         "Read-only file system",
         "Too many open files",
-    ]
-    .iter()
-    .any(|cause| text.contains(cause))
-    {
+    ];
+    if mentions_any(&text, &inaccessible) {
         failed.kind = ErrorKind::Unavailable;
-    } else if text.contains("No such file") || text.contains("Column family not found") {
+    } else if mentions_any(&text, &["No such file", "Column family not found"]) {
         failed.kind = ErrorKind::Corrupt;
     }
     failed.message = format!("{} (in {})", failed.message, path.display());

@@ -2,6 +2,9 @@
 //!
 //! Subscribers usually read changes that are still in the write buffer. Finding out that RocksDB has none of them takes
 //! three iterators, which cost more than the rest of the read.
+//!
+//! Each write to RocksDB forgets all ranges, and begins a new *period*. A range that a view has found empty is valid only
+//! for views of the same period.
 
 use std::collections::HashMap;
 
@@ -21,6 +24,7 @@ pub(super) struct EmptyRanges(Mutex<KnownRanges>);
 struct KnownRanges {
     period: WriteEpoch,
     running_writes: usize,
+    /// At most one range for each stream; see `blocks`.
     by_stream: HashMap<u64, KeyRange>,
 }
 
@@ -41,16 +45,22 @@ impl EmptyRanges {
     /// Returns the current period, or `None` during a write. Call this before creating the snapshot that will be read.
     pub fn period(&self) -> Option<WriteEpoch> {
         let known = self.0.lock();
-        (known.running_writes == 0).then_some(known.period)
+        if known.running_writes > 0 {
+            return None;
+        }
+        Some(known.period)
     }
 
+    /// Whether `range` is known to be empty in `period`.
     pub fn contains(&self, period: WriteEpoch, stream: u64, range: &KeyRange) -> bool {
         let known = self.0.lock();
-        known.period == period
-            && known
-                .by_stream
-                .get(&stream)
-                .is_some_and(|empty| empty.covers(range))
+        if known.period != period {
+            return false;
+        }
+        known
+            .by_stream
+            .get(&stream)
+            .is_some_and(|empty| empty.covers(range))
     }
 
     pub fn insert(&self, period: WriteEpoch, stream: u64, range: &KeyRange) {

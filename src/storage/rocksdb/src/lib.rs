@@ -5,28 +5,31 @@
 //! of one.
 //!
 //! A sync is therefore a flush: it creates a file for each family that has changed, and takes milliseconds or more.
+//!
+//! ```text
+//! RocksEngine ─▶ write_back ─▶ buffer      recent batches, in memory
+//!      │             └───────▶ blocks      packs the rows of shard histories
+//!      │                         └───────▶ database   the calls to RocksDB
+//!      └───────▶ staging       received rows, in files that RocksDB ingests
+//! ```
 
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // Simulated nodes have no RocksDB.
 
 mod block_cache;
+mod blocks;
+mod buffer;
 mod compaction;
+mod database;
 mod empty_ranges;
 mod manifest;
+mod options;
 mod staged_contents;
 mod staged_view;
-mod throttle;
-mod writer_version;
-
-mod options;
-
-mod buffer;
-mod database;
-
-mod blocks;
 mod staging;
-
+mod throttle;
 mod write_back;
+mod writer_version;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,7 +38,7 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
-use rocksdb::{BottommostLevelCompaction, CompactOptions};
+use rocksdb::{BottommostLevelCompaction, ColumnFamily, CompactOptions};
 
 pub use manifest::check_manifest;
 pub use options::RocksOptions;
@@ -49,12 +52,53 @@ use kvorum_rows::pending_operations::PendingOperations;
 use kvorum_types::{KeyRange, Result};
 use write_back::BufferedDatabase;
 
+/// The thread that writes frozen buffers back to RocksDB.
+struct WriteBackThread {
+    handle: JoinHandle<()>,
+    /// Wakes the thread. When this is dropped, the thread flushes all rows and ends.
+    wake: SyncSender<()>,
+}
+
+impl WriteBackThread {
+    fn start(buffered: Arc<BufferedDatabase>) -> std::io::Result<Self> {
+        let (wake, woken) = sync_channel(1);
+        let write_until_closed = move || {
+            for () in woken {
+                buffered.write_frozen()?;
+            }
+            buffered.flush()
+        };
+        let run = move || {
+            // The next write returns this error, too.
+            if let Err(error) = write_until_closed() {
+                tracing::error!(%error, "can't write recent rows to the store; they remain in the Raft log");
+            }
+        };
+        let handle = std::thread::Builder::new()
+            .name("write-back".into())
+            .spawn(run)?;
+        Ok(Self { handle, wake })
+    }
+
+    fn wake(&self) {
+        // If the channel is full, the thread has already been woken.
+        let _ = self.wake.try_send(());
+    }
+
+    fn stop(self) {
+        drop(self.wake);
+        if self.handle.join().is_err() {
+            tracing::error!("the thread that writes recent rows to the store has panicked");
+        }
+    }
+}
+
 /// A RocksDB database in a directory. While it is open, it can't be opened a second time, not even by the
 /// same process.
 pub struct RocksEngine {
     buffered: Arc<BufferedDatabase>,
-    /// The thread that writes frozen buffers back, and the channel that wakes it. `None` for a read-only database.
-    writer: Option<(JoinHandle<()>, SyncSender<()>)>,
+    /// `None` for a read-only database.
+    writer: Option<WriteBackThread>,
     staging_dir: PathBuf,
     next_staging: AtomicU64,
     syncs: AtomicU64,
@@ -75,23 +119,12 @@ impl RocksEngine {
         let staging_dir = &engine.staging_dir;
         std::fs::create_dir_all(staging_dir)
             .map_err(|error| io_error("create", staging_dir, &error))?;
-        engine.next_staging = AtomicU64::new(staging::recover(staging_dir)? + 1);
-        let buffered = engine.buffered.clone();
-        let (wake, woken) = sync_channel(1);
-        let write_back = move || {
-            let written = woken.iter().try_for_each(|()| buffered.write_frozen());
-            // The next write returns this error, too.
-            if let Err(error) = written.and_then(|()| buffered.flush()) {
-                tracing::error!(%error, "can't write recent rows to the store; they remain in the Raft log");
-            }
-        };
-        let thread = std::thread::Builder::new()
-            .name("write-back".into())
-            .spawn(write_back);
-        engine.writer = Some((
-            thread.map_err(|error| io_error("start the thread for", path, &error))?,
-            wake,
-        ));
+        let last_staging = staging::recover(staging_dir)?;
+        engine.next_staging = AtomicU64::new(last_staging + 1);
+
+        let writer = WriteBackThread::start(engine.buffered.clone())
+            .map_err(|error| io_error("start the thread for", path, &error))?;
+        engine.writer = Some(writer);
         Ok(engine)
     }
 
@@ -101,11 +134,8 @@ impl RocksEngine {
     ///
     /// `Corrupt` if the database is damaged; `Unavailable` if a file can't be read.
     pub fn open_read_only(path: &Path, options: &RocksOptions) -> Result<Self> {
-        Ok(Self::new(
-            Database::open_read_only(path, options)?,
-            path,
-            options,
-        ))
+        let database = Database::open_read_only(path, options)?;
+        Ok(Self::new(database, path, options))
     }
 
     fn new(database: Database, path: &Path, options: &RocksOptions) -> Self {
@@ -128,15 +158,34 @@ impl RocksEngine {
     fn database(&self) -> &Database {
         &self.buffered.database
     }
+
+    /// Moves all rows from the write buffers to RocksDB.
+    fn empty_buffers(&self) -> Result<()> {
+        self.buffered.write_through(WriteBatch::new())
+    }
+
+    /// Deletes the files of one table that contain only rows of `range`.
+    fn delete_files(&self, table: &ColumnFamily, range: &KeyRange) -> Result<()> {
+        let database = self.database();
+        let Some(end) = &range.end else {
+            return Ok(());
+        };
+        if range.is_empty() || !database.gc.is_allowed() {
+            return Ok(());
+        }
+        // RocksDB includes the end key in the range. This makes no difference, because callers never pass
+        // the key of a row as the end.
+        let deleted = database
+            .db
+            .delete_file_in_range_cf(table, &range.start, end);
+        deleted.map_err(|error| engine_error("drop files of", &error))
+    }
 }
 
 impl Drop for RocksEngine {
     fn drop(&mut self) {
-        if let Some((thread, wake)) = self.writer.take() {
-            drop(wake);
-            if thread.join().is_err() {
-                tracing::error!("the thread that writes recent rows to the store has panicked");
-            }
+        if let Some(writer) = self.writer.take() {
+            writer.stop();
         }
     }
 }
@@ -151,10 +200,11 @@ impl Engine for RocksEngine {
     }
 
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {
-        if let (true, Some((_, wake))) = (self.buffered.write(batch)?, &self.writer) {
-            // If the channel is full, the thread has already been woken.
-            let _ = wake.try_send(());
+        let has_frozen = self.buffered.write(batch)?;
+        if has_frozen && let Some(writer) = &self.writer {
+            writer.wake();
         }
+
         if durability == Durability::Synced {
             self.flush()?;
             self.syncs.fetch_add(1, Ordering::Relaxed);
@@ -168,10 +218,8 @@ impl Engine for RocksEngine {
 
     fn stage(&self) -> Result<Box<dyn Staging>> {
         let number = self.next_staging.fetch_add(1, Ordering::Relaxed);
-        Ok(Box::new(staging::RocksStaging::begin(
-            &self.staging_dir,
-            number,
-        )?))
+        let staging = staging::RocksStaging::begin(&self.staging_dir, number)?;
+        Ok(Box::new(staging))
     }
 
     fn staged(&self) -> Result<Vec<(StagedName, Option<Bytes>)>> {
@@ -181,15 +229,13 @@ impl Engine for RocksEngine {
     fn view_staged(&self, staged: &str) -> Result<Box<dyn View + '_>> {
         let number = self.next_staging.fetch_add(1, Ordering::Relaxed);
         let scratch = staging::unfinished_path(&self.staging_dir, number);
-        Ok(Box::new(staged_view::StagedView::open(
-            &self.staging_dir.join(staged),
-            scratch,
-        )?))
+        let view = staged_view::StagedView::open(&self.staging_dir.join(staged), scratch)?;
+        Ok(Box::new(view))
     }
 
     fn ingest(&self, staged: &[StagedName]) -> Result<()> {
         // Rows in a buffer would hide the new ones.
-        self.buffered.write_through(WriteBatch::new())?;
+        self.empty_buffers()?;
         self.flush()?;
         for name in staged {
             staging::ingest(self.database(), &self.staging_dir, name)?;
@@ -215,27 +261,22 @@ impl Engine for RocksEngine {
 
     fn delete_files_in_range(&self, family: Family, range: &KeyRange) -> Result<()> {
         let database = self.database();
-        let delete = |table, range: &KeyRange| match &range.end {
-            // RocksDB includes the end key in the range. This makes no difference, because callers never pass
-            // the key of a row as the end.
-            Some(end) if !range.is_empty() && database.gc.is_allowed() => database
-                .db
-                .delete_file_in_range_cf(table, &range.start, end)
-                .map_err(|error| engine_error("drop files of", &error)),
-            _ => Ok(()),
-        };
         let (loose, blocks) = database.tables(family)?;
-        if let Some(blocks) = blocks.filter(|_| !range.is_empty())
-            && let Some(range) = blocks::within(&database.reader(), blocks, range)
-                .map_err(|error| database.report(error))?
-        {
-            delete(blocks, &range)?;
+        if range.is_empty() {
+            return Ok(());
         }
-        delete(loose, range)
+
+        if let Some(blocks) = blocks {
+            let within = blocks::within(&database.reader(), blocks, range);
+            if let Some(within) = within.map_err(|error| database.report(error))? {
+                self.delete_files(blocks, &within)?;
+            }
+        }
+        self.delete_files(loose, range)
     }
 
     fn compact_all(&self) -> Result<()> {
-        self.buffered.write_through(WriteBatch::new())?;
+        self.empty_buffers()?;
         self.flush()?;
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
@@ -247,8 +288,11 @@ impl Engine for RocksEngine {
     }
 
     fn compact(&self, family: Family, range: &KeyRange) -> Result<()> {
-        self.buffered.write_through(WriteBatch::new())?;
-        options::table_names(family).try_for_each(|table| self.database().compact(table, range))
+        self.empty_buffers()?;
+        for table in options::table_names(family) {
+            self.database().compact(table, range)?;
+        }
+        Ok(())
     }
 
     fn approximate_bytes(&self, family: Family, range: &KeyRange) -> u64 {
@@ -278,15 +322,14 @@ impl Engine for RocksEngine {
 
     fn activity(&self) -> Option<EngineActivity> {
         let database = self.database();
+        let running = database
+            .db
+            .property_int_value("rocksdb.num-running-compactions");
+        let pending_bytes =
+            database.property_of_tables("rocksdb.estimate-pending-compaction-bytes");
         Some(EngineActivity {
-            running_compactions: database
-                .db
-                .property_int_value("rocksdb.num-running-compactions")
-                .ok()
-                .flatten(),
-            pending_compaction_bytes: database
-                .property_of_tables("rocksdb.estimate-pending-compaction-bytes")
-                .sum(),
+            running_compactions: running.ok().flatten(),
+            pending_compaction_bytes: pending_bytes.sum(),
             level_zero_files: database.level_zero_files(),
             write_stall_ms: self.buffered.stall_time().as_millis() as u64,
             block_cache_bytes: database.block_cache.cache.get_usage() as u64,

@@ -33,20 +33,16 @@ fn number_of(name: &str) -> Option<u64> {
     name.strip_prefix(PREFIX)?.parse().ok()
 }
 
-/// Returns the mark for the first `max_bytes` of a manifest, and the open file.
-fn measure(directory: &Path, number: u64, max_bytes: u64) -> io::Result<(SyncMark, File)> {
-    let file = File::open(directory.join(name(number)))?;
+/// Returns the mark for the first `max_bytes` of an open manifest.
+fn measure(file: &File, number: u64, max_bytes: u64) -> io::Result<SyncMark> {
     let length_bytes = file.metadata()?.len().min(max_bytes);
     let mut end = vec![0; length_bytes.min(CHECKED_BYTES) as usize];
     file.read_exact_at(&mut end, length_bytes.saturating_sub(CHECKED_BYTES))?;
-    Ok((
-        SyncMark {
-            file: number,
-            length_bytes,
-            checksum: xxhash_rust::xxh3::xxh3_64(&end),
-        },
-        file,
-    ))
+    Ok(SyncMark {
+        file: number,
+        length_bytes,
+        checksum: xxhash_rust::xxh3::xxh3_64(&end),
+    })
 }
 
 /// Updates the mark of an open database. `last` is the mark that this process has written before.
@@ -54,22 +50,29 @@ pub(super) fn update_mark(directory: &Path, last: &mut SyncMark) -> io::Result<(
     let Some(number) = current(directory)? else {
         return Ok(());
     };
-    let (mark, file) = match measure(directory, number, u64::MAX) {
+    let file = match File::open(directory.join(name(number))) {
         // RocksDB has just replaced its manifest. The next flush records the new one.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        opened => opened?,
+    };
+    let mark = match measure(&file, number, u64::MAX) {
+        // Some file systems report this only when the open file is read.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         // RocksDB is appending. FUSE can report the new size before the bytes are readable. An old mark is always safe.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
         measured => measured?,
     };
-    if mark != *last {
-        // A compaction may be in the middle of its own update.
-        file.sync_data()?;
-        if mark.file != last.file {
-            File::open(directory)?.sync_all()?;
-        }
-        mark.write(&SyncMark::open(directory)?)?;
-        *last = mark;
+    if mark == *last {
+        return Ok(());
     }
+
+    // The mark must not be on disk before the manifest. A compaction may be in the middle of its own update.
+    file.sync_data()?;
+    if mark.file != last.file {
+        File::open(directory)?.sync_all()?;
+    }
+    mark.write(&SyncMark::open(directory)?)?;
+    *last = mark;
     Ok(())
 }
 
@@ -77,30 +80,50 @@ fn unreadable(path: &Path) -> impl FnOnce(io::Error) -> Error {
     move |error| Error::unavailable(format!("can't read {}: {error}", path.display()))
 }
 
-/// Returns the names of the files in a directory, which may be missing. Fails unless all of them are readable.
+fn is_table_file(name: &str) -> bool {
+    name.ends_with(".sst")
+}
+
+/// Returns the names of the table files and manifests in a directory, which may be missing. Fails unless all of them are
+/// readable.
 fn readable_files(directory: &Path) -> Result<Vec<String>> {
     let is_missing = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
     let entries = match fs::read_dir(directory) {
         Err(error) if is_missing(&error) => return Ok(Vec::new()),
-        entries => entries
-            .and_then(Iterator::collect::<io::Result<Vec<_>>>)
-            .map_err(unreadable(directory))?,
+        entries => entries.map_err(unreadable(directory))?,
     };
-    let mut names = Vec::from_iter(
-        entries
-            .iter()
-            .map(|entry| entry.file_name().to_string_lossy().into_owned()),
-    );
-    // Other files are skipped. In particular, closing `LOCK` would release this process's lock on it.
-    names.retain(|name| name.ends_with(".sst") || name.starts_with(PREFIX));
-    for path in names.iter().map(|name| directory.join(name)) {
-        File::open(&path)
-            .err()
-            .filter(|error| !is_missing(error))
-            .map_or(Ok(()), Err)
-            .map_err(unreadable(&path))?;
+
+    let mut names = Vec::new();
+    for entry in entries {
+        let entry = entry.map_err(unreadable(directory))?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        // Other files are skipped. In particular, closing `LOCK` would release this process's lock on it.
+        if is_table_file(&name) || name.starts_with(PREFIX) {
+            names.push(name);
+        }
+    }
+
+    for name in &names {
+        let path = directory.join(name);
+        if let Err(error) = File::open(&path)
+            && !is_missing(&error)
+        {
+            return Err(unreadable(&path)(error));
+        }
     }
     Ok(names)
+}
+
+/// Whether a manifest has everything that `mark` has recorded.
+fn is_intact(directory: &Path, number: u64, mark: Option<SyncMark>) -> io::Result<bool> {
+    let Some(mark) = mark else {
+        return Ok(true);
+    };
+    if number != mark.file {
+        return Ok(number > mark.file);
+    }
+    let file = File::open(directory.join(name(number)))?;
+    Ok(measure(&file, number, mark.length_bytes)? == mark)
 }
 
 /// Checks that opening the database in `directory` can't delete needed files. Returns whether the database exists.
@@ -115,32 +138,33 @@ pub fn check_manifest(directory: &Path) -> Result<bool> {
     let names = readable_files(directory)?;
     let pointer = directory.join("CURRENT");
     let current = current(directory).map_err(unreadable(&pointer))?;
-    if current.is_none() && mark.is_none() && !names.iter().any(|name| name.ends_with(".sst")) {
+    let has_tables = names.iter().any(|name| is_table_file(name));
+    if current.is_none() && mark.is_none() && !has_tables {
         return Ok(false);
     }
+
     let mut intact = Vec::new();
     for number in names.iter().filter_map(|name| number_of(name)) {
-        let is_intact = match mark {
-            Some(mark) if number == mark.file => {
-                measure(directory, number, mark.length_bytes)
-                    .map_err(unreadable(directory))?
-                    .0
-                    == mark
-            }
-            _ => mark.is_none_or(|mark| number > mark.file),
-        };
-        intact.extend(is_intact.then_some(number));
+        if is_intact(directory, number, mark).map_err(unreadable(directory))? {
+            intact.push(number);
+        }
     }
-    let pointer = pointer.display();
-    match (current, &intact[..]) {
-        (Some(current), _) if intact.contains(&current) => Ok(true),
-        (_, [only]) if mark.is_none_or(|mark| mark.file == *only) => Err(Error::corrupt(format!(
+    if current.is_some_and(|current| intact.contains(&current)) {
+        return Ok(true);
+    }
+
+    // If only one manifest can be the right one, an operator can repair `CURRENT`.
+    if let [only] = intact[..]
+        && mark.is_none_or(|mark| mark.file == only)
+    {
+        let pointer = pointer.display();
+        return Err(Error::corrupt(format!(
             "{pointer} is missing or damaged: repair it with `echo {} > '{pointer}'`",
-            name(*only)
-        ))),
-        _ => Err(Error::corrupt(format!(
-            "the list of table files (MANIFEST) in {} is missing, damaged, or older than the last flush",
-            directory.display()
-        ))),
+            name(only)
+        )));
     }
+    Err(Error::corrupt(format!(
+        "the list of table files (MANIFEST) in {} is missing, damaged, or older than the last flush",
+        directory.display()
+    )))
 }

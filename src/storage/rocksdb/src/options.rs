@@ -54,6 +54,10 @@ pub(super) fn table_names(family: Family) -> impl Iterator<Item = &'static str> 
     [family.name()].into_iter().chain(blocks_name(family))
 }
 
+pub(super) fn all_table_names() -> impl Iterator<Item = &'static str> {
+    Family::ALL.into_iter().flat_map(table_names)
+}
+
 /// The configurable options of the database.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RocksOptions {
@@ -168,13 +172,21 @@ impl RocksOptions {
         let buffer_bytes = self.write_buffer_bytes as u64;
         // In lower levels, new rows of a shard history overlap only the file with its end. Small files keep this cheap.
         let history_file_bytes = self.file_bytes.min(buffer_bytes / 4);
-        let (file_bytes, first_level_bytes) =
-            match (shard_history::FAMILIES.contains(&family), has_blocks) {
-                (true, true) => (history_file_bytes, 4 * history_file_bytes),
-                // Single rows of shard histories are usually small, and only a small part of each flush.
-                (true, false) => (history_file_bytes, history_file_bytes),
-                (false, _) => (self.file_bytes, self.file_bytes.max(buffer_bytes)),
-            };
+        let is_history = shard_history::FAMILIES.contains(&family);
+        let file_bytes = if is_history {
+            history_file_bytes
+        } else {
+            self.file_bytes
+        };
+        let first_level_bytes = if !is_history {
+            file_bytes.max(buffer_bytes)
+        } else if has_blocks {
+            4 * file_bytes
+        } else {
+            // Single rows of shard histories are usually small, and only a small part of each flush.
+            file_bytes
+        };
+
         options.set_level_compaction_dynamic_level_bytes(true);
         options.set_target_file_size_base(file_bytes);
         options.set_max_bytes_for_level_base(first_level_bytes);
@@ -190,6 +202,7 @@ impl RocksOptions {
         // amount of data.
         blocks.set_cache_index_and_filter_blocks(true);
         blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
+
         let mut options = base_options(family);
         if matches!(family, Family::Current | Family::Lock | Family::Txn) {
             // Most searches for locks and outcomes find nothing. Before a write, the search for the key's
@@ -200,12 +213,14 @@ impl RocksOptions {
         }
         options.set_block_based_table_factory(&blocks);
         self.size_levels(&mut options, family, has_blocks);
+
         // All families are flushed when one buffer is full. Larger files need fewer compactions.
         options.set_write_buffer_size(self.write_buffer_bytes / 2);
         options.set_max_write_buffer_number(3);
         // With RocksDB's limits of 20 and 36 files, one long compaction would stop all writes and syncs.
         options.set_level_zero_slowdown_writes_trigger(SLOWDOWN_FILES.into());
         options.set_level_zero_stop_writes_trigger(64);
+
         match family {
             Family::Group => {
                 // This family has only a few keys, which are overwritten with every applied batch. So it
@@ -232,6 +247,7 @@ impl RocksOptions {
     }
 }
 
+/// Returns the layout of a family's files.
 fn table_format(family: Family) -> BlockBasedOptions {
     let mut blocks = BlockBasedOptions::default();
     blocks.set_format_version(TABLE_FORMAT);

@@ -43,11 +43,10 @@ pub(super) fn digest(path: &Path) -> Result<u64> {
 
 /// Replaces the list of a set, atomically and durably.
 pub(super) fn write(set: &Path, contents: &Contents) -> Result<()> {
-    let lines = String::from_iter(
-        contents
-            .iter()
-            .map(|(family, digest)| format!("{} {digest}\n", family.name())),
-    );
+    let mut lines = String::new();
+    for (family, digest) in contents {
+        lines += &format!("{} {digest}\n", family.name());
+    }
     let text = format!("{}\n{lines}", xxh3_64(lines.as_bytes()));
 
     let path = set.join(FILE_NAME);

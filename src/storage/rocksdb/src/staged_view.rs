@@ -36,12 +36,14 @@ impl StagedView {
     pub(super) fn open(set: &Path, scratch: PathBuf) -> Result<Self> {
         let contents = staged_contents::verify(set)?;
         let directory = ScratchDirectory(scratch);
+
         let mut options = Options::default();
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_max_file_opening_threads(1);
         let names = contents.keys().map(|family| family.name());
         let database = DB::open_cf(&options, &directory.0, names).map_err(read_error)?;
+
         for family in contents.into_keys() {
             let table = database
                 .cf_handle(family.name())
@@ -62,11 +64,8 @@ impl View for StagedView {
         let Some(table) = self.database.cf_handle(family.name()) else {
             return Ok(None);
         };
-        Ok(self
-            .database
-            .get_cf(table, key)
-            .map_err(read_error)?
-            .map(Bytes::from))
+        let value = self.database.get_cf(table, key).map_err(read_error)?;
+        Ok(value.map(Bytes::from))
     }
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
@@ -74,6 +73,7 @@ impl View for StagedView {
             Some(table) if !range.is_empty() => table,
             _ => return Box::new(std::iter::empty()),
         };
+
         let mut options = ReadOptions::default();
         options.fill_cache(false);
         options.set_iterate_lower_bound(range.start.to_vec());
@@ -86,8 +86,8 @@ impl View for StagedView {
         };
         let rows = self.database.iterator_cf_opt(table, options, mode);
         Box::new(rows.map(|row| {
-            row.map(|(key, value)| (key.into(), value.into()))
-                .map_err(read_error)
+            let (key, value) = row.map_err(read_error)?;
+            Ok((key.into(), value.into()))
         }))
     }
 }

@@ -3,6 +3,13 @@
 //! Each set of staged rows has a directory with a label, one file for each family, and a list of these files. The
 //! directory has its final name only after the files were synced, and until it is discarded.
 //! The label is deleted before the first file is ingested.
+//!
+//! ```text
+//! 7.unfinished/   being written; removed at the next start
+//! 7/              label, contents, current.sst, ...   complete, and can be ingested
+//! 7/              contents, current.sst, ...          being ingested
+//! 7/              contents (empty)                    ingested
+//! ```
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -56,23 +63,21 @@ fn names(dir: &Path) -> Result<Vec<StagedName>> {
 pub(super) fn recover(dir: &Path) -> Result<u64> {
     check_permissions(dir)?;
     let names = names(dir)?;
-    for path in names
-        .iter()
-        .filter(|name| name.ends_with(UNFINISHED))
-        .map(|name| dir.join(name))
-    {
-        if_found("remove", &path, std::fs::remove_dir_all(&path))?;
+    for name in &names {
+        if name.ends_with(UNFINISHED) {
+            let path = dir.join(name);
+            if_found("remove", &path, std::fs::remove_dir_all(&path))?;
+        }
     }
+
     for (name, label) in list(dir)? {
         if label.is_some() {
             remove_label_if_damaged(&dir.join(name))?;
         }
     }
-    Ok(names
-        .iter()
-        .filter_map(|name| name.parse::<u64>().ok())
-        .max()
-        .unwrap_or(0))
+
+    let numbers = names.iter().filter_map(|name| name.parse::<u64>().ok());
+    Ok(numbers.max().unwrap_or(0))
 }
 
 /// Without this check, a node would start, and then never receive a replica.
@@ -103,6 +108,7 @@ fn remove_label(set: &Path) -> Result<()> {
     sync(set)
 }
 
+/// Converts the result of an operation on `path`. A missing file is not an error.
 fn if_found<T>(doing: &str, path: &Path, result: io::Result<T>) -> Result<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
@@ -111,17 +117,16 @@ fn if_found<T>(doing: &str, path: &Path, result: io::Result<T>) -> Result<Option
     }
 }
 
+/// Returns the finished sets, with their labels.
 pub(super) fn list(dir: &Path) -> Result<Vec<(StagedName, Option<Bytes>)>> {
     let mut sets = Vec::new();
-    for name in names(dir)?
-        .into_iter()
-        .filter(|name| !name.ends_with(UNFINISHED))
-    {
+    for name in names(dir)? {
+        if name.ends_with(UNFINISHED) {
+            continue;
+        }
         let path = dir.join(&name).join(LABEL);
-        sets.push((
-            name,
-            if_found("read", &path, std::fs::read(&path))?.map(Bytes::from),
-        ));
+        let label = if_found("read", &path, std::fs::read(&path))?;
+        sets.push((name, label.map(Bytes::from)));
     }
     Ok(sets)
 }
@@ -129,11 +134,13 @@ pub(super) fn list(dir: &Path) -> Result<Vec<(StagedName, Option<Bytes>)>> {
 pub(super) fn remove(dir: &Path, name: &str) -> Result<()> {
     let path = dir.join(name);
     let renamed = dir.join(format!("{name}{UNFINISHED}"));
-    // Otherwise, a crash could leave the label with only some of the files.
-    if if_found("rename", &path, std::fs::rename(&path, &renamed))?.is_some() {
+    // Rename the set first. Otherwise, a crash could leave the label with only some of the files.
+    let was_renamed = if_found("rename", &path, std::fs::rename(&path, &renamed))?.is_some();
+    if was_renamed {
         sync(dir)?;
     }
-    if_found("remove", &renamed, std::fs::remove_dir_all(&renamed)).map(drop)
+    if_found("remove", &renamed, std::fs::remove_dir_all(&renamed))?;
+    Ok(())
 }
 
 /// Moves the files of a set into the database, unless this has been done. Fails with `Corrupt` if one is missing or damaged.
@@ -145,9 +152,11 @@ pub(super) fn ingest(database: &Database, dir: &Path, name: &str) -> Result<()> 
             dir.display()
         )));
     }
+
     let contents = staged_contents::verify(&path)?;
     remove_label(&path)?;
     reached("staged_label_removed");
+
     // RocksDB may change a file that it links. Each file is copied, so that it can be ingested again after a crash.
     let mut options = IngestExternalFileOptions::default();
     options.set_move_files(false);
@@ -156,14 +165,13 @@ pub(super) fn ingest(database: &Database, dir: &Path, name: &str) -> Result<()> 
         let file = table_path(&path, family);
         let table = database.table(family.name())?;
         wait_for_compactions(database, table)?;
-        database
-            .empty_ranges
-            .while_adding(|| {
-                database
-                    .db
-                    .ingest_external_file_cf_opts(table, &options, vec![&file])
-            })
-            .map_err(|error| engine_error("ingest staged rows into", &error))?;
+        let ingest = || {
+            database
+                .db
+                .ingest_external_file_cf_opts(table, &options, vec![&file])
+        };
+        let ingested = database.empty_ranges.while_adding(ingest);
+        ingested.map_err(|error| engine_error("ingest staged rows into", &error))?;
         reached("family_ingested");
     }
 
@@ -181,10 +189,9 @@ fn wait_for_compactions(database: &Database, table: &ColumnFamily) -> Result<()>
     for _ in 0..MAX_COMPACTION_POLLS {
         let files = database
             .db
-            .property_int_value_cf(table, "rocksdb.num-files-at-level0");
-        if files.map_err(|error| engine_error("count the files of", &error))?
-            < Some(MAX_LEVEL_ZERO_FILES)
-        {
+            .property_int_value_cf(table, "rocksdb.num-files-at-level0")
+            .map_err(|error| engine_error("count the files of", &error))?;
+        if files.unwrap_or(0) < MAX_LEVEL_ZERO_FILES {
             break;
         }
         database.check_writable()?;
@@ -196,7 +203,8 @@ fn wait_for_compactions(database: &Database, table: &ColumnFamily) -> Result<()>
 /// Returns the options for staged files. The options are static because each file writer borrows them.
 fn file_options(family: Family) -> &'static Options {
     static OPTIONS: OnceLock<[Options; Family::ALL.len()]> = OnceLock::new();
-    &OPTIONS.get_or_init(|| Family::ALL.map(super::options::staged_files))[family as usize]
+    let options = OPTIONS.get_or_init(|| Family::ALL.map(super::options::staged_files));
+    &options[family as usize]
 }
 
 struct OpenFile {
@@ -205,6 +213,7 @@ struct OpenFile {
     last_key: Option<Vec<u8>>,
 }
 
+/// A set that is being written.
 pub(super) struct RocksStaging {
     parent: PathBuf,
     name: StagedName,
@@ -245,6 +254,7 @@ impl Staging for RocksStaging {
                 })
             }
         };
+
         if file.last_key.as_deref().is_some_and(|last| last >= key) {
             return Err(out_of_order(family, key));
         }
@@ -263,12 +273,14 @@ impl Staging for RocksStaging {
             sync(&file.path)?;
             contents.insert(*family, staged_contents::digest(&file.path)?);
         }
+
         let label_path = self.path.join(LABEL);
         std::fs::write(&label_path, label)
             .map_err(|error| io_error("write", &label_path, &error))?;
         sync(&label_path)?;
         // This also syncs the directory.
         staged_contents::write(&self.path, &contents)?;
+
         let path = self.parent.join(&self.name);
         std::fs::rename(&self.path, &path)
             .map_err(|error| io_error("rename", &self.path, &error))?;

@@ -43,9 +43,13 @@ impl WriteThrottle {
 
     /// Returns the pause before a write, or `None` if it needs none.
     pub fn pause_for(&self, size_bytes: usize) -> Option<Duration> {
-        let per_mib = PAUSE_PER_MIB * self.excess_files.load(Ordering::Relaxed).pow(2);
-        Some(per_mib.mul_f64(size_bytes as f64 / f64::from(1 << 20)))
-            .filter(|pause| *pause >= MIN_PAUSE)
+        let excess_files = self.excess_files.load(Ordering::Relaxed);
+        let size_mib = size_bytes as f64 / f64::from(1 << 20);
+        let pause = (PAUSE_PER_MIB * excess_files.pow(2)).mul_f64(size_mib);
+        if pause < MIN_PAUSE {
+            return None;
+        }
+        Some(pause)
     }
 
     /// Blocks until a write may begin. Calls `count_files` first, because a compaction may have ended since the last count.

@@ -4,8 +4,8 @@
 //! active buffer ──full──▶ frozen buffer ──one sorted batch──▶ RocksDB ──atomic flush──▶ files
 //! ```
 //!
-//! Only the last write of each key is written back. A buffer that has been written back still serves gets until the
-//! next one is frozen. If the active buffer fills before the frozen one has been written back, writes wait.
+//! Only the last write of each key is written back. Until then, the frozen buffer is *pending*. Afterwards, it still serves
+//! gets until the next one is frozen. If the active buffer fills while the frozen one is pending, writes wait.
 //!
 //! A sync usually writes the active buffer back without freezing it. Otherwise, a few new rows would displace all others.
 
@@ -18,7 +18,7 @@ use bytes::Bytes;
 use foldhash::fast::RandomState;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::blocks::{self, FamilyWrites};
+use super::blocks::{self, Block, FamilyWrites};
 use super::buffer::{self, BufferPosition, WriteBuffer};
 use super::database::{Database, TableReader};
 use super::empty_ranges::WriteEpoch;
@@ -26,7 +26,7 @@ use super::options;
 use super::throttle::WriteThrottle;
 use kvorum_platform::reached;
 use kvorum_rows::engine::{
-    BatchEntry, Family, KeyValue, ReadTier, RowIter, RowSegment, View, WriteBatch, merge_rows, rows,
+    BatchEntry, Family, ReadTier, RowIter, RowSegment, View, WriteBatch, merge_rows, rows,
 };
 use kvorum_rows::pending_operations::DiskOperation;
 use kvorum_types::{Direction, KeyRange, Result};
@@ -59,17 +59,47 @@ impl RecentWrites {
     /// Returns the previous frozen buffer, so that the caller can free it without holding the lock.
     #[must_use]
     fn freeze(&mut self) -> Option<BufferPrefix> {
-        (self.is_pending, self.deletions) = (true, 0);
-        self.frozen.replace(std::mem::take(&mut self.active))
+        self.is_pending = true;
+        self.deletions = 0;
+        let full = std::mem::take(&mut self.active);
+        self.frozen.replace(full)
+    }
+
+    /// Returns the frozen buffer if RocksDB lacks its rows.
+    fn pending(&self) -> Option<&BufferPrefix> {
+        if self.is_pending {
+            self.frozen.as_ref()
+        } else {
+            None
+        }
+    }
+
+    /// Adds a batch to the active buffer.
+    fn append(&mut self, segments: Vec<RowSegment>) {
+        for segment in &segments {
+            if segment.has_deletions {
+                self.deletions += segment.count;
+            }
+        }
+        self.active.buffer.append(segments, &mut self.active.end);
+    }
+
+    /// Records that the active buffer was written back up to `end`. It may have been frozen in the meantime.
+    fn mark_written(&mut self, end: BufferPosition) {
+        match &mut self.frozen {
+            Some(frozen) if self.is_pending => frozen.written = end,
+            _ => self.active.written = end,
+        }
     }
 }
 
+/// RocksDB, with the write buffers in front of it.
 pub(super) struct BufferedDatabase {
     pub database: Database,
     /// A buffer of this size is full.
     buffer_bytes: usize,
     recent: Mutex<RecentWrites>,
-    /// Held for each write to RocksDB, so that it receives the batches in order.
+    /// Held for each write to RocksDB, so that it receives the batches in order. Methods that need it take its guard.
     writing: Mutex<()>,
     throttle: WriteThrottle,
     stall_time: Mutex<Duration>,
@@ -77,13 +107,12 @@ pub(super) struct BufferedDatabase {
 
 impl BufferedDatabase {
     pub fn new(database: Database, buffer_bytes: usize) -> Self {
-        let (recent, writing, throttle) = Default::default();
         Self {
             database,
             buffer_bytes,
-            recent,
-            writing,
-            throttle,
+            recent: Mutex::default(),
+            writing: Mutex::default(),
+            throttle: WriteThrottle::default(),
             stall_time: Mutex::default(),
         }
     }
@@ -100,60 +129,73 @@ impl BufferedDatabase {
         result
     }
 
+    /// Whether a small write would return without waiting.
     pub fn has_capacity(&self) -> bool {
         let recent = self.recent.lock();
-        (!recent.is_pending || !self.is_full(&recent)) && !self.throttle.is_active()
+        !self.are_both_full(&recent) && !self.throttle.is_active()
     }
 
     fn is_full(&self, recent: &RecentWrites) -> bool {
         recent.active.buffer.size_bytes() >= self.buffer_bytes
     }
 
+    fn are_both_full(&self, recent: &RecentWrites) -> bool {
+        recent.is_pending && self.is_full(recent)
+    }
+
     /// Writes a batch. Returns whether a buffer was frozen, and needs a call of [`write_frozen`](Self::write_frozen).
     pub fn write(&self, batch: WriteBatch) -> Result<bool> {
         self.database.check_writable()?;
         if self.throttle.is_active() {
-            self.count_stall(|| {
-                self.throttle
-                    .wait(batch.size_bytes(), || self.database.level_zero_files())
-            });
+            let count_files = || self.database.level_zero_files();
+            self.count_stall(|| self.throttle.wait(batch.size_bytes(), count_files));
         }
+
         let _pending = self
             .database
             .begin(DiskOperation::StoreWrite, batch.size_bytes());
-        let fits = |segment: &RowSegment| {
-            !segment.has_deletions || options::blocks_name(segment.family).is_none()
+        let Some(segments) = self.to_buffered(&batch) else {
+            self.write_through(batch)?;
+            return Ok(false);
         };
-        let segments =
-            (batch.encoded_bytes() <= self.buffer_bytes / 2).then(|| batch.to_segments());
-        let Some(batch) = segments
-            .flatten()
-            .filter(|segments| segments.iter().all(fits))
-        else {
-            return self.write_through(batch).map(|()| false);
-        };
+
+        // Make room in the active buffer. It can be frozen only after the previous one has been written back.
         let mut recent = self.recent.lock();
-        while recent.is_pending && self.is_full(&recent) {
+        while self.are_both_full(&recent) {
             MutexGuard::unlocked(&mut recent, || self.count_stall(|| self.write_frozen()))?;
         }
-        let replaced = (!recent.is_pending && self.is_full(&recent)).then(|| recent.freeze());
-        recent.deletions += batch
-            .iter()
-            .filter(|it| it.has_deletions)
-            .map(|it| it.count)
-            .sum::<usize>();
-        let BufferPrefix { buffer, end, .. } = &mut recent.active;
-        buffer.append(batch, end);
+        let freezes = !recent.is_pending && self.is_full(&recent);
+        let _replaced = if freezes { recent.freeze() } else { None };
+
+        recent.append(segments);
         drop(recent);
         reached("batch_buffered");
-        Ok(replaced.is_some())
+        Ok(freezes)
+    }
+
+    /// Returns the segments of a batch, or `None` if it must bypass the buffers: because it is large, deletes a range, or
+    /// deletes rows that may be in blocks.
+    fn to_buffered(&self, batch: &WriteBatch) -> Option<Vec<RowSegment>> {
+        if batch.encoded_bytes() > self.buffer_bytes / 2 {
+            return None;
+        }
+        let segments = batch.to_segments()?;
+        let cuts_blocks = |segment: &RowSegment| {
+            segment.has_deletions && options::blocks_name(segment.family).is_some()
+        };
+        if segments.iter().any(cuts_blocks) {
+            return None;
+        }
+        Some(segments)
     }
 
     /// Writes all earlier batches and then this one to RocksDB. Afterwards, no buffer has rows of these batches.
     pub fn write_through(&self, batch: WriteBatch) -> Result<()> {
         let writing = self.writing.lock();
         self.write_both(&writing)?;
-        // A concurrent write may have frozen another buffer. Its rows count as later than `batch`.
+
+        // The rows of the frozen buffer would hide those of `batch`, so discard it. But a concurrent write may have frozen
+        // another buffer, whose rows count as later than `batch`.
         let mut recent = self.recent.lock();
         let outdated = if recent.is_pending {
             None
@@ -163,9 +205,12 @@ impl BufferedDatabase {
         drop(recent);
         drop(outdated);
         reached("buffers_bypassed");
-        self.write_families(&by_family(batch.into_iter().as_slice()))
+
+        let entries = batch.into_iter();
+        self.write_families(&by_family(entries.as_slice()))
     }
 
+    /// Writes the changes of all families to RocksDB in one batch.
     fn write_families(&self, families: &[FamilyWrites<'_>; Family::ALL.len()]) -> Result<()> {
         let rows = families.iter().flat_map(|writes| &writes.rows);
         let size_bytes: usize = rows.copied().map(rows::encoded_bytes).sum();
@@ -176,6 +221,7 @@ impl BufferedDatabase {
         }
         self.database.write(batch)?;
         reached("rows_written_back");
+
         self.throttle.set_files(self.database.level_zero_files());
         self.database.choose_layout(size_bytes)
     }
@@ -185,6 +231,7 @@ impl BufferedDatabase {
         let _pending = self.database.begin(DiskOperation::StoreSync, 0);
         self.write_all(&self.writing.lock())?;
         reached("buffers_written");
+
         self.database.flush()?;
         if self.database.is_flushing()? {
             // Without further writes, each call completes at least one of the few queued flushes.
@@ -193,19 +240,23 @@ impl BufferedDatabase {
                 self.database.flush()?;
             }
         }
+
         reached("store_flushed");
         self.database.update_mark()
     }
 
+    /// Writes the frozen buffer back, unless RocksDB already has its rows.
     pub fn write_frozen(&self) -> Result<()> {
         self.write_pending(&self.writing.lock())
     }
 
+    /// Writes both buffers back. The active one is frozen for this.
     fn write_both(&self, writing: &MutexGuard<'_, ()>) -> Result<()> {
         self.write_pending(writing)?;
+
         let mut recent = self.recent.lock();
-        let replaced =
-            (!recent.is_pending && recent.active.buffer.size_bytes() > 0).then(|| recent.freeze());
+        let freezes = !recent.is_pending && recent.active.buffer.size_bytes() > 0;
+        let replaced = if freezes { recent.freeze() } else { None };
         drop(recent);
         drop(replaced);
         self.write_pending(writing)
@@ -213,62 +264,46 @@ impl BufferedDatabase {
 
     fn write_pending(&self, writing: &MutexGuard<'_, ()>) -> Result<()> {
         self.database.check_writable()?;
-        let RecentWrites {
-            frozen: Some(frozen),
-            is_pending: true,
-            ..
-        } = self.recent.lock().clone()
-        else {
-            return Ok(());
-        };
-        self.write_back(&frozen, writing)?;
-        self.recent.lock().is_pending = false;
+        let pending = self.recent.lock().pending().cloned();
+        if let Some(frozen) = pending {
+            self.write_back(&frozen, writing)?;
+            self.recent.lock().is_pending = false;
+        }
         Ok(())
     }
 
     /// Writes all batches so far to RocksDB.
     fn write_all(&self, writing: &MutexGuard<'_, ()>) -> Result<()> {
         self.write_pending(writing)?;
+
+        // A concurrent write may have frozen the buffer with the remaining batches.
         let RecentWrites {
             active,
             is_pending,
             deletions,
             ..
         } = self.recent.lock().clone();
-        // A concurrent write may have frozen the buffer with the remaining batches.
         if is_pending {
             return self.write_pending(writing);
         }
         if deletions > MAX_KEPT_DELETIONS {
             return self.write_both(writing);
         }
+
         self.write_back(&active, writing)?;
-        let recent = &mut *self.recent.lock();
-        // The buffer may have been frozen in the meantime.
-        recent
-            .frozen
-            .as_mut()
-            .filter(|_| recent.is_pending)
-            .unwrap_or(&mut recent.active)
-            .written = active.end;
+        self.recent.lock().mark_written(active.end);
         Ok(())
     }
 
     /// Writes the batches of a buffer that RocksDB lacks. It must have all batches of earlier buffers.
-    fn write_back(
-        &self,
-        BufferPrefix {
-            buffer,
-            end,
-            written,
-        }: &BufferPrefix,
-        _writing: &MutexGuard<'_, ()>,
-    ) -> Result<()> {
-        let segments = Family::ALL.map(|family| buffer.segments(written, end, family));
-        self.write_families(&Family::ALL.map(|family| FamilyWrites {
+    fn write_back(&self, prefix: &BufferPrefix, _writing: &MutexGuard<'_, ()>) -> Result<()> {
+        let unwritten = |family| prefix.buffer.segments(&prefix.written, &prefix.end, family);
+        let segments = Family::ALL.map(unwritten);
+        let families = Family::ALL.map(|family| FamilyWrites {
             deleted: Vec::new(),
             rows: buffer::last_writes(family, &segments[family as usize]),
-        }))
+        });
+        self.write_families(&families)
     }
 
     pub fn view(&self, tier: ReadTier) -> BufferedView<'_> {
@@ -287,6 +322,7 @@ impl BufferedDatabase {
     }
 }
 
+/// Sorts the writes of a batch by family and key, and leaves out those that later ones replace.
 fn by_family(batch: &[BatchEntry]) -> [FamilyWrites<'_>; Family::ALL.len()] {
     let mut families: [FamilyWrites<'_>; Family::ALL.len()] = Default::default();
     for entry in batch {
@@ -296,6 +332,7 @@ fn by_family(batch: &[BatchEntry]) -> [FamilyWrites<'_>; Family::ALL.len()] {
             && !range.is_empty()
         {
             let writes = &mut families[*family as usize];
+            // The range also deletes the earlier writes of this batch.
             writes.rows.retain(|(key, _)| !range.contains(key));
             writes.deleted.push(range);
         }
@@ -306,13 +343,20 @@ fn by_family(batch: &[BatchEntry]) -> [FamilyWrites<'_>; Family::ALL.len()] {
     families
 }
 
+struct CachedBlock {
+    family: Family,
+    block: Block,
+}
+
+/// A view of the buffers on top of a snapshot of RocksDB.
 pub(super) struct BufferedView<'a> {
     database: &'a Database,
     recent: RecentWrites,
     reader: TableReader<'a>,
+    /// The period of the snapshot; see `empty_ranges`.
     period: Option<WriteEpoch>,
     /// Readers of the changelog get many rows from the same block.
-    last_block: RefCell<Option<(Family, KeyValue)>>,
+    last_block: RefCell<Option<CachedBlock>>,
     /// Rows of `current` in RocksDB's snapshot. `None` if it lacks the key.
     prefetched: RefCell<HashMap<Bytes, Option<Bytes>, RandomState>>,
 }
@@ -320,62 +364,79 @@ pub(super) struct BufferedView<'a> {
 impl BufferedView<'_> {
     /// Returns the last write of a key in the buffers: `Some(None)` for a deletion, `None` if there is no write.
     fn get_buffered(&self, family: Family, key: &[u8]) -> Option<Option<Bytes>> {
-        let mut newest_first = [&self.recent.active].into_iter().chain(&self.recent.frozen);
-        newest_first.find_map(|prefix| prefix.buffer.get(&prefix.end, family, key))
+        let get_from = |prefix: &BufferPrefix| prefix.buffer.get(&prefix.end, family, key);
+        if let Some(write) = get_from(&self.recent.active) {
+            return Some(write);
+        }
+        get_from(self.recent.frozen.as_ref()?)
     }
 
+    /// Reads a key from RocksDB's snapshot.
     fn get_stored(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
         if family == Family::Current
             && let Some(value) = self.prefetched.borrow().get(key)
         {
             return Ok(value.clone());
         }
+
+        // A loose row takes precedence over a packed one.
         let (loose, blocks) = self.database.tables(family)?;
-        let value = self.reader.get(loose, key)?;
-        let (None, Some(blocks)) = (&value, blocks) else {
-            return Ok(value);
-        };
-        let mut last = self.last_block.borrow_mut();
-        if !last
-            .as_ref()
-            .is_some_and(|(of, block)| *of == family && blocks::spans(block, key))
-        {
-            *last = blocks::find(&self.reader, blocks, key)?.map(|block| (family, block));
+        if let Some(value) = self.reader.get(loose, key)? {
+            return Ok(Some(value));
         }
-        last.as_ref()
-            .map_or(Ok(None), |(_, block)| blocks::value_in(block, key))
+        let Some(blocks) = blocks else {
+            return Ok(None);
+        };
+
+        let mut last_block = self.last_block.borrow_mut();
+        let is_cached = last_block
+            .as_ref()
+            .is_some_and(|last| last.family == family && last.block.spans(key));
+        if !is_cached {
+            let found = blocks::find(&self.reader, blocks, key)?;
+            *last_block = found.map(|block| CachedBlock { family, block });
+        }
+        match &*last_block {
+            Some(last) => last.block.get(key),
+            None => Ok(None),
+        }
     }
 
+    /// Scans RocksDB's snapshot. For the changelog, remembers and skips the ranges without rows.
     fn scan_stored(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
-        let (Family::Changelog, Some(period), Some(stream)) =
-            (family, self.period, blocks::stream_of(&range.start))
-        else {
+        if family != Family::Changelog {
+            return self.scan_tables(family, range, direction);
+        }
+        let (Some(period), Some(stream)) = (self.period, blocks::stream_of(&range.start)) else {
             return self.scan_tables(family, range, direction);
         };
-        if !self.database.empty_ranges.contains(period, stream, range) {
-            let mut rows = self.scan_tables(family, range, direction).peekable();
-            if rows.peek().is_some() {
-                return Box::new(rows);
-            }
-            self.database.empty_ranges.insert(period, stream, range);
+
+        let empty_ranges = &self.database.empty_ranges;
+        if empty_ranges.contains(period, stream, range) {
+            return Box::new(std::iter::empty());
         }
-        Box::new(std::iter::empty())
+        let mut rows = self.scan_tables(family, range, direction).peekable();
+        if rows.peek().is_none() {
+            empty_ranges.insert(period, stream, range);
+            return Box::new(std::iter::empty());
+        }
+        Box::new(rows)
     }
 
+    /// Scans the loose rows of a family, on top of its packed ones.
     fn scan_tables(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
-        match self.database.tables(family) {
-            Ok((loose, None)) => self.reader.scan(loose, range, direction),
-            Ok((loose, Some(blocks))) => {
-                let loose = self.reader.scan(loose, range, direction);
-                let loose = loose.map(|row| row.map(|(key, value)| (key, Some(value))));
-                merge_rows(
-                    blocks::scan(&self.reader, blocks, range, direction),
-                    loose,
-                    direction,
-                )
-            }
-            Err(error) => Box::new(std::iter::once(Err(error))),
-        }
+        let (loose, blocks) = match self.database.tables(family) {
+            Ok(tables) => tables,
+            Err(error) => return Box::new(std::iter::once(Err(error))),
+        };
+        let loose_rows = self.reader.scan(loose, range, direction);
+        let Some(blocks) = blocks else {
+            return loose_rows;
+        };
+
+        let packed_rows = blocks::scan(&self.reader, blocks, range, direction);
+        let loose_writes = loose_rows.map(|row| row.map(|(key, value)| (key, Some(value))));
+        merge_rows(packed_rows, loose_writes, direction)
     }
 }
 
@@ -393,38 +454,36 @@ impl View for BufferedView<'_> {
         if range.is_empty() {
             return Box::new(std::iter::empty());
         }
-        let RecentWrites {
-            active,
-            frozen,
-            is_pending,
-            ..
-        } = &self.recent;
         let stored = self.scan_stored(family, range, direction);
         let mut rows: RowIter<'_> =
             Box::new(stored.map(|row| row.map_err(|error| self.database.report(error))));
-        for BufferPrefix {
-            buffer,
-            end,
-            written,
-        } in frozen.iter().filter(|_| *is_pending).chain([active])
-        {
-            for lane in buffer::lanes_of(family, range).filter(|lane| end[*lane] > written[*lane]) {
-                rows = merge_rows(
-                    rows,
-                    buffer.scan(end, lane, range, direction).map(Ok),
-                    direction,
-                );
+
+        // Put the rows that RocksDB lacks on top, the newest last.
+        let oldest_first = self
+            .recent
+            .pending()
+            .into_iter()
+            .chain([&self.recent.active]);
+        for prefix in oldest_first {
+            for lane in buffer::lanes_of(family, range) {
+                let has_unwritten = prefix.end[lane] > prefix.written[lane];
+                if has_unwritten {
+                    let writes = prefix.buffer.scan(&prefix.end, lane, range, direction);
+                    rows = merge_rows(rows, writes.map(Ok), direction);
+                }
             }
         }
         rows
     }
 
     fn prefetch(&self, mut keys: Vec<&Bytes>) {
-        let (ReadTier::Disk, Ok((table, _))) =
-            (self.reader.tier, self.database.tables(Family::Current))
-        else {
+        if self.reader.tier != ReadTier::Disk {
+            return;
+        }
+        let Ok(table) = self.database.table(Family::Current.name()) else {
             return;
         };
+
         keys.truncate(MAX_PREFETCHED_ROWS);
         keys.retain(|key| self.get_buffered(Family::Current, key).is_none());
         keys.sort_unstable();
@@ -432,15 +491,17 @@ impl View for BufferedView<'_> {
         if keys.is_empty() {
             return;
         }
-        let rows = keys.iter().zip(self.reader.get_sorted(
-            table,
-            &keys,
-            self.database.block_cache.admits_search(),
-        ));
-        self.prefetched.replace(
-            rows.filter_map(|(key, value)| Some(((*key).clone(), value.ok()?)))
-                .collect(),
-        );
+
+        // A key that can't be read is left out, so that its get reports the error.
+        let fills_cache = self.database.block_cache.admits_search();
+        let values = self.reader.get_sorted(table, &keys, fills_cache);
+        let mut prefetched = HashMap::default();
+        for (key, value) in keys.into_iter().zip(values) {
+            if let Ok(value) = value {
+                prefetched.insert(key.clone(), value);
+            }
+        }
+        self.prefetched.replace(prefetched);
     }
 }
 

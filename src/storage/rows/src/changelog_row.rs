@@ -85,7 +85,10 @@ fn decode(value: &[u8]) -> Option<ChangelogValue> {
         size_bytes: varint::take(&mut rest)?,
     };
     let value_bytes = u32::try_from(varint::take(&mut rest)?).ok()?;
-    rest.is_empty().then_some(ChangelogValue {
+    if !rest.is_empty() {
+        return None;
+    }
+    Some(ChangelogValue {
         totals,
         value_bytes,
     })

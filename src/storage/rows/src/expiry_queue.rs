@@ -23,10 +23,8 @@ const MAX_PAGE_BYTES: usize = 128 * 1024;
 /// Returns the row of a version, if it expires. It is never due before its commit, so that it isn't added to a part
 /// of the queue that was read long ago.
 pub(crate) fn row_of<V>(key: &[u8], version: &Version<V>) -> Option<Bytes> {
-    Some(row(
-        version.expires_unix_ms?.max(version.commit_ts.unix_ms()),
-        key,
-    ))
+    let due_unix_ms = version.expires_unix_ms?.max(version.commit_ts.unix_ms());
+    Some(row(due_unix_ms, key))
 }
 
 fn row(due_unix_ms: u64, key: &[u8]) -> Bytes {
@@ -35,12 +33,11 @@ fn row(due_unix_ms: u64, key: &[u8]) -> Bytes {
 
 /// Returns the range of the rows that are due between two times, both inclusive.
 pub fn between(first_unix_ms: u64, last_unix_ms: u64) -> KeyRange {
-    KeyRange::new(
-        row(first_unix_ms, b""),
-        last_unix_ms.checked_add(1).map(|end| row(end, b"")),
-    )
+    let end = last_unix_ms.checked_add(1).map(|after| row(after, b""));
+    KeyRange::new(row(first_unix_ms, b""), end)
 }
 
+/// The first rows of a range of the queue.
 #[derive(Default)]
 pub struct DuePage {
     /// The due times in Unix milliseconds, and the internal keys.
@@ -63,6 +60,7 @@ pub fn read_page(view: &dyn View, range: &KeyRange) -> Result<DuePage> {
             page.rest = Some(KeyRange::new(row, range.end.clone()));
             break;
         }
+
         let (due, key) = row.split_first_chunk::<PREFIX_BYTES>().ok_or_else(|| {
             Error::corrupt(format!(
                 "the row {} of the expiry queue is malformed",

@@ -6,11 +6,10 @@
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
+pub mod changelog_row;
 pub mod engine;
 pub mod expiry_queue;
-pub mod pending_operations;
-mod varint;
-
-pub mod changelog_row;
 pub mod mvcc;
+pub mod pending_operations;
 pub mod shard_history;
+mod varint;

@@ -52,6 +52,28 @@ pub struct OverdueOperation {
 #[repr(align(64))]
 struct Slot(AtomicU64);
 
+impl Slot {
+    fn try_occupy(&self, kind: DiskOperation, due_ms: u64) -> bool {
+        let value = due_ms << KIND_BITS | kind as u64;
+        let exchanged = self
+            .0
+            .compare_exchange(FREE, value, Ordering::Relaxed, Ordering::Relaxed);
+        exchanged.is_ok()
+    }
+
+    /// Returns the operation in this slot if it is due at `now_ms`.
+    fn overdue(&self, now_ms: u64) -> Option<OverdueOperation> {
+        let value = self.0.load(Ordering::Relaxed);
+        if value == FREE {
+            return None;
+        }
+        let due_ms = value >> KIND_BITS;
+        let kind = DiskOperation::ALL[usize::from(value as u8)];
+        let delay = Duration::from_millis(now_ms.checked_sub(due_ms)?);
+        Some(OverdueOperation { kind, delay })
+    }
+}
+
 /// The operations that are in progress on a node.
 pub struct PendingOperations {
     clock_ms: AtomicU64,
@@ -84,14 +106,11 @@ impl PendingOperations {
 
         let allowance_ms = kind.allowance().as_millis() as u64 + size_bytes / 8_000;
         let due_ms = self.clock_ms.load(Ordering::Relaxed) + allowance_ms;
-        let value = due_ms << KIND_BITS | kind as u64;
+
+        // Each thread begins its search at another slot, so the first attempt usually succeeds.
         let (before, after) = self.slots.split_at(FIRST_SLOT.with(|first| *first));
-        let occupy = |slot: &&Slot| {
-            slot.0
-                .compare_exchange(FREE, value, Ordering::Relaxed, Ordering::Relaxed)
-                .is_ok()
-        };
-        PendingOperation(after.iter().chain(before).find(occupy))
+        let mut candidates = after.iter().chain(before);
+        PendingOperation(candidates.find(|slot| slot.try_occupy(kind, due_ms)))
     }
 
     pub fn advance_clock(&self, passed: Duration) {
@@ -101,16 +120,9 @@ impl PendingOperations {
 
     pub fn overdue(&self) -> impl Iterator<Item = OverdueOperation> {
         let now_ms = self.clock_ms.load(Ordering::Relaxed);
-        let values = self.slots.iter().map(|slot| slot.0.load(Ordering::Relaxed));
-        values
-            .filter(|value| *value != FREE)
-            .filter_map(move |value| {
-                let delay = Duration::from_millis(now_ms.checked_sub(value >> KIND_BITS)?);
-                Some(OverdueOperation {
-                    kind: DiskOperation::ALL[usize::from(value as u8)],
-                    delay,
-                })
-            })
+        self.slots
+            .iter()
+            .filter_map(move |slot| slot.overdue(now_ms))
     }
 }
 

@@ -83,13 +83,14 @@ pub fn key(shard: ShardId, ts: Timestamp, rest: &[u8]) -> Bytes {
 ///
 /// `Corrupt` if the key is too short.
 pub fn parse_key(row: &Bytes) -> Result<(ShardId, Timestamp, Bytes)> {
-    match take_u64(&mut &row[..]).zip(timestamp(row)) {
-        Some((shard, ts)) => Ok((ShardId(shard), ts, row.slice(PREFIX_BYTES..))),
-        None => Err(Error::corrupt(format!(
+    let shard = take_u64(&mut &row[..]);
+    let (Some(shard), Some(ts)) = (shard, timestamp(row)) else {
+        return Err(Error::corrupt(format!(
             "the shard history key {} is too short: rebuild this replica",
             hex::encode(row)
-        ))),
-    }
+        )));
+    };
+    Ok((ShardId(shard), ts, row.slice(PREFIX_BYTES..)))
 }
 
 /// Returns the timestamp in the key of a row, or `None` if the key is too short.
@@ -116,10 +117,11 @@ pub fn stored(view: &dyn View, family: Family) -> Result<Vec<ShardId>> {
     let mut next = Some(0);
     while let Some(first) = next {
         let rest = KeyRange::new(key(ShardId(first), Timestamp::ZERO, &[]), None);
-        let Some(row) = view.scan(family, &rest, Direction::Forward).next() else {
+        let Some(first_row) = view.scan(family, &rest, Direction::Forward).next() else {
             break;
         };
-        let (shard, ..) = parse_key(&row?.0)?;
+        let (row, _) = first_row?;
+        let (shard, ..) = parse_key(&row)?;
         found.push(shard);
         next = shard.0.checked_add(1);
     }

@@ -21,7 +21,9 @@ pub fn take(input: &mut &[u8]) -> Option<u64> {
         number |= u64::from(byte & 0x7f) << (7 * position);
         if byte < 0x80 {
             *input = &bytes[position + 1..];
-            return (position < MAX_BYTES - 1 || byte <= 1).then_some(number);
+            // Only one bit of the last possible byte fits into 64 bits.
+            let overflows = position == MAX_BYTES - 1 && byte > 1;
+            return if overflows { None } else { Some(number) };
         }
     }
     None

@@ -17,7 +17,7 @@ use goldenscript::{ArgumentConsumer, Runner};
 
 use kvorum_rows::changelog_row::ChangelogValue;
 use kvorum_rows::engine::{BatchEntry, Durability, Engine, Family, MemoryEngine, View, WriteBatch};
-use kvorum_rows::mvcc::{self, VersionRow};
+use kvorum_rows::mvcc::{self, StoredValue, VersionRow};
 use kvorum_rows::shard_history;
 use kvorum_types::{Direction, KeyRange, RequestId, Timestamp};
 
@@ -172,33 +172,24 @@ pub fn direction(args: &mut ArgumentConsumer<'_>) -> ScriptResult<Direction> {
 /// Formats a version with all its metadata.
 pub fn show_row(row: &VersionRow) -> String {
     let version = &row.version;
-    match &version.value {
-        Some(value) => format!(
-            "{} @{} created {} v{} by {}.{}",
-            row.inline_value().map_or_else(
-                || format!("{} bytes", value.size_bytes()),
-                |value| show(value)
-            ),
-            version.commit_ts,
-            version.create_ts,
-            version.number,
-            version.id.seen_ts,
-            version.id.unique
-        ),
-        None => format!(
-            "removed @{} by {}.{}",
-            version.commit_ts, version.id.seen_ts, version.id.unique
-        ),
-    }
+    let id = format!("{}.{}", version.id.seen_ts, version.id.unique);
+    let value = match &version.value {
+        None => return format!("removed @{} by {id}", version.commit_ts),
+        Some(StoredValue::Inline(value)) => show(value),
+        Some(StoredValue::Separate { size_bytes }) => format!("{size_bytes} bytes"),
+    };
+    format!(
+        "{value} @{} created {} v{} by {id}",
+        version.commit_ts, version.create_ts, version.number
+    )
 }
 
 /// Formats the key of a row, without the shard id of a shard history.
 fn show_row_key(family: Family, key: &[u8]) -> String {
-    show(if shard_history::FAMILIES.contains(&family) {
-        &key[8..]
-    } else {
-        key
-    })
+    if shard_history::FAMILIES.contains(&family) {
+        return show(&key[size_of::<u64>()..]);
+    }
+    show(key)
 }
 
 /// Formats a stored value, and decodes it if the family contains versions.
@@ -249,10 +240,10 @@ pub fn show_batch(entries: &[BatchEntry]) -> String {
 /// Formats all rows of a shard, except for those of `changelog` and `request`.
 pub fn dump(view: &dyn View) -> String {
     let mut out = String::new();
-    for family in Family::SHARD_DATA
-        .into_iter()
-        .filter(|family| !matches!(family, Family::Changelog | Family::Request))
-    {
+    for family in Family::SHARD_DATA {
+        if matches!(family, Family::Changelog | Family::Request) {
+            continue;
+        }
         for row in view.scan(family, &KeyRange::all(), Direction::Forward) {
             let (key, value) = row.expect("a row");
             writeln!(

@@ -48,11 +48,10 @@ pub fn rng() -> SmallRng {
     let id = hasher.finish();
 
     let mut sequences = SEQUENCES.lock().expect("no thread panics with this lock");
-    SmallRng::from_rng(
-        sequences
-            .entry(id)
-            .or_insert_with(|| SmallRng::seed_from_u64(id)),
-    )
+    let sequence = sequences
+        .entry(id)
+        .or_insert_with(|| SmallRng::seed_from_u64(id));
+    SmallRng::from_rng(sequence)
 }
 
 #[track_caller]

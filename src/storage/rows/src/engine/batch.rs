@@ -1,4 +1,11 @@
 //! Write batches, which are applied atomically.
+//!
+//! A leader builds a batch row by row, as *entries*, and encodes them into a log entry as one *segment* for each family.
+//! A replica that applies the log entry adds these segments to its own batch without decoding them:
+//!
+//! ```text
+//! segment   family (1 byte) | length (4 bytes) | rows, in the encoding of the module `rows`
+//! ```
 
 use bytes::{Buf, Bytes};
 
@@ -44,8 +51,10 @@ pub struct RowSegment {
 impl RowSegment {
     /// Removes the first segment from `encoded`. Returns `None` if it is malformed.
     fn take(encoded: &mut Bytes) -> Option<Self> {
-        let family = *Family::ALL.get(usize::from(encoded.try_get_u8().ok()?))?;
+        let family_index = usize::from(encoded.try_get_u8().ok()?);
+        let family = *Family::ALL.get(family_index)?;
         let length = encoded.try_get_u32_le().ok()? as usize;
+
         let mut rest = EncodedRows(encoded.get(..length)?);
         let mut count = 0;
         let mut has_deletions = false;
@@ -55,9 +64,14 @@ impl RowSegment {
             count += 1;
             has_deletions |= value.is_none();
         }
-        rest.0.is_empty().then(|| Self {
+        if !rest.0.is_empty() {
+            return None;
+        }
+
+        let rows = encoded.split_to(length);
+        Some(Self {
             family,
-            rows: encoded.split_to(length),
+            rows,
             count,
             has_deletions,
             keyspaces,
@@ -114,7 +128,8 @@ impl WriteBatch {
 
     /// Removes all [entries](Self::entries) except for the first `length`.
     pub fn truncate(&mut self, length: usize) {
-        for entry in self.entries.drain(length.min(self.entries.len())..) {
+        let kept = length.min(self.entries.len());
+        for entry in self.entries.drain(kept..) {
             self.size_bytes -= match entry {
                 BatchEntry::Put(_, key, value) => key.len() + value.len(),
                 BatchEntry::Delete(_, key) => key.len(),
@@ -149,6 +164,7 @@ impl WriteBatch {
             let segment = RowSegment::take(&mut encoded)
                 .ok_or_else(|| Error::corrupt("an encoded write is malformed"))?;
             self.size_bytes += segment.rows.len();
+            // Segments precede entries. So after the first entry, writes must be decoded to keep their order.
             if self.entries.is_empty() {
                 self.segments.push(segment);
             } else {
@@ -160,36 +176,36 @@ impl WriteBatch {
 
     /// Returns all writes as segments, or `None` if the batch deletes a range. Copies the writes that are not encoded yet.
     pub fn to_segments(&self) -> Option<Vec<RowSegment>> {
-        if self.entries.iter().any(|entry| entry.row().is_none()) {
+        let deletes_range = |entry: &BatchEntry| matches!(entry, BatchEntry::DeleteRange(..));
+        if self.entries.iter().any(deletes_range) {
             return None;
         }
+
         let mut encoded = Vec::new();
         encode(&self.entries, &mut encoded);
         let mut encoded = Bytes::from(encoded);
-        Some(
-            self.segments
-                .iter()
-                .cloned()
-                .chain(std::iter::from_fn(|| RowSegment::take(&mut encoded)))
-                .collect(),
-        )
+        let new_segments = std::iter::from_fn(|| RowSegment::take(&mut encoded));
+        Some(self.segments.iter().cloned().chain(new_segments).collect())
     }
 
     /// Returns the keys and values that the batch puts into a family, in the order of writing.
     pub fn puts(&self, family: Family) -> impl Iterator<Item = (&[u8], &[u8])> {
-        let encoded = self
+        let segments = self
             .segments
             .iter()
             .filter(move |segment| segment.family == family);
-        let single = self
+        let from_segments = segments.flat_map(|segment| EncodedRows(&segment.rows));
+        let from_entries = self
             .entries
             .iter()
-            .filter_map(BatchEntry::row)
-            .filter(move |(of, _)| *of == family);
-        let rows = encoded
-            .flat_map(|segment| EncodedRows(&segment.rows))
-            .chain(single.map(|(_, row)| row));
-        rows.filter_map(|(key, value)| Some((key, value?)))
+            .filter_map(move |entry| match entry.row() {
+                Some((row_family, row)) if row_family == family => Some(row),
+                _ => None,
+            });
+
+        // A deletion has no value.
+        let writes = from_segments.chain(from_entries);
+        writes.filter_map(|(key, value)| Some((key, value?)))
     }
 
     /// Returns the writes of a batch that was built row by row.
@@ -224,26 +240,30 @@ pub fn encode_writes<'a>(
     writes: impl Iterator<Item = (Family, RowWrite<'a>)> + Clone,
     buffer: &mut Vec<u8>,
 ) {
+    // Measure the segments first, so that the buffer grows only once.
     let mut sizes_bytes = [0; Family::ALL.len()];
     for (family, row) in writes.clone() {
         sizes_bytes[family as usize] += rows::encoded_bytes(row);
     }
-    let segments = Family::ALL
-        .into_iter()
-        .zip(sizes_bytes)
-        .filter(|(_, size_bytes)| *size_bytes > 0);
-    buffer.reserve_exact(
-        segments
-            .clone()
-            .map(|(_, size_bytes)| SEGMENT_HEADER_BYTES + size_bytes)
-            .sum(),
-    );
-    for (family, size_bytes) in segments {
+    let segment_count = sizes_bytes
+        .iter()
+        .filter(|size_bytes| **size_bytes > 0)
+        .count();
+    let rows_bytes: usize = sizes_bytes.iter().sum();
+    buffer.reserve_exact(segment_count * SEGMENT_HEADER_BYTES + rows_bytes);
+
+    for family in Family::ALL {
+        let size_bytes = sizes_bytes[family as usize];
+        if size_bytes == 0 {
+            continue;
+        }
         buffer.push(family as u8);
         // A batch is much smaller than 4 GiB.
         buffer.extend_from_slice(&(size_bytes as u32).to_le_bytes());
-        for (_, row) in writes.clone().filter(|(of, _)| *of == family) {
-            rows::append(buffer, row);
+        for (row_family, row) in writes.clone() {
+            if row_family == family {
+                rows::append(buffer, row);
+            }
         }
     }
 }
@@ -256,12 +276,9 @@ impl IntoIterator for WriteBatch {
         if self.segments.is_empty() {
             return self.entries.into_iter();
         }
-        self.segments
-            .iter()
-            .flat_map(RowSegment::entries)
-            .chain(self.entries)
-            .collect::<Vec<_>>()
-            .into_iter()
+        let decoded = self.segments.iter().flat_map(RowSegment::entries);
+        let entries: Vec<BatchEntry> = decoded.chain(self.entries).collect();
+        entries.into_iter()
     }
 }
 

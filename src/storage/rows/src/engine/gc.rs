@@ -40,10 +40,7 @@ impl GcState {
         if inner.pauses > 0 {
             return None;
         }
-        inner
-            .policy
-            .as_ref()
-            .and_then(|policy| policy.filter_for(family))
+        inner.policy.as_ref()?.filter_for(family)
     }
 
     pub fn is_allowed(&self) -> bool {
@@ -64,6 +61,7 @@ pub struct GcPause(GcState);
 
 impl Drop for GcPause {
     fn drop(&mut self) {
-        self.0.0.lock().pauses -= 1;
+        let GcState(inner) = &self.0;
+        inner.lock().pauses -= 1;
     }
 }

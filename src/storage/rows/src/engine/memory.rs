@@ -53,9 +53,22 @@ fn remove_range(table: &mut MemoryTable, range: &KeyRange) {
     }
 }
 
+/// A set of staged rows. After it has been ingested, it has neither a label nor rows.
+#[derive(Default)]
+struct StagedSet {
+    label: Option<Bytes>,
+    rows: Tables,
+}
+
+fn discarded(name: &str) -> Error {
+    Error::corrupt(format!(
+        "no staged rows named {name:?}: they were discarded"
+    ))
+}
+
 #[derive(Default)]
 struct FinishedStagings {
-    finished: BTreeMap<StagedName, (Option<Bytes>, Tables)>,
+    finished: BTreeMap<StagedName, StagedSet>,
     next: u64,
 }
 
@@ -79,7 +92,7 @@ impl MemoryEngine {
 }
 
 impl Engine for MemoryEngine {
-    fn view_of(&self, _reach: ReadTier) -> Box<dyn View + '_> {
+    fn view_of(&self, _tier: ReadTier) -> Box<dyn View + '_> {
         Box::new(self.tables.read().clone())
     }
 
@@ -106,40 +119,31 @@ impl Engine for MemoryEngine {
     }
 
     fn staged(&self) -> Result<Vec<(StagedName, Option<Bytes>)>> {
-        Ok(self
-            .staged
-            .lock()
-            .finished
-            .iter()
-            .map(|(name, (label, _))| (name.clone(), label.clone()))
+        let staged = self.staged.lock();
+        let sets = staged.finished.iter();
+        Ok(sets
+            .map(|(name, set)| (name.clone(), set.label.clone()))
             .collect())
     }
 
     fn view_staged(&self, staged: &str) -> Result<Box<dyn View + '_>> {
         match self.staged.lock().finished.get(staged) {
-            Some((_, rows)) => Ok(Box::new(rows.clone())),
-            None => Err(Error::corrupt(format!(
-                "no staged rows named {staged:?}: they were discarded"
-            ))),
+            Some(set) => Ok(Box::new(set.rows.clone())),
+            None => Err(discarded(staged)),
         }
     }
 
     fn ingest(&self, staged: &[StagedName]) -> Result<()> {
         for name in staged {
-            let found = self
-                .staged
-                .lock()
-                .finished
-                .get_mut(name)
-                .map(std::mem::take);
-            let (_, rows) = found.ok_or_else(|| {
-                Error::corrupt(format!(
-                    "no staged rows named {name:?}: they were discarded"
-                ))
-            })?;
+            let set = match self.staged.lock().finished.get_mut(name) {
+                Some(set) => std::mem::take(set),
+                None => return Err(discarded(name)),
+            };
             let mut tables = self.tables.write();
             for family in Family::ALL {
-                tables.table_mut(family).extend(rows.table(family).clone());
+                tables
+                    .table_mut(family)
+                    .extend(set.rows.table(family).clone());
             }
         }
         Ok(())
@@ -229,9 +233,8 @@ struct MemoryStaging {
 impl Staging for MemoryStaging {
     fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<()> {
         let table = self.rows.table_mut(family);
-        if table
-            .last_key_value()
-            .is_some_and(|(last, _)| &last[..] >= key)
+        if let Some((last, _)) = table.last_key_value()
+            && &last[..] >= key
         {
             return Err(super::out_of_order(family, key));
         }
@@ -243,10 +246,11 @@ impl Staging for MemoryStaging {
         let mut staged = self.staged.lock();
         staged.next += 1;
         let name = format!("{:020}", staged.next);
-        staged.finished.insert(
-            name.clone(),
-            (Some(Bytes::copy_from_slice(label)), self.rows),
-        );
+        let set = StagedSet {
+            label: Some(Bytes::copy_from_slice(label)),
+            rows: self.rows,
+        };
+        staged.finished.insert(name.clone(), set);
         Ok(name)
     }
 }

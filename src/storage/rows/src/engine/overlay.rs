@@ -1,16 +1,23 @@
 //! Views combined with writes that the engine doesn't have yet. A leader evaluates commands on them, so that
 //! each command sees the writes of the commands before it.
+//!
+//! ```text
+//! Overlay        the writes of the commands that are being evaluated
+//! LayeredView    the writes of earlier batches that were proposed, but are not applied yet
+//! base view      the engine
+//! ```
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
+use std::iter::{Fuse, Peekable};
 use std::sync::OnceLock;
 
 use bytes::{Bytes, BytesMut};
 use foldhash::fast::RandomState;
 use hashbrown::HashTable;
 
-use super::{BatchEntry, Family, RowIter, View, WriteBatch};
+use super::{BatchEntry, Family, KeyValue, RowIter, View, WriteBatch};
 use kvorum_types::{Direction, KeyRange, Result, Timestamp};
 
 /// Replacing a version writes a row to each of `current`, `history`, `request` and `changelog`.
@@ -36,27 +43,44 @@ struct FamilyIndex {
     sorted: OnceLock<BTreeMap<Bytes, usize>>,
 }
 
-/// Returns the family, the key and the value of a write. A deletion has no value.
-fn write_at(batch: &WriteBatch, position: usize) -> (Family, &Bytes, Option<&Bytes>) {
+/// A write in the batch of an overlay.
+struct Write<'b> {
+    family: Family,
+    key: &'b Bytes,
+    /// `None` for a deletion.
+    value: Option<&'b Bytes>,
+}
+
+fn write_at(batch: &WriteBatch, position: usize) -> Write<'_> {
     match &batch.entries()[position] {
-        BatchEntry::Put(family, key, value) => (*family, key, Some(value)),
-        BatchEntry::Delete(family, key) => (*family, key, None),
+        BatchEntry::Put(family, key, value) => Write {
+            family: *family,
+            key,
+            value: Some(value),
+        },
+        BatchEntry::Delete(family, key) => Write {
+            family: *family,
+            key,
+            value: None,
+        },
         BatchEntry::DeleteRange(..) => {
             unreachable!("an overlay has no method that deletes a range")
         }
     }
 }
 
+/// Adds a write to a hash table, where it replaces an earlier write of the same key.
 fn insert_position(
     table: &mut HashTable<usize>,
     hasher: &RandomState,
     batch: &WriteBatch,
     position: usize,
 ) {
-    let key = |position: &usize| &write_at(batch, *position).1[..];
-    let hash = |position: &usize| hasher.hash_one(key(position));
+    let key_at = |position: &usize| &write_at(batch, *position).key[..];
+    let hash_at = |position: &usize| hasher.hash_one(key_at(position));
+    let has_same_key = |other: &usize| key_at(other) == key_at(&position);
     table
-        .entry(hash(&position), |other| key(other) == key(&position), hash)
+        .entry(hash_at(&position), has_same_key, hash_at)
         .insert(position);
 }
 
@@ -73,28 +97,45 @@ impl WrittenRows {
             insert_position(table, &self.hasher, &self.batch, position);
         }
         if let Some(sorted) = index.sorted.get_mut() {
-            sorted.insert(write_at(&self.batch, position).1.clone(), position);
+            sorted.insert(write_at(&self.batch, position).key.clone(), position);
         }
     }
 
+    /// Returns the positions of a family's writes, in the order of writing.
     fn positions(&self, family: Family) -> impl Iterator<Item = usize> {
-        (0..self.batch.entries().len())
-            .filter(move |position| write_at(&self.batch, *position).0 == family)
+        let all = 0..self.batch.entries().len();
+        all.filter(move |position| write_at(&self.batch, *position).family == family)
     }
 
-    /// Returns the last write of a key: `Some(None)` for a deletion, `None` if there is no write.
-    fn get(&self, family: Family, key: &[u8]) -> Option<Option<Bytes>> {
-        let table = self.indexes[family as usize].hashed.get_or_init(|| {
+    /// Returns the hash table of a family. The first call builds it.
+    fn hashed(&self, family: Family) -> &HashTable<usize> {
+        self.indexes[family as usize].hashed.get_or_init(|| {
             let mut table = HashTable::with_capacity(self.expected_keys);
             for position in self.positions(family) {
                 insert_position(&mut table, &self.hasher, &self.batch, position);
             }
             table
-        });
-        let position = table.find(self.hasher.hash_one(key), |position| {
-            write_at(&self.batch, *position).1 == key
-        })?;
-        Some(write_at(&self.batch, *position).2.cloned())
+        })
+    }
+
+    /// Returns the sorted map of a family. The first call builds it.
+    fn sorted(&self, family: Family) -> &BTreeMap<Bytes, usize> {
+        self.indexes[family as usize].sorted.get_or_init(|| {
+            let mut sorted = BTreeMap::new();
+            for position in self.positions(family) {
+                sorted.insert(write_at(&self.batch, position).key.clone(), position);
+            }
+            sorted
+        })
+    }
+
+    /// Returns the last write of a key: `Some(None)` for a deletion, `None` if there is no write.
+    fn get(&self, family: Family, key: &[u8]) -> Option<Option<Bytes>> {
+        let has_key = |position: &usize| write_at(&self.batch, *position).key == key;
+        let position = self
+            .hashed(family)
+            .find(self.hasher.hash_one(key), has_key)?;
+        Some(write_at(&self.batch, *position).value.cloned())
     }
 
     /// Merges the written rows of a range into `base`, which is a scan of this range.
@@ -105,21 +146,15 @@ impl WrittenRows {
         range: &KeyRange,
         direction: Direction,
     ) -> RowIter<'a> {
-        let sorted = self.indexes[family as usize].sorted.get_or_init(|| {
-            // Unlike `collect`, `extend` is certain to keep the last position of a key.
-            let mut sorted = BTreeMap::new();
-            sorted.extend(
-                self.positions(family)
-                    .map(|at| (write_at(&self.batch, at).1.clone(), at)),
-            );
-            sorted
-        });
-        let rows = sorted
-            .range(range.start.clone()..)
-            .take_while(|(key, _)| range.contains(key));
-        let mut written: Vec<_> = rows
-            .map(|(key, at)| (key.clone(), write_at(&self.batch, *at).2.cloned()))
-            .collect();
+        let mut written = Vec::new();
+        for (key, position) in self.sorted(family).range(range.start.clone()..) {
+            if !range.contains(key) {
+                break;
+            }
+            let value = write_at(&self.batch, *position).value.cloned();
+            written.push((key.clone(), value));
+        }
+
         if written.is_empty() {
             return base;
         }
@@ -139,29 +174,28 @@ pub struct LayeredView<'v> {
 
 impl View for LayeredView<'_> {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
-        match self
-            .layers
-            .iter()
-            .rev()
-            .find_map(|layer| layer.get(family, key))
-        {
-            Some(written) => Ok(written),
-            None => self.base.get(family, key),
+        for layer in self.layers.iter().rev() {
+            if let Some(written) = layer.get(family, key) {
+                return Ok(written);
+            }
         }
+        self.base.get(family, key)
     }
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
-        let base = self.base.scan(family, range, direction);
-        self.layers.iter().fold(base, |below, layer| {
-            layer.merge_into(below, family, range, direction)
-        })
+        let mut rows = self.base.scan(family, range, direction);
+        for layer in &self.layers {
+            rows = layer.merge_into(rows, family, range, direction);
+        }
+        rows
     }
 
     fn scan_current(&self, range: &KeyRange, direction: Direction, at: Timestamp) -> RowIter<'_> {
-        let base = self.base.scan_current(range, direction, at);
-        self.layers.iter().fold(base, |below, layer| {
-            layer.merge_into(below, Family::Current, range, direction)
-        })
+        let mut rows = self.base.scan_current(range, direction, at);
+        for layer in &self.layers {
+            rows = layer.merge_into(rows, Family::Current, range, direction);
+        }
+        rows
     }
 }
 
@@ -194,8 +228,8 @@ impl<'v> Overlay<'v> {
     pub fn allocate(&mut self, max_bytes: usize, encode: impl FnOnce(&mut BytesMut)) -> Bytes {
         if self.spare.capacity() < max_bytes {
             // The allocations grow with the batch, so that a small batch stays small.
-            self.spare =
-                BytesMut::with_capacity(max_bytes + self.batch().size_bytes().min(MAX_SPARE_BYTES));
+            let spare_bytes = self.batch().size_bytes().min(MAX_SPARE_BYTES);
+            self.spare = BytesMut::with_capacity(max_bytes + spare_bytes);
         }
         encode(&mut self.spare);
         self.spare.split().freeze()
@@ -241,12 +275,8 @@ impl View for Overlay<'_> {
     }
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
-        self.written.merge_into(
-            self.base.scan(family, range, direction),
-            family,
-            range,
-            direction,
-        )
+        let base = self.base.scan(family, range, direction);
+        self.written.merge_into(base, family, range, direction)
     }
 
     fn scan_current(&self, range: &KeyRange, direction: Direction, at: Timestamp) -> RowIter<'_> {
@@ -263,32 +293,65 @@ pub fn merge_rows<'a>(
     written: impl Iterator<Item = Result<(Bytes, Option<Bytes>)>> + 'a,
     direction: Direction,
 ) -> RowIter<'a> {
-    let mut base = base.fuse().peekable();
-    let mut written = written.fuse().peekable();
-    let mut has_failed = false;
-    Box::new(std::iter::from_fn(move || {
-        while !has_failed {
-            let order = match (written.peek(), base.peek()) {
-                (None, _) | (_, Some(Err(_))) => Ordering::Greater,
-                (Some(Err(_)), _) | (_, None) => Ordering::Less,
-                (Some(Ok((key, _))), Some(Ok((below, _)))) => match direction {
-                    Direction::Forward => key.cmp(below),
-                    Direction::Reverse => below.cmp(key),
-                },
-            };
-            if order.is_eq() {
-                base.next();
+    Box::new(MergedRows {
+        base: base.fuse().peekable(),
+        written: written.fuse().peekable(),
+        direction,
+        has_failed: false,
+    })
+}
+
+struct MergedRows<'a, W: Iterator> {
+    base: Peekable<Fuse<RowIter<'a>>>,
+    written: Peekable<W>,
+    direction: Direction,
+    has_failed: bool,
+}
+
+impl<W: Iterator<Item = Result<(Bytes, Option<Bytes>)>>> MergedRows<'_, W> {
+    /// Compares the next write with the next row of `base`. `Less` means that the write comes first. An error comes
+    /// before all rows.
+    fn compare_next(&mut self) -> Ordering {
+        match (self.written.peek(), self.base.peek()) {
+            (None, _) | (_, Some(Err(_))) => Ordering::Greater,
+            (Some(Err(_)), _) | (_, None) => Ordering::Less,
+            (Some(Ok((written_key, _))), Some(Ok((base_key, _)))) => match self.direction {
+                Direction::Forward => written_key.cmp(base_key),
+                Direction::Reverse => base_key.cmp(written_key),
+            },
+        }
+    }
+
+    fn next_row(&mut self) -> Option<Result<KeyValue>> {
+        loop {
+            let order = self.compare_next();
+            if order == Ordering::Greater {
+                return self.base.next();
             }
-            let row = if order.is_gt() {
-                base.next()?.map(Some)
-            } else {
-                written.next()?.map(|(key, value)| Some((key, value?)))
-            };
-            has_failed = row.is_err();
-            if let Some(row) = row.transpose() {
-                return Some(row);
+            if order == Ordering::Equal {
+                // The write hides this row.
+                self.base.next();
+            }
+
+            match self.written.next()? {
+                Ok((key, Some(value))) => return Some(Ok((key, value))),
+                // A deletion has no row.
+                Ok((_, None)) => {}
+                Err(error) => return Some(Err(error)),
             }
         }
-        None
-    }))
+    }
+}
+
+impl<W: Iterator<Item = Result<(Bytes, Option<Bytes>)>>> Iterator for MergedRows<'_, W> {
+    type Item = Result<KeyValue>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.has_failed {
+            return None;
+        }
+        let row = self.next_row()?;
+        self.has_failed = row.is_err();
+        Some(row)
+    }
 }

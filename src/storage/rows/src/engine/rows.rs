@@ -28,12 +28,9 @@ pub fn encoded_bytes((key, value): RowWrite<'_>) -> usize {
 #[inline]
 pub fn append(buffer: &mut Vec<u8>, (key, value): RowWrite<'_>) {
     // Keys and values are much shorter than 4 GiB.
+    let value_bytes = value.map_or(DELETED, |value| value.len() as u32);
     buffer.extend_from_slice(&(key.len() as u32).to_le_bytes());
-    buffer.extend_from_slice(
-        &value
-            .map_or(DELETED, |value| value.len() as u32)
-            .to_le_bytes(),
-    );
+    buffer.extend_from_slice(&value_bytes.to_le_bytes());
     buffer.extend_from_slice(key);
     buffer.extend_from_slice(value.unwrap_or_default());
 }
@@ -48,12 +45,17 @@ impl<'a> Iterator for EncodedRows<'a> {
     fn next(&mut self) -> Option<Self::Item> {
         let (key_bytes, rest) = self.0.split_first_chunk()?;
         let (value_bytes, rest) = rest.split_first_chunk()?;
-        let (key, rest) = rest.split_at_checked(u32::from_le_bytes(*key_bytes) as usize)?;
-        let value_bytes =
-            Some(u32::from_le_bytes(*value_bytes)).filter(|length| *length != DELETED);
-        let (value, rest) = rest.split_at_checked(value_bytes.unwrap_or(0) as usize)?;
+        let key_bytes = u32::from_le_bytes(*key_bytes);
+        let value_bytes = u32::from_le_bytes(*value_bytes);
+
+        let (key, rest) = rest.split_at_checked(key_bytes as usize)?;
+        if value_bytes == DELETED {
+            self.0 = rest;
+            return Some((key, None));
+        }
+        let (value, rest) = rest.split_at_checked(value_bytes as usize)?;
         self.0 = rest;
-        Some((key, value_bytes.map(|_| value)))
+        Some((key, Some(value)))
     }
 }
 
@@ -62,8 +64,11 @@ pub fn sort_and_keep_last(rows: &mut Vec<RowWrite<'_>>) {
     if rows.is_sorted_by(|a, b| a.0 < b.0) {
         return;
     }
+
     // The keys are scattered in memory. With copies of their beginnings, most comparisons don't have to read them.
     rows.sort_by_cached_key(|(key, _)| (first_words(key), *key));
+
+    // The sort is stable, so the writes of a key are still in order. `dedup_by` would keep the first one.
     rows.dedup_by(|later, kept| {
         let is_same = later.0 == kept.0;
         if is_same {

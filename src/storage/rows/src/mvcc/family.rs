@@ -77,10 +77,13 @@ impl ShardRows {
 
     /// Returns whether the row with this key belongs to the shard.
     pub fn contains(&self, row: &[u8]) -> bool {
-        self.range.contains(row)
-            && self.mixed.as_ref().is_none_or(|keys| {
-                mixed_key(self.family, row).is_some_and(|key| keys.contains(key))
-            })
+        if !self.range.contains(row) {
+            return false;
+        }
+        let Some(own_keys) = &self.mixed else {
+            return true;
+        };
+        mixed_key(self.family, row).is_some_and(|key| own_keys.contains(key))
     }
 
     /// Returns the rows of the shard in ascending order.
@@ -123,12 +126,8 @@ pub(super) fn value_key(key: &[u8], commit_ts: Timestamp) -> Bytes {
 /// committed. Once the safe point has reached this timestamp, the request is refused as too old. So these rows
 /// are deleted by the same rule as the rows of `history`.
 pub(super) fn put_request_key(buffer: &mut impl BufMut, shard: ShardId, key: &[u8], id: RequestId) {
-    shard_history::put_key(
-        buffer,
-        shard,
-        Timestamp(id.seen_ts.0.saturating_add(1)),
-        &id.unique.to_be_bytes(),
-    );
+    let earliest_commit = Timestamp(id.seen_ts.0.saturating_add(1));
+    shard_history::put_key(buffer, shard, earliest_commit, &id.unique.to_be_bytes());
     buffer.put_slice(key);
 }
 
@@ -152,5 +151,7 @@ pub(super) fn decode_ts(value: &[u8], base: Timestamp) -> Result<Timestamp> {
 /// Splits the key of a row in `history` into the timestamp at which the version was superseded, and the
 /// internal key. Returns `None` if the row key is too short.
 pub(super) fn history_entry(row: &[u8]) -> Option<(Timestamp, &[u8])> {
-    shard_history::timestamp(row).zip(row.get(shard_history::PREFIX_BYTES..))
+    let superseded_at = shard_history::timestamp(row)?;
+    let key = row.get(shard_history::PREFIX_BYTES..)?;
+    Some((superseded_at, key))
 }

@@ -53,20 +53,21 @@ pub fn delete_values(
     may_drop: &GcFilter,
 ) -> Result<(WriteBatch, Option<KeyRange>)> {
     let mut batch = WriteBatch::new();
-    for (number, row) in view
-        .scan(Family::Garbage, range, Direction::Forward)
-        .enumerate()
-    {
-        // The row has the same key as the superseded version in `history`.
-        let (row, commit_ts) = row?;
+    let rows = view.scan(Family::Garbage, range, Direction::Forward);
+    for (number, found) in rows.enumerate() {
+        let (row, value) = found?;
         if number == GARBAGE_PAGE_ROWS {
-            return Ok((batch, Some(KeyRange::new(row, range.end.clone()))));
+            let rest = KeyRange::new(row, range.end.clone());
+            return Ok((batch, Some(rest)));
         }
-        if let Some((_, key)) = history_entry(&row).filter(|_| may_drop(&row, &[])) {
-            batch.delete(
-                Family::Value,
-                value_key(key, decode_ts(&commit_ts, Timestamp::ZERO)?),
-            );
+
+        // The row has the same key as the superseded version in `history`, so the same filter applies.
+        let Some((_, key)) = history_entry(&row) else {
+            continue;
+        };
+        if may_drop(&row, &[]) {
+            let commit_ts = decode_ts(&value, Timestamp::ZERO)?;
+            batch.delete(Family::Value, value_key(key, commit_ts));
             batch.delete(Family::Garbage, row);
         }
     }
@@ -84,12 +85,10 @@ pub fn has_expired_values(
     keys: &KeyRange,
     safe_point: Timestamp,
 ) -> Result<bool> {
-    for row in view.scan(
-        Family::Garbage,
-        &shard_history::between(shard, Timestamp::ZERO, safe_point),
-        Direction::Forward,
-    ) {
-        if history_entry(&row?.0).is_some_and(|(_, key)| keys.contains(key)) {
+    let expired = shard_history::between(shard, Timestamp::ZERO, safe_point);
+    for found in view.scan(Family::Garbage, &expired, Direction::Forward) {
+        let (row, _) = found?;
+        if history_entry(&row).is_some_and(|(_, key)| keys.contains(key)) {
             return Ok(true);
         }
     }
@@ -107,7 +106,8 @@ pub fn has_expired_tombstones(
     safe_point: Timestamp,
 ) -> Result<bool> {
     for row in view.scan(Family::Current, keys, Direction::Forward) {
-        if may_drop_version(Family::Current, &[], &row?.1, safe_point)? {
+        let (key, raw) = row?;
+        if may_drop_version(Family::Current, &key, &raw, safe_point)? {
             return Ok(true);
         }
     }
@@ -134,30 +134,45 @@ pub fn old_versions(view: &dyn View, ranges: &[KeyRange]) -> Result<Vec<Option<O
     let mut found: Vec<Option<OldVersions>> = vec![None; ranges.len()];
     for row in view.scan(Family::History, &KeyRange::all(), Direction::Forward) {
         let (row, raw) = row?;
-        let Some((mut newest, key)) = history_entry(&row) else {
+        let Some((superseded_at, key)) = history_entry(&row) else {
             continue;
         };
-        let position = ranges
-            .partition_point(|range| range.start <= key)
-            .checked_sub(1);
-        let Some(position) = position.filter(|position| ranges[*position].contains(key)) else {
+        let Some(position) = position_of(ranges, key) else {
             continue;
         };
-        let mut span = KeyRange::new(row.slice_ref(key), Some(kvorum_types::key_after(key)));
-        let mut size_bytes = (row.len() + row::VersionRow::decode(raw)?.stored_bytes()) as u64;
-        if let Some(earlier) = found[position].take() {
-            span = KeyRange::new(
-                span.start.min(earlier.span.start),
-                span.end.max(earlier.span.end),
-            );
-            size_bytes += earlier.size_bytes;
-            newest = newest.max(earlier.newest);
-        }
-        found[position] = Some(OldVersions {
-            span,
-            size_bytes,
-            newest,
-        });
+
+        let version = OldVersions {
+            span: KeyRange::new(row.slice_ref(key), Some(kvorum_types::key_after(key))),
+            size_bytes: (row.len() + row::VersionRow::decode(raw)?.stored_bytes()) as u64,
+            newest: superseded_at,
+        };
+        found[position] = match found[position].take() {
+            Some(earlier) => Some(earlier.merge(version)),
+            None => Some(version),
+        };
     }
     Ok(found)
+}
+
+impl OldVersions {
+    fn merge(self, other: Self) -> Self {
+        let start = self.span.start.min(other.span.start);
+        let end = self.span.end.max(other.span.end);
+        Self {
+            span: KeyRange::new(start, end),
+            size_bytes: self.size_bytes + other.size_bytes,
+            newest: self.newest.max(other.newest),
+        }
+    }
+}
+
+/// Returns the position of the range that contains `key`. The ranges must be sorted.
+fn position_of(ranges: &[KeyRange], key: &[u8]) -> Option<usize> {
+    let position = ranges
+        .partition_point(|range| range.start <= key)
+        .checked_sub(1)?;
+    if !ranges[position].contains(key) {
+        return None;
+    }
+    Some(position)
 }

@@ -63,6 +63,7 @@ struct ShardWatermarks {
     /// The histories of shards that have no replica on this node, for example because they were merged. Other
     /// shards have inherited these histories, up to the given timestamp.
     orphaned_histories: BTreeMap<ShardId, Timestamp>,
+    /// The number of reads in progress at each timestamp.
     reads: BTreeMap<Timestamp, usize>,
 }
 
@@ -97,15 +98,13 @@ impl GcWatermarks {
 
     /// Prepares for a new replica: all rows that it receives are kept until its own watermark is published.
     pub fn protect_new(&self, shard: ShardId) {
-        let range = KeyRange::new(Bytes::new(), Some(Bytes::new()));
-        self.publish(
-            shard,
-            ShardRetention {
-                range,
-                watermark: GcWatermark::default(),
-                inherited: Vec::new(),
-            },
-        );
+        // The empty range shows that rows are expected; see `expects_rows`.
+        let retention = ShardRetention {
+            range: KeyRange::new(Bytes::new(), Some(Bytes::new())),
+            watermark: GcWatermark::default(),
+            inherited: Vec::new(),
+        };
+        self.publish(shard, retention);
     }
 
     /// Forgets a shard whose replica was removed from this node.
@@ -123,6 +122,7 @@ impl GcWatermarks {
         if known.expects_rows() {
             return Vec::new();
         }
+
         let read = known.first_read();
         let orphans = known
             .orphaned_histories
@@ -131,29 +131,14 @@ impl GcWatermarks {
         let mut deletable = Vec::new();
         for shard in known.shards.keys().chain(orphans) {
             for family in [Family::History, Family::Request, Family::Changelog] {
-                deletable.extend(
-                    known
-                        .unneeded(*shard, family, read)
-                        .into_iter()
-                        .map(|range| (family, range)),
-                );
+                for range in known.unneeded(*shard, family, read) {
+                    deletable.push((family, range));
+                }
             }
         }
-        // Forget an orphaned history when the result contains all of its rows. If the engine can't delete
-        // some of them now, a compaction deletes them later.
-        let ShardWatermarks {
-            shards,
-            orphaned_histories,
-            ..
-        } = &mut *known;
-        let is_inherited = |shard| {
-            shards
-                .values()
-                .any(|heir| heir.inherited.iter().any(|history| history.shard == shard))
-        };
-        orphaned_histories.retain(|shard, through| {
-            !shards.contains_key(shard) && (is_inherited(*shard) || *through > read)
-        });
+
+        // If the engine can't delete some of these rows now, a compaction deletes them later.
+        known.forget_unneeded_orphans(read);
         deletable
     }
 
@@ -163,19 +148,10 @@ impl GcWatermarks {
     ///
     /// The errors of [`shard_history::stored`].
     pub fn garbage_ranges(&self, view: &dyn View) -> Result<Vec<KeyRange>> {
-        let newest = self
-            .known
-            .lock()
-            .shards
-            .values()
-            .map(|shard| shard.watermark.safe_point)
-            .max();
-        let expired =
-            |shard| shard_history::between(shard, Timestamp::ZERO, newest.unwrap_or_default());
-        Ok(shard_history::stored(view, Family::Garbage)?
-            .into_iter()
-            .map(expired)
-            .collect())
+        let newest = self.known.lock().newest_safe_point();
+        let histories = shard_history::stored(view, Family::Garbage)?;
+        let expired = |shard| shard_history::between(shard, Timestamp::ZERO, newest);
+        Ok(histories.into_iter().map(expired).collect())
     }
 
     /// Protects the versions that a read at `at` needs, until the guard is dropped. Call this before creating
@@ -199,6 +175,7 @@ impl GcWatermarks {
                 ),
             ));
         }
+
         *known.reads.entry(at).or_default() += 1;
         Ok(ProtectedRead {
             watermarks: self.clone(),
@@ -214,8 +191,43 @@ impl ShardWatermarks {
         self.shards.values().any(|shard| shard.range.is_empty())
     }
 
+    /// Returns the lowest timestamp of all reads in progress.
     fn first_read(&self) -> Timestamp {
         self.reads.keys().next().copied().unwrap_or(Timestamp::MAX)
+    }
+
+    fn newest_safe_point(&self) -> Timestamp {
+        let safe_points = self.shards.values().map(|shard| shard.watermark.safe_point);
+        safe_points.max().unwrap_or_default()
+    }
+
+    /// Forgets the orphaned histories that no shard inherits any more, and that no read at `read` or later needs. Also
+    /// forgets those whose shards have a replica here.
+    fn forget_unneeded_orphans(&mut self, read: Timestamp) {
+        let shards = &self.shards;
+        self.orphaned_histories.retain(|shard, through| {
+            if shards.contains_key(shard) {
+                return false;
+            }
+            let mut inherited = shards.values().flat_map(|heir| &heir.inherited);
+            let is_inherited = inherited.any(|history| history.shard == *shard);
+            is_inherited || *through > read
+        });
+    }
+
+    /// Returns the ranges of a family in which rows may be deleted.
+    fn collectable_ranges(&self, family: Family) -> Vec<CollectableRange> {
+        let read = self.first_read();
+        let mut ranges = Vec::new();
+        for shard in self.shards.values() {
+            let watermark = shard.watermark.of(family).min(read);
+            if watermark > Timestamp::ZERO {
+                let rows = ShardRows::new(family, &shard.range);
+                let keys = rows.mixed.unwrap_or(rows.range);
+                ranges.push(CollectableRange { keys, watermark });
+            }
+        }
+        ranges
     }
 
     /// Returns the parts of the history written by `shard` that no shard needs any more. After a split, the
@@ -227,23 +239,34 @@ impl ShardWatermarks {
     ///                           → not needed: 0 to 20, and 60 to 90
     /// ```
     fn unneeded(&self, shard: ShardId, family: Family, read: Timestamp) -> Vec<KeyRange> {
-        let own = self.shards.get(&shard).map(|own| own.watermark.of(family));
-        let Some(own) = own.or(self.orphaned_histories.get(&shard).copied()) else {
+        let unneeded_through = if let Some(own) = self.shards.get(&shard) {
+            own.watermark.of(family)
+        } else if let Some(through) = self.orphaned_histories.get(&shard) {
+            *through
+        } else {
             return Vec::new();
         };
-        let own = own.min(read);
-        let needed = self.shards.values().flat_map(|heir| {
-            let inherited = heir
-                .inherited
-                .iter()
-                .filter(|history| history.shard == shard);
-            inherited.map(move |history| {
-                shard_history::between(shard, heir.watermark.of(family), history.through)
-            })
-        });
-        shard_history::between(shard, Timestamp::ZERO, own)
-            .without(&KeyRange::merge(needed.collect()))
+        let unneeded = shard_history::between(shard, Timestamp::ZERO, unneeded_through.min(read));
+
+        // Keep the parts that other shards have inherited, and still need.
+        let mut needed = Vec::new();
+        for heir in self.shards.values() {
+            let watermark = heir.watermark.of(family);
+            for history in &heir.inherited {
+                if history.shard == shard {
+                    needed.push(shard_history::between(shard, watermark, history.through));
+                }
+            }
+        }
+        unneeded.without(&KeyRange::merge(needed))
     }
+}
+
+/// The rows of one shard in one family, and the timestamp up to which they may be deleted.
+struct CollectableRange {
+    /// Internal keys if the family mixes the rows of shards, and otherwise the keys of rows.
+    keys: KeyRange,
+    watermark: Timestamp,
 }
 
 /// Protects the versions of a read from garbage collection; see [`GcWatermarks::protect`].
@@ -274,35 +297,22 @@ impl GcPolicy for GcWatermarks {
         ) {
             return None;
         }
-        let mut watermarks: Vec<(KeyRange, Timestamp)> = {
-            let known = self.known.lock();
-            let read = known.first_read();
-            let watermark = |shard: &ShardRetention| {
-                let rows = ShardRows::new(family, &shard.range);
-                (
-                    rows.mixed.unwrap_or(rows.range),
-                    read.min(shard.watermark.of(family)),
-                )
-            };
-            let watermarks = known.shards.values().map(watermark);
-            watermarks
-                .filter(|(_, watermark)| *watermark > Timestamp::ZERO)
-                .collect()
-        };
-        if watermarks.is_empty() {
+
+        let mut ranges = self.known.lock().collectable_ranges(family);
+        if ranges.is_empty() {
             return None;
         }
-        watermarks.sort_by(|a, b| a.0.start.cmp(&b.0.start));
+        ranges.sort_by(|a, b| a.keys.start.cmp(&b.keys.start));
+
         let may_drop = self.may_drop;
         Some(Box::new(move |row, value| {
+            // Only the last range that starts at or before the key can contain it.
             let key = mixed_key(family, row).unwrap_or(row);
-            let place = watermarks.partition_point(|(range, _)| range.start <= key);
-            match place.checked_sub(1).map(|place| &watermarks[place]) {
-                Some((range, watermark)) if range.contains(key) => {
-                    may_drop(family, row, value, *watermark)
-                }
-                _ => false,
-            }
+            let count = ranges.partition_point(|range| range.keys.start <= key);
+            let Some(range) = ranges[..count].last() else {
+                return false;
+            };
+            range.keys.contains(key) && may_drop(family, row, value, range.watermark)
         }))
     }
 }

@@ -19,15 +19,23 @@ use kvorum_types::{Direction, KeyRange, RequestId, Result, ShardId, Timestamp};
 /// Errors of the engine, and `Corrupt` if a row is malformed. All functions of this module return these
 /// errors.
 pub fn current(view: &dyn View, key: &[u8], safe_point: Timestamp) -> Result<Option<VersionRow>> {
-    match view.get(Family::Current, key)? {
-        Some(raw) if gc::may_drop_version(Family::Current, key, &raw, safe_point)? => Ok(None),
-        found => found.map(VersionRow::decode).transpose(),
+    let Some(raw) = view.get(Family::Current, key)? else {
+        return Ok(None);
+    };
+    if gc::may_drop_version(Family::Current, key, &raw, safe_point)? {
+        return Ok(None);
     }
+    VersionRow::decode(raw).map(Some)
 }
 
 /// Returns the latest version of `key`, or `None` if the key does not exist.
 pub fn latest(view: &dyn View, key: &[u8]) -> Result<Option<VersionRow>> {
-    Ok(current(view, key, Timestamp::ZERO)?.filter(|row| row.version.value.is_some()))
+    let newest = current(view, key, Timestamp::ZERO)?;
+    Ok(newest.filter(has_value))
+}
+
+fn has_value(row: &VersionRow) -> bool {
+    row.version.value.is_some()
 }
 
 /// Returns the version of `key` in a snapshot at `ts`, or `None` if the key did not exist. `ts` must not be
@@ -46,7 +54,8 @@ fn visible(
     newest: VersionRow,
     ts: Timestamp,
 ) -> Result<Option<VersionRow>> {
-    Ok(newest_at(view, key, newest, ts)?.filter(|row| row.version.value.is_some()))
+    let row = newest_at(view, key, newest, ts)?;
+    Ok(row.filter(has_value))
 }
 
 /// Returns the last version of `key` committed at or before `ts`, which may be a tombstone. `newest` is the
@@ -63,6 +72,7 @@ fn newest_at(
 ) -> Result<Option<VersionRow>> {
     let mut row = newest;
     while row.version.commit_ts > ts {
+        // Jump to the target of the skip pointer if it is still too new. Then read the version before.
         let later = if row.skip.to > ts {
             row.skip.to
         } else {
@@ -86,7 +96,8 @@ pub fn committed_at(
     let Some(newest) = current(view, key, Timestamp::ZERO)? else {
         return Ok(None);
     };
-    Ok(newest_at(view, key, newest, commit_ts)?.filter(|row| row.version.commit_ts == commit_ts))
+    let row = newest_at(view, key, newest, commit_ts)?;
+    Ok(row.filter(|row| row.version.commit_ts == commit_ts))
 }
 
 /// Returns the version of `key` that `shard` superseded with its write at `ts`. The result may be a tombstone.
@@ -98,9 +109,8 @@ pub fn superseded_at(
     key: &[u8],
     ts: Timestamp,
 ) -> Result<Option<VersionRow>> {
-    view.get(Family::History, &shard_history::key(shard, ts, key))?
-        .map(VersionRow::decode)
-        .transpose()
+    let raw = view.get(Family::History, &shard_history::key(shard, ts, key))?;
+    raw.map(VersionRow::decode).transpose()
 }
 
 /// Returns the version of `key` that the request `id` wrote, if any (rule R8 in docs/architecture/rules.md).
@@ -116,25 +126,30 @@ pub fn written_by(
     id: RequestId,
     safe_point: Timestamp,
 ) -> Result<Option<VersionRow>> {
-    // All effects of a request have commit timestamps above `id.seen_ts`.
-    let newest = newest
-        .filter(|row| row.version.commit_ts > id.seen_ts && !bugs::on(Bug::RetryAppliedTwice));
     let Some(newest) = newest else {
         return Ok(None);
     };
+    // All effects of a request have commit timestamps above `id.seen_ts`.
+    if newest.version.commit_ts <= id.seen_ts || bugs::on(Bug::RetryAppliedTwice) {
+        return Ok(None);
+    }
     if newest.version.id == id {
         return Ok(Some(newest.clone()));
     }
+
     // Other replicas may already have deleted the row for this request.
     if id.seen_ts < safe_point {
         return Ok(None);
     }
+
+    // If the request has written an earlier version, a row of `request` says when this version was superseded.
     let mut row: Vec<u8> = Vec::with_capacity(REQUEST_PREFIX_BYTES + key.len());
     for shard in histories.after(id.seen_ts) {
         row.clear();
         put_request_key(&mut row, shard, key, id);
         if let Some(value) = view.get(Family::Request, &row)? {
-            return superseded_at(view, shard, key, decode_ts(&value, id.seen_ts)?);
+            let superseded_ts = decode_ts(&value, id.seen_ts)?;
+            return superseded_at(view, shard, key, superseded_ts);
         }
     }
     Ok(None)
@@ -186,11 +201,14 @@ pub fn scan_encoded<'v>(
     };
     rows.map(move |row| {
         let (key, raw) = row?;
-        let raw = if VersionSummary::of(&raw)?.commit_ts > ts {
-            visible(view, &key, VersionRow::decode(raw)?, ts)?.map(|row| row.raw)
-        } else {
-            (!is_tombstone(&raw)?).then_some(raw)
-        };
-        Ok((key, raw))
+        if VersionSummary::of(&raw)?.commit_ts > ts {
+            // The latest version is too new, so look in the history.
+            let older = visible(view, &key, VersionRow::decode(raw)?, ts)?;
+            return Ok((key, older.map(|row| row.raw)));
+        }
+        if is_tombstone(&raw)? {
+            return Ok((key, None));
+        }
+        Ok((key, Some(raw)))
     })
 }

@@ -3,6 +3,8 @@
 //! If a key was written after a request began, the leader must look for an earlier attempt of the request. There is
 //! hardly ever one, but the read makes the engine index all recent rows. So the leader remembers the hashes of the rows
 //! that it has written lately. A row is never written before the timestamp in its key.
+//!
+//! The hashes are kept in two *generations*. When the newer one is full, it replaces the older one.
 
 use std::collections::HashSet;
 use std::hash::BuildHasher;
@@ -17,11 +19,26 @@ use kvorum_types::{Direction, KeyRange, Result, ShardId, Timestamp};
 /// The maximum number of rows in each of the two generations. It just fits into a hash table of 10 KiB.
 const GENERATION_ROWS: usize = 1792;
 
+struct Generation {
+    /// All rows in this generation were written after this timestamp.
+    since: Timestamp,
+    hashes: HashSet<u32, RandomState>,
+}
+
+impl Generation {
+    fn new(since: Timestamp) -> Self {
+        Self {
+            since,
+            hashes: HashSet::default(),
+        }
+    }
+}
+
 /// The rows that a shard has added to the `request` family since some time.
 pub struct RecentRequests {
     shard: ShardId,
-    /// The older and the newer generation: a timestamp, and the hashes of the rows that were written after it.
-    generations: [(Timestamp, HashSet<u32, RandomState>); 2],
+    older: Generation,
+    newer: Generation,
 }
 
 fn hash(row: &[u8]) -> u32 {
@@ -33,20 +50,21 @@ impl RecentRequests {
     pub fn new(shard: ShardId, closed: Timestamp) -> Self {
         Self {
             shard,
-            generations: [(closed, HashSet::default()), (closed, HashSet::default())],
+            older: Generation::new(closed),
+            newer: Generation::new(closed),
         }
     }
 
     /// Adds the rows of a batch whose last timestamp is `closed`.
     pub fn record(&mut self, batch: &WriteBatch, closed: Timestamp) {
-        let [older, newer] = &mut self.generations;
         for (row, _) in batch.puts(Family::Request) {
-            if newer.1.len() == GENERATION_ROWS {
-                std::mem::swap(older, newer);
-                newer.0 = closed;
-                newer.1.clear();
+            if self.newer.hashes.len() == GENERATION_ROWS {
+                // Reuse the memory of the older generation.
+                std::mem::swap(&mut self.older, &mut self.newer);
+                self.newer.since = closed;
+                self.newer.hashes.clear();
             }
-            newer.1.insert(hash(row));
+            self.newer.hashes.insert(hash(row));
         }
     }
 
@@ -55,13 +73,16 @@ impl RecentRequests {
         RequestFilter { recent: self, base }
     }
 
+    /// Whether `row` is certain not to exist.
     fn excludes(&self, row: &[u8]) -> bool {
-        row.starts_with(&self.shard.0.to_be_bytes())
-            && shard_history::timestamp(row) > Some(self.generations[0].0)
-            && !self
-                .generations
-                .iter()
-                .any(|(_, hashes)| hashes.contains(&hash(row)))
+        // The generations say nothing about inherited histories, or about older rows.
+        let is_own = row.starts_with(&self.shard.0.to_be_bytes());
+        let is_recent = shard_history::timestamp(row).is_some_and(|ts| ts > self.older.since);
+        if !is_own || !is_recent {
+            return false;
+        }
+        let hash = hash(row);
+        !self.older.hashes.contains(&hash) && !self.newer.hashes.contains(&hash)
     }
 }
 

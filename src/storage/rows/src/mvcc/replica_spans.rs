@@ -24,19 +24,21 @@ pub struct ReplicaSpans {
     pub range: KeyRange,
     /// The last timestamp of the replica's rows in each shard history. It is the maximum for the replica's own history.
     histories: BTreeMap<ShardId, Timestamp>,
+    /// Other histories may have rows of the replica up to this timestamp.
     expired: Timestamp,
 }
 
 impl ReplicaSpans {
     /// Creates the spans of a replica. Histories that it no longer inherits have none of its rows after `expired`.
     pub fn new(range: KeyRange, histories: ShardHistories<'_>, expired: Timestamp) -> Self {
-        let inherited = histories
-            .inherited
-            .iter()
-            .map(|history| (history.shard, history.through));
+        let mut last_timestamps = BTreeMap::new();
+        for history in histories.inherited {
+            last_timestamps.insert(history.shard, history.through);
+        }
+        last_timestamps.insert(histories.own, Timestamp::MAX);
         Self {
             range,
-            histories: inherited.chain([(histories.own, Timestamp::MAX)]).collect(),
+            histories: last_timestamps,
             expired,
         }
     }
@@ -52,11 +54,10 @@ impl ReplicaSpans {
                 *known = through.max(*known);
             }
         }
-        if let Some(merged) = KeyRange::merge(ranges)
-            .into_iter()
-            .find(|merged| merged.covers(&self.range))
-        {
-            self.range = merged;
+
+        let mut contiguous = KeyRange::merge(ranges).into_iter();
+        if let Some(extended) = contiguous.find(|merged| merged.covers(&self.range)) {
+            self.range = extended;
         }
         self
     }
@@ -71,11 +72,17 @@ impl ReplicaSpans {
 
     /// Returns the timestamp after which the replica has no rows in the history of `shard`.
     pub fn last_in(&self, shard: ShardId) -> Timestamp {
-        self.histories
-            .get(&shard)
-            .copied()
-            .unwrap_or_default()
-            .max(self.expired)
+        let through = self.histories.get(&shard).copied().unwrap_or_default();
+        through.max(self.expired)
+    }
+
+    /// Returns the part of a shard's history in which the replica may have rows after `after`, if there is one.
+    fn history_after(&self, shard: ShardId, after: Timestamp) -> Option<KeyRange> {
+        let last = self.last_in(shard);
+        if last <= after {
+            return None;
+        }
+        Some(shard_history::between(shard, after, last))
     }
 
     /// Returns all rows of the replica in `family`, in ascending order.
@@ -110,17 +117,16 @@ impl ReplicaSpans {
     /// Estimates the disk space of the rows after `after` in the replica's histories. An inherited history also contains
     /// rows of other shards.
     pub fn history_bytes(&self, engine: &dyn crate::engine::Engine, after: Timestamp) -> u64 {
-        let histories = self
-            .histories
-            .keys()
-            .filter(|shard| self.last_in(**shard) > after);
-        let ranges =
-            histories.map(|shard| shard_history::between(*shard, after, self.last_in(*shard)));
-        ranges
-            .flat_map(|range| {
-                shard_history::FAMILIES.map(|family| engine.approximate_bytes(family, &range))
-            })
-            .sum()
+        let mut size_bytes = 0;
+        for shard in self.histories.keys() {
+            let Some(range) = self.history_after(*shard, after) else {
+                continue;
+            };
+            for family in shard_history::FAMILIES {
+                size_bytes += engine.approximate_bytes(family, &range);
+            }
+        }
+        size_bytes
     }
 
     fn rows_after(
@@ -133,20 +139,22 @@ impl ReplicaSpans {
         if !shard_history::FAMILIES.contains(&family) {
             return Ok(vec![rows]);
         }
+
+        // Expired rows can be in any history.
         let shards: Vec<ShardId> = if after < self.expired {
             shard_history::stored(view, family)?
         } else {
             self.histories.keys().copied().collect()
         };
-        let shards = shards
-            .into_iter()
-            .filter(|shard| self.last_in(*shard) > after);
-        let ranges = shards.map(|shard| shard_history::between(shard, after, self.last_in(shard)));
-        Ok(ranges
-            .map(|range| ShardRows {
-                range,
-                ..rows.clone()
-            })
-            .collect())
+        let mut parts = Vec::new();
+        for shard in shards {
+            if let Some(range) = self.history_after(shard, after) {
+                parts.push(ShardRows {
+                    range,
+                    ..rows.clone()
+                });
+            }
+        }
+        Ok(parts)
     }
 }

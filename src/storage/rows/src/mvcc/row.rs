@@ -99,24 +99,14 @@ impl<V> Version<V> {
 
     /// Returns this version with another value.
     pub fn with_value<W>(&self, value: Option<W>) -> Version<W> {
-        let Self {
-            commit_ts,
-            id,
-            create_ts,
-            number,
-            lease,
-            expires_unix_ms,
-            original_ts,
-            ..
-        } = *self;
         Version {
-            commit_ts,
-            id,
-            create_ts,
-            number,
-            lease,
-            expires_unix_ms,
-            original_ts,
+            commit_ts: self.commit_ts,
+            id: self.id,
+            create_ts: self.create_ts,
+            number: self.number,
+            lease: self.lease,
+            expires_unix_ms: self.expires_unix_ms,
+            original_ts: self.original_ts,
             value,
         }
     }
@@ -130,22 +120,23 @@ impl Version {
         id: RequestId,
         value: Bytes,
     ) -> Self {
-        let (create_ts, number) = match previous.map(|row| &row.version) {
-            Some(version) if version.exists_at(commit_ts) => {
-                (version.create_ts, version.number + 1)
-            }
-            _ => (commit_ts, 1),
-        };
-        Self {
+        let mut version = Self {
             commit_ts,
             id,
-            create_ts,
-            number,
+            create_ts: commit_ts,
+            number: 1,
             lease: None,
             expires_unix_ms: None,
             original_ts: None,
             value: Some(value),
+        };
+        if let Some(previous) = previous
+            && previous.version.exists_at(commit_ts)
+        {
+            version.create_ts = previous.version.create_ts;
+            version.number = previous.version.number + 1;
         }
+        version
     }
 
     pub fn tombstone(commit_ts: Timestamp, id: RequestId) -> Self {
@@ -182,13 +173,10 @@ impl Version {
     }
 
     pub(super) fn max_encoded_bytes(&self) -> usize {
-        let value_bytes = self.value.as_ref().map_or(0, Bytes::len);
-        MAX_HEADER_BYTES
-            + if self.separate_value().is_some() {
-                size_of::<u32>()
-            } else {
-                value_bytes
-            }
+        if self.separate_value().is_some() {
+            return MAX_HEADER_BYTES + size_of::<u32>();
+        }
+        MAX_HEADER_BYTES + self.value.as_ref().map_or(0, Bytes::len)
     }
 
     pub(super) fn encode(&self, shard: ShardId, skip: SkipPointer) -> Bytes {
@@ -197,54 +185,52 @@ impl Version {
         buffer.freeze()
     }
 
+    fn flags(&self) -> u8 {
+        let mut flags = 0;
+        if self.value.is_none() {
+            flags |= TOMBSTONE;
+        }
+        if self.lease.is_some() {
+            flags |= LEASE;
+        }
+        if self.separate_value().is_some() {
+            flags |= SEPARATE;
+        }
+        if self.original_ts.is_some() {
+            flags |= RESTORED;
+        }
+        if self.expires_unix_ms.is_some() {
+            flags |= EXPIRES;
+        }
+        flags
+    }
+
     /// Writes the row to an empty buffer.
     pub(super) fn encode_into(&self, buffer: &mut BytesMut, shard: ShardId, skip: SkipPointer) {
-        // Values are much shorter than 4 GiB.
-        let size = self
-            .separate_value()
-            .map(|value| (value.len() as u32).to_be_bytes());
-        let value = size
-            .as_ref()
-            .map_or(self.value.as_deref().unwrap_or_default(), |size| size);
         buffer.put_u8(FORMAT);
-        let tombstone = if self.value.is_none() { TOMBSTONE } else { 0 };
-        let separate = if size.is_some() { SEPARATE } else { 0 };
-        let restored = if self.original_ts.is_some() {
-            RESTORED
-        } else {
-            0
-        };
-        let expires = if self.expires_unix_ms.is_some() {
-            EXPIRES
-        } else {
-            0
-        };
-        buffer.put_u8(
-            tombstone
-                | separate
-                | restored
-                | expires
-                | if self.lease.is_some() { LEASE } else { 0 },
-        );
+        buffer.put_u8(self.flags());
         buffer.put_u64(self.commit_ts.0);
+        // The size of the header is filled in below.
         buffer.put_u8(0);
+
+        // The fields of every version.
         let age = |ts: Timestamp| self.commit_ts.0.wrapping_sub(ts.0);
+        let created = if self.value.is_some() {
+            age(self.create_ts)
+        } else {
+            self.create_ts.0
+        };
         varint::put(buffer, age(self.id.seen_ts));
         buffer.put_u128(self.id.unique);
-        varint::put(
-            buffer,
-            if self.value.is_some() {
-                age(self.create_ts)
-            } else {
-                self.create_ts.0
-            },
-        );
+        varint::put(buffer, created);
         varint::put(buffer, self.number);
         varint::put(buffer, shard.0);
         buffer.put_u8(skip.steps);
         if skip.steps > 0 {
             varint::put(buffer, age(skip.to));
         }
+
+        // The fields that have a flag.
         if let Some(lease) = self.lease {
             buffer.put_u64(lease);
         }
@@ -255,7 +241,13 @@ impl Version {
             buffer.put_u64(expires_unix_ms);
         }
         buffer[HEADER_SIZE_AT] = buffer.len() as u8;
-        buffer.put_slice(value);
+
+        if let Some(separate) = self.separate_value() {
+            // Values are much shorter than 4 GiB.
+            buffer.put_u32(separate.len() as u32);
+        } else if let Some(value) = &self.value {
+            buffer.put_slice(value);
+        }
     }
 }
 
@@ -282,20 +274,24 @@ pub(super) struct SkipPointer {
 impl SkipPointer {
     /// Returns the pointer of the version that `shard` writes after `previous`.
     pub fn after(previous: &VersionRow, shard: ShardId) -> Self {
-        match previous.skip {
-            _ if previous.shard != shard => Self::default(),
-            Self { to, steps } if (1..MAX_SKIP).contains(&steps) => Self {
+        if previous.shard != shard {
+            return Self::default();
+        }
+        let Self { to, steps } = previous.skip;
+        if (1..MAX_SKIP).contains(&steps) {
+            return Self {
                 to,
                 steps: steps + 1,
-            },
-            _ => Self {
-                to: previous.version.commit_ts,
-                steps: 1,
-            },
+            };
+        }
+        Self {
+            to: previous.version.commit_ts,
+            steps: 1,
         }
     }
 }
 
+/// A version as it is stored in `current` or `history`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VersionRow {
     /// The decoded version. An inline value is a slice of the row.
@@ -314,16 +310,18 @@ impl VersionRow {
     ///
     /// `Corrupt` if the format is unknown or the row is malformed.
     pub fn decode(raw: Bytes) -> Result<Self> {
-        let (version, shard, skip) =
-            decode_fields(&raw, |start, separate_bytes| match separate_bytes {
-                Some(size_bytes) => StoredValue::Separate { size_bytes },
-                None => StoredValue::Inline(raw.slice(start..)),
-            })
-            .ok_or_else(|| malformed(&raw))?;
+        let header = Header::decode(&raw).ok_or_else(|| malformed(&raw))?;
+        let value = match header.version.value {
+            None => None,
+            Some(ValueLocation::Inline { start }) => Some(StoredValue::Inline(raw.slice(start..))),
+            Some(ValueLocation::Separate { size_bytes }) => {
+                Some(StoredValue::Separate { size_bytes })
+            }
+        };
         Ok(Self {
-            version,
-            shard,
-            skip,
+            version: header.version.with_value(value),
+            shard: header.shard,
+            skip: header.skip,
             raw,
         })
     }
@@ -335,28 +333,23 @@ impl VersionRow {
     ///
     /// Errors of the engine, and `Corrupt` if a separate value is missing or has another size.
     pub fn load(&self, view: &dyn View, key: &[u8]) -> Result<Version> {
-        let commit_ts = self.version.commit_ts;
         let value = match &self.version.value {
             None => None,
             Some(StoredValue::Inline(value)) => Some(value.clone()),
-            Some(separate) => {
-                let value = view.get(Family::Value, &value_key(key, commit_ts))?;
-                Some(value.filter(|value| value.len() == separate.size_bytes()).ok_or_else(|| {
-                    Error::corrupt(format!(
-                        "the value that was written to key {} at {commit_ts} is missing: rebuild this replica",
-                        hex::encode(key)
-                    ))
-                })?)
-            }
+            Some(StoredValue::Separate { size_bytes }) => Some(load_separate(
+                view,
+                key,
+                self.version.commit_ts,
+                *size_bytes,
+            )?),
         };
         Ok(self.version.with_value(value))
     }
 
     /// Returns the record with an empty value, or `None` for a tombstone.
     pub fn record_without_value(&self) -> Option<Record> {
-        self.version
-            .with_value(self.version.value.as_ref().map(|_| Bytes::new()))
-            .into_record()
+        let empty = self.version.value.as_ref().map(|_| Bytes::new());
+        self.version.with_value(empty).into_record()
     }
 
     /// Returns the value if it is in the row.
@@ -377,12 +370,26 @@ impl VersionRow {
 
     /// Returns the size of the row and of its separate value, in bytes.
     pub fn stored_bytes(&self) -> usize {
-        self.raw.len()
-            + if self.inline_value().is_some() {
-                0
-            } else {
-                self.value_bytes()
-            }
+        match self.version.value {
+            Some(StoredValue::Separate { size_bytes }) => self.raw.len() + size_bytes as usize,
+            Some(StoredValue::Inline(_)) | None => self.raw.len(),
+        }
+    }
+}
+
+/// Reads a value from the family `value`, and checks its size.
+fn load_separate(
+    view: &dyn View,
+    key: &[u8],
+    commit_ts: Timestamp,
+    size_bytes: u32,
+) -> Result<Bytes> {
+    match view.get(Family::Value, &value_key(key, commit_ts))? {
+        Some(value) if value.len() == size_bytes as usize => Ok(value),
+        _ => Err(Error::corrupt(format!(
+            "the value that was written to key {} at {commit_ts} is missing: rebuild this replica",
+            hex::encode(key)
+        ))),
     }
 }
 
@@ -398,19 +405,19 @@ pub fn load_record(
     mut raw: Bytes,
     keys_only: bool,
 ) -> Result<Option<Record>> {
-    let inline_start =
-        |start: usize, separate_bytes: Option<u32>| separate_bytes.is_none().then_some(start);
-    let (version, ..) = decode_fields(&raw, inline_start).ok_or_else(|| malformed(&raw))?;
+    let Header { version, .. } = Header::decode(&raw).ok_or_else(|| malformed(&raw))?;
     let value = match version.value {
-        None => None,
-        Some(_) if keys_only => Some(Bytes::new()),
-        Some(Some(start)) => {
+        None => return Ok(None),
+        Some(_) if keys_only => Bytes::new(),
+        Some(ValueLocation::Inline { start }) => {
             raw.advance(start);
-            Some(raw)
+            raw
         }
-        Some(None) => VersionRow::decode(raw)?.load(view, key)?.value,
+        Some(ValueLocation::Separate { size_bytes }) => {
+            load_separate(view, key, version.commit_ts, size_bytes)?
+        }
     };
-    Ok(version.with_value(value).into_record())
+    Ok(version.with_value(Some(value)).into_record())
 }
 
 /// Returns whether an encoded row is a tombstone, without decoding the rest.
@@ -448,29 +455,26 @@ impl VersionSummary {
     ///
     /// `Corrupt` if the format is unknown or the row is malformed.
     pub fn of(raw: &[u8]) -> Result<Self> {
-        let RowParts {
-            flags,
-            commit_ts,
-            fields,
-            body,
-            separate_bytes,
-        } = RowParts::of(raw).ok_or_else(|| malformed(raw))?;
-        let separate_bytes = separate_bytes.map(|size| size as usize);
-        let stored_bytes = raw.len() + separate_bytes.unwrap_or(0);
-        let mut expiry = Expiry::Never;
-        if flags & EXPIRES != 0 {
-            let last_field = fields.last_chunk().ok_or_else(|| malformed(raw))?;
-            expiry = Expiry::from_unix_ms(u64::from_be_bytes(*last_field));
+        let parts = RowParts::of(raw).ok_or_else(|| malformed(raw))?;
+        let mut summary = Self {
+            commit_ts: parts.commit_ts,
+            value_bytes: parts.body.len(),
+            stored_bytes: raw.len(),
+            expiry: Expiry::Never,
+        };
+        if let Some(size_bytes) = parts.separate_bytes {
+            summary.value_bytes = size_bytes as usize;
+            summary.stored_bytes += size_bytes as usize;
         }
-        Ok(Self {
-            commit_ts,
-            value_bytes: separate_bytes.unwrap_or(body.len()),
-            stored_bytes,
-            expiry,
-        })
+        if parts.flags & EXPIRES != 0 {
+            let last_field = parts.fields.last_chunk().ok_or_else(|| malformed(raw))?;
+            summary.expiry = Expiry::from_unix_ms(u64::from_be_bytes(*last_field));
+        }
+        Ok(summary)
     }
 }
 
+/// A row in which only the fields at fixed positions have been decoded.
 struct RowParts<'r> {
     flags: u8,
     commit_ts: Timestamp,
@@ -484,11 +488,16 @@ struct RowParts<'r> {
 
 impl<'r> RowParts<'r> {
     fn of(raw: &'r [u8]) -> Option<Self> {
-        let (header, body) = raw.split_at_checked(usize::from(*raw.get(HEADER_SIZE_AT)?))?;
+        let header_bytes = usize::from(*raw.get(HEADER_SIZE_AT)?);
+        let (header, body) = raw.split_at_checked(header_bytes)?;
         let (&[FORMAT, flags], mut rest) = header.split_first_chunk::<2>()? else {
             return None;
         };
         let commit_ts = Timestamp(take_u64(&mut rest)?);
+        // Skip the size of the header.
+        let fields = rest.get(1..)?;
+
+        // The remaining flags say what the body is. Unknown flags make the row malformed.
         let separate_bytes = match flags & !(LEASE | RESTORED | EXPIRES) {
             0 => None,
             SEPARATE => Some(u32::from_be_bytes(body.try_into().ok()?)),
@@ -498,74 +507,103 @@ impl<'r> RowParts<'r> {
         Some(Self {
             flags,
             commit_ts,
-            fields: rest.get(1..)?,
+            fields,
             body,
             separate_bytes,
         })
     }
 }
 
-/// `to_value` receives the size of the header, and the size of the value if it is stored separately.
-fn decode_fields<V>(
-    raw: &[u8],
-    to_value: impl FnOnce(usize, Option<u32>) -> V,
-) -> Option<(Version<V>, ShardId, SkipPointer)> {
-    let RowParts {
-        flags,
-        commit_ts,
-        mut fields,
-        body,
-        separate_bytes,
-    } = RowParts::of(raw)?;
-    let from_age = |age: u64| Timestamp(commit_ts.0.wrapping_sub(age));
-    let exists = flags & TOMBSTONE == 0;
-    let id = RequestId {
-        seen_ts: from_age(varint::take(&mut fields)?),
-        unique: take_u128(&mut fields)?,
-    };
-    let created = varint::take(&mut fields)?;
-    let create_ts = if exists {
-        from_age(created)
-    } else {
-        Timestamp(created)
-    };
-    let number = varint::take(&mut fields)?;
-    let shard = ShardId(varint::take(&mut fields)?);
-    let (&steps, mut fields) = fields.split_first()?;
-    let to = if steps == 0 {
-        Timestamp::ZERO
-    } else {
-        from_age(varint::take(&mut fields)?)
-    };
-    let lease = if flags & LEASE == 0 {
-        None
-    } else {
-        Some(take_u64(&mut fields)?)
-    };
-    let original_ts = if flags & RESTORED == 0 {
-        None
-    } else {
-        Some(Timestamp(take_u64(&mut fields)?))
-    };
-    let expires_unix_ms = if flags & EXPIRES == 0 {
-        None
-    } else {
-        Some(take_u64(&mut fields)?)
-    };
-    let value = exists.then(|| to_value(raw.len() - body.len(), separate_bytes));
-    let version = Version {
-        commit_ts,
-        id,
-        create_ts,
-        number,
-        lease,
-        expires_unix_ms,
-        original_ts,
-        value,
-    };
-    fields
-        .is_empty()
-        .then_some((version, shard, SkipPointer { to, steps }))
+/// Where the value of an encoded version is.
+#[derive(Clone, Copy)]
+enum ValueLocation {
+    /// In the row, from this offset to its end.
+    Inline {
+        start: usize,
+    },
+    Separate {
+        size_bytes: u32,
+    },
+}
+
+/// The completely decoded header of a row.
+struct Header {
+    version: Version<ValueLocation>,
+    shard: ShardId,
+    skip: SkipPointer,
+}
+
+impl Header {
+    /// Reverses [`Version::encode_into`]. Returns `None` if the row is malformed.
+    #[inline]
+    fn decode(raw: &[u8]) -> Option<Self> {
+        let RowParts {
+            flags,
+            commit_ts,
+            mut fields,
+            body,
+            separate_bytes,
+        } = RowParts::of(raw)?;
+        let has_flag = |flag: u8| flags & flag != 0;
+        let from_age = |age: u64| Timestamp(commit_ts.0.wrapping_sub(age));
+
+        // The fields of every version.
+        let id = RequestId {
+            seen_ts: from_age(varint::take(&mut fields)?),
+            unique: take_u128(&mut fields)?,
+        };
+        let created = varint::take(&mut fields)?;
+        let create_ts = if has_flag(TOMBSTONE) {
+            Timestamp(created)
+        } else {
+            from_age(created)
+        };
+        let number = varint::take(&mut fields)?;
+        let shard = ShardId(varint::take(&mut fields)?);
+        let mut skip = SkipPointer {
+            to: Timestamp::ZERO,
+            steps: fields.try_get_u8().ok()?,
+        };
+        if skip.steps > 0 {
+            skip.to = from_age(varint::take(&mut fields)?);
+        }
+
+        // The fields that have a flag.
+        let mut version = Version {
+            commit_ts,
+            id,
+            create_ts,
+            number,
+            lease: None,
+            expires_unix_ms: None,
+            original_ts: None,
+            value: None,
+        };
+        if has_flag(LEASE) {
+            version.lease = Some(take_u64(&mut fields)?);
+        }
+        if has_flag(RESTORED) {
+            version.original_ts = Some(Timestamp(take_u64(&mut fields)?));
+        }
+        if has_flag(EXPIRES) {
+            version.expires_unix_ms = Some(take_u64(&mut fields)?);
+        }
+        if !fields.is_empty() {
+            return None;
+        }
+
+        if let Some(size_bytes) = separate_bytes {
+            version.value = Some(ValueLocation::Separate { size_bytes });
+        } else if !has_flag(TOMBSTONE) {
+            let start = raw.len() - body.len();
+            version.value = Some(ValueLocation::Inline { start });
+        }
+        Some(Self {
+            version,
+            shard,
+            skip,
+        })
+    }
 }
 
 /// Returns the error for a row that can't be decoded.

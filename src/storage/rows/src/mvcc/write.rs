@@ -1,4 +1,14 @@
 //! Writes versions of keys.
+//!
+//! ```text
+//! family    what a write does there
+//! current   stores the new version
+//! history   stores the previous version
+//! request   leads from the id of a recent request to the previous version, which that request wrote
+//! value     stores the new value, if it is large
+//! garbage   lists the previous value, if it was large
+//! expiry    replaces the row of the previous version with that of the new one, if they expire
+//! ```
 
 use bytes::Bytes;
 
@@ -24,6 +34,7 @@ pub fn write(
     previous: Option<VersionRow>,
     version: &Version,
 ) -> Result<()> {
+    // Move the previous version out of the way.
     let mut skip = SkipPointer::default();
     if let Some(previous) = previous {
         if version.commit_ts <= previous.version.commit_ts {
@@ -39,15 +50,14 @@ pub fn write(
         }
         supersede(overlay, shard, key, previous, version.commit_ts);
     }
+
+    // Write the new version, and the rows that belong to it.
     if let Some(row) = expiry_queue::row_of(key, version) {
         overlay.put(Family::Expiry, row, Bytes::new());
     }
     if let Some(value) = version.separate_value() {
-        overlay.put(
-            Family::Value,
-            value_key(key, version.commit_ts),
-            value.clone(),
-        );
+        let row = value_key(key, version.commit_ts);
+        overlay.put(Family::Value, row, value.clone());
     }
     let row = overlay.allocate(version.max_encoded_bytes(), |buffer| {
         version.encode_into(buffer, shard, skip)
@@ -64,18 +74,14 @@ fn supersede(
     row: VersionRow,
     at: Timestamp,
 ) {
-    let Version {
-        id,
-        commit_ts,
-        value,
-        ..
-    } = row.version;
+    let id = row.version.id;
     let history_row = overlay.allocate(shard_history::PREFIX_BYTES + key.len(), |buffer| {
         shard_history::put_key(buffer, shard, at, key)
     });
+
     // An older request can't be retried any more (rule R7).
-    if at.ms().saturating_sub(id.seen_ts.ms()) <= limits::MAX_COMMAND_AGE_MS && !is_index_entry(key)
-    {
+    let request_age_ms = at.ms().saturating_sub(id.seen_ts.ms());
+    if request_age_ms <= limits::MAX_COMMAND_AGE_MS && !is_index_entry(key) {
         let request_row = overlay.allocate(REQUEST_PREFIX_BYTES + key.len(), |buffer| {
             put_request_key(buffer, shard, key, id)
         });
@@ -83,12 +89,15 @@ fn supersede(
             overlay.allocate(varint::MAX_BYTES, |buffer| put_ts(buffer, at, id.seen_ts));
         overlay.put(Family::Request, request_row, superseded_at);
     }
-    if matches!(value, Some(StoredValue::Separate { .. })) {
+
+    // A large value stays where it is, until garbage collection finds it through this row.
+    if let Some(StoredValue::Separate { .. }) = row.version.value {
         let written_at = overlay.allocate(varint::MAX_BYTES, |buffer| {
-            put_ts(buffer, commit_ts, Timestamp::ZERO)
+            put_ts(buffer, row.version.commit_ts, Timestamp::ZERO)
         });
         overlay.put(Family::Garbage, history_row.clone(), written_at);
     }
+
     overlay.put(Family::History, history_row, row.raw);
 }
 
@@ -105,9 +114,6 @@ pub fn is_index_entry(key: &[u8]) -> bool {
 /// Overwrites the latest version of `key` without keeping it in the history. Use this only for keys whose
 /// older versions are never read, and whose values are small enough to be stored inline.
 pub fn overwrite(batch: &mut WriteBatch, key: &Bytes, version: &Version) {
-    batch.put(
-        Family::Current,
-        key.clone(),
-        version.encode(ShardId::SYSTEM, SkipPointer::default()),
-    );
+    let row = version.encode(ShardId::SYSTEM, SkipPointer::default());
+    batch.put(Family::Current, key.clone(), row);
 }

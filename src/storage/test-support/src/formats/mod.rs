@@ -56,6 +56,7 @@ pub fn check_samples(name: &str, samples: &[(&str, Vec<u8>)]) {
     compare(name, &lines.collect::<String>(), &|_| false);
 }
 
+/// Returns the text of the golden file for `T`.
 fn describe<T: DeserializeOwned>(encode: fn(&T) -> Vec<u8>) -> String {
     let mut schema = Schema::default();
     let mut samples = String::new();
@@ -78,10 +79,11 @@ fn broken_line<'g>(
     actual: &str,
     round_trips: &dyn Fn(&[u8]) -> bool,
 ) -> Option<&'g str> {
-    golden.lines().find(|line| match line.strip_prefix(SAMPLE) {
-        Some(sample) => !hex::decode(sample).is_ok_and(|bytes| round_trips(&bytes)),
-        None => !actual.lines().any(|other| other == *line),
-    })
+    let holds = |line: &str| match line.strip_prefix(SAMPLE) {
+        Some(sample) => hex::decode(sample).is_ok_and(|bytes| round_trips(&bytes)),
+        None => actual.lines().any(|other| other == line),
+    };
+    golden.lines().find(|line| !holds(line))
 }
 
 /// Rejects incompatible changes even with `UPDATE_GOLDENFILES`, which may have been set for another test.
@@ -95,11 +97,13 @@ fn compare(name: &str, actual: &str, round_trips: &dyn Fn(&[u8]) -> bool) {
              version as docs/architecture/stored-formats.md describes.\n{path:?} expects:\n{line}\nThe format is now:\n{actual}"
         );
     }
+
     assert_eq!(
         broken_line(actual, actual, round_trips),
         None,
         "{name} can't decode its own encoding"
     );
+
     if golden != actual {
         assert!(
             std::env::var("UPDATE_GOLDENFILES").is_ok_and(|value| value == "1"),

@@ -1,4 +1,7 @@
 //! A deserializer that invents values, and records which parts their type asks for.
+//!
+//! It behaves as if its input had exactly what the type expects: `Some` for an option, one element for a list, and for an
+//! enum the first variant that is not completely known yet. Deserializing again and again therefore visits all variants.
 
 use std::fmt::Write as _;
 
@@ -45,22 +48,23 @@ impl Schema {
         }
     }
 
+    /// Notes what this part is, and returns its own parts. The first call creates one part for each of `names`.
     fn record(&mut self, kind: &str, names: &[&'static str]) -> &mut [Self] {
         assert!(
             self.depth < MAX_DEPTH,
             "a type may contain itself only in a list"
         );
-        if self.kind.replace(kind.to_owned()).is_none() {
-            let depth = self.depth + 1;
-            self.parts = names
-                .iter()
-                .map(|name| Self {
+        let is_new = self.kind.is_none();
+        self.kind = Some(kind.to_owned());
+        if is_new {
+            for name in names {
+                self.parts.push(Self {
                     name,
-                    depth,
+                    depth: self.depth + 1,
                     lists: self.lists.clone(),
                     ..Self::default()
-                })
-                .collect();
+                });
+            }
         }
         &mut self.parts
     }
@@ -201,15 +205,10 @@ impl<'de> EnumAccess<'de> for &mut Schema {
     type Variant = Self;
 
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self), Error> {
-        let index = self
-            .parts
-            .iter()
-            .position(|variant| !variant.is_complete())
-            .unwrap_or(0);
-        Ok((
-            seed.deserialize(index.into_deserializer())?,
-            &mut self.parts[index],
-        ))
+        let incomplete = self.parts.iter().position(|variant| !variant.is_complete());
+        let index = incomplete.unwrap_or(0);
+        let variant = seed.deserialize(index.into_deserializer())?;
+        Ok((variant, &mut self.parts[index]))
     }
 }
 

@@ -73,6 +73,7 @@ impl DeletedSpans {
             drop(own);
             return self.begin_replacement(range);
         }
+
         let mut set = self.set.lock();
         if !set.is_empty() {
             for (key, _) in batch.puts(Family::Current) {
@@ -107,28 +108,43 @@ impl DeletedSpans {
         let Some(_claim) = self.claim(range) else {
             return Ok(());
         };
+        // The view is created after the claim. So each write is either in the view, or cancels the claim.
         let newest = newest_tombstone(&*engine.view_of(tier), range);
-        self.end_claim(newest.as_ref().ok().copied().flatten());
-        newest.map(drop)
+        match newest {
+            Ok(newest) => {
+                self.end_claim(newest);
+                Ok(())
+            }
+            Err(error) => {
+                self.end_claim(None);
+                Err(error)
+            }
+        }
     }
 
+    /// Claims a part of the replica's range. Returns `None` during a write or another claim.
     fn claim(&self, range: &KeyRange) -> Option<MutexGuard<'_, ()>> {
         let learning = self.learning.try_lock()?;
-        let _no_write = self.range.try_lock().filter(|own| own.covers(range))?;
+        let own_range = self.range.try_lock()?;
+        if !own_range.covers(range) {
+            return None;
+        }
+
         // A key can be a slice of a much larger buffer.
+        let start = Bytes::copy_from_slice(&range.start);
         let end = range.end.as_deref().map(Bytes::copy_from_slice);
-        self.set.lock().claim = Some(KeyRange::new(Bytes::copy_from_slice(&range.start), end));
+        self.set.lock().claim = Some(KeyRange::new(start, end));
         Some(learning)
     }
 
+    /// Turns the claim into a span, unless a write has cancelled it, or `newest` is `None`.
     fn end_claim(&self, newest: Option<Timestamp>) {
         let mut set = self.set.lock();
-        if let Some((range, newest)) = set.claim.take().zip(newest) {
-            set.insert(
-                range,
-                newest,
-                self.generation.fetch_add(1, Ordering::AcqRel) + 1,
-            );
+        if let Some(range) = set.claim.take()
+            && let Some(newest) = newest
+        {
+            let generation = self.generation.fetch_add(1, Ordering::AcqRel) + 1;
+            set.insert(range, newest, generation);
         }
     }
 }
@@ -136,14 +152,16 @@ impl DeletedSpans {
 /// Returns the timestamp of the newest tombstone in `range`, or `None` if the range has a value or too many rows.
 fn newest_tombstone(view: &dyn View, range: &KeyRange) -> Result<Option<Timestamp>> {
     let mut newest = Timestamp::ZERO;
-    for (number, row) in view
-        .scan(Family::Current, range, Direction::Forward)
-        .enumerate()
-    {
-        match tombstone_ts(&row?.1)? {
-            Some(deleted_at) if number < 2 * MAX_RUN_ROWS => newest = newest.max(deleted_at),
-            _ => return Ok(None),
+    let rows = view.scan(Family::Current, range, Direction::Forward);
+    for (number, row) in rows.enumerate() {
+        let (_, raw) = row?;
+        let Some(deleted_at) = tombstone_ts(&raw)? else {
+            return Ok(None);
+        };
+        if number >= 2 * MAX_RUN_ROWS {
+            return Ok(None);
         }
+        newest = newest.max(deleted_at);
     }
     Ok(Some(newest))
 }

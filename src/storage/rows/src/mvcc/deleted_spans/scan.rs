@@ -1,4 +1,12 @@
 //! A scan that jumps over the known spans, and reports new runs of tombstones.
+//!
+//! A *run* is a sequence of tombstones that the scan has read one by one. To *learn* a run means to try to make it a span.
+//! The learned range begins directly after the row before the run, so it also covers the missing keys in between:
+//!
+//! ```text
+//! rows      a=1   c†   d†   e†   g=2
+//! learned      [-------------]          from after a, up to and including e
+//! ```
 
 use bytes::Bytes;
 
@@ -20,8 +28,11 @@ pub(super) struct SkippingScan<'v> {
     rest: Option<KeyRange>,
     /// The last key of `rows` before the current run. Reusing this buffer is cheaper than sharing each key.
     before_run: Option<Vec<u8>>,
+    /// The last key of the current run.
     last_tombstone: Bytes,
+    /// The length of the current run.
     run_rows: usize,
+    /// The number of runs below [`MAX_RUN_ROWS`] that this scan has learned.
     short_runs: usize,
 }
 
@@ -52,20 +63,23 @@ impl<'v> SkippingScan<'v> {
         let view = self.view;
         let mut set = view.spans.set.lock();
         while let Some(range) = &rest
-            && let Some(span) = set
-                .at_edge(range, self.direction)
-                .filter(|span| self.may_skip(span))
+            && let Some(span) = set.at_edge(range, self.direction)
+            && self.may_skip(span)
         {
             rest = self.after(range, &span.range);
         }
         drop(set);
+
         self.rows = match &rest {
             Some(range) => view.base.scan(Family::Current, range, self.direction),
             None => Box::new(std::iter::empty()),
         };
-        (self.rest, self.before_run, self.run_rows) = (rest, None, 0);
+        self.rest = rest;
+        self.before_run = None;
+        self.run_rows = 0;
     }
 
+    /// Whether all tombstones of a span are visible to this scan, and the span is true of its view.
     fn may_skip(&self, span: &DeletedSpan) -> bool {
         span.newest <= self.at && span.generation <= self.view.generation
     }
@@ -78,33 +92,34 @@ impl<'v> SkippingScan<'v> {
         }
     }
 
+    /// Extends or ends the current run. If the row is in a known span, jumps to the end of the span.
     fn on_row(&mut self, (key, raw): &KeyValue) -> Result<()> {
-        if tombstone_ts(raw)?.is_none_or(|deleted_at| deleted_at > self.at) {
+        let is_deleted = tombstone_ts(raw)?.is_some_and(|deleted_at| deleted_at <= self.at);
+        if !is_deleted {
             return self.end_run(Some(key));
         }
+
         let known = self.view.spans.set.lock().containing(key).cloned();
-        match known {
-            Some(span) if self.may_skip(&span) => {
-                // Learn even a short run, because it may be all that separates two spans.
-                self.learn_run_before(&span.range)?;
-                self.seek(
-                    self.rest
-                        .as_ref()
-                        .and_then(|rest| self.after(rest, &span.range)),
-                );
-                Ok(())
+        if let Some(span) = known {
+            if !self.may_skip(&span) {
+                return self.end_run(Some(key));
             }
-            Some(_) => self.end_run(Some(key)),
-            None => {
-                self.last_tombstone = key.clone();
-                self.run_rows += 1;
-                if self.run_rows == MAX_RUN_ROWS {
-                    self.end_run(Some(key))
-                } else {
-                    Ok(())
-                }
-            }
+            // Learn even a short run, because it may be all that separates two spans.
+            self.learn_run_before(&span.range)?;
+            let after_span = self
+                .rest
+                .as_ref()
+                .and_then(|rest| self.after(rest, &span.range));
+            self.seek(after_span);
+            return Ok(());
         }
+
+        self.last_tombstone = key.clone();
+        self.run_rows += 1;
+        if self.run_rows == MAX_RUN_ROWS {
+            return self.end_run(Some(key));
+        }
+        Ok(())
     }
 
     /// Ends the run at its last tombstone: new keys are usually written behind it. The next run begins after `key`.
@@ -114,6 +129,7 @@ impl<'v> SkippingScan<'v> {
         {
             self.learn_run_before(&later)?;
         }
+
         match key {
             Some(key) => key[..].clone_into(self.before_run.get_or_insert_default()),
             None => self.before_run = None,
@@ -122,6 +138,7 @@ impl<'v> SkippingScan<'v> {
         Ok(())
     }
 
+    /// Learns the current run, which ends where the scan reaches `later`.
     fn learn_run_before(&mut self, later: &KeyRange) -> Result<()> {
         let Some(run) = self.run_before(later) else {
             return Ok(());
@@ -132,11 +149,12 @@ impl<'v> SkippingScan<'v> {
             }
             self.short_runs += 1;
         }
-        self.view
-            .spans
-            .learn(self.view.engine, self.view.tier, &run)
+
+        let view = self.view;
+        view.spans.learn(view.engine, view.tier, &run)
     }
 
+    /// Returns the keys from the beginning of the current run until the scan reaches `later`.
     fn run_before(&self, later: &KeyRange) -> Option<KeyRange> {
         let passed = match self.direction {
             Direction::Forward => below(self.rest.as_ref()?, later)?,

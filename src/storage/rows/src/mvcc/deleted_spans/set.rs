@@ -1,4 +1,7 @@
 //! A bounded set of spans. Forgetting a span is always correct.
+//!
+//! Each inserted span has the next *generation*, so generations show the age of spans. A span is *used* when a scan
+//! finds it, and *cut* when one of its keys is written.
 
 use bytes::Bytes;
 
@@ -31,6 +34,7 @@ pub(super) struct SpanSet {
     spans: Vec<DeletedSpan>,
     /// The range that is being checked, unless it has been written since.
     pub claim: Option<KeyRange>,
+    /// Counts the uses of all spans.
     uses: u64,
 }
 
@@ -57,12 +61,16 @@ impl SpanSet {
         if direction == Direction::Forward {
             return self.containing(&range.start);
         }
+
+        // A reverse scan begins in the last span that starts before its end, if this span reaches the end.
         let position = self
             .count_starts_before(range.end.as_ref())
             .checked_sub(1)?;
-        above(range, &self.spans[position].range)
-            .is_none()
-            .then(|| self.mark_used(position))
+        let has_keys_after_span = above(range, &self.spans[position].range).is_some();
+        if has_keys_after_span {
+            return None;
+        }
+        Some(self.mark_used(position))
     }
 
     /// Removes a key from the spans, and cancels a claim that contains it.
@@ -84,89 +92,118 @@ impl SpanSet {
     pub fn insert(&mut self, range: KeyRange, newest: Timestamp, generation: u64) {
         self.remove(&range);
         let position = self.count_starts_before(Some(&range.start));
-        self.spans.insert(
-            position,
-            DeletedSpan {
-                range,
-                newest,
-                generation,
-                last_use: 0,
-                cuts: 0,
-            },
-        );
+        let span = DeletedSpan {
+            range,
+            newest,
+            generation,
+            last_use: 0,
+            cuts: 0,
+        };
+        self.spans.insert(position, span);
         self.mark_used(position);
         self.merge_around(position, generation);
         self.evict();
     }
 
+    /// Returns the position of the span that contains `key`.
     fn position(&self, key: &[u8]) -> Option<usize> {
-        let position = self
-            .spans
-            .partition_point(|span| span.range.start <= key)
-            .checked_sub(1)?;
-        self.spans[position].range.contains(key).then_some(position)
+        let starts_up_to_key = self.spans.partition_point(|span| span.range.start <= key);
+        let position = starts_up_to_key.checked_sub(1)?;
+        if !self.spans[position].range.contains(key) {
+            return None;
+        }
+        Some(position)
     }
 
+    /// Returns the number of spans that start before `end`. `None` is after all keys.
     fn count_starts_before(&self, end: Option<&Bytes>) -> usize {
-        self.spans
-            .partition_point(|span| end.is_none_or(|end| span.range.start < *end))
+        match end {
+            Some(end) => self.spans.partition_point(|span| span.range.start < *end),
+            None => self.spans.len(),
+        }
     }
 
     fn mark_used(&mut self, position: usize) -> &DeletedSpan {
         self.uses += 1;
         let span = &mut self.spans[position];
-        (span.last_use, span.cuts) = (self.uses, 0);
+        span.last_use = self.uses;
+        span.cuts = 0;
         span
     }
 
+    /// Removes the keys of `range` from all spans.
     fn remove(&mut self, range: &KeyRange) {
-        let first = self
-            .position(&range.start)
-            .unwrap_or_else(|| self.count_starts_before(Some(&range.start)));
+        let first = match self.position(&range.start) {
+            Some(position) => position,
+            None => self.count_starts_before(Some(&range.start)),
+        };
         let overlapping = first..self.count_starts_before(range.end.as_ref());
-        let mut left = Vec::new();
+
+        let mut remaining = Vec::new();
         for span in &self.spans[overlapping.clone()] {
-            let parts = below(&span.range, range)
-                .into_iter()
-                .chain(above(&span.range, range));
-            left.extend(parts.map(|range| DeletedSpan { range, ..*span }));
+            if let Some(range) = below(&span.range, range) {
+                remaining.push(DeletedSpan { range, ..*span });
+            }
+            if let Some(range) = above(&span.range, range) {
+                remaining.push(DeletedSpan { range, ..*span });
+            }
         }
-        self.spans.splice(overlapping, left);
+        self.spans.splice(overlapping, remaining);
     }
 
     /// Limits the number of adjacent spans. Merges those whose generations are closest compared with their age, so
     /// recent spans stay short.
     fn merge_around(&mut self, position: usize, generation: u64) {
-        let has_gap_before = |next: &usize| {
-            self.spans[next - 1].range.end.as_ref() != Some(&self.spans[*next].range.start)
-        };
-        let first = (1..=position).rfind(has_gap_before).unwrap_or(0);
-        let end = (position + 1..self.spans.len())
-            .find(has_gap_before)
-            .unwrap_or(self.spans.len());
-        for last in (first + MAX_ADJACENT_SPANS..end).rev() {
-            let closeness = |next: &usize| {
-                let one = self.spans[next - 1].generation;
-                let other = self.spans[*next].generation;
-                (generation - one.max(other)) * 16 / one.abs_diff(other).max(1)
-            };
-            let Some(next) = (first + 1..=last).max_by_key(closeness) else {
+        // Find the spans that are connected with the one at `position`.
+        let mut first = position;
+        while first > 0 && self.touches_previous(first) {
+            first -= 1;
+        }
+        let mut end = position + 1;
+        while end < self.spans.len() && self.touches_previous(end) {
+            end += 1;
+        }
+
+        while end - first > MAX_ADJACENT_SPANS {
+            let closeness = |next: &usize| self.closeness_to_previous(*next, generation);
+            let Some(next) = (first + 1..end).max_by_key(closeness) else {
                 return;
             };
-            let right = self.spans.remove(next);
-            let left = &mut self.spans[next - 1];
-            left.range.end = right.range.end;
-            left.newest = left.newest.max(right.newest);
-            left.generation = left.generation.max(right.generation);
-            left.last_use = left.last_use.max(right.last_use);
+            self.merge_with_previous(next);
+            end -= 1;
         }
     }
 
+    fn touches_previous(&self, position: usize) -> bool {
+        let previous_end = self.spans[position - 1].range.end.as_ref();
+        previous_end == Some(&self.spans[position].range.start)
+    }
+
+    /// Returns the age of the younger one of two spans, in sixteenths of the difference of their ages.
+    fn closeness_to_previous(&self, position: usize, generation: u64) -> u64 {
+        let one = self.spans[position - 1].generation;
+        let other = self.spans[position].generation;
+        let age = generation - one.max(other);
+        age * 16 / one.abs_diff(other).max(1)
+    }
+
+    fn merge_with_previous(&mut self, position: usize) {
+        let right = self.spans.remove(position);
+        let left = &mut self.spans[position - 1];
+        left.range.end = right.range.end;
+        left.newest = left.newest.max(right.newest);
+        left.generation = left.generation.max(right.generation);
+        left.last_use = left.last_use.max(right.last_use);
+    }
+
+    /// Forgets the least recently used spans until the set is small enough.
     fn evict(&mut self) {
-        while self.size_bytes() > MAX_SET_BYTES
-            && let Some(oldest) =
-                (0..self.spans.len()).min_by_key(|position| self.spans[*position].last_use)
-        {
+        while self.size_bytes() > MAX_SET_BYTES {
+            let positions = 0..self.spans.len();
+            let Some(oldest) = positions.min_by_key(|position| self.spans[*position].last_use)
+            else {
+                return;
+            };
             self.spans.remove(oldest);
         }
     }
