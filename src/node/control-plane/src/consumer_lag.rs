@@ -25,23 +25,25 @@ pub async fn run(core: Weak<NodeLifecycle>, stopping: CancellationToken) {
     let mut reported = HashSet::new();
     let has_consumers = SystemCache::default();
     while let Some(core) = next_tick(&mut timer, &core, &stopping).await {
-        let consumers = consumers(&core, &has_consumers)
-            .await
-            .unwrap_or_else(|error| {
+        let consumers = match consumers(&core, &has_consumers).await {
+            Ok(consumers) => consumers,
+            Err(error) => {
                 tracing::debug!(%error, "can't read the lag of the consumers; retrying");
                 Vec::new()
-            });
-        let names: HashSet<String> = consumers
-            .iter()
-            .map(|consumer| consumer.record.name.clone())
-            .collect();
+            }
+        };
         if let Ok(member) = core.member() {
             for consumer in &consumers {
                 report(&member.lag, consumer);
             }
         }
+
+        let names: HashSet<String> = consumers
+            .iter()
+            .map(|consumer| consumer.record.name.clone())
+            .collect();
         for name in reported.difference(&names) {
-            set(name, f64::NAN, f64::NAN);
+            set_lag(name, f64::NAN, f64::NAN);
             set_sink(name, None);
         }
         reported = names;
@@ -53,9 +55,13 @@ async fn consumers(
     core: &NodeLifecycle,
     has_consumers: &SystemCache<bool>,
 ) -> Result<Vec<LaggingConsumer>> {
-    let Some(member) = core.member().ok().filter(|member| member.leads_system()) else {
+    let Ok(member) = core.member() else {
         return Ok(Vec::new());
     };
+    if !member.leads_system() {
+        return Ok(Vec::new());
+    }
+
     let client = core.client().await?;
     // Cache only whether there are any consumers. Their lag must always be read, because it also changes
     // without writes to the system shard.
@@ -77,36 +83,39 @@ fn report(history: &LagHistory, consumer: &LaggingConsumer) {
             .lag_entries
             .map_or(f64::NAN, |entries| entries as f64)
     };
-    set(&consumer.record.name, seconds, entries);
-    set_sink(
-        &consumer.record.name,
-        consumer.record.sink.as_ref().map(SinkReport::from_proto),
-    );
+
+    let name = &consumer.record.name;
+    let sink = consumer.record.sink.as_ref().map(SinkReport::from_proto);
+    set_lag(name, seconds, entries);
+    set_sink(name, sink);
     history.record(
-        LagSource::Consumer(consumer.record.name.clone()),
+        LagSource::Consumer(name.clone()),
         now_unix_ms(),
         seconds,
         entries,
     );
 }
 
-fn set(name: &str, seconds: f64, entries: f64) {
+fn set_lag(name: &str, seconds: f64, entries: f64) {
     metrics::gauge!("kvorum_consumer_lag_seconds", "consumer" => name.to_owned()).set(seconds);
     metrics::gauge!("kvorum_consumer_lag_entries", "consumer" => name.to_owned()).set(entries);
 }
 
+/// Sets the metrics of a consumer's sink. Without a sink, they are NaN.
 fn set_sink(name: &str, sink: Option<SinkReport>) {
-    let [up, error_code, dead_letters] = sink.map_or([f64::NAN; 3], |sink| {
-        let error_code = sink
-            .error
-            .as_ref()
-            .map_or(0, |error| error.kind.exit_code());
-        [
-            f64::from(sink.is_up()),
-            f64::from(error_code),
-            sink.dead_letters as f64,
-        ]
-    });
+    let mut up = f64::NAN;
+    let mut error_code = f64::NAN;
+    let mut dead_letters = f64::NAN;
+    if let Some(sink) = sink {
+        up = f64::from(sink.is_up());
+        error_code = f64::from(
+            sink.error
+                .as_ref()
+                .map_or(0, |error| error.kind.exit_code()),
+        );
+        dead_letters = sink.dead_letters as f64;
+    }
+
     metrics::gauge!("kvorum_sink_up", "consumer" => name.to_owned()).set(up);
     metrics::gauge!("kvorum_sink_error_code", "consumer" => name.to_owned()).set(error_code);
     metrics::gauge!("kvorum_sink_dead_letters", "consumer" => name.to_owned()).set(dead_letters);

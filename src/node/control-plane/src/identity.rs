@@ -81,10 +81,10 @@ pub fn open(data_dir: &Path, supported: SupportedVersions) -> Result<Identity> {
         version: supported.min,
     };
     let identity = read(data_dir, supported)?.unwrap_or_else(new);
-    if [FILE_NAME, COPY_NAME]
-        .iter()
-        .any(|name| read_file(&data_dir.join(name)) != Ok(Some(identity.clone())))
-    {
+
+    // This also replaces a bad copy.
+    let is_current = |name: &str| read_file(&data_dir.join(name)) == Ok(Some(identity.clone()));
+    if !is_current(FILE_NAME) || !is_current(COPY_NAME) {
         write(data_dir, &identity)?;
     }
     Ok(identity)
@@ -96,13 +96,11 @@ pub fn stored_version(data_dir: &Path, supported: SupportedVersions) -> Result<S
     let data_dir = data_dir.to_owned();
     let stored = identity.version;
     let store = move |version| {
-        write(
-            &data_dir,
-            &Identity {
-                version,
-                ..identity.clone()
-            },
-        )
+        let raised = Identity {
+            version,
+            ..identity.clone()
+        };
+        write(&data_dir, &raised)
     };
     Ok(StoredVersion::new(stored, supported, store))
 }
@@ -132,69 +130,84 @@ pub fn check_version(data_dir: &Path, supported: SupportedVersions) -> Result<()
 pub fn read(data_dir: &Path, supported: SupportedVersions) -> Result<Option<Identity>> {
     check_version(data_dir, supported)?;
     let path = data_dir.join(FILE_NAME);
-    let copy_path = data_dir.join(COPY_NAME);
-    // A bad copy is replaced at the next start.
     let original = read_file(&path);
-    let copy = read_file(&copy_path).ok().flatten();
-    let member = copy.as_ref().filter(|copy| copy.membership.is_some());
-    let has_data = || {
-        [store_dir(data_dir), log_dir(data_dir)]
-            .iter()
-            .any(|part| file_system().contains(part))
-    };
-    let has_run = || SegmentLog::is_used(&DiskSegments::read_only(&log_dir(data_dir)));
+    // A bad copy is replaced at the next start.
+    let copy = read_file(&data_dir.join(COPY_NAME)).ok().flatten();
+
     let damage = match original {
-        Ok(None) if copy.is_some() || has_data() => {
-            format!("{} has data but no {FILE_NAME}", data_dir.display())
-        }
-        Ok(Some(identity))
-            if member.is_some_and(|copy| {
-                (copy.store_id, copy.membership) != (identity.store_id, identity.membership)
-            }) || (identity.membership.is_none() && has_run()?) =>
-        {
+        Ok(Some(mut identity)) => {
+            let members_copy = copy.as_ref().filter(|copy| copy.membership.is_some());
+            if !is_outdated(data_dir, &identity, members_copy)? {
+                // The versions differ after a crash between the two writes, or if one file was put back.
+                if let Some(copy) = members_copy {
+                    identity.version = identity.version.max(copy.version);
+                }
+                return Ok(Some(identity));
+            }
             format!(
                 "{} is older than the data beside it, or belongs to another node",
                 path.display()
             )
         }
-        Ok(Some(identity)) => {
-            // The versions differ after a crash between the two writes, or if one file was put back.
-            let version =
-                member.map_or(identity.version, |copy| copy.version.max(identity.version));
-            return Ok(Some(Identity {
-                version,
-                ..identity
-            }));
-        }
+        Ok(None) if copy.is_none() && !has_data(data_dir) => return Ok(None),
+        Ok(None) => format!("{} has data but no {FILE_NAME}", data_dir.display()),
         Err(error) if error.kind == ErrorKind::Corrupt && copy.is_some() => error.message,
-        result => return result,
+        Err(error) => return Err(error),
     };
-    Err(Error::corrupt(match copy {
-        Some(copy) if copy.membership.is_some() || !has_run()? => {
-            format!(
-                "{damage}. Its copy is intact: repair it with `cp '{}' '{}'`",
-                copy_path.display(),
-                path.display()
-            )
-        }
-        _ => format!(
-            "{damage}. Nothing was changed: restore this file, or start the node with another directory"
-        ),
-    }))
+
+    let advice = repair_advice(data_dir, copy.as_ref())?;
+    Err(Error::corrupt(format!("{damage}. {advice}")))
+}
+
+fn has_data(data_dir: &Path) -> bool {
+    file_system().contains(&store_dir(data_dir)) || file_system().contains(&log_dir(data_dir))
+}
+
+/// Whether a member of a cluster has ever been started in this directory.
+fn has_run(data_dir: &Path) -> Result<bool> {
+    SegmentLog::is_used(&DiskSegments::read_only(&log_dir(data_dir)))
+}
+
+/// Whether the other files contradict `identity`. `members_copy` is the copy, if it shows a membership.
+fn is_outdated(
+    data_dir: &Path,
+    identity: &Identity,
+    members_copy: Option<&Identity>,
+) -> Result<bool> {
+    if let Some(copy) = members_copy
+        && (copy.store_id != identity.store_id || copy.membership != identity.membership)
+    {
+        return Ok(true);
+    }
+    Ok(identity.membership.is_none() && has_run(data_dir)?)
+}
+
+/// Says what to do about a bad `node.json`. The copy helps only if it isn't outdated itself.
+fn repair_advice(data_dir: &Path, copy: Option<&Identity>) -> Result<String> {
+    if let Some(copy) = copy
+        && !is_outdated(data_dir, copy, None)?
+    {
+        return Ok(format!(
+            "Its copy is intact: repair it with `cp '{}' '{}'`",
+            data_dir.join(COPY_NAME).display(),
+            data_dir.join(FILE_NAME).display()
+        ));
+    }
+    Ok("Nothing was changed: restore this file, or start the node with another directory".into())
 }
 
 fn read_file(path: &Path) -> Result<Option<Identity>> {
-    read_if_exists(path)?
-        .map(|bytes| parse(&bytes, path))
-        .transpose()
+    let Some(bytes) = read_if_exists(path)? else {
+        return Ok(None);
+    };
+    parse(&bytes, path).map(Some)
 }
 
 pub fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>> {
     match file_system().read(path) {
+        Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        read => read
-            .map(Some)
-            .map_err(|error| io_error("read", path, &error)),
+        Err(error) => Err(io_error("read", path, &error)),
     }
 }
 
@@ -213,6 +226,7 @@ fn parse(bytes: &[u8], path: &Path) -> Result<Identity> {
     let damaged = |why: String| Error::corrupt(format!("{} is damaged: {why}", path.display()));
     let stored: IdentityFile =
         serde_json::from_str(&text).map_err(|error| damaged(error.to_string()))?;
+
     let version = match stored.cluster_version {
         Some(version) => version,
         None if stored.format == RELEASE_FORMAT => {
@@ -230,6 +244,7 @@ fn parse(bytes: &[u8], path: &Path) -> Result<Identity> {
     if stored.checksum != stored.expected_checksum() {
         return Err(damaged("its checksum is wrong".into()));
     }
+
     let store_id = stored
         .store_id
         .parse()
@@ -260,7 +275,7 @@ fn parse(bytes: &[u8], path: &Path) -> Result<Identity> {
 
 /// Writes the identity durably.
 pub fn write(data_dir: &Path, identity: &Identity) -> Result<()> {
-    let stored = IdentityFile {
+    let mut stored = IdentityFile {
         format: RELEASE_FORMAT,
         cluster_version: Some(identity.version),
         store_id: identity.store_id.to_string(),
@@ -271,13 +286,10 @@ pub fn write(data_dir: &Path, identity: &Identity) -> Result<()> {
         written_by: env!("CARGO_PKG_VERSION").to_string(),
         checksum: String::new(),
     };
-    let stored = IdentityFile {
-        checksum: stored.expected_checksum(),
-        ..stored
-    };
-    [FILE_NAME, COPY_NAME]
-        .into_iter()
-        .try_for_each(|name| write_atomically(data_dir, name, &stored))
+    stored.checksum = stored.expected_checksum();
+
+    write_atomically(data_dir, FILE_NAME, &stored)?;
+    write_atomically(data_dir, COPY_NAME, &stored)
 }
 
 /// Replaces a JSON file atomically and durably.
@@ -286,10 +298,8 @@ pub fn write_atomically<T: Serialize>(directory: &Path, name: &str, content: &T)
     let temporary = directory.join(format!("{name}.new"));
     let written = || -> std::io::Result<()> {
         let file = file_system().open(&temporary, OpenMode::Truncate)?;
-        file.write_all_at(
-            (serde_json::to_string_pretty(content)? + "\n").as_bytes(),
-            0,
-        )?;
+        let json = serde_json::to_string_pretty(content)? + "\n";
+        file.write_all_at(json.as_bytes(), 0)?;
         file.sync_all()?;
         file_system().rename(&temporary, &path)?;
         file_system().sync_dir(directory)
@@ -300,17 +310,16 @@ pub fn write_atomically<T: Serialize>(directory: &Path, name: &str, content: &T)
 /// Creates a directory if it does not exist, and then syncs its parents. Without the sync, a power failure
 /// could delete the new directory with everything in it.
 pub fn create_dir_durably(directory: &Path) -> std::io::Result<()> {
-    let created = directory
-        .ancestors()
-        .take_while(|part| !part.as_os_str().is_empty() && !file_system().contains(part))
-        .count();
+    let is_missing = |part: &&Path| !part.as_os_str().is_empty() && !file_system().contains(part);
+    let new_directories = directory.ancestors().take_while(is_missing).count();
     file_system().create_dir_all(directory)?;
-    file_system()
-        .canonicalize(directory)?
-        .ancestors()
-        .skip(1)
-        .take(created)
-        .try_for_each(|parent| file_system().sync_dir(parent))
+
+    // Sync the parent of each new directory.
+    let absolute = file_system().canonicalize(directory)?;
+    for parent in absolute.ancestors().skip(1).take(new_directories) {
+        file_system().sync_dir(parent)?;
+    }
+    Ok(())
 }
 
 fn io_error(what: &str, path: &Path, error: &std::io::Error) -> Error {

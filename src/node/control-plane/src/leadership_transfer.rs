@@ -19,11 +19,9 @@ const TOTAL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// For each shard that this node leads, transfers the leadership to another voter, which must be alive and up
 /// to date.
 pub async fn transfer_all(multiraft: &MultiRaft) {
-    let led = multiraft
-        .groups()
-        .into_iter()
-        .filter(|group| group.leadership().token().is_some());
-    let all = join_all(led.map(transfer));
+    let mut led = multiraft.groups();
+    led.retain(|group| group.leadership().token().is_some());
+    let all = join_all(led.into_iter().map(transfer));
     match tokio::time::timeout(TOTAL_TIMEOUT, all).await {
         Ok(results) => {
             let shards = results.iter().filter(|transferred| **transferred).count();
@@ -35,7 +33,8 @@ pub async fn transfer_all(multiraft: &MultiRaft) {
     }
 }
 
-/// Different shards start with different voters, so that no single node takes over all of them.
+/// Returns whether another voter has taken over. Different shards start with different voters, so that no single node
+/// takes over all of them.
 async fn transfer(group: Arc<Group>) -> bool {
     let mut voters = group.members().voters;
     voters.retain(|voter| *voter != group.node());
@@ -52,11 +51,18 @@ pub async fn transfer_to_any(
     voters: Vec<NodeId>,
     timeout: Duration,
 ) -> Result<()> {
-    Candidates { nodes: voters, limit: CallTimeout::Each(timeout), follow_hints: false }
-        .try_each("the group has no voter that could take over the leadership", |to, timeout| async move {
-            group.transfer_leader(to, timeout).await.inspect_err(
-                |error| tracing::debug!(shard = %group.id(), %to, %error, "can't transfer the leadership"),
-            )
-        })
-        .await
+    let candidates = Candidates {
+        nodes: voters,
+        limit: CallTimeout::Each(timeout),
+        follow_hints: false,
+    };
+    let transfer_to = |to: NodeId, timeout: Duration| async move {
+        let transferred = group.transfer_leader(to, timeout).await;
+        if let Err(error) = &transferred {
+            tracing::debug!(shard = %group.id(), %to, %error, "can't transfer the leadership");
+        }
+        transferred
+    };
+    let no_candidate = "the group has no voter that could take over the leadership";
+    candidates.try_each(no_candidate, transfer_to).await
 }

@@ -116,9 +116,10 @@ impl NodeLifecycle {
         match self.membership.get().copied() {
             Some(membership) => self.run(membership, Vec::new()).await,
             None if self.config.join.is_empty() => {
-                self.adopt(BootstrapPlan::single(self.own.clone()).own_assignment(self.own.store)?)
-                    .await?;
-                self.member()?
+                let plan = BootstrapPlan::single(self.own.clone());
+                self.adopt(plan.own_assignment(self.own.store)?).await?;
+                let member = self.member()?;
+                member
                     .multiraft()
                     .peers()
                     .identity_conflicts()
@@ -199,16 +200,17 @@ impl NodeLifecycle {
             store_bytes: self.store.engine.stats().size_bytes,
             ..Default::default()
         };
+
         match self.member() {
             Ok(member) => status::add_member(&member, &mut status),
-            Err(_) => status
-                .problems
-                .push(status::not_member(self.stopping.is_cancelled())),
+            Err(_) => {
+                let problem = status::not_member(self.stopping.is_cancelled());
+                status.problems.push(problem);
+            }
         }
-        let warnings = self.security.problems(kvorum_platform::wall_time());
-        status
-            .problems
-            .extend(warnings.into_iter().map(convert::problem_to_proto));
+        for warning in self.security.problems(kvorum_platform::wall_time()) {
+            status.problems.push(convert::problem_to_proto(warning));
+        }
         status
     }
 
@@ -216,26 +218,28 @@ impl NodeLifecycle {
     /// join a cluster.
     pub fn probe(&self) -> internal::ProbeReply {
         let record = self.record();
-        let membership = self.membership.get();
-        internal::ProbeReply {
-            cluster_id: membership
-                .map(|membership| membership.cluster_id.to_string())
-                .unwrap_or_default(),
-            node_id: membership.map_or(0, |membership| membership.node_id.0),
+        let supported = self.config.supported_versions();
+        let mut reply = internal::ProbeReply {
             store_id: record.store.to_string(),
             version: record.version,
             grpc_addr: record.grpc_addr,
             http_addr: record.http_addr,
             zone: record.zone,
-            cluster_version: self
-                .member()
-                .map_or(0, |member| member.multiraft().version().get().0),
-            min_cluster_version: self.config.supported_versions().min.0,
-            max_cluster_version: self.config.supported_versions().max.0,
+            min_cluster_version: supported.min.0,
+            max_cluster_version: supported.max.0,
             process_id: raft::process_id(),
-            connected: Vec::new(),
-            is_caller_removed: false,
+            ..Default::default()
+        };
+
+        if let Some(membership) = self.membership.get() {
+            reply.cluster_id = membership.cluster_id.to_string();
+            reply.node_id = membership.node_id.0;
         }
+        // While the node is starting or stopping, the version remains 0.
+        if let Ok(member) = self.member() {
+            reply.cluster_version = member.multiraft().version().get().0;
+        }
+        reply
     }
 
     /// Bootstraps a cluster with the nodes in the request, and waits until all shards have leaders.
@@ -255,16 +259,14 @@ impl NodeLifecycle {
                     membership.cluster_id, membership.node_id
                 )));
             }
-            let plan = bootstrap::plan(
-                &self.security.connector,
-                &self.config.data_dir,
-                &self.own,
-                &request,
-            )
-            .await?;
-            bootstrap::assign_others(&self.security.connector, &plan, self.own.store).await?;
+
+            let connector = &self.security.connector;
+            let plan =
+                bootstrap::plan(connector, &self.config.data_dir, &self.own, &request).await?;
+            bootstrap::assign_others(connector, &plan, self.own.store).await?;
             plan
         };
+
         self.adopt(plan.own_assignment(self.own.store)?).await?;
         // Do this before waiting for the leaders, because the placement driver waits only a few seconds for
         // the settings.
@@ -277,24 +279,31 @@ impl NodeLifecycle {
     async fn store_settings(&self, init: &v1::InitRequest) -> Result<()> {
         let member = self.member()?;
         let deadline = Instant::now() + ELECTION_TIMEOUT;
-        let replicas = (init.replicas != 0).then_some(init.replicas);
-        let max_moves = init.max_moves;
-        let what = Some(What::Settings(v1::PlacementSettings {
+        // In the request, 0 selects the default.
+        let replicas = if init.replicas == 0 {
+            None
+        } else {
+            Some(init.replicas)
+        };
+        let settings = v1::PlacementSettings {
             replicas,
-            max_moves,
+            max_moves: init.max_moves,
             ..Default::default()
-        }));
+        };
         let request = Protobuf(v1::ChangePlacementRequest {
-            what,
+            what: Some(What::Settings(settings)),
             dry_run: false,
         });
+
         let store = || member.call_system_leader(placement::CHANGE_PLACEMENT, &request);
-        Backoff::REQUEST.retry(store, |_| Instant::now() < deadline).await.map(drop).map_err(|error| {
-            Error::unavailable(format!(
+        let has_time = |_: &Error| Instant::now() < deadline;
+        match Backoff::REQUEST.retry(store, has_time).await {
+            Ok(_) => Ok(()),
+            Err(error) => Err(Error::unavailable(format!(
                 "the cluster is bootstrapped, but its settings are not stored ({error}): run `kvorum cluster \
                  settings` with the same --replicas and --max-moves"
-            ))
-        })
+            ))),
+        }
     }
 
     async fn wait_for_leaders(&self) -> Result<()> {
@@ -302,12 +311,10 @@ impl NodeLifecycle {
         let deadline = Instant::now() + ELECTION_TIMEOUT;
         for group in member.multiraft().groups() {
             let mut leadership = group.watch_leadership();
-            let has_leader =
+            let elected =
                 leadership.wait_for(|now| now.token().is_some() || now.other_leader().is_some());
-            if !matches!(
-                tokio::time::timeout_at(deadline, has_leader).await,
-                Ok(Ok(_))
-            ) {
+            let has_leader = matches!(tokio::time::timeout_at(deadline, elected).await, Ok(Ok(_)));
+            if !has_leader {
                 return Err(Error::unavailable(format!(
                     "the cluster is bootstrapped, but shard {} has no leader after {} s: see `kvorum status`",
                     group.id(),
@@ -361,24 +368,26 @@ impl NodeLifecycle {
             Some(_) if self.member.borrow().is_some() => return Ok(()),
             // An earlier call stored the membership, but could not start the node. Try to start it again.
             Some(_) => {}
-            None => {
-                self.config.supported_versions().check(
-                    "this node",
-                    "the cluster",
-                    assignment.version,
-                )?;
-                self.create_replicas(&assignment)?;
-                reached("first_replicas_created");
-                let identity = Identity {
-                    store_id: self.own.store,
-                    membership: Some(new),
-                    version: assignment.version,
-                };
-                identity::write(&self.config.data_dir, &identity)?;
-                self.membership.get_or_init(|| new);
-            }
+            None => self.store_membership(new, &assignment)?,
         }
         self.run(new, assignment.peers).await
+    }
+
+    /// Prepares the data directory for its cluster. The identity is written last, so an interrupted call has no effect.
+    fn store_membership(&self, membership: Membership, assignment: &NodeAssignment) -> Result<()> {
+        let supported = self.config.supported_versions();
+        supported.check("this node", "the cluster", assignment.version)?;
+        self.create_replicas(assignment)?;
+        reached("first_replicas_created");
+
+        let identity = Identity {
+            store_id: self.own.store,
+            membership: Some(membership),
+            version: assignment.version,
+        };
+        identity::write(&self.config.data_dir, &identity)?;
+        self.membership.get_or_init(|| membership);
+        Ok(())
     }
 
     /// Deletes all data in the store, and then creates the assigned replicas. Existing data can only come
@@ -389,21 +398,25 @@ impl NodeLifecycle {
             clean.delete_range(family, KeyRange::all());
         }
         self.store.engine.write(clean, Durability::Synced)?;
+
         raft::SegmentLog::create(self.store.log.as_ref())?;
         raft::create_groups(&*self.store.engine, &assignment.shards)?;
+
         // Store the peers before the identity: a member without peers could not find its cluster after a
         // restart.
-        let others: Vec<NodeRecord> = assignment
-            .peers
-            .iter()
-            .filter(|peer| peer.id != assignment.node)
-            .cloned()
-            .collect();
+        let mut others = assignment.peers.clone();
+        others.retain(|peer| peer.id != assignment.node);
         raft::AddressBook::open(self.store.engine.clone(), assignment.node, &others)?;
-        placement::redundancy::set_new_node(&*self.store.engine, assignment.shards.is_empty())
+        let joins_existing_cluster = assignment.shards.is_empty();
+        placement::redundancy::set_new_node(&*self.store.engine, joins_existing_cluster)
     }
 
-    async fn run(self: &Arc<Self>, membership: Membership, peers: Vec<NodeRecord>) -> Result<()> {
+    /// Starts the node as a member of its cluster.
+    async fn run(
+        self: &Arc<Self>,
+        membership: Membership,
+        mut peers: Vec<NodeRecord>,
+    ) -> Result<()> {
         let record = NodeRecord {
             id: membership.node_id,
             ..self.own.clone()
@@ -415,10 +428,8 @@ impl NodeLifecycle {
             &record,
         )
         .await?;
-        let peers = peers
-            .into_iter()
-            .filter(|peer| peer.id != record.id)
-            .collect();
+        peers.retain(|peer| peer.id != record.id);
+
         let node: Weak<dyn LocalNode> = Arc::<Self>::downgrade(self);
         let others = GrpcDialer::with_connector(self.security.connector.clone(), None);
         let own_addr = self.own.grpc_addr.clone();
@@ -444,10 +455,15 @@ impl NodeLifecycle {
             resources,
         )
         .await?;
-        tracing::info!(cluster = %membership.cluster_id, node = %membership.node_id, "the node is a member \
-                                                                                      of its cluster");
+
+        tracing::info!(
+            cluster = %membership.cluster_id,
+            node = %membership.node_id,
+            "the node is a member of its cluster"
+        );
         self.member.send_replace(Some(running.clone()));
         running.start_features(&self.stopping);
+
         let connector = self.security.connector.clone();
         let join = self.config.join.clone();
         let search = addresses::search(connector, join, Arc::downgrade(&running.member));
@@ -455,6 +471,7 @@ impl NodeLifecycle {
         Ok(())
     }
 
+    /// Tries the `join` addresses in turn, until this node is a member or stops.
     async fn join_with_retries(self: Arc<Self>) {
         let mut reported = HashMap::new();
         let mut backoff = Backoff::BACKGROUND;
@@ -463,20 +480,22 @@ impl NodeLifecycle {
                 if self.stopping.is_cancelled() || self.member.borrow().is_some() {
                     return;
                 }
-                match self.join_through(addr).await {
+                let error = match self.join_through(addr).await {
                     Ok(true) => return,
-                    Ok(false) => {}
-                    // Report each error only once.
-                    Err(error) if reported.get(addr) == Some(&error.message) => {}
-                    Err(error) if error.kind == ErrorKind::Denied => {
-                        tracing::error!(through = addr, %error, "the cluster has rejected this node");
-                        reported.insert(addr, error.message);
-                    }
-                    Err(error) => {
-                        tracing::info!(through = addr, %error, "can't join the cluster yet; retrying");
-                        reported.insert(addr, error.message);
-                    }
+                    Ok(false) => continue,
+                    Err(error) => error,
+                };
+
+                // Report each error only once.
+                if reported.get(addr) == Some(&error.message) {
+                    continue;
                 }
+                if error.kind == ErrorKind::Denied {
+                    tracing::error!(through = addr, %error, "the cluster has rejected this node");
+                } else {
+                    tracing::info!(through = addr, %error, "can't join the cluster yet; retrying");
+                }
+                reported.insert(addr, error.message);
             }
             tokio::select! {
                 () = self.stopping.cancelled() => return,
@@ -497,12 +516,14 @@ impl NodeLifecycle {
                 "the node at {addr} is starting or stopping"
             )));
         }
+
         let cluster = node.cluster_id.parse()?;
         let version = ClusterVersion(node.cluster_version);
         peer_client::check_version(addr, &node, version)?;
         self.config
             .supported_versions()
             .check("this node", "the cluster", version)?;
+
         let reply =
             peer_client::join(&self.security.connector, addr, &self.own, version, false).await?;
         let peers = reply
@@ -523,21 +544,13 @@ impl NodeLifecycle {
 
     /// Waits until the node can't continue, and returns the reason; see `Node::failed` in `kvorum-server`.
     pub async fn failed(&self) -> Error {
-        let mut member = self.member.subscribe();
-        let joined = async {
-            member
-                .wait_for(Option::is_some)
-                .await
-                .map(|member| member.clone())
-        };
-        let joined = tokio::select! {
+        // Until the node is a member, only its store can fail.
+        let running = tokio::select! {
             biased;
-            joined = joined => joined,
+            running = self.wait_until_member() => running,
             error = self.store_failure.wait() => return self.write_failure(error),
         };
-        let Ok(Some(running)) = joined else {
-            return std::future::pending().await;
-        };
+
         let member = &running.member;
         let disk_failed = async {
             let error = member.multiraft().disk_failed().await;
@@ -554,6 +567,16 @@ impl NodeLifecycle {
             error = disk_failed => self.write_failure(&error),
             error = addresses::refused_as_duplicate(&self.config, member) => error,
             error = foreign_cluster::detect(&self.security.connector, &self.config, member) => error,
+        }
+    }
+
+    async fn wait_until_member(&self) -> Arc<RunningMember> {
+        let mut member = self.member.subscribe();
+        loop {
+            if let Some(running) = member.borrow_and_update().clone() {
+                return running;
+            }
+            member.changed().await.expect("`self` owns the sender");
         }
     }
 

@@ -90,6 +90,7 @@ fn reply_memory(limit: &MemoryLimit, request: &Request, deadline: Instant) -> Re
     }
 }
 
+/// The link to this node. Its requests are neither encoded nor sent.
 struct InProcessLink {
     node: Weak<dyn LocalNode>,
     memory: Arc<MemoryLimit>,
@@ -119,6 +120,7 @@ impl Link for InProcessLink {
     }
 }
 
+/// The link to another node. It reserves memory for a reply before it sends the request.
 struct RemoteLink {
     link: Arc<dyn Link>,
     memory: Arc<MemoryLimit>,

@@ -46,16 +46,25 @@ pub async fn probe_with(
     request: ProbeRequest,
 ) -> Result<ProbeReply> {
     let mut client = connect(connector, addr, PROBE_TIMEOUT).await?;
-    let reply = client.probe(request).await;
-    reply.map(tonic::Response::into_inner).map_err(|status| match std::error::Error::source(&status) {
-        Some(cause) if !connector.is_encrypted() => Error::unavailable(format!(
-            "the node at {addr} has ended the connection ({}): if it uses TLS, set --tls-ca, --tls-cert and --tls-key",
-            kvorum_tls::connection_error(cause)
-        )),
+    match client.probe(request).await {
+        Ok(reply) => Ok(reply.into_inner()),
+        Err(status) => Err(probe_error(connector, addr, &status)),
+    }
+}
+
+/// Explains a failed probe. It is the first call to a node, so a failure of the connection usually has to do with TLS.
+fn probe_error(connector: &Connector, addr: &str, status: &tonic::Status) -> Error {
+    let Some(cause) = std::error::Error::source(status) else {
+        return convert::error_from_status(status);
+    };
+    let error = kvorum_tls::connection_error(cause);
+    if connector.is_encrypted() {
         // With TLS 1.3, a client learns only at its first call that its certificate was rejected.
-        Some(cause) => kvorum_tls::connection_error(cause),
-        None => convert::error_from_status(&status),
-    })
+        return error;
+    }
+    Error::unavailable(format!(
+        "the node at {addr} has ended the connection ({error}): if it uses TLS, set --tls-ca, --tls-cert and --tls-key"
+    ))
 }
 
 /// Checks that the node at `addr` supports `version`, and is not a development build.
@@ -69,11 +78,9 @@ pub fn check_version(addr: &str, reply: &ProbeReply, version: ClusterVersion) ->
 /// Sends a node its assignment in a new cluster.
 pub async fn adopt(connector: &Connector, addr: &str, assignment: AdoptRequest) -> Result<()> {
     let mut client = connect(connector, addr, ADOPT_TIMEOUT).await?;
-    client
-        .adopt(assignment)
-        .await
-        .map(|_| ())
-        .map_err(|status| convert::error_from_status(&status))
+    let reply = client.adopt(assignment).await;
+    reply.map_err(|status| convert::error_from_status(&status))?;
+    Ok(())
 }
 
 /// Registers a new node with the cluster member at `addr`, which returns the ID of the new node. Set
@@ -100,14 +107,12 @@ pub async fn join(
 /// Asks the cluster of the node at `addr` to mark `node` as lost.
 pub async fn retire(connector: &Connector, addr: &str, node: &NodeRecord) -> Result<()> {
     let mut client = connect(connector, addr, JOIN_TIMEOUT).await?;
-    let reply = client
-        .retire(RetireRequest {
-            node: Some(peer_to_proto(node)),
-        })
-        .await;
-    reply
-        .map(drop)
-        .map_err(|status| convert::error_from_status(&status))
+    let request = RetireRequest {
+        node: Some(peer_to_proto(node)),
+    };
+    let reply = client.retire(request).await;
+    reply.map_err(|status| convert::error_from_status(&status))?;
+    Ok(())
 }
 
 pub fn peer_to_proto(record: &NodeRecord) -> Peer {

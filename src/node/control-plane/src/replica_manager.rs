@@ -56,22 +56,35 @@ impl ReplicaManager {
     /// another one absorbs. Runs until the node stops.
     pub async fn run(self: Arc<Self>, stopping: CancellationToken) {
         loop {
-            let new = tokio::select! {
+            let multiraft = self.member.multiraft();
+            tokio::select! {
                 () = stopping.cancelled() => return,
-                new = self.member.multiraft().next_new_shard() => new,
-                absorbed = self.member.multiraft().next_absorbed() => {
+                new = multiraft.next_new_shard() => {
+                    if let Err(error) = self.start_new(new).await {
+                        tracing::warn!(shard = %new.id, %error, "can't start a new shard; retrying");
+                        tokio::time::sleep(Backoff::REQUEST.steady_delay()).await;
+                    }
+                }
+                absorbed = multiraft.next_absorbed() => {
                     if let Err(error) = self.remove_absorbed(absorbed).await {
                         tracing::error!(shard = %absorbed, %error, "can't remove a replica after a merge; retrying");
                         tokio::time::sleep(Backoff::REQUEST.steady_delay()).await;
                     }
-                    continue;
                 }
-            };
-            if let Err(error) = self.start_new(new).await {
-                tracing::warn!(shard = %new.id, %error, "can't start a new shard; retrying");
-                tokio::time::sleep(Backoff::REQUEST.steady_delay()).await;
             }
         }
+    }
+
+    /// Returns this node's replica of a shard, even if it has no data yet.
+    fn find_group(&self, shard: ShardId) -> Option<Arc<Group>> {
+        let groups = self.member.multiraft().all_groups();
+        groups.into_iter().find(|group| group.id() == shard)
+    }
+
+    /// Whether `group` is still this node's replica of its shard.
+    fn is_current(&self, group: &Arc<Group>) -> bool {
+        let current = self.find_group(group.id());
+        current.is_some_and(|current| Arc::ptr_eq(&current, group))
     }
 
     async fn start_new(self: &Arc<Self>, new: NewShard) -> Result<()> {
@@ -79,22 +92,23 @@ impl ReplicaManager {
         // Protect the shard before `open_new_shard` removes it from the list of new shards. Otherwise,
         // garbage collection could delete files with rows that the shard still needs.
         self.context.gc_watermarks.protect_new(new.id);
-        self.start(self.member.multiraft().open_new_shard(new).await?);
+        let group = self.member.multiraft().open_new_shard(new).await?;
+        self.start(group);
         Ok(())
     }
 
     async fn remove_absorbed(&self, shard: ShardId) -> Result<()> {
         let _guard = self.member.replica_changes.lock().await;
         self.member.replicas().remove(shard);
+
         // Protect the rows of the merged shard before forgetting the old one. `remove_absorbed` syncs these
         // states.
-        let groups = self
-            .member
-            .multiraft()
-            .all_groups()
+        let mut others = self.member.multiraft().all_groups();
+        others.retain(|group| group.id() != shard);
+        let states: Vec<_> = others
             .into_iter()
-            .filter(|group| group.id() != shard);
-        let states: Vec<_> = groups.map(|group| (group.id(), group.state())).collect();
+            .map(|group| (group.id(), group.state()))
+            .collect();
         self.member.multiraft().remove_absorbed(shard).await?;
         for (other, state) in states {
             self.context.gc_watermarks.publish(other, state.retention());
@@ -127,13 +141,7 @@ impl ReplicaManager {
     /// [`MultiRaft::create_empty_replica`](kvorum_multiraft::MultiRaft::create_empty_replica). Errors of the store.
     pub async fn create(self: &Arc<Self>, shard: ShardId, range: KeyRange) -> Result<()> {
         let _guard = self.member.replica_changes.lock().await;
-        if let Some(existing) = self
-            .member
-            .multiraft()
-            .all_groups()
-            .iter()
-            .find(|group| group.id() == shard)
-        {
+        if let Some(existing) = self.find_group(shard) {
             if existing.replica().has_diverged() || existing.is_crowded() {
                 return Err(Error::unavailable(format!(
                     "this node still has a replica of shard {shard} with wrong or outdated data: wait until it has been removed"
@@ -141,6 +149,7 @@ impl ReplicaManager {
             }
             return Ok(());
         }
+
         self.context.gc_watermarks.protect_new(shard);
         let created = self
             .member
@@ -165,40 +174,28 @@ impl ReplicaManager {
         is_removed: impl Fn() -> BoxFuture<'static, Result<Option<RemovalVote>>> + Send + Sync,
     ) -> Result<()> {
         let _guard = self.member.replica_changes.lock().await;
-        let find = || {
-            self.member
-                .multiraft()
-                .all_groups()
-                .into_iter()
-                .find(|group| group.id() == shard)
+        let Some(before) = self.find_group(shard) else {
+            return Ok(());
         };
-        let Some(before) = find() else { return Ok(()) };
-        let removed = self
-            .member
-            .multiraft()
-            .remove_replica(shard, is_removed)
-            .await
-            .map(drop);
-        let after = find();
-        if after
-            .as_ref()
-            .is_some_and(|after| Arc::ptr_eq(&before, after))
-        {
-            return removed;
+        let multiraft = self.member.multiraft();
+        let result = multiraft.remove_replica(shard, is_removed).await.map(drop);
+        if self.is_current(&before) {
+            return result;
         }
-        // The replica has stopped. It was either removed, or started again.
+
+        // The replica has stopped, even if there was an error. It was either removed, or started again.
         self.member.replicas().remove(shard);
         if shard == ShardId::SYSTEM {
             self.oracle.set_local(None);
         }
-        match after {
+        match self.find_group(shard) {
             Some(group) => self.start(group),
             None => {
                 self.context.gc_watermarks.forget(shard);
                 tracing::info!(%shard, "removed the replica");
             }
         }
-        removed
+        result
     }
 
     /// Starts to serve requests with a replica, as soon as it has its data.
@@ -215,13 +212,7 @@ impl ReplicaManager {
                 };
                 let _guard = manager.member.replica_changes.lock().await;
                 // Stop waiting if the replica was removed in the meantime.
-                if !manager
-                    .member
-                    .multiraft()
-                    .all_groups()
-                    .iter()
-                    .any(|running| Arc::ptr_eq(running, &group))
-                {
+                if !manager.is_current(&group) {
                     return;
                 }
                 if group.has_data() {
@@ -234,14 +225,11 @@ impl ReplicaManager {
     fn serve(&self, group: Arc<Group>) {
         // Another task may already have started the replica. Don't start it again: a second `Replica` would
         // have its own read barrier, so its reads wouldn't wait for the writes of the first one.
-        if self
-            .member
-            .replicas()
-            .of(group.id())
-            .is_some_and(|replica| Arc::ptr_eq(replica.group(), &group))
-        {
+        let serving = self.member.replicas().of(group.id());
+        if serving.is_some_and(|replica| Arc::ptr_eq(replica.group(), &group)) {
             return;
         }
+
         if group.id() == ShardId::SYSTEM {
             self.oracle.set_local(Some(OracleServer::start(
                 group.clone(),

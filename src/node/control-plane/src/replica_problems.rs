@@ -20,52 +20,76 @@ const RESTART_FIX: &str =
 
 /// Returns one problem for each silent or relayed node, and at most one of each other kind. Omits [`MultiRaftHealth::damage`].
 pub fn describe(health: &MultiRaftHealth) -> Vec<Problem> {
-    let mut problems: Vec<Problem> = health
-        .silent_nodes
-        .iter()
-        .map(|node| node_down(*node))
-        .collect();
-    problems.extend(
-        health
-            .relays
-            .iter()
-            .map(|(node, relay)| link_down(*node, *relay)),
-    );
-    problems.extend(health.slow_operation.map(slow_disk));
-    // The damage is the only reason why the replicas of such a node have stopped.
-    if health
+    let mut problems = Vec::new();
+    for node in &health.silent_nodes {
+        problems.push(node_down(*node));
+    }
+    for (node, relay) in &health.relays {
+        problems.push(link_down(*node, *relay));
+    }
+    if let Some(operation) = health.slow_operation {
+        problems.push(slow_disk(operation));
+    }
+
+    // The damage is the only reason why the replicas of a quarantined node have stopped.
+    let is_quarantined = health
         .damage
         .as_ref()
-        .is_some_and(|damage| damage.is_quarantined)
-    {
-        return problems;
+        .is_some_and(|damage| damage.is_quarantined);
+    if !is_quarantined {
+        problems.extend(describe_shards(health));
     }
-    let system = health
-        .lacks_system_shard
-        .then_some((ShardId::SYSTEM, ReplicaOutage::NoLeader));
-    let mut by_kind: BTreeMap<ProblemKind, (Problem, usize)> = BTreeMap::new();
-    for (shard, outage) in system.iter().chain(&health.outages) {
-        let Some(problem) = of_outage(*shard, *outage) else {
-            continue;
-        };
-        by_kind.entry(problem.kind).or_insert((problem, 0)).1 += 1;
+    problems
+}
+
+/// The problems of one kind. The first one stands for all of them.
+struct SimilarProblems {
+    first: Problem,
+    shards: usize,
+}
+
+impl SimilarProblems {
+    fn summary(self) -> Problem {
+        let Self { first, shards } = self;
+        if shards == 1 {
+            return first;
+        }
+        let message = format!("{} ({shards} shards are affected)", first.message);
+        Problem::new(first.kind, message, first.fix)
     }
+}
+
+/// Returns one problem for each kind of trouble that shards have.
+fn describe_shards(health: &MultiRaftHealth) -> Vec<Problem> {
+    let mut outages = Vec::new();
+    if health.lacks_system_shard {
+        outages.push((ShardId::SYSTEM, ReplicaOutage::NoLeader));
+    }
+    outages.extend_from_slice(&health.outages);
+
+    let mut by_kind: BTreeMap<ProblemKind, SimilarProblems> = BTreeMap::new();
+    for (shard, outage) in outages {
+        if let Some(first) = of_outage(shard, outage) {
+            let similar = by_kind
+                .entry(first.kind)
+                .or_insert(SimilarProblems { first, shards: 0 });
+            similar.shards += 1;
+        }
+    }
+
     if let Some(shard) = health.stalled_merge {
         let message = format!(
             "shard {shard} refuses requests until the outcome of an interrupted merge is known"
         );
-        let problem = Problem::new(ProblemKind::CatchingUp, message, WAIT_FIX).of_shard(shard);
-        by_kind.entry(problem.kind).or_insert((problem, 1));
+        let first = Problem::new(ProblemKind::CatchingUp, message, WAIT_FIX).of_shard(shard);
+        by_kind
+            .entry(first.kind)
+            .or_insert(SimilarProblems { first, shards: 1 });
     }
-    problems.extend(by_kind.into_values().map(|(first, shards)| match shards {
-        1 => first,
-        _ => Problem::new(
-            first.kind,
-            format!("{} ({shards} shards are affected)", first.message),
-            first.fix,
-        ),
-    }));
-    problems
+    by_kind
+        .into_values()
+        .map(SimilarProblems::summary)
+        .collect()
 }
 
 /// Returns the problem of a node that doesn't reply.
@@ -147,24 +171,26 @@ fn of_outage(shard: ShardId, outage: ReplicaOutage) -> Option<Problem> {
 pub fn of_damage(node: NodeId, damage: &NodeDamage) -> Problem {
     let rebuild =
         "let the node run: it is rebuilt automatically. Watch this with `kvorum status --watch`";
-    let (kind, what, fix) = match damage.kind {
-        DamageKind::Corrupt => (ProblemKind::CorruptData, "has a damaged file", rebuild),
-        DamageKind::LostState => (
+    let problem = |kind, what: &str, fix: &str| {
+        Problem::new(
+            kind,
+            format!("node {node} {what}: {}", damage.evidence),
+            fix,
+        )
+    };
+    match damage.kind {
+        DamageKind::Corrupt => problem(ProblemKind::CorruptData, "has a damaged file", rebuild),
+        DamageKind::LostState => problem(
             ProblemKind::LostState,
             "has lost data that it had stored",
             rebuild,
         ),
-        DamageKind::Forked => (
+        DamageKind::Forked => problem(
             ProblemKind::Forked,
             "has acknowledged writes that the cluster has lost",
             "stop the node, save its rows with `kvorum backup create LOCATION --data DIR`, and start it with an empty directory",
         ),
-    };
-    Problem::new(
-        kind,
-        format!("node {node} {what}: {}", damage.evidence),
-        fix,
-    )
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,10 @@
 //! Starts and stops the components of a cluster member: replicas, request handling and background tasks.
+//!
+//! ```text
+//! MultiRaft ─▶ Member ─▶ request handling ─▶ handlers for peers ─▶ replicas ─▶ elections ─▶ background tasks
+//! ```
+//!
+//! The components start in this order. The node answers the calls of its peers before its own replicas are open.
 
 use std::sync::Arc;
 
@@ -87,6 +93,8 @@ impl RunningMember {
             config.supported_versions(),
         )?);
         let is_new_node = redundancy::is_new_node(&**engine)?;
+
+        // Start Raft, still without any groups. Until a replica publishes its watermark, none of its rows are deleted.
         let gc_watermarks = GcWatermarks::new(shard::may_drop);
         engine.gc().set_policy(gc_watermarks.clone());
         let log_caches_bytes = MemoryBudget::new(config.memory_mib).log_caches_bytes as u64;
@@ -105,6 +113,8 @@ impl RunningMember {
             connector: security.connector.clone(),
         })
         .await?;
+
+        // Create the components. None of them has a replica to work with yet.
         let oracle = Arc::new(OracleClient::new(&multiraft, record.id));
         let timestamps = TimestampBatcher::start(oracle.clone());
         let client = Arc::new(InternalClient::new(dialer.clone(), record.clone()));
@@ -141,6 +151,7 @@ impl RunningMember {
             delegated_clients,
             stopping,
         };
+
         running.answer_peer_calls();
         // Measure the disk before the replicas receive entries.
         let monitor = if config.in_memory {
@@ -148,6 +159,7 @@ impl RunningMember {
         } else {
             Some(DiskMonitor::start(&running.member, config).await)
         };
+
         let opened = running.replicas.open_all().await;
         if let Err(error) = opened.and_then(|()| rebuild::attach(config, engine, &running.member)) {
             // Otherwise, the `MultiRaft` would keep running, and the next attempt would share the store with it.
@@ -161,6 +173,7 @@ impl RunningMember {
         }
         running.start_elections().await;
         running.start_tasks(&node);
+
         running.spawn(expediter);
         running.spawn(txn_driver::run_driver(running.rows.router.clone()));
         running.spawn(expiry::run(Arc::downgrade(&running.member), engine.clone()));
@@ -230,6 +243,7 @@ impl RunningMember {
                 new.push(group);
             }
         }
+
         task::spawn(async move {
             for group in new {
                 elect(&group).await;

@@ -50,52 +50,56 @@ fn problems_of_replicas(member: &Member) -> Vec<Problem> {
     }
     let health = member.multiraft().health();
     let rebuild = member.rebuild.lock();
-    let damage = health.damage.as_ref().map(|damage| {
+    let mut problems = Vec::new();
+    if let Some(damage) = &health.damage {
         let mut problem = replica_problems::of_damage(member.record.id, damage);
-        if let Some(obstacle) = rebuild
-            .obstacle
-            .as_ref()
-            .filter(|_| problem.kind != ProblemKind::Forked)
+        // A forked node is never rebuilt.
+        if problem.kind != ProblemKind::Forked
+            && let Some(obstacle) = &rebuild.obstacle
         {
             problem.fix = format!(
                 "the node can't be rebuilt yet: {obstacle}. `kvorum status` shows the other nodes"
             );
         }
-        problem
-    });
-    let mut unfinished = rebuild.unfinished.clone();
-    let replicas = replica_problems::describe(&health);
-    // Without a quorum or with damaged data, the node is not ready anyway, and can't catch up.
-    let has_cause = damage.is_some()
-        || replicas
-            .iter()
-            .any(|problem| problem.kind == ProblemKind::NoQuorum);
-    let missing = redundancy::problem(member).filter(|_| !has_cause);
-    if let (Some(unfinished), Some(missing)) = (&mut unfinished, &missing) {
-        unfinished.fix.clone_from(&missing.fix);
+        problems.push(problem);
     }
-    damage
-        .into_iter()
-        .chain(unfinished)
-        .chain(replicas)
-        .chain(missing)
-        .collect()
+
+    // Without a quorum or with damaged data, the node is not ready anyway, and can't catch up.
+    let of_replicas = replica_problems::describe(&health);
+    let lacks_quorum = of_replicas
+        .iter()
+        .any(|problem| problem.kind == ProblemKind::NoQuorum);
+    let mut lacks_redundancy = redundancy::problem(member);
+    if lacks_quorum || health.damage.is_some() {
+        lacks_redundancy = None;
+    }
+
+    if let Some(mut unfinished) = rebuild.unfinished.clone() {
+        // The rebuild waits for the same missing replicas.
+        if let Some(problem) = &lacks_redundancy {
+            unfinished.fix.clone_from(&problem.fix);
+        }
+        problems.push(unfinished);
+    }
+    problems.extend(of_replicas);
+    problems.extend(lacks_redundancy);
+    problems
 }
 
 /// Returns the problem of a node that is stopping, or waits for its cluster.
 pub fn not_member(is_stopping: bool) -> v1::NodeProblem {
-    let (message, fix) = if is_stopping {
-        (
-            "the node is stopping",
-            "when it has stopped, run `systemctl start kvorum`",
-        )
+    let problem = if is_stopping {
+        let fix = "when it has stopped, run `systemctl start kvorum`";
+        Problem::new(ProblemKind::NotMember, "the node is stopping", fix)
     } else {
-        (
+        let fix = "run `kvorum cluster init` for a new cluster, or correct --join";
+        Problem::new(
+            ProblemKind::NotMember,
             "the node doesn't belong to a cluster yet",
-            "run `kvorum cluster init` for a new cluster, or correct --join",
+            fix,
         )
     };
-    convert::problem_to_proto(Problem::new(ProblemKind::NotMember, message, fix))
+    convert::problem_to_proto(problem)
 }
 
 /// Adds the cluster id, the replicas and the state to the status of a node that belongs to a cluster.
@@ -122,10 +126,13 @@ pub fn add_member(member: &Member, status: &mut v1::GetStatusReply) {
             serving.contains(&group.id()),
         ));
     }
-    let state = match status.problems.iter().all(|problem| problem.is_warning) {
-        _ if member.is_removed() => "removed",
-        true => "serving",
-        false => "not_ready",
+
+    let state = if member.is_removed() {
+        "removed"
+    } else if status.problems.iter().all(|problem| problem.is_warning) {
+        "serving"
+    } else {
+        "not_ready"
     };
     status.state = state.to_string();
 }
@@ -140,7 +147,13 @@ fn replica_status(group: &Group, reads: Option<&Replica>, serving: bool) -> v1::
     let status = group.status();
     let state = group.state();
     let closed = reads.map_or(state.closed, Replica::closed_ts);
-    let leads = group.leadership().token().is_some();
+    // A new leader serves requests only after it has applied an entry of its own term. Until then, show
+    // it as a candidate.
+    let mut role = status.role;
+    if role == Role::Leader && group.leadership().token().is_none() {
+        role = Role::Candidate;
+    }
+
     // A frozen shard has an empty range. Show the range of its rows instead.
     let shard = ShardDescriptor {
         range: state.stored_range().clone(),
@@ -148,15 +161,7 @@ fn replica_status(group: &Group, reads: Option<&Replica>, serving: bool) -> v1::
     };
     v1::ReplicaStatus {
         shard: Some(convert::descriptor_to_proto(&shard)),
-        // A new leader serves requests only after it has applied an entry of its own term. Until then, show
-        // it as a candidate.
-        role: if status.role == Role::Leader && !leads {
-            Role::Candidate
-        } else {
-            status.role
-        }
-        .name()
-        .to_string(),
+        role: role.name().to_string(),
         term: status.term,
         leader: status.leader.map_or(0, |leader| leader.0),
         last_log_index: status.last_log_index,

@@ -19,6 +19,12 @@ pub struct OpenStore {
     pub is_open: Weak<()>,
 }
 
+struct OpenEngine {
+    engine: SharedEngine,
+    /// See [`OpenStore::is_open`].
+    is_open: Weak<()>,
+}
+
 /// Opens the data of a node, either in memory or in its data directory.
 ///
 /// # Errors
@@ -35,13 +41,14 @@ pub async fn open(config: &NodeConfig, is_member: bool, max_open_files: u32) -> 
         });
     }
     kvorum_member::disk_space::check_writable(&config.data_dir)?;
-    // The engine locks the data directory, so open the engine first.
     let directory = identity::store_dir(&config.data_dir);
     if is_member && !kvorum_platform::fs::file_system().contains(&directory) {
         return Err(missing(&directory));
     }
-    let (engine, is_open) = match kvorum_platform::simulator() {
-        Some(simulator) => (open_simulated(simulator, &directory)?, Weak::new()),
+
+    // The engine locks the data directory, so open the engine first.
+    let OpenEngine { engine, is_open } = match kvorum_platform::simulator() {
+        Some(simulator) => open_simulated(simulator, &directory)?,
         None => open_engine(config, &directory, is_member, max_open_files).await?,
     };
     let log = Arc::new(DiskSegments::open(&identity::log_dir(&config.data_dir))?);
@@ -101,11 +108,15 @@ pub async fn sync(engine: &SharedEngine) -> Result<()> {
 fn open_simulated(
     simulator: &dyn kvorum_platform::Simulator,
     directory: &Path,
-) -> Result<SharedEngine> {
+) -> Result<OpenEngine> {
     let engine = simulator
         .open_engine(directory)
         .map_err(|error| Error::unavailable(format!("can't open the store: {error}")))?;
-    Ok(*engine.downcast().expect("the simulator returns an engine"))
+    let engine = *engine.downcast().expect("the simulator returns an engine");
+    Ok(OpenEngine {
+        engine,
+        is_open: Weak::new(),
+    })
 }
 
 #[cfg(feature = "rocksdb")]
@@ -114,7 +125,7 @@ async fn open_engine(
     directory: &Path,
     is_member: bool,
     max_open_files: u32,
-) -> Result<(SharedEngine, Weak<()>)> {
+) -> Result<OpenEngine> {
     use kvorum_rocksdb::{RocksEngine, RocksOptions};
 
     let plan = kvorum_member::memory_budget::MemoryBudget::new(config.memory_mib);
@@ -130,6 +141,7 @@ async fn open_engine(
         max_open_files,
         ..RocksOptions::default()
     };
+
     let directory = directory.to_owned();
     let open = move || {
         if is_member {
@@ -141,16 +153,14 @@ async fn open_engine(
         Error::corrupt(format!("the thread that opens the store failed: {error}"))
     })??;
     let is_open = engine.open_marker();
-    Ok((Arc::new(engine), is_open))
+    Ok(OpenEngine {
+        engine: Arc::new(engine),
+        is_open,
+    })
 }
 
 #[cfg(not(feature = "rocksdb"))]
-async fn open_engine(
-    _: &NodeConfig,
-    directory: &Path,
-    _: bool,
-    _: u32,
-) -> Result<(SharedEngine, Weak<()>)> {
+async fn open_engine(_: &NodeConfig, directory: &Path, _: bool, _: u32) -> Result<OpenEngine> {
     Err(Error::invalid(format!(
         "can't open the store at {}: this program was built without RocksDB; enable the feature `server` of \
          kvorum",

@@ -51,40 +51,56 @@ pub async fn claim(
     check_unmarked(config)?;
     let book = AddressBook::open(engine.clone(), own.id, &[])?;
     let peers = book.all();
-    match book.own_address()? {
-        Some(old) if old == own.grpc_addr => return Ok(()),
-        // A copy of a single node connects to no other node, so it is harmless.
-        Some(old) if !peers.is_empty() => {
-            let request = ProbeRequest {
-                moved: Some(peer_client::peer_to_proto(own)),
-                ..ProbeRequest::default()
-            };
-            let reply = peer_client::probe_with(connector, &old, request).await;
-            if reply.is_ok_and(|node| node.store_id == own.store.to_string()) {
-                let copy = DuplicateNode::new(
-                    &NodeRecord {
-                        grpc_addr: old,
-                        ..own.clone()
-                    },
-                    &own.grpc_addr,
-                );
-                return Err(mark_as_copy(config, copy.refusal()));
-            }
-            tracing::info!(
-                old,
-                new = own.grpc_addr,
-                "the address of this node has changed"
-            );
-            if !may_use_old_addresses(connector, &config.join, own, &old, &peers).await {
-                tracing::warn!(
-                    "no longer using the old addresses of the other nodes: list their current ones in --join"
-                );
-                book.forget_addresses()?;
-            }
+    let old_addr = book.own_address()?;
+    if old_addr.as_ref() == Some(&own.grpc_addr) {
+        return Ok(());
+    }
+
+    // A copy of a single node connects to no other node, so it is harmless.
+    if let Some(old) = old_addr
+        && !peers.is_empty()
+    {
+        if let Some(copy) = find_original(connector, own, &old).await {
+            return Err(mark_as_copy(config, copy.refusal()));
         }
-        _ => {}
+
+        tracing::info!(
+            old,
+            new = own.grpc_addr,
+            "the address of this node has changed"
+        );
+        if !may_use_old_addresses(connector, &config.join, own, &old, &peers).await {
+            tracing::warn!(
+                "no longer using the old addresses of the other nodes: list their current ones in --join"
+            );
+            book.forget_addresses()?;
+        }
     }
     book.set_own_address(&own.grpc_addr)
+}
+
+/// Returns `Some` if a node with the same data directory still runs at `old_addr`.
+async fn find_original(
+    connector: &Connector,
+    own: &NodeRecord,
+    old_addr: &str,
+) -> Option<DuplicateNode> {
+    let request = ProbeRequest {
+        moved: Some(peer_client::peer_to_proto(own)),
+        ..ProbeRequest::default()
+    };
+    let reply = peer_client::probe_with(connector, old_addr, request)
+        .await
+        .ok()?;
+    if reply.store_id != own.store.to_string() {
+        return None;
+    }
+
+    let original = NodeRecord {
+        grpc_addr: old_addr.to_owned(),
+        ..own.clone()
+    };
+    Some(DuplicateNode::new(&original, &own.grpc_addr))
 }
 
 /// Whether there is a sign that a moved node is meant to work with the nodes at the addresses that it knows.
@@ -97,32 +113,30 @@ async fn may_use_old_addresses(
 ) -> bool {
     let is_known =
         |addr: &String| addr == old_addr || peers.iter().any(|peer| peer.grpc_addr == *addr);
-    if join.iter().chain([&own.grpc_addr]).any(is_known) {
+    if is_known(&own.grpc_addr) || join.iter().any(is_known) {
         return true;
     }
-    if join.iter().any(|addr| *addr != own.grpc_addr) {
+    let lists_unknown_nodes = join.iter().any(|addr| *addr != own.grpc_addr);
+    if lists_unknown_nodes {
         return false;
     }
-    let replies = join_all(
-        peers
-            .iter()
-            .map(|peer| peer_client::probe(connector, &peer.grpc_addr)),
-    )
-    .await;
-    replies
-        .into_iter()
-        .zip(peers)
-        .any(|(reply, peer)| reply.is_ok_and(|node| node.store_id == peer.store.to_string()))
+
+    // Without `--join`, the only sign is a member that still runs at its known address.
+    let probes = peers
+        .iter()
+        .map(|peer| runs_at_known_address(connector, peer));
+    join_all(probes).await.contains(&true)
+}
+
+async fn runs_at_known_address(connector: &Connector, node: &NodeRecord) -> bool {
+    let reply = peer_client::probe(connector, &node.grpc_addr).await;
+    reply.is_ok_and(|reply| reply.store_id == node.store.to_string())
 }
 
 /// Waits until another node refuses this process as a copy, and marks the data directory. Returns the refusal.
 pub async fn refused_as_duplicate(config: &NodeConfig, member: &Member) -> Error {
-    let refusal = member
-        .multiraft()
-        .peers()
-        .identity_conflicts()
-        .refused_as_duplicate()
-        .await;
+    let conflicts = member.multiraft().peers().identity_conflicts();
+    let refusal = conflicts.refused_as_duplicate().await;
     mark_as_copy(config, refusal)
 }
 
@@ -149,15 +163,16 @@ fn check_unmarked(config: &NodeConfig) -> Result<()> {
 /// Completes the reply to a probe, and records the caller if it is a copy of this node.
 pub fn answer_probe(member: &Member, request: ProbeRequest, reply: ProbeReply) -> ProbeReply {
     let multiraft = member.multiraft();
-    if let Some(copy) = request
-        .moved
-        .filter(|moved| moved.store_id == reply.store_id)
+    if let Some(moved) = request.moved
+        && moved.store_id == reply.store_id
     {
+        let copy = DuplicateNode::new(&member.record, &moved.grpc_addr);
         multiraft
             .peers()
             .identity_conflicts()
-            .record_duplicate(DuplicateNode::new(&member.record, &copy.grpc_addr));
+            .record_duplicate(copy);
     }
+
     let peers = multiraft.peers().all();
     let connected = peers
         .iter()
@@ -174,11 +189,8 @@ pub fn answer_probe(member: &Member, request: ProbeRequest, reply: ProbeReply) -
 
 /// Returns a warning if this node has recently refused a copy of a node.
 pub fn problem(member: &Member) -> Option<Problem> {
-    let copy = member
-        .multiraft()
-        .peers()
-        .identity_conflicts()
-        .recent_duplicate()?;
+    let conflicts = member.multiraft().peers().identity_conflicts();
+    let copy = conflicts.recent_duplicate()?;
     Some(Problem::new(
         ProblemKind::DuplicateNode,
         format!("{copy}. The copy was refused within the last minute"),
@@ -195,6 +207,7 @@ pub async fn search(connector: Connector, join: Vec<String>, member: Weak<Member
         let Some(member) = member.upgrade() else {
             return;
         };
+
         let addresses = places_to_ask(&member, &join);
         if addresses.is_empty() {
             backoff.reset();
@@ -208,35 +221,30 @@ pub async fn search(connector: Connector, join: Vec<String>, member: Weak<Member
     }
 }
 
-/// Returns no addresses if all members are connected.
+/// Returns the addresses at which to search. There are none if all members are connected.
 fn places_to_ask(member: &Member, join: &[String]) -> BTreeSet<String> {
     let multiraft = member.multiraft();
-    let (connected, missing): (Vec<_>, Vec<_>) = multiraft
-        .peers()
-        .all()
+    let peers = multiraft.peers().all();
+    let (connected, missing): (Vec<_>, Vec<_>) = peers
         .into_iter()
         .partition(|peer| multiraft.is_connected(peer.id));
     if missing.is_empty() || member.is_removed() {
         return BTreeSet::new();
     }
+
     // Another member may now run at the address of a missing one.
-    let mut addresses: BTreeSet<String> = missing
-        .into_iter()
-        .map(|peer| peer.grpc_addr)
-        .chain(join.iter().cloned())
-        .collect();
-    addresses.retain(|addr| {
-        !addr.is_empty()
-            && connected
-                .iter()
-                .chain([&member.record])
-                .all(|node| node.grpc_addr != *addr)
-    });
-    addresses.extend(
-        connected
-            .choose(&mut rand::rng())
-            .map(|peer| peer.grpc_addr.clone()),
-    );
+    let mut addresses: BTreeSet<String> = missing.into_iter().map(|peer| peer.grpc_addr).collect();
+    addresses.extend(join.iter().cloned());
+    addresses.remove("");
+    addresses.remove(&member.record.grpc_addr);
+
+    // Ask only one of the connected members.
+    for peer in &connected {
+        addresses.remove(&peer.grpc_addr);
+    }
+    if let Some(peer) = connected.choose(&mut rand::rng()) {
+        addresses.insert(peer.grpc_addr.clone());
+    }
     addresses
 }
 
@@ -250,37 +258,30 @@ async fn ask(connector: &Connector, member: &Arc<Member>, addr: &str) -> Result<
     if reply.cluster_id != member.cluster.to_string() || reply.node_id == member.record.id.0 {
         return Ok(());
     }
+
     if reply.is_caller_removed {
         member.set_removed();
         return Ok(());
     }
-    let ProbeReply {
-        node_id,
-        store_id,
-        version,
-        grpc_addr,
-        http_addr,
-        zone,
-        connected,
-        ..
-    } = reply;
+
     let asked = Peer {
-        node_id,
-        store_id,
-        grpc_addr,
-        http_addr,
-        zone,
-        version,
+        node_id: reply.node_id,
+        store_id: reply.store_id,
+        grpc_addr: reply.grpc_addr,
+        http_addr: reply.http_addr,
+        zone: reply.zone,
+        version: reply.version,
     };
-    for peer in std::iter::once(asked).chain(connected) {
+    for peer in std::iter::once(asked).chain(reply.connected) {
         let record = peer_client::peer_from_proto(peer)?;
         let multiraft = member.multiraft().clone();
-        if !multiraft.is_connected(record.id) && !multiraft.peers().is_removed(record.id) {
-            multiraft
-                .peers()
-                .suggest(record.id, record.grpc_addr.clone());
-            task::run_blocking("storing a node", move || multiraft.add_peer(&record)).await?;
+        if multiraft.is_connected(record.id) || multiraft.peers().is_removed(record.id) {
+            continue;
         }
+        multiraft
+            .peers()
+            .suggest(record.id, record.grpc_addr.clone());
+        task::run_blocking("storing a node", move || multiraft.add_peer(&record)).await?;
     }
     Ok(())
 }

@@ -63,11 +63,46 @@ impl BootstrapPlan {
         })
     }
 
+    /// Updates the records of an interrupted `init` with those of `probed`. The nodes keep their planned IDs.
+    ///
+    /// # Errors
+    ///
+    /// `Denied` unless `probed` has exactly the planned nodes.
+    fn update_nodes(&mut self, probed: &[NodeRecord]) -> Result<()> {
+        let mut current = Vec::new();
+        for planned in &self.nodes {
+            if let Some(node) = probed.iter().find(|node| node.store == planned.store) {
+                current.push(NodeRecord {
+                    id: planned.id,
+                    ..node.clone()
+                });
+            }
+        }
+
+        if current.len() != self.nodes.len() || current.len() != probed.len() {
+            let planned: Vec<&str> = self
+                .nodes
+                .iter()
+                .map(|node| node.grpc_addr.as_str())
+                .collect();
+            return Err(Error::denied(format!(
+                "an unfinished `kvorum cluster init` on this node was for other nodes ({}): repeat it with \
+                 exactly these nodes, or delete the data directories of all nodes",
+                planned.join(", ")
+            )));
+        }
+        self.nodes = current;
+        Ok(())
+    }
+
     /// Returns the assignment of this node, whose data directory has the ID `own`.
     pub fn own_assignment(&self, own: StoreId) -> Result<NodeAssignment> {
-        let node = self.nodes.iter().find(|node| node.store == own);
-        let missing = || Error::corrupt("the stored bootstrap plan does not contain this node");
-        parse_assignment(own, self.assignment_for(node.ok_or_else(missing)?))
+        let Some(node) = self.nodes.iter().find(|node| node.store == own) else {
+            return Err(Error::corrupt(
+                "the stored bootstrap plan does not contain this node",
+            ));
+        };
+        parse_assignment(own, self.assignment_for(node))
     }
 
     fn assignment_for(&self, node: &NodeRecord) -> internal::AdoptRequest {
@@ -101,66 +136,50 @@ pub async fn plan(
 ) -> Result<BootstrapPlan> {
     let split_keys = split_keys(request)?;
     initial_shards::check_split_keys(&split_keys)?;
+
     let stored = BootstrapPlan::load(data_dir)?;
-    let nodes = probe_all(
-        connector,
-        own,
-        &request.nodes,
-        stored.as_ref().map(|plan| plan.cluster),
-    )
-    .await?;
-    if let Some(mut plan) = stored {
-        let probed = |planned: &NodeRecord| {
-            let node = nodes.iter().find(|node| node.store == planned.store)?;
-            Some(NodeRecord {
-                id: planned.id,
-                ..node.clone()
-            })
-        };
-        let current: Vec<NodeRecord> = plan.nodes.iter().filter_map(probed).collect();
-        if current.len() != plan.nodes.len() || current.len() != nodes.len() {
-            return Err(Error::denied(format!(
-                "an unfinished `kvorum cluster init` on this node was for other nodes ({}): repeat it with \
-                 exactly these nodes, or delete the data directories of all nodes",
-                plan.nodes
-                    .iter()
-                    .map(|node| node.grpc_addr.as_str())
-                    .collect::<Vec<_>>()
-                    .join(", ")
-            )));
+    let unfinished_cluster = stored.as_ref().map(|plan| plan.cluster);
+    let nodes = probe_all(connector, own, &request.nodes, unfinished_cluster).await?;
+
+    let plan = match stored {
+        Some(mut plan) => {
+            plan.update_nodes(&nodes)?;
+            plan
         }
-        plan.nodes = current;
-        identity::write_atomically(data_dir, PLAN_FILE, &plan)?;
-        return Ok(plan);
-    }
-    if request.replicas > MAX_REPLICAS {
-        return Err(Error::invalid(format!(
-            "{} replicas per shard are more than the limit of {MAX_REPLICAS}. Nothing was done",
-            request.replicas
-        )));
-    }
-    let replicas = match request.replicas as usize {
-        0 => DEFAULT_REPLICAS.min(nodes.len()),
-        replicas if replicas <= nodes.len() => replicas,
-        replicas => {
-            return Err(Error::invalid(format!(
-                "{replicas} replicas per shard need at least {replicas} nodes, but there are only {}",
-                nodes.len()
-            )));
+        None => {
+            let replicas = replicas_per_shard(request.replicas, nodes.len())?;
+            let zones: Vec<(NodeId, &str)> = nodes
+                .iter()
+                .map(|node| (node.id, node.zone.as_str()))
+                .collect();
+            let shards = initial_shards::initial_shards(&split_keys, &zones, replicas);
+            BootstrapPlan {
+                cluster: ClusterId(rand::random()),
+                nodes,
+                shards,
+            }
         }
-    };
-    let zones: Vec<(NodeId, &str)> = nodes
-        .iter()
-        .map(|node| (node.id, node.zone.as_str()))
-        .collect();
-    let shards = initial_shards::initial_shards(&split_keys, &zones, replicas);
-    let plan = BootstrapPlan {
-        cluster: ClusterId(rand::random()),
-        nodes,
-        shards,
     };
     identity::write_atomically(data_dir, PLAN_FILE, &plan)?;
     Ok(plan)
+}
+
+/// Checks the requested number of replicas. 0 selects the default.
+fn replicas_per_shard(requested: u32, nodes: usize) -> Result<usize> {
+    if requested == 0 {
+        return Ok(DEFAULT_REPLICAS.min(nodes));
+    }
+    if requested > MAX_REPLICAS {
+        return Err(Error::invalid(format!(
+            "{requested} replicas per shard are more than the limit of {MAX_REPLICAS}. Nothing was done"
+        )));
+    }
+    if requested as usize > nodes {
+        return Err(Error::invalid(format!(
+            "{requested} replicas per shard need at least {requested} nodes, but there are only {nodes}"
+        )));
+    }
+    Ok(requested as usize)
 }
 
 fn split_keys(request: &v1::InitRequest) -> Result<Vec<Bytes>> {
@@ -201,6 +220,7 @@ async fn probe_all(
                 reply.cluster_id, reply.node_id
             )));
         }
+
         let record = NodeRecord {
             id: NodeId(nodes.len() as u64 + 1),
             store: reply.store_id.parse()?,
@@ -218,6 +238,7 @@ async fn probe_all(
         }
         nodes.push(record);
     }
+
     if !nodes.iter().any(|node| node.store == own.store) {
         return Err(Error::invalid(format!(
             "the request was sent to the node at {}, but its list of nodes does not contain this node: add \
@@ -240,18 +261,21 @@ pub async fn assign_others(
     plan: &BootstrapPlan,
     own: StoreId,
 ) -> Result<()> {
-    let requests = plan.nodes.iter().filter(|node| node.store != own).map(|node| async {
-        peer_client::adopt(connector, &node.grpc_addr, plan.assignment_for(node)).await.map_err(|error| {
-            Error::unavailable(format!(
-                "the node at {} did not join the new cluster ({error}): repeat `kvorum cluster init`",
-                node.grpc_addr
-            ))
-        })
-    });
-    futures::future::join_all(requests)
-        .await
-        .into_iter()
-        .collect()
+    let others = plan.nodes.iter().filter(|node| node.store != own);
+    let requests = others.map(|node| assign(connector, plan, node));
+    // Let all requests finish, even if one fails.
+    let results = futures::future::join_all(requests).await;
+    results.into_iter().collect()
+}
+
+async fn assign(connector: &Connector, plan: &BootstrapPlan, node: &NodeRecord) -> Result<()> {
+    let adopted = peer_client::adopt(connector, &node.grpc_addr, plan.assignment_for(node)).await;
+    adopted.map_err(|error| {
+        Error::unavailable(format!(
+            "the node at {} did not join the new cluster ({error}): repeat `kvorum cluster init`",
+            node.grpc_addr
+        ))
+    })
 }
 
 /// The information that a node needs to become a member of a cluster.
@@ -281,6 +305,7 @@ pub fn parse_assignment(own: StoreId, request: internal::AdoptRequest) -> Result
     if request.node_id == 0 {
         return Err(Error::invalid("the node ID is 0, but IDs start at 1"));
     }
+
     Ok(NodeAssignment {
         version: ClusterVersion::sent_by(
             "the node that creates the cluster",

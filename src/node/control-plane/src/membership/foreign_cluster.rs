@@ -37,15 +37,8 @@ pub fn problem(member: &Member) -> Option<Problem> {
 /// have lost its data, and may then have created a cluster of its own. This must not stop the remaining members.
 pub async fn detect(connector: &Connector, config: &NodeConfig, member: &Member) -> Error {
     let cluster = member.cluster.to_string();
-    let mut backoff = Backoff::BACKGROUND;
-    let foreign = loop {
-        let clusters = clusters_at(connector, &config.join, member).await;
-        match clusters.first() {
-            Some(_) if clusters.contains(&cluster) => return std::future::pending().await,
-            Some(first) if clusters.iter().all(|id| !id.is_empty()) => break first.clone(),
-            Some(_) => backoff.wait().await,
-            None => return std::future::pending().await,
-        }
+    let Some(foreign) = foreign_cluster_in(connector, &config.join, member).await else {
+        return std::future::pending().await;
     };
     let error = Error::denied(format!(
         "the data directory {} belongs to cluster {cluster}, but --join lists nodes of cluster {foreign}. The node \
@@ -53,38 +46,57 @@ pub async fn detect(connector: &Connector, config: &NodeConfig, member: &Member)
          directory. To keep the node in its own cluster, correct or omit --join",
         config.data_dir.display()
     ));
-    let peers: Vec<String> = member
-        .multiraft()
-        .peers()
-        .all()
-        .into_iter()
-        .map(|peer| peer.grpc_addr)
-        .collect();
-    let lists_a_member = config.join.iter().any(|addr| peers.contains(addr));
-    if lists_a_member
-        || clusters_at(connector, &peers, member)
+
+    let peers = member.multiraft().peers().all();
+    let peer_addresses: Vec<String> = peers.into_iter().map(|peer| peer.grpc_addr).collect();
+    let lists_a_member = config.join.iter().any(|addr| peer_addresses.contains(addr));
+    let has_other_members = lists_a_member
+        || clusters_at(connector, &peer_addresses, member)
             .await
-            .contains(&cluster)
-    {
+            .contains(&cluster);
+    if has_other_members {
         tracing::error!(%error, "the node stays in its own cluster");
         return std::future::pending().await;
     }
     error
 }
 
+/// Returns the cluster of the first other node in `join`, once all of them are known to be in other clusters. Returns
+/// `None` if one of them is in this node's cluster, or if there are no other nodes.
+async fn foreign_cluster_in(
+    connector: &Connector,
+    join: &[String],
+    member: &Member,
+) -> Option<String> {
+    let own = member.cluster.to_string();
+    let mut backoff = Backoff::BACKGROUND;
+    loop {
+        let clusters = clusters_at(connector, join, member).await;
+        if clusters.contains(&own) {
+            return None;
+        }
+        let are_all_known = clusters.iter().all(|id| !id.is_empty());
+        if are_all_known {
+            return clusters.into_iter().next();
+        }
+        backoff.wait().await;
+    }
+}
+
 /// Returns the cluster ID of the node at each address, except for this node. The ID is empty if the node is
 /// unreachable, or doesn't belong to a cluster.
 async fn clusters_at(connector: &Connector, addresses: &[String], member: &Member) -> Vec<String> {
     let own = member.record.store.to_string();
-    let replies = join_all(
-        addresses
-            .iter()
-            .map(|addr| peer_client::probe(connector, addr)),
-    )
-    .await;
-    let nodes = replies.into_iter().map(Result::unwrap_or_default);
-    nodes
-        .filter(|node| node.store_id != own)
-        .map(|node| node.cluster_id)
-        .collect()
+    let probes = addresses
+        .iter()
+        .map(|addr| peer_client::probe(connector, addr));
+    let mut clusters = Vec::new();
+    for reply in join_all(probes).await {
+        match reply {
+            Ok(node) if node.store_id == own => {}
+            Ok(node) => clusters.push(node.cluster_id),
+            Err(_) => clusters.push(String::new()),
+        }
+    }
+    clusters
 }

@@ -56,12 +56,14 @@ pub fn even_keys(shards: usize, mut sample: Vec<Bytes>) -> Result<Vec<Bytes>> {
             limits::MAX_SHARDS
         )));
     }
+
     if sample.is_empty() {
         let letters = || (b'0'..=b'9').chain(b'a'..=b'z');
         sample = letters()
             .flat_map(|a| letters().map(move |b| Bytes::copy_from_slice(&[a, b])))
             .collect();
     }
+
     sample.sort_unstable();
     sample.dedup();
     if sample.len() < shards {
@@ -71,9 +73,9 @@ pub fn even_keys(shards: usize, mut sample: Vec<Bytes>) -> Result<Vec<Bytes>> {
             sample.len()
         )));
     }
-    Ok((1..shards)
-        .map(|nth| sample[nth * sample.len() / shards].clone())
-        .collect())
+
+    let first_key_of = |shard: usize| sample[shard * sample.len() / shards].clone();
+    Ok((1..shards).map(first_key_of).collect())
 }
 
 /// Returns the shards of a new cluster, in key order. Without `split_keys`, a single shard contains
@@ -93,13 +95,15 @@ pub fn initial_shards(
         starts.push(Bytes::from_static(&[keyspace::USER]));
         starts.extend(split_keys.iter().map(|key| keyspace::user_key(key)));
         starts.push(keyspace::index_range().start);
-        starts.extend(keyspace::saga_shard_starts(
-            nodes.len().min(split_keys.len() + 1),
-        ));
+        let user_shards = split_keys.len() + 1;
+        let saga_shards = nodes.len().min(user_shards);
+        starts.extend(keyspace::saga_shard_starts(saga_shards));
     }
+
     let shard = |index: usize| {
         // The system shard and the first shard of user keys have the same replicas.
-        let in_turn = nodes.iter().copied().cycle().skip(index.saturating_sub(1));
+        let first_node = index.saturating_sub(1);
+        let in_turn = nodes.iter().copied().cycle().skip(first_node);
         ShardDescriptor {
             id: ShardId(index as u64),
             range: KeyRange::new(starts[index].clone(), starts.get(index + 1).cloned()),
@@ -113,22 +117,22 @@ pub fn initial_shards(
 /// Chooses up to `count` nodes, each time the first one whose zone has the fewest replicas. A node without a zone counts
 /// as a zone of its own.
 fn spread_over_zones(mut candidates: Vec<(NodeId, &str)>, count: usize) -> Vec<NodeId> {
-    let mut chosen: Vec<(NodeId, &str)> = Vec::new();
+    let mut chosen = Vec::new();
+    let mut chosen_zones: Vec<&str> = Vec::new();
     while chosen.len() < count {
-        let replicas_in = |zone: &str| {
-            chosen
-                .iter()
-                .filter(|node| !zone.is_empty() && node.1 == zone)
-                .count()
-        };
-        let Some(best) =
-            (0..candidates.len()).min_by_key(|index| replicas_in(candidates[*index].1))
-        else {
+        let replicas_in = |zone: &str| chosen_zones.iter().filter(|other| **other == zone).count();
+        let counts = candidates.iter().map(|(_, zone)| replicas_in(zone));
+        let Some((best, _)) = counts.enumerate().min_by_key(|(_, replicas)| *replicas) else {
             break;
         };
-        chosen.push(candidates.remove(best));
+
+        let (node, zone) = candidates.remove(best);
+        chosen.push(node);
+        if !zone.is_empty() {
+            chosen_zones.push(zone);
+        }
     }
-    chosen.into_iter().map(|(id, _)| id).collect()
+    chosen
 }
 
 #[cfg(test)]

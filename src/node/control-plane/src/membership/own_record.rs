@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
 use kvorum_member::cluster_map;
@@ -22,8 +23,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Updates the registry and the catalogue until the node stops.
 pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
     let mut registered = false;
-    let mut published = HashMap::new();
-    let mut catalogue_version = None;
+    let mut catalogue = KnownCatalogue::default();
     let mut checked_version = None;
     let mut scan = GroupScan::default();
     let mut tick = AlignedTimer::new(INTERVAL);
@@ -34,14 +34,14 @@ pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
                 Err(error) => tracing::debug!(%error, "can't register this node yet; retrying"),
             }
         }
+
         let groups = scan.next(member.multiraft());
-        if let Err(error) =
-            publish_shards(&member, groups, &mut published, &mut catalogue_version).await
-        {
+        if let Err(error) = catalogue.publish(&member, groups).await {
             // Check all replicas again, because some of these may hibernate before the next attempt.
             scan = GroupScan::default();
             tracing::debug!(%error, "can't update the shard catalogue; retrying");
         }
+
         // Check again only after a change of the system shard, which contains the catalogue.
         let version = member.replicas().system_version();
         if member.leads_system() && version != checked_version {
@@ -57,63 +57,75 @@ pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
 
 /// Writes the record of a node to the registry.
 pub async fn put_node(member: &Member, record: &NodeRecord) -> Result<()> {
-    let value = codec::encode(record).into();
-    member
-        .write_system(Operation::Put {
-            key: keyspace::node_record(record.id),
-            value,
-            expiry: Expiry::Never,
-        })
-        .await
-        .map(drop)
+    put(
+        member,
+        keyspace::node_record(record.id),
+        codec::encode(record),
+    )
+    .await
 }
 
 /// Writes the entry of a shard to the catalogue.
 pub async fn put_shard(member: &Member, shard: &ShardDescriptor) -> Result<()> {
-    let key = keyspace::shard_record(&shard.range.start);
-    member
-        .write_system(Operation::Put {
-            key,
-            value: codec::encode(shard).into(),
-            expiry: Expiry::Never,
-        })
-        .await
-        .map(drop)
+    put(
+        member,
+        keyspace::shard_record(&shard.range.start),
+        codec::encode(shard),
+    )
+    .await
 }
 
-/// Updates the catalogue entries of those `groups` that this node leads. Writes only entries that have changed.
-///
-/// `published` contains the catalogue entries that this node knows. If this node has no replica of the
-/// catalogue, these are only the entries that it has written itself. `catalogue_version` is the version of
-/// the system shard when this node last read the catalogue.
-async fn publish_shards(
-    member: &Arc<Member>,
-    groups: Vec<Arc<Group>>,
-    published: &mut HashMap<ShardId, ShardDescriptor>,
-    catalogue_version: &mut Option<Timestamp>,
-) -> Result<()> {
-    let version = member.replicas().system_version();
-    if let Some(system) = member
-        .multiraft()
-        .group(ShardId::SYSTEM)
-        .filter(|_| *catalogue_version != version)
-    {
-        *published = cluster_map::catalogue(&system)?
-            .into_iter()
-            .map(|shard| (shard.id, shard))
-            .collect();
-        *catalogue_version = version;
-    }
-    for group in groups {
-        let state = group.state();
-        // A frozen shard has an empty range. It keeps its entry until it is merged.
-        let leads = group.leadership().token().is_some() && state.frozen.is_none();
-        if leads && published.get(&state.descriptor.id) != Some(&state.descriptor) {
-            put_shard(member, &state.descriptor).await?;
-            published.insert(state.descriptor.id, state.descriptor.clone());
-        }
-    }
+async fn put(member: &Member, key: Bytes, value: Vec<u8>) -> Result<()> {
+    let put = Operation::Put {
+        key,
+        value: value.into(),
+        expiry: Expiry::Never,
+    };
+    member.write_system(put).await?;
     Ok(())
+}
+
+/// The catalogue entries that this node knows. If it has no replica of the catalogue, these are only the entries that it
+/// has written itself.
+#[derive(Default)]
+struct KnownCatalogue {
+    entries: HashMap<ShardId, ShardDescriptor>,
+    /// The version of the system shard when the entries were last read.
+    version: Option<Timestamp>,
+}
+
+impl KnownCatalogue {
+    /// Reads the entries again if this node has a replica of the system shard, and the shard has changed.
+    fn refresh(&mut self, member: &Member) -> Result<()> {
+        let version = member.replicas().system_version();
+        if version != self.version
+            && let Some(system) = member.multiraft().group(ShardId::SYSTEM)
+        {
+            let shards = cluster_map::catalogue(&system)?;
+            self.entries = shards.into_iter().map(|shard| (shard.id, shard)).collect();
+            self.version = version;
+        }
+        Ok(())
+    }
+
+    /// Updates the entries of those `groups` that this node leads. Writes only entries that have changed.
+    async fn publish(&mut self, member: &Member, groups: Vec<Arc<Group>>) -> Result<()> {
+        self.refresh(member)?;
+        for group in groups {
+            let state = group.state();
+            // A frozen shard has an empty range. It keeps its entry until it is merged.
+            if group.leadership().token().is_none() || state.frozen.is_some() {
+                continue;
+            }
+
+            let shard = &state.descriptor;
+            if self.entries.get(&shard.id) != Some(shard) {
+                put_shard(member, shard).await?;
+                self.entries.insert(shard.id, shard.clone());
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Deletes the catalogue entries of shards that were absorbed by other shards. Only the leader of the system
@@ -127,18 +139,16 @@ async fn delete_merged(member: &Arc<Member>) -> Result<()> {
     if kept.len() == all.len() {
         return Ok(());
     }
+
     for merged in all.into_iter().filter(|shard| !kept.contains(shard)) {
         // Delete the entry only if it is unchanged: a new shard can begin at the same key.
-        let expect = Expect::Value(codec::encode(&merged).into());
-        let key = keyspace::shard_record(&merged.range.start);
-        member
-            .write_system(Operation::CompareAndSwap {
-                key,
-                expect,
-                value: None,
-                expiry: Expiry::Never,
-            })
-            .await?;
+        let delete = Operation::CompareAndSwap {
+            key: keyspace::shard_record(&merged.range.start),
+            expect: Expect::Value(codec::encode(&merged).into()),
+            value: None,
+            expiry: Expiry::Never,
+        };
+        member.write_system(delete).await?;
     }
     Ok(())
 }

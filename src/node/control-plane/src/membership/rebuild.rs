@@ -14,7 +14,7 @@
 //! unless it may have such writes.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +29,7 @@ use kvorum_platform::fs::file_system;
 use kvorum_platform::sync_mark::SyncMark;
 use kvorum_platform::task;
 use kvorum_protocol::v1::NodeState;
+use kvorum_replica::peer_call::Protobuf;
 use kvorum_rows::engine::SharedEngine;
 use kvorum_tls::Connector;
 use kvorum_types::{Error, ErrorKind, NodeId, NodeRecord, Result};
@@ -43,6 +44,7 @@ const ATTEMPTS_AT_START: usize = 10;
 /// The old data is kept during a rebuild only if the space for writes is at least this multiple of its size.
 const FREE_SPACE_FACTOR: u64 = 3;
 
+/// The contents of `rebuild.json`.
 #[derive(Serialize, Deserialize)]
 struct RebuildRecord {
     old_id: NodeId,
@@ -57,15 +59,15 @@ fn read(data_dir: &Path) -> Result<Option<RebuildRecord>> {
     let path = data_dir.join(FILE_NAME);
     let bytes =
         identity::read_if_exists(&path).map_err(|error| store::with_advice(data_dir, error))?;
-    bytes
-        .map(|bytes| serde_json::from_slice(&bytes))
-        .transpose()
-        .map_err(|error| {
-            let path = path.display();
-            Error::corrupt(format!(
-                "{path} is damaged ({error}). It contains no data: repair it with `rm '{path}'`"
-            ))
-        })
+    let Some(bytes) = bytes else {
+        return Ok(None);
+    };
+    serde_json::from_slice(&bytes).map(Some).map_err(|error| {
+        let path = path.display();
+        Error::corrupt(format!(
+            "{path} is damaged ({error}). It contains no data: repair it with `rm '{path}'`"
+        ))
+    })
 }
 
 /// Checks that the record of a rebuild is intact, if there is one.
@@ -82,86 +84,91 @@ pub fn needs_restart(data_dir: &Path) -> bool {
 /// Carries out step 3 if a rebuild has begun. Call this before the data directory is opened.
 pub fn prepare_directory(config: &mut NodeConfig) -> Result<()> {
     identity::check_version(&config.data_dir, config.supported_versions())?;
-    let Some(record) = read(&config.data_dir)? else {
+    let Some(mut record) = read(&config.data_dir)? else {
         return Ok(());
     };
+
+    // Try the recorded addresses first.
     config.join.retain(|address| !record.join.contains(address));
     config.join.splice(0..0, record.join.iter().cloned());
     if record.has_moved_data {
         return Ok(());
     }
+
+    // The record may be an old copy, so move only the data of the node that it names, or the rest of an interrupted move.
     let old = config
         .data_dir
         .join(OLD_DATA)
         .join(format!("node-{}", record.old_id));
-    // The record may be an old copy, so move only the data of the node that it names, or the rest of an interrupted move.
-    let member = identity::read(&config.data_dir, config.supported_versions())
-        .ok()
-        .flatten()
-        .and_then(|identity| identity.membership);
-    if member.map_or_else(
-        || file_system().contains(&old),
-        |member| member.node_id == record.old_id,
-    ) {
+    let identity = identity::read(&config.data_dir, config.supported_versions()).unwrap_or(None);
+    let has_old_data = match identity.and_then(|identity| identity.membership) {
+        Some(membership) => membership.node_id == record.old_id,
+        None => file_system().contains(&old),
+    };
+    if has_old_data {
         move_data(config, &old).map_err(|error| {
             let message = format!("can't move the old data to {}: {error}", old.display());
             store::with_advice(&config.data_dir, Error::unavailable(message))
         })?;
     }
-    identity::write_atomically(
-        &config.data_dir,
-        FILE_NAME,
-        &RebuildRecord {
-            has_moved_data: true,
-            ..record
-        },
-    )
+
+    record.has_moved_data = true;
+    identity::write_atomically(&config.data_dir, FILE_NAME, &record)
 }
 
+/// Returns the files and directories that a rebuild moves, in this order. The identity is last.
+fn moved_parts(dir: &Path) -> [PathBuf; 6] {
+    let store = identity::store_dir(dir);
+    let log = identity::log_dir(dir);
+    [
+        SyncMark::path(&store),
+        SyncMark::path(&log),
+        store,
+        log,
+        dir.join(identity::COPY_NAME),
+        dir.join(identity::FILE_NAME),
+    ]
+}
+
+/// Moves the node's data to the directory `old`. Deletes it there if the disk has too little space.
 fn move_data(config: &NodeConfig, old: &Path) -> io::Result<()> {
     let files = file_system();
     let data_dir = config.data_dir.as_path();
     files.create_dir_all(old)?;
-    let parts = |dir| {
-        let store = identity::store_dir(dir);
-        let log = identity::log_dir(dir);
-        [
-            SyncMark::path(&store),
-            SyncMark::path(&log),
-            store,
-            log,
-            dir.join(identity::COPY_NAME),
-            dir.join(identity::FILE_NAME),
-        ]
-    };
-    for (from, to) in parts(data_dir).into_iter().zip(parts(old)) {
+    for (from, to) in moved_parts(data_dir).into_iter().zip(moved_parts(old)) {
         if files.contains(&from) {
             files.rename(&from, &to)?;
             kvorum_platform::reached("damaged_data_moved");
         }
     }
-    let mut size_bytes = 0;
-    for directory in [identity::store_dir(old), identity::log_dir(old)] {
-        if files.contains(&directory) {
-            size_bytes += files
-                .list(&directory)?
-                .iter()
-                .map(|file| files.length(file))
-                .sum::<io::Result<u64>>()?;
+    let size_bytes =
+        directory_bytes(&identity::store_dir(old))? + directory_bytes(&identity::log_dir(old))?;
+    files.sync_dir(old)?;
+
+    if let Some(disk) = kvorum_member::disk_space::measure(data_dir, config.min_free_disk_bytes) {
+        let writable_bytes = disk.spare_bytes().saturating_sub(disk.limit_bytes());
+        if writable_bytes < FREE_SPACE_FACTOR * size_bytes {
+            tracing::warn!(
+                size_bytes,
+                "deleting the damaged data now, because the rebuild needs its space"
+            );
+            files.remove_dir_all(old)?;
         }
     }
-    files.sync_dir(old)?;
-    let disk = kvorum_member::disk_space::measure(data_dir, config.min_free_disk_bytes);
-    if disk.is_some_and(|disk| {
-        disk.spare_bytes().saturating_sub(disk.limit_bytes()) < FREE_SPACE_FACTOR * size_bytes
-    }) {
-        tracing::warn!(
-            size_bytes,
-            "deleting the damaged data now, because the rebuild needs its space"
-        );
-        files.remove_dir_all(old)?;
-    }
     files.sync_dir(data_dir)
+}
+
+/// Returns the size of the files in a directory, or 0 if it is missing.
+fn directory_bytes(directory: &Path) -> io::Result<u64> {
+    let files = file_system();
+    if !files.contains(directory) {
+        return Ok(0);
+    }
+    files
+        .list(directory)?
+        .iter()
+        .map(|file| files.length(file))
+        .sum()
 }
 
 /// Lets a member notice damaged files, and report an unfinished rebuild. Call this before it serves requests.
@@ -172,6 +179,7 @@ pub fn attach(config: &NodeConfig, engine: &SharedEngine, member: &Arc<Member>) 
     if let Some(record) = read(&config.data_dir)? {
         member.rebuild.lock().unfinished = Some(report_unfinished(&record));
     }
+
     let member = Arc::downgrade(member);
     engine.on_corruption(Box::new(move |error| {
         let Some(member) = member.upgrade() else {
@@ -224,25 +232,21 @@ pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member
                 tracing::warn!(%error, "can't finish the rebuild; retrying");
             }
         }
+
         let Some(damage) = member.multiraft().damage() else {
             continue;
         };
+        // A forked node is never rebuilt. It only leaves a mark.
         if damage.kind == DamageKind::Forked {
             return match identity::write_atomically(&config.data_dir, FORK_FILE_NAME, &damage) {
                 Ok(()) => std::future::pending().await,
                 Err(error) => error,
             };
         }
+
         leadership_transfer::transfer_all(member.multiraft()).await;
-        match begin(
-            connector,
-            &config.data_dir,
-            &member.record,
-            damage,
-            peer_addresses(member),
-        )
-        .await
-        {
+        let join = peer_addresses(member);
+        match begin(connector, &config.data_dir, &member.record, damage, join).await {
             Ok(restart) => return restart,
             Err(refusal) => member.rebuild.lock().obstacle = Some(refusal.message),
         }
@@ -250,12 +254,8 @@ pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member
 }
 
 fn peer_addresses(member: &Member) -> Vec<String> {
-    let addresses = member
-        .multiraft()
-        .peers()
-        .all()
-        .into_iter()
-        .map(|peer| peer.grpc_addr);
+    let peers = member.multiraft().peers().all();
+    let addresses = peers.into_iter().map(|peer| peer.grpc_addr);
     addresses.filter(|address| !address.is_empty()).collect()
 }
 
@@ -275,6 +275,7 @@ pub async fn rejoin_if_removed(config: &NodeConfig, member: &Member) -> Error {
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
+
     let old_id = member.record.id;
     let record = RebuildRecord {
         old_id,
@@ -290,18 +291,15 @@ pub async fn rejoin_if_removed(config: &NodeConfig, member: &Member) -> Error {
     }
 }
 
+/// Returns why a removed node must not join again, or `None` if it may.
 fn rejoin_obstacle(config: &NodeConfig, member: &Member) -> Option<String> {
     if let Some(problem) = reason_to_keep_data(member) {
         return Some(format!("{}: {}", problem.message, problem.fix));
     }
-    let mut files = config
-        .rejoin_unless
-        .iter()
-        .cloned()
-        .chain([config.data_dir.join(FORK_FILE_NAME)]);
-    files
-        .find(|file| file_system().contains(file))
-        .map(|file| format!("{} exists", file.display()))
+    let fork_mark = config.data_dir.join(FORK_FILE_NAME);
+    let mut marks = config.rejoin_unless.iter().chain([&fork_mark]);
+    let found = marks.find(|file| file_system().contains(file))?;
+    Some(format!("{} exists", found.display()))
 }
 
 /// Returns a problem if a removed node may have the only copy of acknowledged writes.
@@ -311,21 +309,26 @@ fn rejoin_obstacle(config: &NodeConfig, member: &Member) -> Option<String> {
 pub(crate) fn reason_to_keep_data(member: &Member) -> Option<Problem> {
     let id = member.record.id;
     let multiraft = member.multiraft();
-    if let Some(fork) = multiraft
-        .damage()
-        .filter(|damage| damage.kind == DamageKind::Forked)
+    if let Some(damage) = multiraft.damage()
+        && damage.kind == DamageKind::Forked
     {
-        return Some(replica_problems::of_damage(id, &fork));
+        return Some(replica_problems::of_damage(id, &damage));
     }
-    multiraft.groups().iter().any(|group| group.members().voters.contains(&id)).then(|| {
-        Problem::new(
-            ProblemKind::NotMember,
-            "the node was removed before it had handed over its replicas, so it can't check that the cluster has all \
-             of its writes",
-            "stop the node, save its rows with `kvorum backup create LOCATION --data DIR --allow-missing`, and start it \
-             with an empty directory",
-        )
-    })
+
+    let is_still_voter = multiraft
+        .groups()
+        .iter()
+        .any(|group| group.members().voters.contains(&id));
+    if !is_still_voter {
+        return None;
+    }
+    Some(Problem::new(
+        ProblemKind::NotMember,
+        "the node was removed before it had handed over its replicas, so it can't check that the cluster has all \
+         of its writes",
+        "stop the node, save its rows with `kvorum backup create LOCATION --data DIR --allow-missing`, and start it \
+         with an empty directory",
+    ))
 }
 
 /// Returns `true` once the node is removed, or `false` once the cluster confirms that the node isn't leaving.
@@ -335,13 +338,15 @@ async fn starts_after_removal_began(member: &Member) -> bool {
             .call_system_leader(placement::GET_PLACEMENT, &())
             .await
         {
-            Ok(reply) => {
-                let stays = reply.0.nodes.iter().any(|placed| {
-                    placed
+            Ok(Protobuf(placement)) => {
+                let stays = placement.nodes.iter().any(|placed| {
+                    let is_this_node = placed
                         .node
                         .as_ref()
-                        .is_some_and(|node| node.id == member.record.id.0)
-                        && !matches!(placed.state(), NodeState::Decommissioning | NodeState::Lost)
+                        .is_some_and(|node| node.id == member.record.id.0);
+                    let is_leaving =
+                        matches!(placed.state(), NodeState::Decommissioning | NodeState::Lost);
+                    is_this_node && !is_leaving
                 });
                 if stays {
                     tracing::info!("the cluster has confirmed that this node is still a member");
@@ -365,18 +370,15 @@ pub async fn after_failed_start(
     node: &NodeRecord,
     error: Error,
 ) -> Error {
-    let others: Vec<String> = config
-        .join
-        .iter()
-        .filter(|address| **address != node.grpc_addr)
-        .cloned()
-        .collect();
-    if error.kind != ErrorKind::Corrupt
-        || others.is_empty()
-        || file_system().contains(&config.data_dir.join(FORK_FILE_NAME))
-    {
+    let mut others = config.join.clone();
+    others.retain(|address| *address != node.grpc_addr);
+    let can_rebuild = error.kind == ErrorKind::Corrupt
+        && !others.is_empty()
+        && !file_system().contains(&config.data_dir.join(FORK_FILE_NAME));
+    if !can_rebuild {
         return store::with_advice(&config.data_dir, error);
     }
+
     let damage = NodeDamage {
         kind: DamageKind::Corrupt,
         evidence: error.message.clone(),
@@ -384,25 +386,24 @@ pub async fn after_failed_start(
     };
     let mut obstacle = String::new();
     for _ in 0..ATTEMPTS_AT_START {
-        match begin(
+        let begun = begin(
             connector,
             &config.data_dir,
             node,
             damage.clone(),
             others.clone(),
-        )
-        .await
-        {
+        );
+        let refusal = match begun.await {
             Ok(restart) => return restart,
-            Err(refusal) => {
-                obstacle = refusal.message;
-                if refusal.kind == ErrorKind::Denied {
-                    break;
-                }
-            }
+            Err(refusal) => refusal,
+        };
+        obstacle = refusal.message;
+        if refusal.kind == ErrorKind::Denied {
+            break;
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
+
     let message = format!(
         "{}. Node {} can't be rebuilt automatically now: {obstacle}",
         error.message, node.id
@@ -441,17 +442,23 @@ async fn retire(connector: &Connector, node: &NodeRecord, addresses: &[String]) 
             Err(error) => errors.push(error),
         }
     }
-    let most_useful = errors.into_iter().max_by_key(|error| {
-        (
-            error.kind == ErrorKind::Conflict,
-            error.kind == ErrorKind::Denied,
-        )
-    });
-    Err(most_useful.unwrap_or_else(|| {
-        Error::denied("it knows no other node. Stop it, and run `kvorum doctor --data DIR` to see what can be saved, or run `kvorum backup restore` in a new cluster")
-    }))
+
+    // A refusal with a reason says more than a failure to connect.
+    let usefulness = |error: &Error| match error.kind {
+        ErrorKind::Conflict => 2,
+        ErrorKind::Denied => 1,
+        _ => 0,
+    };
+    match errors.into_iter().max_by_key(usefulness) {
+        Some(error) => Err(error),
+        None => Err(Error::denied(
+            "it knows no other node. Stop it, and run `kvorum doctor --data DIR` to see what can be saved, or run \
+             `kvorum backup restore` in a new cluster",
+        )),
+    }
 }
 
+/// Carries out step 4, if the cluster has removed the old node.
 fn finish(data_dir: &Path, member: &Member) -> io::Result<()> {
     if let Some(record) = read(data_dir).map_err(io::Error::other)? {
         if !member.multiraft().peers().is_removed(record.old_id) {

@@ -42,34 +42,31 @@ pub async fn register(
             "the cluster version has risen from {accepted} to {version}. Nothing was changed: retry"
         )));
     }
+
     let mut peers = member.multiraft().peers().all();
     peers.push(member.record.clone());
     let Some(system) = member.multiraft().group(ShardId::SYSTEM) else {
-        return if forwarded {
-            Err(Error::unavailable(
+        if forwarded {
+            return Err(Error::unavailable(
                 "this node has no replica of the node registry",
-            ))
-        } else {
-            pass_on(connector, member, &joining, accepted).await
-        };
+            ));
+        }
+        return pass_on(connector, member, &joining, accepted).await;
     };
     check_address(member, &peers, &joining)?;
-    let known = peers
-        .iter()
-        .find(|peer| peer.store == joining.store)
-        .map(|peer| peer.id);
-    let id = match cluster_map::registry(&system)?
-        .into_iter()
-        .find(|record| record.store == joining.store)
-    {
-        Some(registered) => registered.id,
-        None => match known {
-            Some(id) => return Err(unfinished(id)),
-            None => allocate_node_id(member, &peers, joining.store).await?,
-        },
+
+    let registry = cluster_map::registry(&system)?;
+    let is_same_node = |record: &&NodeRecord| record.store == joining.store;
+    let id = if let Some(registered) = registry.iter().find(is_same_node) {
+        registered.id
+    } else if let Some(known) = peers.iter().find(is_same_node) {
+        return Err(unfinished(known.id));
+    } else {
+        allocate_node_id(member, &peers, joining.store).await?
     };
     let record = NodeRecord { id, ..joining };
     put_node(member, &record).await?;
+
     // Add the peer only after its registration. If the node were added first, and its registration then
     // failed, all its further attempts would be rejected, because it would be a known peer without a
     // registration.
@@ -95,17 +92,12 @@ async fn pass_on(
     let mut last = Error::unavailable(
         "this node has no replica of the node registry, and knows no other node",
     );
-    let (connected, others): (Vec<_>, Vec<_>) = member
-        .multiraft()
-        .peers()
-        .all()
-        .into_iter()
-        .partition(|peer| member.multiraft().is_connected(peer.id));
-    for peer in connected
-        .into_iter()
-        .chain(others)
-        .filter(|peer| !peer.grpc_addr.is_empty())
-    {
+
+    // Try the connected nodes first.
+    let mut peers = member.multiraft().peers().all();
+    peers.retain(|peer| !peer.grpc_addr.is_empty());
+    peers.sort_by_cached_key(|peer| !member.multiraft().is_connected(peer.id));
+    for peer in peers {
         let request = peer_client::join(connector, &peer.grpc_addr, joining, accepted, true);
         match tokio::time::timeout(PASS_ON_TIMEOUT, request).await {
             Ok(Err(error))
@@ -128,18 +120,21 @@ async fn pass_on(
 /// Checks that no other running node has the address of the new node. The address of a node that is down is
 /// allowed: the new node may be the same node, started again after its data was deleted.
 fn check_address(member: &Member, peers: &[NodeRecord], joining: &NodeRecord) -> Result<()> {
-    let is_running =
-        |peer: &NodeRecord| peer.id == member.record.id || member.multiraft().is_connected(peer.id);
-    let is_used =
-        |peer: &&NodeRecord| peer.grpc_addr == joining.grpc_addr && peer.store != joining.store;
-    match peers.iter().filter(is_used).find(|peer| is_running(peer)) {
-        None => Ok(()),
-        Some(other) => Err(Error::denied(format!(
-            "address {} belongs to node {} with data directory {}, but the new node has data directory {}: \
-             start the new node with an address of its own (--advertise)",
-            joining.grpc_addr, other.id, other.store, joining.store
-        ))),
+    for other in peers {
+        let has_same_address = other.grpc_addr == joining.grpc_addr && other.store != joining.store;
+        if !has_same_address {
+            continue;
+        }
+        let is_running = other.id == member.record.id || member.multiraft().is_connected(other.id);
+        if is_running {
+            return Err(Error::denied(format!(
+                "address {} belongs to node {} with data directory {}, but the new node has data directory {}: \
+                 start the new node with an address of its own (--advertise)",
+                joining.grpc_addr, other.id, other.store, joining.store
+            )));
+        }
     }
+    Ok(())
 }
 
 /// The error for a node that has an ID but is not registered. Such a node belongs to a cluster whose `init`
@@ -162,12 +157,13 @@ async fn allocate_node_id(
     let mut id = highest;
     // `init` assigns the first IDs without this counter, so skip IDs that are or were in use.
     while id <= highest || member.multiraft().peers().is_removed(id) {
-        id = NodeId(
-            member
-                .increment(keyspace::LAST_NODE_ID, "the last node ID")
-                .await?,
-        );
+        let next = member
+            .increment(keyspace::LAST_NODE_ID, "the last node ID")
+            .await?;
+        id = NodeId(next);
     }
+
+    // Bind the ID to the data directory. If another member was faster, use the ID that it has bound.
     let bind = Operation::CompareAndSwap {
         key: keyspace::store_record(store),
         expect: Expect::Absent,

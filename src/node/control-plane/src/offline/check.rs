@@ -1,18 +1,22 @@
 //! Checks the data directory of a stopped node.
+//!
+//! Damage doesn't end the check: each finding becomes a problem in the report, and the check continues with the parts
+//! that can still be read.
 
 use std::path::Path;
 
 use serde::Serialize;
 
-use super::directory::OfflineDirectory;
+use super::directory::{OfflineDirectory, OfflineStore};
 use super::survivors::SurvivingData;
+use crate::identity::Membership;
 use crate::replica_problems;
 use kvorum_health::disk_space::DiskLevel;
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_member::disk_space;
 use kvorum_multiraft::{OfflineReplica, SegmentLog};
 use kvorum_rows::engine::{Engine, Family};
-use kvorum_types::{Direction, ErrorKind, KeyRange, Result, ShardId};
+use kvorum_types::{Direction, Error, ErrorKind, KeyRange, Result, ShardId};
 
 const REPLACE: &str = "keep this directory. If the other nodes have a majority, start the node on an empty one, with \
                        `kvorum serve --join ADDRESS`";
@@ -79,36 +83,42 @@ pub fn check_directory(dir: &Path) -> Result<DirectoryReport> {
         .check_data(&directory)
         .map_err(|error| crate::store::with_advice(dir, error))?;
     drop(directory);
-    let can_salvage = std::cell::LazyCell::new(|| {
-        SurvivingData::read(&[dir.to_owned()])
-            .is_ok_and(|data| data.ranges.iter().any(|(_, source)| source.is_some()))
-    });
-    for problem in report
-        .problems
-        .iter_mut()
-        .filter(|problem| problem.fix == REPLACE)
-    {
-        problem.fix = match problem.message.split_once(": repair it with ") {
-            Some((_, command)) => format!("run {command}, and start the node"),
-            None => format!(
-                "{REPLACE}. {}",
-                if *can_salvage { SALVAGE } else { RESTORE }
-            ),
-        };
-    }
+    report.complete_fixes(dir);
+
     if let Some(usage) = disk_space::measure(dir, None) {
         report.summary.disk_free_bytes = Some(usage.spare_bytes());
         report.summary.disk_total_bytes = Some(usage.total_bytes);
-        report
-            .problems
-            .extend(disk_space::problem(usage, usage.level(DiskLevel::Normal)));
+        let problem = disk_space::problem(usage, usage.level(DiskLevel::Normal));
+        report.problems.extend(problem);
     }
     Ok(report)
 }
 
 impl DirectoryReport {
+    /// Adds the best remedy to each problem that is caused by damage. The directory must not be locked.
+    fn complete_fixes(&mut self, dir: &Path) {
+        // This reads the whole directory again, so do it only if it is needed.
+        let last_resort = std::cell::LazyCell::new(|| {
+            let data = SurvivingData::read(&[dir.to_owned()]);
+            let has_intact_data =
+                data.is_ok_and(|data| data.ranges.iter().any(|(_, source)| source.is_some()));
+            if has_intact_data { SALVAGE } else { RESTORE }
+        });
+
+        for problem in &mut self.problems {
+            if problem.fix != REPLACE {
+                continue;
+            }
+            problem.fix = match problem.message.split_once(": repair it with ") {
+                Some((_, command)) => format!("run {command}, and start the node"),
+                None => format!("{REPLACE}. {}", *last_resort),
+            };
+        }
+    }
+
     fn check_data(&mut self, directory: &OfflineDirectory) -> Result<()> {
         self.note(crate::membership::rebuild::check_record(&directory.path))?;
+
         // Without the identity, the format of the other files is unknown.
         let Some(identity) = self.note(directory.identity())? else {
             return Ok(());
@@ -116,48 +126,49 @@ impl DirectoryReport {
         self.summary.cluster_version = Some(identity.version.0);
         self.summary.store_id = Some(identity.store_id.to_string());
         let Some(membership) = identity.membership else {
+            let message = "the node has not joined a cluster";
             let fix = "start the node with `kvorum serve --join ADDRESS`";
-            self.problems.push(Problem::new(
-                ProblemKind::NotMember,
-                "the node has not joined a cluster",
-                fix,
-            ));
+            self.problems
+                .push(Problem::new(ProblemKind::NotMember, message, fix));
             return Ok(());
         };
         self.summary.cluster_id = Some(membership.cluster_id.to_string());
         self.summary.node_id = Some(membership.node_id.0);
+
+        // Check the log and the store, each on its own.
         let log = self.note(directory.log())?;
-        self.note(
-            log.as_ref()
-                .and_then(SegmentLog::corruption)
-                .cloned()
-                .map_or(Ok(()), Err),
-        )?;
-        let Some((store, damage)) = self.note(directory.store())? else {
+        if let Some(damage) = log.as_ref().and_then(SegmentLog::corruption) {
+            self.note_error(damage.clone())?;
+        }
+        let Some(OfflineStore { engine, damage }) = self.note(directory.store())? else {
             return Ok(());
         };
-        self.note(damage.map_or(Ok(()), Err))?;
-        let damage = self
-            .note(kvorum_multiraft::stored_damage(
-                &store,
-                membership.cluster_id,
-            ))?
-            .flatten();
-        self.problems
-            .extend(damage.map(|damage| replica_problems::of_damage(membership.node_id, &damage)));
-        for family in Family::ALL {
-            let view = store.view();
-            let rows = view
-                .scan(family, &KeyRange::all(), Direction::Forward)
-                .try_fold(0, |rows, row| row.map(|_| rows + 1));
-            self.summary.verified_rows += self.note(rows)?.unwrap_or_default();
+        if let Some(damage) = damage {
+            self.note_error(damage)?;
         }
+        self.check_store(&engine, membership)?;
+
+        // A replica needs both.
         let Some(log) = log else { return Ok(()) };
-        for shard in self
-            .note(kvorum_multiraft::list_groups(&store))?
-            .unwrap_or_default()
-        {
-            self.check_replica(&store, &log, shard)?;
+        let shards = self.note(kvorum_multiraft::list_groups(&engine))?;
+        for shard in shards.unwrap_or_default() {
+            self.check_replica(&engine, &log, shard)?;
+        }
+        Ok(())
+    }
+
+    /// Reports the damage that the node has recorded, and reads all rows.
+    fn check_store(&mut self, store: &dyn Engine, membership: Membership) -> Result<()> {
+        let recorded = kvorum_multiraft::stored_damage(store, membership.cluster_id);
+        if let Some(damage) = self.note(recorded)?.flatten() {
+            self.problems
+                .push(replica_problems::of_damage(membership.node_id, &damage));
+        }
+
+        for family in Family::ALL {
+            if let Some(rows) = self.note(count_rows(store, family))? {
+                self.summary.verified_rows += rows;
+            }
         }
         Ok(())
     }
@@ -168,47 +179,69 @@ impl DirectoryReport {
         log: &SegmentLog,
         shard: ShardId,
     ) -> Result<()> {
-        let Some(replica) = self.note(OfflineReplica::read(&*store.view(), log, shard))? else {
-            return Ok(());
+        let replica = match OfflineReplica::read(&*store.view(), log, shard) {
+            Ok(Some(replica)) => replica,
+            Ok(None) => {
+                let message = "the replica has not received all of its data";
+                let fix = "start the node with `kvorum serve`";
+                self.problems
+                    .push(Problem::new(ProblemKind::CatchingUp, message, fix).of_shard(shard));
+                return Ok(());
+            }
+            Err(error) => return self.note_error(error),
         };
-        let Some(replica) = replica else {
-            let message = "the replica has not received all of its data";
-            let fix = "start the node with `kvorum serve`";
-            self.problems
-                .push(Problem::new(ProblemKind::CatchingUp, message, fix).of_shard(shard));
-            return Ok(());
-        };
+
         if replica.copies.iter().any(|copy| copy.has_diverged) {
             let message = "the replica was found to differ from the other replicas";
             self.problems
                 .push(Problem::new(ProblemKind::CorruptData, message, REPLACE).of_shard(shard));
         }
+        if let Some(gap) = replica.gap {
+            self.note_error(gap)?;
+        }
+
+        let voters = &replica.state.descriptor.replicas;
         self.summary.replicas.push(StoredReplicaSummary {
             shard: shard.0,
             applied_index: replica.applied_index,
             last_log_index: replica.last_index,
             closed_ts: replica.state.closed.0,
-            voters: replica
-                .state
-                .descriptor
-                .replicas
-                .iter()
-                .map(|node| node.0)
-                .collect(),
+            voters: voters.iter().map(|node| node.0).collect(),
         });
-        self.note(replica.gap.map_or(Ok(()), Err)).map(drop)
+        Ok(())
     }
 
-    /// Turns damage into a problem.
+    /// Returns the value of `result`, or `None` if it has failed because of damage; see [`note_error`](Self::note_error).
     fn note<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
         match result {
-            Err(error) if error.kind == ErrorKind::Corrupt => {
-                let problem = Problem::new(ProblemKind::CorruptData, error.message, REPLACE);
-                self.problems
-                    .extend(Some(problem).filter(|problem| !self.problems.contains(problem)));
+            Ok(value) => Ok(Some(value)),
+            Err(error) => {
+                self.note_error(error)?;
                 Ok(None)
             }
-            result => result.map(Some),
         }
     }
+
+    /// Turns damage into a problem. Returns any other error.
+    fn note_error(&mut self, error: Error) -> Result<()> {
+        if error.kind != ErrorKind::Corrupt {
+            return Err(error);
+        }
+        let problem = Problem::new(ProblemKind::CorruptData, error.message, REPLACE);
+        if !self.problems.contains(&problem) {
+            self.problems.push(problem);
+        }
+        Ok(())
+    }
+}
+
+/// Reads all rows of a family, which verifies their checksums.
+fn count_rows(store: &dyn Engine, family: Family) -> Result<u64> {
+    let view = store.view();
+    let mut rows = 0;
+    for row in view.scan(family, &KeyRange::all(), Direction::Forward) {
+        row?;
+        rows += 1;
+    }
+    Ok(rows)
 }

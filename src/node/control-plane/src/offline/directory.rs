@@ -21,6 +21,20 @@ pub fn store_options() -> RocksOptions {
     }
 }
 
+/// A store that is open for reading.
+pub struct OfflineStore {
+    pub engine: RocksEngine,
+    /// Set if the manifest is damaged. The store may then lack rows.
+    pub damage: Option<Error>,
+}
+
+fn is_data_directory(path: &Path) -> Result<bool> {
+    if identity::store_dir(path).exists() || identity::log_dir(path).exists() {
+        return Ok(true);
+    }
+    Ok(path.is_dir() && identity::read(path, SupportedVersions::ALL)?.is_some())
+}
+
 /// A data directory. No other process can start a node on it until this value is dropped.
 pub struct OfflineDirectory {
     pub path: PathBuf,
@@ -32,35 +46,33 @@ impl OfflineDirectory {
     ///
     /// `Invalid` if `path` is not a data directory; `Unavailable` if its node is running.
     pub fn lock(path: &Path) -> Result<Self> {
-        let store = identity::store_dir(path);
         let shown = path.display();
-        if !store.exists()
-            && !identity::log_dir(path).exists()
-            && (!path.is_dir() || identity::read(path, SupportedVersions::ALL)?.is_none())
-        {
+        if !is_data_directory(path)? {
             return Err(Error::invalid(format!(
                 "{shown} is not a data directory: give the value of `kvorum serve --data`"
             )));
         }
+
         // A running node has an exclusive lock on this file of RocksDB.
-        let lock = match File::open(store.join("LOCK")) {
+        let lock = match File::open(identity::store_dir(path).join("LOCK")) {
+            Ok(file) => Some(file),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            opened => Some(
-                opened.map_err(|error| Error::invalid(format!("can't read {shown}: {error}")))?,
-            ),
+            Err(error) => return Err(Error::invalid(format!("can't read {shown}: {error}"))),
         };
-        match lock.as_ref().map_or(Ok(()), |file| {
-            fcntl_lock(file, FlockOperation::NonBlockingLockShared)
-        }) {
-            Ok(()) => Ok(Self {
-                path: path.to_owned(),
-                _lock: lock,
-            }),
-            Err(Errno::AGAIN | Errno::ACCESS) => Err(Error::unavailable(format!(
-                "a node is running on {shown}. Nothing was done: stop it first"
-            ))),
-            Err(error) => Err(Error::unavailable(format!("can't lock {shown}: {error}"))),
+        if let Some(file) = &lock {
+            fcntl_lock(file, FlockOperation::NonBlockingLockShared).map_err(
+                |error| match error {
+                    Errno::AGAIN | Errno::ACCESS => Error::unavailable(format!(
+                        "a node is running on {shown}. Nothing was done: stop it first"
+                    )),
+                    _ => Error::unavailable(format!("can't lock {shown}: {error}")),
+                },
+            )?;
         }
+        Ok(Self {
+            path: path.to_owned(),
+            _lock: lock,
+        })
     }
 
     pub fn identity(&self) -> Result<Identity> {
@@ -68,22 +80,24 @@ impl OfflineDirectory {
             .ok_or_else(|| Error::corrupt(format!("{} has no node.json", self.path.display())))
     }
 
-    /// Opens the store as far as its manifest is intact. Also returns the damage of the manifest.
-    pub fn store(&self) -> Result<(RocksEngine, Option<Error>)> {
+    /// Opens the store as far as its manifest is intact.
+    pub fn store(&self) -> Result<OfflineStore> {
         let path = identity::store_dir(&self.path);
-        match crate::store::check_files(&path).err() {
-            Some(error) if error.kind != ErrorKind::Corrupt => Err(error),
-            damage => match RocksEngine::open_read_only(&path, &store_options()) {
-                Ok(store) => Ok((store, damage)),
-                Err(error) => Err(damage.unwrap_or(error)),
-            },
+        let damage = match crate::store::check_files(&path) {
+            Ok(()) => None,
+            Err(error) if error.kind == ErrorKind::Corrupt => Some(error),
+            Err(error) => return Err(error),
+        };
+        match RocksEngine::open_read_only(&path, &store_options()) {
+            Ok(engine) => Ok(OfflineStore { engine, damage }),
+            // The damage explains the failure better than RocksDB does.
+            Err(error) => Err(damage.unwrap_or(error)),
         }
     }
 
     /// Reads the whole log, and verifies its checksums; see [`SegmentLog::salvage`].
     pub fn log(&self) -> Result<SegmentLog> {
-        SegmentLog::salvage(Arc::new(DiskSegments::read_only(&identity::log_dir(
-            &self.path,
-        ))))
+        let segments = DiskSegments::read_only(&identity::log_dir(&self.path));
+        SegmentLog::salvage(Arc::new(segments))
     }
 }

@@ -3,12 +3,10 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // These tools don't run in a node.
 
-mod directory;
-
-mod survivors;
-
 mod check;
+mod directory;
 mod recover;
+mod survivors;
 
 pub use check::{DirectoryReport, DirectorySummary, StoredReplicaSummary, check_directory};
 pub use survivors::{RangeSource, SurvivingData};

@@ -54,12 +54,12 @@ impl SurvivingData {
                 )));
             }
         };
-        if is_empty
-            || (target.join(UNFINISHED).exists()
-                && ![identity::FILE_NAME, identity::COPY_NAME]
-                    .iter()
-                    .any(|name| target.join(name).exists()))
-        {
+
+        let contains = |name: &str| target.join(name).exists();
+        let is_interrupted = contains(UNFINISHED)
+            && !contains(identity::FILE_NAME)
+            && !contains(identity::COPY_NAME);
+        if is_empty || is_interrupted {
             return Ok(());
         }
         Err(Error::invalid(format!(
@@ -79,6 +79,7 @@ impl SurvivingData {
             |error| Error::unavailable(format!("can't write to {}: {error}", target.display()));
         Self::check_target(target)?;
         let _marker = prepare(target).map_err(failed)?;
+
         let cluster_id = ClusterId(rand::random());
         let store = RocksEngine::open(&identity::store_dir(target), &store_options())?;
         let constraints = self.copy_rows(&store, cluster_id, progress)?;
@@ -86,23 +87,21 @@ impl SurvivingData {
         drop(store);
         SegmentLog::create(&DiskSegments::open(&identity::log_dir(target))?)?;
         kvorum_platform::reached("recovery_copied");
-        let membership = Some(Membership {
-            cluster_id,
-            node_id: NODE,
-        });
-        identity::write(
-            target,
-            &Identity {
-                store_id: StoreId(rand::random()),
-                membership,
-                version: self.version,
-            },
-        )?;
+
+        let identity = Identity {
+            store_id: StoreId(rand::random()),
+            membership: Some(Membership {
+                cluster_id,
+                node_id: NODE,
+            }),
+            version: self.version,
+        };
+        identity::write(target, &identity)?;
         fs::remove_file(target.join(UNFINISHED)).map_err(failed)?;
         Ok(cluster_id)
     }
 
-    /// Returns the constraints of the unique indexes, which must apply from the first write on.
+    /// Copies the rows to `store`. Returns the constraints of the unique indexes, which must apply from the first write on.
     fn copy_rows(
         &self,
         store: &dyn Engine,
@@ -110,43 +109,32 @@ impl SurvivingData {
         progress: &dyn Fn(u64),
     ) -> Result<Vec<WriteConstraint>> {
         let mut constraints = Vec::new();
+        // The rows have no previous versions, so they are written on top of an empty view.
         let nothing = MemoryEngine::new();
         let empty = nothing.view();
         let mut rows = Overlay::new(&*empty);
+
         // Indexes are built again, because their shards may be newer or older than the data.
-        for range in [
+        let copied_ranges = [
             keyspace::system_range(),
             keyspace::user_range(&KeyRange::all()),
             keyspace::saga_range(),
-        ] {
+        ];
+        for range in copied_ranges {
             self.visit_rows(&range, |key, version| {
                 if let Some(index) = recovered_unique_index(&key, &version)? {
-                    let marker = version.with_value(Some(Bytes::new()));
-                    mvcc::write(
-                        &mut rows,
-                        ShardId::SYSTEM,
-                        &recovery_marker_key(index.version_id()),
-                        None,
-                        &marker,
-                    )?;
+                    let marker = recovery_marker_key(index.version_id());
+                    write_version(&mut rows, &marker, &version, Bytes::new())?;
                     constraints.push(unique_constraint(&index, ConstraintStage::Announced));
                 }
                 if let Some(value) = recovered_value(&key, &version, cluster)? {
-                    // No history is kept, so the id of the writing shard is irrelevant.
-                    mvcc::write(
-                        &mut rows,
-                        ShardId::SYSTEM,
-                        &key,
-                        None,
-                        &version.with_value(Some(value)),
-                    )?;
+                    write_version(&mut rows, &key, &version, value)?;
                 }
+
                 if rows.batch().size_bytes() >= BATCH_BYTES {
                     progress(rows.batch().size_bytes() as u64);
-                    store.write(
-                        std::mem::replace(&mut rows, Overlay::new(&*empty)).into_batch(),
-                        Durability::Buffered,
-                    )?;
+                    let full = std::mem::replace(&mut rows, Overlay::new(&*empty));
+                    store.write(full.into_batch(), Durability::Buffered)?;
                 }
                 Ok(ControlFlow::Continue(()))
             })?;
@@ -159,7 +147,14 @@ impl SurvivingData {
     fn new_shards(&self, constraints: &[WriteConstraint]) -> WriteBatch {
         let start = self.start_ts();
         let mut batch = WriteBatch::new();
-        for ((range, source), id) in self.ranges.iter().zip((0..).map(ShardId)) {
+        for (position, (range, source)) in self.ranges.iter().enumerate() {
+            let id = ShardId(position as u64);
+            let descriptor = ShardDescriptor {
+                id,
+                range: range.clone(),
+                epoch: Epoch(1),
+                replicas: vec![NODE],
+            };
             let mut state = ShardState {
                 closed: start,
                 safe_point: start,
@@ -171,18 +166,14 @@ impl SurvivingData {
                     Timestamp::ZERO
                 },
                 is_start_fixed: source.as_ref().is_some_and(|source| source.is_start_fixed),
-                ..ShardState::new(ShardDescriptor {
-                    id,
-                    range: range.clone(),
-                    epoch: Epoch(1),
-                    replicas: vec![NODE],
-                })
+                ..ShardState::new(descriptor)
             };
-            if range
+
+            let has_only_system_keys = range
                 .end
                 .as_ref()
-                .is_none_or(|end| *end > keyspace::user_key(b""))
-            {
+                .is_some_and(|end| *end <= keyspace::user_key(b""));
+            if !has_only_system_keys {
                 state.constraints = WriteConstraints::recovered(constraints, &range.start, start);
             }
             kvorum_multiraft::put_group(&mut batch, state);
@@ -194,13 +185,25 @@ impl SurvivingData {
     /// Returns a timestamp above all that the old cluster has issued. The lost nodes may have continued until now, with
     /// a ceiling that no survivor knows.
     fn start_ts(&self) -> Timestamp {
-        let by_clock =
-            Timestamp::from_ms(PhysicalMs::from_unix_ms(now_unix_ms()).0 + CEILING_AHEAD_MS);
-        let known = self
-            .replicas()
-            .map(|replica| replica.state.ceiling.max(replica.state.closed));
-        known.fold(by_clock, Timestamp::max).plus(1)
+        let now = PhysicalMs::from_unix_ms(now_unix_ms());
+        let mut highest = Timestamp::from_ms(now.0 + CEILING_AHEAD_MS);
+        for replica in self.replicas() {
+            highest = highest.max(replica.state.ceiling).max(replica.state.closed);
+        }
+        highest.plus(1)
     }
+}
+
+/// Writes the only version of a key. It has the metadata of `original`.
+fn write_version(
+    rows: &mut Overlay<'_>,
+    key: &Bytes,
+    original: &Version,
+    value: Bytes,
+) -> Result<()> {
+    let version = original.with_value(Some(value));
+    // No history is kept, so the id of the writing shard is irrelevant.
+    mvcc::write(rows, ShardId::SYSTEM, key, None, &version)
 }
 
 /// Marks the directory as unfinished, and deletes the store of an earlier attempt. Returns the locked marker.
@@ -211,10 +214,14 @@ fn prepare(target: &Path) -> std::io::Result<File> {
         std::io::Error::other(format!("another recovery is using it ({error})"))
     })?;
     File::open(target)?.sync_all()?;
+
+    // Leave an empty store, with an empty sync mark.
     let store = identity::store_dir(target);
     File::create(kvorum_platform::sync_mark::SyncMark::path(&store))?;
     fs::create_dir_all(&store)?;
-    fs::read_dir(store)?.try_for_each(|entry| fs::remove_file(entry?.path()))?;
+    for entry in fs::read_dir(store)? {
+        fs::remove_file(entry?.path())?;
+    }
     Ok(marker)
 }
 
@@ -241,13 +248,14 @@ fn recovered_unique_index(key: &[u8], version: &Version) -> Result<Option<IndexD
 
 /// Returns the value of a row in the new cluster, or `None` if the row describes the old cluster's nodes or shards.
 fn recovered_value(key: &[u8], version: &Version, cluster: ClusterId) -> Result<Option<Bytes>> {
-    let Some(value) = version
-        .value
-        .as_ref()
-        .filter(|_| key.first() == Some(&keyspace::SYSTEM))
-    else {
-        return Ok(version.value.clone());
+    let Some(value) = &version.value else {
+        return Ok(None);
     };
+    if key.first() != Some(&keyspace::SYSTEM) {
+        return Ok(Some(value.clone()));
+    }
+
+    // These system records are adapted to the new cluster.
     if keyspace::consumers().contains(key) {
         return consumers::recovered_record(value, cluster).map(Some);
     }
@@ -261,14 +269,14 @@ fn recovered_value(key: &[u8], version: &Version, cluster: ClusterId) -> Result<
     }
     if key == keyspace::PLACEMENT {
         let PlacementRecord { policy, .. } = codec::decode(value, "the settings of the cluster")?;
-        return Ok(Some(
-            codec::encode(&PlacementRecord {
-                policy,
-                ..PlacementRecord::default()
-            })
-            .into(),
-        ));
+        let new = PlacementRecord {
+            policy,
+            ..PlacementRecord::default()
+        };
+        return Ok(Some(codec::encode(&new).into()));
     }
+
+    // These are kept as they are.
     let is_kept = key == keyspace::SPLIT_COUNTER
         || key == keyspace::CLUSTER_VERSION
         || key.starts_with(keyspace::RESTORE_PROGRESS)
@@ -276,5 +284,9 @@ fn recovered_value(key: &[u8], version: &Version, cluster: ClusterId) -> Result<
         || keyspace::backed_up_records()
             .iter()
             .any(|range| range.contains(key));
-    Ok(is_kept.then(|| value.clone()))
+    if is_kept {
+        Ok(Some(value.clone()))
+    } else {
+        Ok(None)
+    }
 }

@@ -1,4 +1,12 @@
 //! The newest data in the directories of one or more stopped nodes. [`shard::newest_copies`] chooses the replicas.
+//!
+//! The replica from which a range of keys is taken is its *source*. The rows of a range are read through three layers:
+//!
+//! ```text
+//! the writes of open transactions that were committed
+//! the rows in the replica's log
+//! the rows in its store
+//! ```
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -7,7 +15,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::directory::OfflineDirectory;
+use super::directory::{OfflineDirectory, OfflineStore};
 use crate::identity::Membership;
 use kvorum_member::requests::backup;
 use kvorum_multiraft::OfflineReplica;
@@ -39,16 +47,20 @@ impl SurvivingNode {
         let membership = identity
             .membership
             .ok_or_else(|| Error::invalid("its node has never joined a cluster"))?;
-        let (store, damage) = directory.store()?;
+        let OfflineStore {
+            engine: store,
+            damage: store_damage,
+        } = directory.store()?;
         let log = directory.log()?;
-        let mut replicas = Vec::new();
+        let mut replicas: Vec<OfflineReplica> = Vec::new();
         for shard in kvorum_multiraft::list_groups(&store)? {
             replicas.extend(OfflineReplica::read(&*store.view(), &log, shard)?);
         }
-        let gap = replicas
-            .iter()
-            .find_map(|replica: &OfflineReplica| replica.gap.as_ref());
-        let damage = damage.or(log.corruption().or(gap).cloned());
+
+        // Report only the first kind of damage.
+        let gap = replicas.iter().find_map(|replica| replica.gap.clone());
+        let log_damage = log.corruption().cloned();
+        let damage = store_damage.or(log_damage).or(gap);
         Ok(Self {
             membership,
             version: identity.version,
@@ -57,6 +69,24 @@ impl SurvivingNode {
             directory,
             damage,
         })
+    }
+
+    fn has_copy_of(&self, shard: ShardId) -> bool {
+        let mut copies = self.replicas.iter().flat_map(|replica| &replica.copies);
+        copies.any(|copy| copy.shard == shard)
+    }
+}
+
+/// Where a replica is: the position of its node in the list of nodes, and its own position on that node.
+#[derive(Clone, Copy)]
+struct ReplicaPosition {
+    node: usize,
+    replica: usize,
+}
+
+impl ReplicaPosition {
+    fn replica_in(self, nodes: &[SurvivingNode]) -> &OfflineReplica {
+        &nodes[self.node].replicas[self.replica]
     }
 }
 
@@ -75,8 +105,7 @@ pub struct RangeSource {
     /// Whether the replica was found to differ from the other replicas.
     pub has_diverged: bool,
     pub(super) is_start_fixed: bool,
-    /// The positions of the node, and of the replica on it.
-    position: (usize, usize),
+    position: ReplicaPosition,
     /// The versions of the open transactions that were committed.
     finished: WrittenRows,
 }
@@ -127,36 +156,46 @@ impl SurvivingData {
                 other.membership.cluster_id
             )));
         }
+
+        let versions = nodes.iter().map(|node| node.version);
         let mut data = Self {
             cluster,
-            version: nodes
-                .iter()
-                .map(|node| node.version)
-                .fold(first.version, Ord::max),
+            version: versions.fold(first.version, Ord::max),
             ranges: choose_sources(&nodes),
             unreadable: Vec::new(),
             committed_txns: 0,
             rolled_back_txns: 0,
             nodes,
         };
-        let unreadable = data.with_views(|views| {
-            views
-                .iter()
-                .map(|(range, view)| unreadable_part(*view, range))
-                .collect::<Result<Vec<_>>>()
-        });
-        data.unreadable = unreadable?.into_iter().flatten().collect();
-        let ended = data.with_views(shard::end_open_txns)?;
-        (data.committed_txns, data.rolled_back_txns) = (ended.committed, ended.rolled_back);
-        for (source, rows) in data
+        data.unreadable = data.find_unreadable()?;
+        data.end_open_txns()?;
+        Ok(data)
+    }
+
+    fn find_unreadable(&self) -> Result<Vec<KeyRange>> {
+        self.with_views(|views| {
+            let mut unreadable = Vec::new();
+            for (range, view) in views {
+                unreadable.extend(unreadable_part(*view, range)?);
+            }
+            Ok(unreadable)
+        })
+    }
+
+    /// Completes or rolls back the open transactions. Their writes become the top layer of each source.
+    fn end_open_txns(&mut self) -> Result<()> {
+        let ended = self.with_views(shard::end_open_txns)?;
+        self.committed_txns = ended.committed;
+        self.rolled_back_txns = ended.rolled_back;
+
+        let sources = self
             .ranges
             .iter_mut()
-            .filter_map(|(_, source)| source.as_mut())
-            .zip(ended.rows)
-        {
+            .filter_map(|(_, source)| source.as_mut());
+        for (source, rows) in sources.zip(ended.rows) {
             source.finished = rows;
         }
-        Ok(data)
+        Ok(())
     }
 
     /// Returns the directories whose last writes may be missing, with the reasons.
@@ -213,19 +252,17 @@ impl SurvivingData {
         mut visit: impl FnMut(Bytes, Version) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
         self.with_views(|views| {
-            for (range, view) in views
-                .iter()
-                .filter_map(|(range, view)| Some((range.intersect(wanted)?, *view)))
-            {
-                for scanned in mvcc::scan(view, &range, Direction::Forward, Timestamp::MAX) {
-                    let mvcc::ScannedKey {
-                        key,
-                        row: Some(row),
-                    } = scanned?
-                    else {
+            for (range, view) in views {
+                let Some(range) = range.intersect(wanted) else {
+                    continue;
+                };
+                for scanned in mvcc::scan(*view, &range, Direction::Forward, Timestamp::MAX) {
+                    let mvcc::ScannedKey { key, row } = scanned?;
+                    let Some(row) = row else {
                         continue;
                     };
-                    if visit(key.clone(), row.load(view, &key)?)?.is_break() {
+                    let version = row.load(*view, &key)?;
+                    if visit(key, version)?.is_break() {
                         return Ok(());
                     }
                 }
@@ -248,34 +285,24 @@ impl SurvivingData {
     fn with_views<T>(&self, read: impl FnOnce(&[(&KeyRange, &dyn View)]) -> T) -> T {
         let stores: Vec<_> = self.nodes.iter().map(|node| node.store.view()).collect();
         let mut views = Vec::new();
-        for (
-            range,
-            RangeSource {
-                position: (node, replica),
-                finished,
-                ..
-            },
-        ) in self.sources()
-        {
-            let layers = vec![&self.nodes[*node].replicas[*replica].rows, finished];
+        for (range, source) in self.sources() {
+            let replica = source.position.replica_in(&self.nodes);
             let rows = LayeredView {
-                base: &*stores[*node],
-                layers,
+                base: &*stores[source.position.node],
+                layers: vec![&replica.rows, &source.finished],
             };
-            views.push((
-                range,
-                ReadableView {
-                    rows,
-                    unreadable: &self.unreadable,
-                },
-            ));
+            let view = ReadableView {
+                rows,
+                unreadable: &self.unreadable,
+            };
+            views.push((range, view));
         }
-        read(
-            &views
-                .iter()
-                .map(|(range, view)| (*range, view as &dyn View))
-                .collect::<Vec<_>>(),
-        )
+
+        let borrowed: Vec<_> = views
+            .iter()
+            .map(|(range, view)| (*range, view as &dyn View))
+            .collect();
+        read(&borrowed)
     }
 }
 
@@ -297,7 +324,12 @@ impl View for ReadableView<'_> {
     }
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
-        let mut parts = range.without(self.unreadable.iter().filter(|_| family == Family::Current));
+        let hidden = if family == Family::Current {
+            self.unreadable
+        } else {
+            &[]
+        };
+        let mut parts = range.without(hidden);
         if direction == Direction::Reverse {
             parts.reverse();
         }
@@ -309,74 +341,104 @@ impl View for ReadableView<'_> {
     }
 }
 
+/// How far a range can be read in one direction.
+struct IntactPart {
+    /// Whether damage has stopped the scan.
+    ends_at_damage: bool,
+    /// The last key that was read.
+    last_key: Option<Bytes>,
+}
+
+impl IntactPart {
+    fn read(view: &dyn View, range: &KeyRange, direction: Direction) -> Result<Self> {
+        let mut last_key = None;
+        let mut read_all = || -> Result<()> {
+            for scanned in mvcc::scan(view, range, direction, Timestamp::MAX) {
+                let mvcc::ScannedKey { key, row } = scanned?;
+                if let Some(row) = row {
+                    row.load(view, &key)?;
+                }
+                last_key = Some(key);
+            }
+            Ok(())
+        };
+
+        let ends_at_damage = match read_all() {
+            Ok(()) => false,
+            Err(error) if error.kind == kvorum_types::ErrorKind::Corrupt => true,
+            Err(error) => return Err(error),
+        };
+        Ok(Self {
+            ends_at_damage,
+            last_key,
+        })
+    }
+}
+
 /// Returns the keys that remain if a range is read from both ends, up to the first damage. It includes the last intact key
 /// before the damage, because a scan reads ahead.
 fn unreadable_part(view: &dyn View, range: &KeyRange) -> Result<Option<KeyRange>> {
-    let read = |direction| {
-        let mut last = None;
-        let result = mvcc::scan(view, range, direction, Timestamp::MAX).try_for_each(|scanned| {
-            let mvcc::ScannedKey { key, row } = scanned?;
-            row.map(|row| row.load(view, &key)).transpose()?;
-            last = Some(key);
-            Ok::<_, Error>(())
-        });
-        match result {
-            Err(error) if error.kind != kvorum_types::ErrorKind::Corrupt => Err(error),
-            result => Ok((result.is_err(), last)),
-        }
-    };
-    let (true, before) = read(Direction::Forward)? else {
+    let front = IntactPart::read(view, range, Direction::Forward)?;
+    if !front.ends_at_damage {
         return Ok(None);
+    }
+    let start = front.last_key.unwrap_or_else(|| range.start.clone());
+
+    let back = IntactPart::read(view, range, Direction::Reverse)?;
+    let end = match back.last_key {
+        Some(first_intact) if first_intact > start => Some(first_intact),
+        _ => range.end.clone(),
     };
-    let start = before.unwrap_or_else(|| range.start.clone());
-    let after = read(Direction::Reverse)?.1.filter(|after| *after > start);
-    Ok(Some(KeyRange::new(start, after.or(range.end.clone()))))
+    Ok(Some(KeyRange::new(start, end)))
 }
 
+/// Divides all keys into ranges, and finds the source of each.
 fn choose_sources(nodes: &[SurvivingNode]) -> Vec<(KeyRange, Option<RangeSource>)> {
-    let mut copies = Vec::<RangeCopy>::new();
+    // `positions[i]` is the replica that has `copies[i]`.
+    let mut copies = Vec::new();
     let mut positions = Vec::new();
     for (node_at, node) in nodes.iter().enumerate() {
         for (replica_at, replica) in node.replicas.iter().enumerate() {
-            copies.extend_from_slice(&replica.copies);
-            positions.resize(copies.len(), (node_at, replica_at));
+            for copy in &replica.copies {
+                copies.push(copy.clone());
+                positions.push(ReplicaPosition {
+                    node: node_at,
+                    replica: replica_at,
+                });
+            }
         }
     }
-    let source = |chosen: usize| {
-        let RangeCopy {
-            shard,
-            has_diverged,
-            ..
-        } = copies[chosen].clone();
-        let position = positions[chosen];
-        let state = &nodes[position.0].replicas[position.1].state;
-        let of_shard = copies
+
+    let mut sources = Vec::new();
+    for (range, chosen) in shard::newest_copies(&copies) {
+        let source =
+            chosen.map(|chosen| RangeSource::new(nodes, &copies[chosen], positions[chosen]));
+        sources.push((range, source));
+    }
+    sources
+}
+
+impl RangeSource {
+    fn new(nodes: &[SurvivingNode], copy: &RangeCopy, position: ReplicaPosition) -> Self {
+        let state = &position.replica_in(nodes).state;
+        let voters = &state.descriptor.replicas;
+        let holders: BTreeSet<NodeId> = nodes
             .iter()
-            .zip(&positions)
-            .filter(|(copy, _)| copy.shard == shard);
-        let holders: BTreeSet<NodeId> = of_shard
-            .map(|(_, (node, _))| nodes[*node].membership.node_id)
+            .filter(|node| node.has_copy_of(copy.shard))
+            .map(|node| node.membership.node_id)
             .collect();
-        RangeSource {
-            shard,
-            node: nodes[position.0].membership.node_id,
+        let begins_with_shard = state.descriptor.range.start == copy.range.start;
+
+        Self {
+            shard: copy.shard,
+            node: nodes[position.node].membership.node_id,
             last_write_ts: state.closed,
-            surviving_replicas: state
-                .descriptor
-                .replicas
-                .iter()
-                .filter(|node| holders.contains(node))
-                .count(),
-            replicas: state.descriptor.replicas.len(),
-            has_diverged,
-            is_start_fixed: state.is_start_fixed
-                && state.descriptor.range.start == copies[chosen].range.start,
+            surviving_replicas: voters.iter().filter(|node| holders.contains(node)).count(),
+            replicas: voters.len(),
+            has_diverged: copy.has_diverged,
+            is_start_fixed: state.is_start_fixed && begins_with_shard,
             position,
             finished: WrittenRows::default(),
         }
-    };
-    shard::newest_copies(&copies)
-        .into_iter()
-        .map(|(range, chosen)| (range, chosen.map(source)))
-        .collect()
+    }
 }
