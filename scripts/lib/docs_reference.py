@@ -6,6 +6,7 @@ import sys
 
 from docs_pages import ROOT, fill, read, table
 
+BASE_LIMITS = "src/base/types/src/limits.rs"
 NODE = "src/node/member/src/requests/"
 # Limits that are defined next to the code that enforces them: the constant, its file, and what it limits.
 NODE_LIMITS = [
@@ -90,8 +91,9 @@ def quantity(name, value):
 
 
 def limits_of_file(path):
-    known, rows = constants(path), []
-    for name, (_, comment) in known.items():
+    own, rows = constants(path), []
+    known = constants(BASE_LIMITS) | own
+    for name, (_, comment) in own.items():
         if name.startswith(("MAX_", "MIN_", "DEFAULT_")):
             if not comment:
                 sys.exit(f"error: {name} in {path} needs a doc comment")
@@ -110,7 +112,10 @@ def listed_limits(limits):
 
 def limits():
     return {
-        "data": limits_of_file("src/base/types/src/limits.rs"),
+        "data": limits_of_file(BASE_LIMITS),
+        "indexes": limits_of_file("src/client/definitions/src/index/limits.rs"),
+        "sagas": limits_of_file("src/client/definitions/src/saga/limits.rs"),
+        "leases": limits_of_file("src/client/protocol/src/lease/limits.rs"),
         "workflows": limits_of_file("src/compat/temporal/workflow/src/limits.rs"),
         "cluster": listed_limits(CLUSTER_LIMITS),
         "node": listed_limits(NODE_LIMITS),

@@ -1,12 +1,13 @@
 //! Tests the limits of sagas, and repeated requests that must take effect only once.
 
 use kvorum::ErrorKind;
+use kvorum::client::limits::saga::MAX_SAGA_ID_BYTES;
 use kvorum::client::{SagaSchedule, SagaStart, SagaStatus, Task};
 use kvorum::saga::{Failure, Saga, Step};
 use kvorum::testing::TestStore;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::saga_client::SagaClient;
-use kvorum_types::limits::{MAX_MESSAGE_BYTES, MAX_SAGA_ID_BYTES};
+use kvorum_types::limits::MAX_MESSAGE_BYTES;
 
 use super::{Log, recording_worker, spawn, wait_at};
 use crate::support::{Cluster, eventually};

@@ -1,4 +1,6 @@
 //! The limits for input from clients, and the lifetimes of request ids, locks and old versions.
+//!
+//! The limits of indexes, sagas and leases are defined with these features.
 
 /// The maximum length of a key in bytes.
 pub const MAX_KEY_BYTES: usize = 4 * 1024;
@@ -103,73 +105,7 @@ pub const MERGE_TIMEOUT_MS: u64 = 5_000;
 pub const RETENTION_MS: u64 = MAX_COMMAND_AGE_MS;
 /// The maximum staleness bound of a read, in milliseconds. Older versions may have been garbage-collected.
 pub const MAX_STALENESS_MS: u64 = RETENTION_MS;
-/// The maximum number of fields by which an index orders or groups its rows.
-pub const MAX_INDEX_FIELDS: usize = 8;
-/// The maximum number of covering fields in an index.
-pub const MAX_INDEX_COVERING_FIELDS: usize = 16;
-/// The maximum length of a field's JSON path in bytes.
-pub const MAX_INDEX_PATH_BYTES: usize = 256;
-/// The maximum length of an index row's key in bytes, including the index id, the fields and the user key.
-/// Rows with a longer key cannot be indexed. The start of a scan can be one byte longer: to continue after a
-/// row, a scan starts at the row's key plus a zero byte.
-pub const MAX_INDEX_KEY_BYTES: usize = MAX_KEY_BYTES;
-/// The maximum size of a row's covering fields in bytes. Rows with larger covering fields cannot be indexed.
-pub const MAX_INDEX_COVERING_BYTES: usize = 64 * 1024;
-/// The maximum size of the value in a lookup in a unique index, as JSON.
-pub const MAX_LOOKUP_VALUE_BYTES: usize = 64 * 1024;
-/// The maximum size of the uncommitted rows in one request for a lookup, unless it has only one row.
-pub const MAX_LOOKUP_ROWS_BYTES: usize = 256 * 1024;
-/// The maximum number of elements in a list field of a row. Rows with longer lists cannot be indexed.
-pub const MAX_INDEX_LIST_ELEMENTS: usize = 1_000;
-/// The maximum length of a query's filter with its parameters, in bytes of text.
-pub const MAX_FILTER_BYTES: usize = 256 * 1024;
-/// The maximum number of values in a query's filter.
-pub const MAX_FILTER_VALUES: usize = 2_000;
-/// The maximum number of index rows that a query reads for one group.
-pub const MAX_QUERY_GROUP_ROWS: usize = 1_000_000;
-/// The maximum length of a search, an order, a field list or the filter of a partial index, in bytes of text.
-pub const MAX_QUERY_BYTES: usize = 2 * 1024;
-/// The maximum number of conditions in a query.
-pub const MAX_QUERY_CONDITIONS: usize = 32;
-/// The maximum number of index ranges that a query reads. If the `in (…)` conditions of a query would need
-/// more ranges, the query reads fewer but larger ranges, and checks the remaining conditions on each row.
-pub const MAX_QUERY_RANGES: usize = MAX_FILTER_VALUES;
-/// The default number of results in a page of a query. The maximum is [`MAX_PAGE_ROWS`].
-pub const DEFAULT_QUERY_LIMIT: usize = 100;
-/// The maximum number of saga operations in a transaction. Each saga that the transaction starts is one
-/// operation, and a saga step that it executes is another one.
-pub const MAX_TXN_SAGAS: usize = 100;
-/// The maximum number of steps in a saga.
-pub const MAX_SAGA_STEPS: usize = 256;
-/// The maximum size of a saga definition, in bytes of JSON.
-pub const MAX_SAGA_DEFINITION_BYTES: usize = 256 * 1024;
-/// The longest wait that a saga definition may specify: ten years, in milliseconds.
-pub const MAX_SAGA_WAIT_MS: u64 = 10 * 365 * 24 * 60 * 60 * 1_000;
-/// The maximum length of a saga id in bytes, without the suffixes of child sagas.
-pub const MAX_SAGA_ID_BYTES: usize = 200;
-/// The maximum number of levels of child sagas below a saga.
-pub const MAX_SAGA_DEPTH: usize = 16;
-/// The maximum size of a saga's input, a step's output or a signal's payload, in bytes. The same limit
-/// applies to the total size of a saga's signals that no step has consumed yet.
-pub const MAX_SAGA_PAYLOAD_BYTES: usize = 256 * 1024;
-/// The maximum total size of a saga's input, its outputs, and the signals that no step has consumed yet, in
-/// bytes.
-pub const MAX_SAGA_BYTES: usize = 2 * 1024 * 1024;
-/// The maximum number of search attributes of a saga.
-pub const MAX_SAGA_ATTRIBUTES: usize = 16;
-/// The maximum size of a search attribute's value in bytes.
-pub const MAX_SAGA_ATTRIBUTE_BYTES: usize = 256;
-/// The maximum number of tasks that a worker receives in one poll.
-pub const MAX_SAGA_TASKS: usize = 256;
-/// The highest priority of a saga.
-pub const MAX_SAGA_PRIORITY: u32 = 9;
 /// The maximum time to live of a key, in milliseconds: 100 years.
 pub const MAX_TTL_MS: u64 = 3_155_760_000_000;
 /// The latest time at which a key can expire, which is the end of the year 9999 in Unix time, in milliseconds.
 pub const MAX_EXPIRY_UNIX_MS: u64 = 253_402_300_799_999;
-/// The minimum time to live of a lease, in milliseconds.
-pub const MIN_LEASE_TTL_MS: u64 = 1_000;
-/// The maximum time to live of a lease, in milliseconds. This is the same limit as in etcd.
-pub const MAX_LEASE_TTL_MS: u64 = 9_000_000_000_000;
-/// The maximum number of leases. One node keeps all of them in memory.
-pub const MAX_LEASES: usize = 250_000;

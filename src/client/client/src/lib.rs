@@ -144,6 +144,13 @@ pub use tokio_util::sync::CancellationToken;
 
 use kvorum_routing::Connection;
 
+/// The limits of indexes, leases and sagas. Those of keys and transactions are in [`kvorum_types::limits`].
+pub mod limits {
+    pub use kvorum_definitions::index::limits as index;
+    pub use kvorum_definitions::saga::limits as saga;
+    pub use kvorum_protocol::lease::limits as lease;
+}
+
 /// A client of one cluster.
 ///
 /// Cloning is cheap. All clones share the connections, the shard map and the statistics about nodes. A client

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{convert, v1};
+use kvorum_definitions::saga::limits::{MAX_SAGA_PAYLOAD_BYTES, MAX_TXN_SAGAS};
 use kvorum_types::{
     ClusterId, Error, KeyRange, ReadAt, RequestId, Result, Timestamp, is_valid_name, limits,
 };
@@ -351,10 +352,10 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
     let sagas = commit.saga_starts.len()
         + usize::from(commit.saga_step.is_some())
         + commit.workflow_operations.len();
-    if sagas > limits::MAX_TXN_SAGAS {
+    if sagas > MAX_TXN_SAGAS {
         return Err(Error::invalid(format!(
             "the transaction has {sagas} operations on sagas and workflows, but the limit is {}: split it",
-            limits::MAX_TXN_SAGAS
+            MAX_TXN_SAGAS
         )));
     }
     txn_counts(
@@ -405,11 +406,11 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
 /// Checks the size of an operation on a workflow, and returns it.
 pub fn workflow_operation(operation: &v1::WorkflowOperation) -> Result<usize> {
     match prost::Message::encoded_len(operation) {
-        size_bytes @ 0..=limits::MAX_SAGA_PAYLOAD_BYTES => Ok(size_bytes),
+        size_bytes @ 0..=MAX_SAGA_PAYLOAD_BYTES => Ok(size_bytes),
         size_bytes => Err(Error::invalid(format!(
             "the operation on a workflow has {size_bytes} bytes, but the limit in a transaction is {}: store large values \
              under their own keys, and pass these keys",
-            limits::MAX_SAGA_PAYLOAD_BYTES
+            MAX_SAGA_PAYLOAD_BYTES
         ))),
     }
 }

@@ -8,9 +8,10 @@ use crate::errors::{self, OrStatus};
 use crate::pb;
 use kvorum_gateway::MessageStream;
 use kvorum_memory::Purpose;
+use kvorum_protocol::lease::limits;
 use kvorum_protocol::v1::lease_request::What;
 use kvorum_protocol::v1::{Lease, LeaseRequest};
-use kvorum_types::{Timestamp, limits};
+use kvorum_types::Timestamp;
 
 /// etcd's minimum with its default election timeout.
 const MIN_TTL_S: i64 = 2;

@@ -10,6 +10,7 @@ use crate::rows::{DeletionReason, LeaseLimits, LeaseRows, LeaseSnapshot, decode,
 use crate::timers::{LeaseRecord, LeaseRenewal, LeaseTimers};
 use kvorum_member::FeatureContext;
 use kvorum_multiraft::LeaderToken;
+use kvorum_protocol::lease::limits::MAX_LEASES;
 use kvorum_protocol::v1::lease_request::What;
 use kvorum_protocol::{convert, lease, v1, validate};
 use kvorum_replica::replica::Replica;
@@ -179,7 +180,7 @@ impl LessorCall<'_> {
             Some(request_id) => request_id,
             None => self.lessor.node.member.new_request_id().await?,
         };
-        let is_full = self.term.timers.lock().count() >= limits::MAX_LEASES;
+        let is_full = self.term.timers.lock().count() >= MAX_LEASES;
         // If the lease exists, this may be a retry, which must return the outcome of the first attempt.
         if is_full
             && self
@@ -192,7 +193,7 @@ impl LessorCall<'_> {
             return Err(Error::invalid(format!(
                 "the cluster already has {} leases, which is the limit. Nothing was done: revoke leases, or let several \
                  keys share one",
-                limits::MAX_LEASES
+                MAX_LEASES
             )));
         }
         let is_anonymous = self.user.is_empty() && !self.lessor.node.security.uses_tls();

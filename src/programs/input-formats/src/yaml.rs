@@ -1,7 +1,8 @@
 //! Parses saga definitions in YAML or JSON. YAML is a superset of JSON, so one parser reads both.
 
+use kvorum_definitions::saga::limits;
 use kvorum_definitions::saga::{Definition, SagaSpec};
-use kvorum_types::{Error, limits};
+use kvorum_types::Error;
 use serde_json::Value;
 
 pub fn parse(text: &str) -> Result<Definition, Error> {

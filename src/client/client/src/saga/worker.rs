@@ -16,6 +16,7 @@ use super::Sagas;
 use super::running::RunningAttempts;
 use super::task::Task;
 use crate::{Client, Txn};
+use kvorum_definitions::saga::limits;
 use kvorum_definitions::saga::{Failure, TaskToken};
 use kvorum_pacing::Backoff;
 use kvorum_protocol::convert::failure_to_proto;
@@ -26,7 +27,7 @@ use kvorum_protocol::v1::saga_request::What as RequestKind;
 use kvorum_protocol::v1::saga_task_report::What as Report;
 use kvorum_routing::calls::task_queue::{POLL_WAIT, is_permanent, new_poll, sendable_output};
 use kvorum_routing::request::expect_reply;
-use kvorum_types::{Error, ErrorKind, Result, limits};
+use kvorum_types::{Error, ErrorKind, Result};
 
 /// How long a worker tries to report a result.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);

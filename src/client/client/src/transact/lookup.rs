@@ -12,10 +12,10 @@ use super::buffer::apply_write;
 use super::txn::Txn;
 use crate::Row;
 use crate::index::lookup::{request, stored_row};
+use kvorum_definitions::index::limits::MAX_LOOKUP_ROWS_BYTES;
 use kvorum_protocol::v1;
 use kvorum_routing::calls::query::ActiveIndex;
 use kvorum_routing::request::unexpected_reply;
-use kvorum_types::limits::MAX_LOOKUP_ROWS_BYTES;
 use kvorum_types::{ErrorKind, KeyRange, Result};
 
 /// The uncommitted rows that were sent to each index version, by key.

@@ -8,10 +8,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{DatumType, Field, Language, PartialFilter, SortOrder, check_limit};
+use crate::index::limits::{MAX_INDEX_COVERING_FIELDS, MAX_INDEX_FIELDS};
 use crate::unknown_name;
-use kvorum_types::limits::{
-    MAX_INDEX_COVERING_FIELDS, MAX_INDEX_FIELDS, MAX_KEY_BYTES, MAX_NAME_BYTES,
-};
+use kvorum_types::limits::{MAX_KEY_BYTES, MAX_NAME_BYTES};
 use kvorum_types::{Error, KeyPrefix, KeyRange, Result, codec, is_valid_name, tuple};
 
 kvorum_types::named_enum! {

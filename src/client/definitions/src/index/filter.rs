@@ -11,7 +11,7 @@ use itertools::Itertools;
 
 use super::datum::fold_case;
 use super::{Datum, Field, check_limit};
-use kvorum_types::limits::{MAX_FILTER_VALUES, MAX_QUERY_CONDITIONS};
+use crate::index::limits::{MAX_FILTER_VALUES, MAX_QUERY_CONDITIONS};
 use kvorum_types::{Error, Result};
 
 /// A test of a single value.

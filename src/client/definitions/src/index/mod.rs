@@ -9,6 +9,7 @@ mod field;
 mod filter;
 mod freshness;
 mod language;
+pub mod limits;
 mod list_ranges;
 mod number;
 mod partial;

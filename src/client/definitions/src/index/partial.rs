@@ -1,7 +1,7 @@
 //! The filter of a partial index.
 
 use super::{Field, FilterExpr, ParsedIndexSpec, SortOrder, check_limit};
-use kvorum_types::limits::MAX_QUERY_BYTES;
+use crate::index::limits::MAX_QUERY_BYTES;
 use kvorum_types::{Error, Result};
 
 /// The parsed form of [`ParsedIndexSpec::filter`].

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json_path::JsonPath;
 
 use super::check_limit;
-use kvorum_types::limits::MAX_INDEX_PATH_BYTES;
+use crate::index::limits::MAX_INDEX_PATH_BYTES;
 use kvorum_types::{Error, Result};
 
 const DEFAULT_SEPARATOR: u8 = b'/';

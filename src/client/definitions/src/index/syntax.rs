@@ -19,7 +19,7 @@ use winnow::prelude::*;
 use winnow::token::{literal, one_of, take_till, take_while};
 
 use super::{Datum, FilterExpr, Number, Predicate, check_limit, is_name_byte};
-use kvorum_types::limits::MAX_FILTER_BYTES;
+use crate::index::limits::MAX_FILTER_BYTES;
 use kvorum_types::{Error, Result};
 
 /// The error of a parser. Its context says what was expected.

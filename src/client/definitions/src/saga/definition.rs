@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use super::spec::{CompensationOrder, SagaSpec, StageSpec, Step, TaskSpec};
 use super::{RetryPolicy, Timeouts};
+use crate::saga::limits::{MAX_SAGA_DEFINITION_BYTES, MAX_SAGA_STEPS, MAX_SAGA_WAIT_MS};
 use kvorum_types::json::parse_json;
 use kvorum_types::{Error, Result, limits};
 
@@ -123,13 +124,13 @@ impl Definition {
             }
             stages.push(first..steps.len());
         }
-        if steps.is_empty() || steps.len() > limits::MAX_SAGA_STEPS {
+        if steps.is_empty() || steps.len() > MAX_SAGA_STEPS {
             return Err(Error::invalid(format!(
                 "saga {} has {} steps, but must have 1 to {}: move steps into child sagas if there are too \
                  many",
                 spec.name,
                 steps.len(),
-                limits::MAX_SAGA_STEPS
+                MAX_SAGA_STEPS
             )));
         }
         let pivot = check_all_steps(&steps, &stages)?;
@@ -148,11 +149,11 @@ impl Definition {
     /// `Invalid` if the JSON is malformed, is too large or has an unknown field, or if the definition has an
     /// error.
     pub fn from_json(json: &str) -> Result<Self> {
-        if json.len() > limits::MAX_SAGA_DEFINITION_BYTES {
+        if json.len() > MAX_SAGA_DEFINITION_BYTES {
             return Err(Error::invalid(format!(
                 "the saga definition has {} bytes, over the limit of {}: move steps into child sagas",
                 json.len(),
-                limits::MAX_SAGA_DEFINITION_BYTES
+                MAX_SAGA_DEFINITION_BYTES
             )));
         }
         let spec = parse_json::<SagaSpec>(json.as_bytes()).map_err(|error| {
@@ -256,12 +257,10 @@ pub fn check_name(what: &str, name: &str) -> Result<()> {
 
 fn check_ms(what: &str, value_ms: Option<u64>, min: u64) -> Result<()> {
     match value_ms {
-        Some(value) if !(min..=limits::MAX_SAGA_WAIT_MS).contains(&value) => {
-            Err(Error::invalid(format!(
-                "{what} is {value}: it must be {min} to {} milliseconds (ten years)",
-                limits::MAX_SAGA_WAIT_MS
-            )))
-        }
+        Some(value) if !(min..=MAX_SAGA_WAIT_MS).contains(&value) => Err(Error::invalid(format!(
+            "{what} is {value}: it must be {min} to {} milliseconds (ten years)",
+            MAX_SAGA_WAIT_MS
+        ))),
         _ => Ok(()),
     }
 }

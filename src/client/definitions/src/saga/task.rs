@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use kvorum_types::{Error, ErrorKind, Result, limits};
+use crate::saga::limits;
+use kvorum_types::{Error, ErrorKind, Result};
 
 kvorum_types::named_enum! {
     /// The role of a task in its step.

@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 use crate::Connection;
 use crate::polling::PollDeadline;
 use crate::request::expect_reply;
+use kvorum_definitions::saga::limits;
 use kvorum_definitions::saga::{Failure, TaskKind, TaskToken, check_payload};
 use kvorum_pacing::Backoff;
 use kvorum_protocol::convert::failure_to_proto;
@@ -16,7 +17,7 @@ use kvorum_protocol::v1::saga_reply::What as ReplyKind;
 use kvorum_protocol::v1::saga_request::What as RequestKind;
 use kvorum_protocol::v1::saga_task_report::What as Report;
 use kvorum_protocol::v1::{self, SagaTask};
-use kvorum_types::{Error, ErrorKind, Result, limits};
+use kvorum_types::{Error, ErrorKind, Result};
 
 /// The maximum time that a poll waits at one shard.
 pub const POLL_WAIT: Duration = Duration::from_secs(10);

@@ -18,8 +18,9 @@ use crate::archive::is_archive;
 use crate::bolt::{BoltReader, BoltRow};
 use crate::envelope::damaged;
 use crate::file::{CHECKSUM_BYTES, UntrustedFile};
+use kvorum_protocol::lease::limits;
 use kvorum_protocol::v1::{BackupReply, BackupRow};
-use kvorum_types::{Error, KeyRange, Result, Timestamp, limits};
+use kvorum_types::{Error, KeyRange, Result, Timestamp};
 
 const MAX_INDEX_BYTES: usize = 128 * 1024 * 1024;
 /// The memory for a key in the index or in a page, in addition to its bytes.

@@ -11,9 +11,9 @@ use super::lists;
 use super::lookup::RowFields;
 use super::text::{Analyser, MAX_TEXT_BYTES, TextDocument};
 use super::{Datum, Field, FixedDecimal, IndexDefinition, IndexKind, MissingFieldPolicy};
+use kvorum_definitions::index::limits::{MAX_INDEX_COVERING_BYTES, MAX_INDEX_KEY_BYTES};
 use kvorum_types::Error;
 use kvorum_types::codec::keyspace::{INDEX_ENTRY, INDEX_GROUP, INDEX_HEADER_BYTES};
-use kvorum_types::limits::{MAX_INDEX_COVERING_BYTES, MAX_INDEX_KEY_BYTES};
 
 /// The reason why a row can't be indexed.
 #[derive(Clone, PartialEq, Eq, Debug, Display, Serialize, Deserialize)]

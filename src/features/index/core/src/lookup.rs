@@ -5,7 +5,7 @@ use std::cell::OnceCell;
 use super::json::JsonDocument;
 use super::members::JsonMembers;
 use super::{Datum, FieldPath, FieldSource, Number};
-use kvorum_types::limits::MAX_INDEX_LIST_ELEMENTS;
+use kvorum_definitions::index::limits::MAX_INDEX_LIST_ELEMENTS;
 use kvorum_types::tuple::{self, Element};
 
 /// The value of a field, or `None` if the row lacks it. If the value can't be indexed, the error describes the value,

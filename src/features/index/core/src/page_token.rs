@@ -14,8 +14,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{IndexDefinition, Query};
+use kvorum_definitions::index::limits::MAX_INDEX_KEY_BYTES;
 use kvorum_types::codec::ordered::take_u64;
-use kvorum_types::limits::MAX_INDEX_KEY_BYTES;
 use kvorum_types::{Error, Result, Timestamp};
 
 const FORMAT: u8 = 1;

@@ -8,8 +8,8 @@ use winnow::token::take_while;
 use super::query::{Aggregate, OrderBy, Query, QueryText, check_page_limit};
 use super::syntax::{ParseResult, comma, keyword, name, parse_all};
 use super::{SortOrder, check_limit};
+use kvorum_definitions::index::limits::{DEFAULT_QUERY_LIMIT, MAX_INDEX_FIELDS, MAX_QUERY_BYTES};
 use kvorum_types::Result;
-use kvorum_types::limits::{DEFAULT_QUERY_LIMIT, MAX_INDEX_FIELDS, MAX_QUERY_BYTES};
 
 impl Query {
     /// Parses a query.

@@ -14,7 +14,8 @@ use super::{
     Datum, Field, FilterCondition, FilterExpr, IndexDefinition, Predicate, SortOrder,
     string_prefix_range, type_range,
 };
-use kvorum_types::limits::{MAX_KEY_BYTES, MAX_QUERY_RANGES};
+use kvorum_definitions::index::limits::MAX_QUERY_RANGES;
+use kvorum_types::limits::MAX_KEY_BYTES;
 use kvorum_types::{Error, KeyRange, Result, prefix_end};
 
 /// The maximum number of terms in the normal form of a filter.

@@ -15,8 +15,8 @@ use super::layout::{self, GroupValue, RowKey};
 use super::page_token::PageToken;
 use super::plan::{Grouping, QueryPlan};
 use super::{Aggregate, Datum, FixedDecimal, IndexKind};
+use kvorum_definitions::index::limits::MAX_QUERY_GROUP_ROWS;
 use kvorum_types::json::{JsonObject, JsonValue};
-use kvorum_types::limits::MAX_QUERY_GROUP_ROWS;
 use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp, key_after, prefix_end};
 
 /// What the caller of an [`IndexReader`] must do next.

@@ -7,7 +7,7 @@ use super::apply::SagaMachine;
 use super::event::{HistoryEntryKind, TransitionError};
 use super::state::{SagaMessage, SagaOutcome};
 use super::{Failure, StepKind, TaskToken};
-use kvorum_types::limits;
+use kvorum_definitions::saga::limits;
 
 impl SagaMachine<'_> {
     fn check_waits_for_child(&self, token: TaskToken) -> Result<(), TransitionError> {

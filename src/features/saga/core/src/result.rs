@@ -1,7 +1,7 @@
 //! Validation of the results that workers report.
 
 use super::{TaskDefinition, TaskKind, check_payload};
-use kvorum_types::limits;
+use kvorum_definitions::saga::limits;
 
 /// Checks the output of a task that a worker has reported as completed. Rejects transaction tasks, because
 /// they are completed by their commit and not by a report. `carried_bytes` is the total size of the saga's

@@ -26,12 +26,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{Definition, HistoryEntry, SagaChange, SagaState, SagaStatus, TaskRef, TaskToken};
 use kvorum_definitions::saga::MIN_LIFETIME_MS;
+use kvorum_definitions::saga::limits;
 use kvorum_types::codec;
 use kvorum_types::codec::keyspace::{
     SAGA_BY_ATTRIBUTE, SAGA_BY_EXPIRY, SAGA_BY_STATUS, SAGA_CLOSED, SAGA_COMMITTED_STEP,
     SAGA_HISTORY, SAGA_LEASE, SAGA_OPEN, SAGA_PAYLOAD, saga_partition, saga_prefix, saga_row,
 };
-use kvorum_types::{Error, Result, TxnWrite, limits};
+use kvorum_types::{Error, Result, TxnWrite};
 
 /// The result of a `txn` step, as written by its transaction.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -6,7 +6,7 @@ use super::apply::SagaMachine;
 use super::event::{HistoryEntryKind, TransitionError};
 use super::state::{AfterCompensation, SagaPhase, Signal};
 use super::{StepKind, TaskStatus};
-use kvorum_types::limits;
+use kvorum_definitions::saga::limits;
 
 impl SagaMachine<'_> {
     pub(super) fn signal(&mut self, signal: Signal) -> Result<(), TransitionError> {

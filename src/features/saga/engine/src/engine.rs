@@ -12,9 +12,10 @@ use kvorum_member::internal_rows::InternalRows;
 use kvorum_memory::ComputeLimiter;
 use kvorum_process_driver::{ChangeWaiters, Driver, Timers, WaitDeadline};
 use kvorum_protocol::v1;
+use kvorum_saga_core::limits;
 use kvorum_saga_core::{Definition, SagaState, open_key};
 use kvorum_types::codec::keyspace::{SAGA_BY_EXPIRY, SAGA_CLOSED};
-use kvorum_types::{Error, ReadAt, Result, limits};
+use kvorum_types::{Error, ReadAt, Result};
 
 /// The time limit for the work that no request is waiting for.
 pub const TRANSITION_TIMEOUT: Duration = Duration::from_secs(10);

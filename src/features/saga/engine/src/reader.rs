@@ -16,6 +16,7 @@ use kvorum_client::Client;
 use kvorum_member::internal_rows::InternalRows;
 use kvorum_process_driver::EngineClock;
 use kvorum_protocol::v1;
+use kvorum_saga_core::limits::{MAX_SAGA_ATTRIBUTE_BYTES, MAX_SAGA_ATTRIBUTES, MAX_SAGA_ID_BYTES};
 use kvorum_saga_core::{
     Definition, SagaState, SagaStatus, TaskStatus, by_attribute_prefix, by_status_prefix,
     check_name, closed_key, decode_history, decode_listing_key, history_key, id_from_key, open_key,
@@ -449,15 +450,15 @@ impl SagaListFilter {
         if !request.name.is_empty() {
             check_name("the saga", &request.name)?;
         }
-        if request.attributes.len() > limits::MAX_SAGA_ATTRIBUTES
-            || request.id_contains.len() > limits::MAX_SAGA_ID_BYTES
+        if request.attributes.len() > MAX_SAGA_ATTRIBUTES
+            || request.id_contains.len() > MAX_SAGA_ID_BYTES
         {
             return Err(Error::invalid(format!(
                 "the filter has {} attributes, and {} bytes in id_contains; no saga can match more than {} and {}",
                 request.attributes.len(),
                 request.id_contains.len(),
-                limits::MAX_SAGA_ATTRIBUTES,
-                limits::MAX_SAGA_ID_BYTES
+                MAX_SAGA_ATTRIBUTES,
+                MAX_SAGA_ID_BYTES
             )));
         }
         request
@@ -511,12 +512,12 @@ impl SagaListFilter {
 /// `Invalid` if the name is malformed, or if the value is too long or has control characters.
 pub(super) fn check_attribute(name: &str, value: &str) -> Result<()> {
     check_name("an attribute", name)?;
-    if value.len() > limits::MAX_SAGA_ATTRIBUTE_BYTES || value.chars().any(char::is_control) {
+    if value.len() > MAX_SAGA_ATTRIBUTE_BYTES || value.chars().any(char::is_control) {
         return Err(Error::invalid(format!(
             "the value of attribute {name} has {} bytes; the limit is {}, and control characters are not \
              allowed",
             value.len(),
-            limits::MAX_SAGA_ATTRIBUTE_BYTES
+            MAX_SAGA_ATTRIBUTE_BYTES
         )));
     }
     Ok(())

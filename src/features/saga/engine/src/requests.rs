@@ -14,11 +14,12 @@ use kvorum_protocol::v1;
 use kvorum_protocol::v1::saga_reply::What as Reply;
 use kvorum_protocol::v1::saga_request::What;
 use kvorum_protocol::v1::saga_task_report::What as End;
+use kvorum_saga_core::limits;
 use kvorum_saga_core::{
     ParentSaga, SagaEvent, SagaOutcome, Signal, TaskToken, check_id, check_name,
     check_not_reserved, check_payload,
 };
-use kvorum_types::{Error, ReadAt, Result, Timestamp, limits};
+use kvorum_types::{Error, ReadAt, Result, Timestamp};
 
 /// The maximum length of the reason in a control request, in characters. Longer reasons are truncated.
 const MAX_REASON: usize = 1_000;

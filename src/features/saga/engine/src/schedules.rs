@@ -17,9 +17,10 @@ use crate::wire::{schedule_to_proto, scheduled_start};
 use kvorum_memory::ComputeLimiter;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::saga_request::What;
+use kvorum_saga_core::limits;
 use kvorum_saga_core::{OverlapPolicy, Schedule, ScheduleSpec, check_name};
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, ErrorKind, Result, limits};
+use kvorum_types::{Error, ErrorKind, Result};
 
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -8,8 +8,9 @@ use crate::engine::SagaEngine;
 use crate::reader::check_attribute;
 use kvorum_process_driver::{Freshness, ProcessChange, WorkKind};
 use kvorum_protocol::v1;
+use kvorum_saga_core::limits;
 use kvorum_saga_core::{ParentSaga, SagaState, StartOptions, open_key, start, start_writes};
-use kvorum_types::{Error, Result, limits};
+use kvorum_types::{Error, Result};
 
 /// More than the attempts that a saga can make in a millisecond. Fencing tokens still fit into a double.
 const FENCES_PER_MS: u64 = 1_000;

@@ -26,6 +26,7 @@ use kvorum_protocol::convert::failure_to_proto;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::saga_request::What;
 use kvorum_protocol::v1::saga_task_report::What as End;
+use kvorum_saga_core::limits;
 use kvorum_saga_core::{
     CommittedStep, Definition, Failure, SagaState, StepKind, TaskKind, TaskToken, check_id,
     check_not_reserved, check_payload, closed_key, committed_start_key, committed_step_key,
@@ -33,7 +34,7 @@ use kvorum_saga_core::{
 };
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec;
-use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp, TxnPart, TxnWrite, limits};
+use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp, TxnPart, TxnWrite};
 
 /// Adds reads and writes to a transaction, so that it also starts its sagas and completes its saga step.
 ///

@@ -18,9 +18,9 @@ use crate::input;
 use crate::objects::{ObjectExt, fields};
 use crate::output::{self, OutputFormat, cells, print_line, stdout};
 use kvorum_client::{Client, StepResolution};
+use kvorum_definitions::saga::limits::MAX_SAGA_DEFINITION_BYTES;
 use kvorum_protocol::v1::{SagaFilter, SagaStart, SagaView};
 use kvorum_types::Error;
-use kvorum_types::limits::MAX_SAGA_DEFINITION_BYTES;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -10,11 +10,12 @@ use crate::{
     IndexDefinition, IndexKind, MissingFieldPolicy, Number, OrderBy, ParsedIndexSpec, Predicate,
     Query, QueryText, RowError, RowErrorPolicy, SortOrder, plan,
 };
-use kvorum_types::ErrorKind;
-use kvorum_types::limits::{
-    MAX_FILTER_BYTES, MAX_INDEX_COVERING_BYTES, MAX_INDEX_KEY_BYTES, MAX_KEY_BYTES, MAX_NAME_BYTES,
-    MAX_QUERY_CONDITIONS, MAX_QUERY_RANGES,
+use kvorum_definitions::index::limits::{
+    MAX_FILTER_BYTES, MAX_INDEX_COVERING_BYTES, MAX_INDEX_KEY_BYTES, MAX_QUERY_CONDITIONS,
+    MAX_QUERY_RANGES,
 };
+use kvorum_types::ErrorKind;
+use kvorum_types::limits::{MAX_KEY_BYTES, MAX_NAME_BYTES};
 
 pub(super) fn definition(
     kind: IndexKind,

@@ -27,9 +27,9 @@ use super::json::JsonDocument;
 use super::{
     Datum, Field, IndexDefinition, IndexKind, IndexVersionId, RowError, coverage, extract, layout,
 };
+use kvorum_definitions::index::limits::MAX_LOOKUP_VALUE_BYTES;
 use kvorum_types::codec::keyspace::{self, INDEX_OWNER, INDEX_UNIQUE_STATE, index_prefix};
 use kvorum_types::json::JsonValue;
-use kvorum_types::limits::MAX_LOOKUP_VALUE_BYTES;
 use kvorum_types::{Error, KeyRange, TxnPart, TxnWrite};
 
 pub use kvorum_definitions::index::{recovery_marker_key, unique_constraint};

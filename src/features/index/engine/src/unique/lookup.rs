@@ -16,13 +16,14 @@ use tokio::time::Instant;
 
 use super::snapshot::{UniqueSnapshot, read_state};
 use crate::store::IndexStore;
+use kvorum_index_core::limits::MAX_LOOKUP_ROWS_BYTES;
 use kvorum_index_core::{
     IndexVersionId, UniqueState, UniqueValue, VALUE_HASH_BYTES, checkpoint_key, definition_key,
     owner_row,
 };
 use kvorum_protocol::{convert, v1, validate};
 use kvorum_types::codec::keyspace;
-use kvorum_types::limits::{MAX_LOOKUP_ROWS_BYTES, MAX_TXN_KEYS};
+use kvorum_types::limits::MAX_TXN_KEYS;
 use kvorum_types::{Error, ErrorKind, ReadAt, Result};
 
 /// Answers a lookup. Fails with `TooOld` if the version was incomplete or deleted at the lookup's timestamp.

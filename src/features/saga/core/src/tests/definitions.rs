@@ -2,7 +2,7 @@
 
 use super::notation;
 use crate::{ChildSaga, Definition, RetryPolicy, Saga, SagaSpec, Step, TaskSpec, Timeouts};
-use kvorum_types::limits;
+use kvorum_definitions::saga::limits;
 
 fn error_of(spec: SagaSpec) -> String {
     spec.check().expect_err("an invalid definition").to_string()

@@ -8,7 +8,7 @@ use crate::{
     AfterCompensation, Failure, Saga, SagaEvent, SagaPhase, SagaSpec, StartOptions, Step, TaskKind,
     TaskRef, TaskStatus, TransitionError,
 };
-use kvorum_types::limits::{MAX_SAGA_BYTES, MAX_SAGA_PAYLOAD_BYTES};
+use kvorum_definitions::saga::limits::{MAX_SAGA_BYTES, MAX_SAGA_PAYLOAD_BYTES};
 
 fn machine(spec: SagaSpec, input_bytes: u64) -> Machine {
     let definition = spec.check().expect("a definition");

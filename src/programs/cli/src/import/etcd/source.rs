@@ -10,9 +10,10 @@ use parking_lot::Mutex;
 use super::connection::RunningEtcd;
 use crate::{output, progress};
 use kvorum_backup_format::etcd_snapshot::EtcdSnapshotFile;
+use kvorum_protocol::lease::limits;
 use kvorum_protocol::v1::BackupReply;
 use kvorum_protocol::validate;
-use kvorum_types::{Error, Result, limits};
+use kvorum_types::{Error, Result};
 
 /// The number of problems that the check names.
 const MAX_LISTED_PROBLEMS: usize = 10;

@@ -1,6 +1,8 @@
 //! Checks and errors of requests about leases.
 
-use kvorum_types::{Error, Result, limits};
+pub mod limits;
+
+use kvorum_types::{Error, Result};
 
 /// The owner of the leases that were granted without TLS, and the start of the owner of imported leases. Their clients
 /// are unknown, so every user may use them. No user's name can start like this.
