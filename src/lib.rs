@@ -54,7 +54,7 @@ pub mod saga {
     };
 }
 
-pub use kvorum_types::{Error, ErrorKind, Result, tuple};
+pub use kvorum_types::{Error, ErrorCause, ErrorKind, Result, tuple};
 
 #[cfg(feature = "client")]
 pub use kvorum_client::{self as client, Client};

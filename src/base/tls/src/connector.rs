@@ -19,7 +19,7 @@ use crate::files::{KeyMaterial, Reloadable, TlsFiles, provider, setup_error};
 use crate::racing::first_success;
 use crate::resolver::Resolver;
 use kvorum_platform::net::TcpStream;
-use kvorum_types::{Error, Result, error_chain};
+use kvorum_types::{Error, ErrorCause, Result, error_chain};
 
 /// Opens gRPC connections. The default doesn't use TLS. Cheap to clone.
 #[derive(Clone, Default)]
@@ -239,13 +239,6 @@ fn dial(connector: Connector, mut first: Option<SocketAddr>) -> impl FnMut(Uri) 
     }
 }
 
-const UNTRUSTED: &str = "the node's certificate is not trusted";
-
-/// Whether a [`connection_error`] means that this side has rejected the certificate of the other.
-pub fn is_untrusted(error: &Error) -> bool {
-    error.message.starts_with(UNTRUSTED)
-}
-
 /// Describes why a connection has failed. Returns `Denied` if one side has rejected the certificate of the other,
 /// `Invalid` if only this side uses TLS, and otherwise `Unavailable`.
 pub fn connection_error(error: &(dyn std::error::Error + 'static)) -> Error {
@@ -256,8 +249,9 @@ pub fn connection_error(error: &(dyn std::error::Error + 'static)) -> Error {
         .to_string();
     if cause.contains("invalid peer certificate") {
         Error::denied(format!(
-            "{UNTRUSTED} ({cause}): check the CA and the address"
+            "the node's certificate is not trusted ({cause}): check the CA and the address"
         ))
+        .with_cause(ErrorCause::UntrustedCertificate)
     } else if cause.contains("received fatal alert") {
         Error::denied(format!(
             "the node has rejected the TLS connection ({cause}): check that the certificate is from the cluster's CA, \

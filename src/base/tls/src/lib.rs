@@ -38,7 +38,7 @@ pub use {
     stream::{RemotePeer, ServerStream},
 };
 pub use {
-    connector::{Connector, connection_error, is_untrusted},
+    connector::{Connector, connection_error},
     files::{TlsFiles, provider},
     racing::first_success,
 };

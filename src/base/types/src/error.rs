@@ -63,6 +63,18 @@ impl fmt::Display for ErrorKind {
     }
 }
 
+/// A specific cause of an error, which callers treat differently from other errors of the same kind.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum ErrorCause {
+    /// The node belongs to another cluster than the request names. The kind is [`ErrorKind::Denied`].
+    OtherCluster,
+    /// This process has rejected the TLS certificate of a node. The kind is [`ErrorKind::Denied`].
+    UntrustedCertificate,
+    /// A read that must not block needs a row from disk. A node repeats the read, so clients never see this cause.
+    NotCached,
+}
+
 /// The presumed leader of a shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LeaderHint {
@@ -127,6 +139,9 @@ pub struct DuplicateValue {
     /// The value as the index compares it, or an array of values for an index with several fields. `None` if it has more
     /// than 2 KiB as JSON, or if the index can't be built because of the existing rows.
     pub value: Option<crate::json::JsonValue>,
+    /// The error's message for users who may not read the other key. It is not sent to clients or other nodes.
+    #[doc(hidden)]
+    pub message_without_key: Option<String>,
 }
 
 /// An error. The message says what is wrong, whether anything was done, and what to do next. If a limit is
@@ -141,6 +156,8 @@ pub struct Error {
     pub kind: ErrorKind,
     /// The human-readable description.
     pub message: String,
+    /// The specific cause, if it is one that callers need to recognise.
+    pub cause: Option<ErrorCause>,
     /// Where to send the request instead. Set only for [`ErrorKind::Moved`].
     pub moved: Option<Box<Moved>>,
     /// Why a commit had no effect. Set for [`ErrorKind::Conflict`], and for [`ErrorKind::Invalid`] if an
@@ -169,6 +186,7 @@ impl fmt::Debug for Error {
         f.debug_struct("Error")
             .field("kind", &self.kind)
             .field("message", &self.message)
+            .field("cause", &self.cause)
             .field("moved", &self.moved)
             .field("conflict", &self.conflict)
             .field("duplicate", &self.duplicate)
@@ -209,6 +227,7 @@ impl Error {
         Self {
             kind,
             message: shortened(message.into()),
+            cause: None,
             moved: None,
             conflict: None,
             duplicate: None,
@@ -243,6 +262,20 @@ impl Error {
             disk_full: true,
             ..Self::unavailable(message)
         }
+    }
+
+    /// Sets the specific cause.
+    #[must_use]
+    pub fn with_cause(self, cause: ErrorCause) -> Self {
+        Self {
+            cause: Some(cause),
+            ..self
+        }
+    }
+
+    /// Returns whether the error has this specific cause.
+    pub fn has_cause(&self, cause: ErrorCause) -> bool {
+        self.cause == Some(cause)
     }
 
     /// Recommends that the caller waits for `pause` before a retry.
@@ -297,6 +330,7 @@ impl Error {
         duplicate
             .value
             .take_if(|value| value.to_string().len() > MAX_VALUE_BYTES);
+        duplicate.message_without_key = duplicate.message_without_key.map(shortened);
         let conflict = Conflict {
             reason: ConflictReason::Duplicate,
             key: other_key,

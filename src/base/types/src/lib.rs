@@ -50,7 +50,8 @@ pub use command::{BatchResult, BatchStep, Operation, Outcome};
 pub use constraint::{ConstraintStage, WriteConstraint};
 pub use descriptor::{NodeRecord, ShardDescriptor};
 pub use error::{
-    Conflict, ConflictReason, DuplicateValue, Error, ErrorKind, LeaderHint, Moved, Result,
+    Conflict, ConflictReason, DuplicateValue, Error, ErrorCause, ErrorKind, LeaderHint, Moved,
+    Result,
 };
 pub use expiry::Expiry;
 pub use id::{ClusterId, Epoch, LeaseId, NodeId, RequestId, ShardId, StoreId, TxnId};

@@ -139,7 +139,7 @@ pub use kvorum_definitions::saga::{OverlapPolicy, SagaStatus, TaskKind, TaskStat
 pub use kvorum_protocol::trace::{TracePropagator, set_trace_propagator};
 pub use kvorum_routing::Credentials;
 pub use kvorum_tls::TlsFiles;
-pub use kvorum_types::{Error, ErrorKind, LeaseId, NodeId, Result};
+pub use kvorum_types::{Error, ErrorCause, ErrorKind, LeaseId, NodeId, Result};
 pub use tokio_util::sync::CancellationToken;
 
 use kvorum_routing::Connection;

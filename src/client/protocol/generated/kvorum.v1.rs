@@ -2596,6 +2596,9 @@ pub struct Error {
     /// With kind `unavailable`: the write needs space, and the disk of a replica is full. Other nodes refuse it too.
     #[prost(bool, tag = "8")]
     pub disk_full: bool,
+    /// With kind `denied`: the node belongs to another cluster than the request names.
+    #[prost(bool, tag = "9")]
+    pub other_cluster: bool,
 }
 /// Why a commit did not take effect.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use super::{convert, v1};
 use kvorum_definitions::saga::limits::{MAX_SAGA_PAYLOAD_BYTES, MAX_TXN_SAGAS};
 use kvorum_types::{
-    ClusterId, Error, KeyRange, ReadAt, RequestId, Result, Timestamp, is_valid_name, limits,
+    ClusterId, Error, ErrorCause, KeyRange, ReadAt, RequestId, Result, Timestamp, is_valid_name,
+    limits,
 };
 
 /// Checks a user key: 1 to [`limits::MAX_KEY_BYTES`] bytes.
@@ -235,22 +236,14 @@ impl Default for RequestOptions {
     }
 }
 
-/// The beginning of the message with which a node rejects a request for another cluster. Clients depend on it.
-const OTHER_CLUSTER: &str = "the request is for cluster";
-
-/// Whether this is the error of [`RequestOptions::check_cluster`].
-pub fn is_from_other_cluster(error: &v1::Error) -> bool {
-    error.kind == kvorum_types::ErrorKind::Denied.name() && error.message.starts_with(OTHER_CLUSTER)
-}
-
 impl RequestOptions {
-    /// Returns `Denied` if the caller expects another cluster.
+    /// Returns `Denied`, with the cause `OtherCluster`, if the caller expects another cluster.
     pub fn check_cluster(&self, ours: ClusterId) -> Result<()> {
         match self.cluster {
             Some(meant) if meant != ours => Err(Error::denied(format!(
-                "{OTHER_CLUSTER} {meant}, but this node belongs to cluster {ours}: connect to a \
+                "the request is for cluster {meant}, but this node belongs to cluster {ours}: connect to a \
                  node of the right cluster"
-            ))),
+            )).with_cause(ErrorCause::OtherCluster)),
             _ => Ok(()),
         }
     }

@@ -159,6 +159,13 @@ fn headers_have_defaults_and_caps() {
         .check_cluster(ClusterId(8))
         .expect_err("another cluster");
     assert_eq!(denied.kind, ErrorKind::Denied);
+
+    // The cause reaches the client, both in a session and in a gRPC status.
+    assert!(denied.has_cause(ErrorCause::OtherCluster));
+    let in_session = convert::error_to_proto(&denied);
+    assert_eq!(convert::error_from_proto(in_session), denied);
+    let status = convert::error_to_status(&denied);
+    assert_eq!(convert::error_from_status(&status), denied);
 }
 
 #[test]

@@ -22,7 +22,6 @@ use crate::{Connection, ConnectionState, LinkError};
 use kvorum_definitions::saga::TaskToken;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
-use kvorum_protocol::validate::is_from_other_cluster;
 use kvorum_protocol::{convert, v1};
 use kvorum_types::codec::keyspace;
 use kvorum_types::limits::DEFAULT_DEADLINE_MS;
@@ -303,7 +302,7 @@ impl ConnectionState {
             match result.await {
                 // Another cluster has taken over this address. Treat the node as down, and try the others.
                 Ok(Reply::Error(error))
-                    if is_from_other_cluster(&error) && !self.map.is_denied_everywhere() =>
+                    if error.other_cluster && !self.map.is_denied_everywhere() =>
                 {
                     Err(LinkError::NotSent(error.message))
                 }

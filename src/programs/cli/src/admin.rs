@@ -192,11 +192,7 @@ pub async fn checked_status(
     let address = &node.grpc_addr;
     let status = context.dialer()?.status_of(&NodeAddress::in_map(map, node));
     match tokio::time::timeout(context.deadline, status).await {
-        Ok(Err(error))
-            if kvorum_protocol::validate::is_from_other_cluster(&convert::error_to_proto(
-                &error,
-            )) =>
-        {
+        Ok(Err(error)) if error.has_cause(kvorum_types::ErrorCause::OtherCluster) => {
             let other = status_of(context, address, context.deadline)
                 .await?
                 .cluster_id;

@@ -10,7 +10,8 @@ use crate::v1;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
     AbortReason, BudgetExceeded, BudgetKind, Conflict, ConflictReason, DuplicateValue, Error,
-    ErrorKind, LeaderHint, Lock, MergeRefusalReason, Moved, NodeId, Refusal, Timestamp, printable,
+    ErrorCause, ErrorKind, LeaderHint, Lock, MergeRefusalReason, Moved, NodeId, Refusal, Timestamp,
+    printable,
 };
 
 /// The trailing metadata entry with the kind of an error.
@@ -166,6 +167,7 @@ pub fn error_to_proto(error: &Error) -> v1::Error {
         disk_full: error.disk_full,
         retry_after_ms: error.retry_after_ms,
         oldest_ts: error.oldest.unwrap_or_default().0,
+        other_cluster: error.has_cause(ErrorCause::OtherCluster),
     }
 }
 
@@ -200,6 +202,7 @@ fn duplicate_from_proto(conflict: &v1::Conflict) -> Option<DuplicateValue> {
     (!index.is_empty()).then(|| DuplicateValue {
         index: index.clone(),
         value: value_json.parse().ok(),
+        message_without_key: None,
     })
 }
 
@@ -234,6 +237,7 @@ pub fn error_from_proto(error: v1::Error) -> Error {
     Error {
         kind,
         message: error.message,
+        cause: error.other_cluster.then_some(ErrorCause::OtherCluster),
         moved: error.moved.map(|moved| Box::new(moved_from_proto(*moved))),
         duplicate: error
             .conflict

@@ -354,6 +354,7 @@ pub fn build_halted_error(name: &str, halted: &IndexProgress) -> Error {
             DuplicateValue {
                 index: name.to_owned(),
                 value: None,
+                message_without_key: None,
             },
             None,
         );

@@ -14,9 +14,8 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::credentials::{BearerToken, TokenSource};
 use super::link::NodeAddress;
-use kvorum_protocol::{convert, validate};
 use kvorum_tls::{Connector, first_success};
-use kvorum_types::{Error, ErrorKind, Result};
+use kvorum_types::{Error, ErrorCause, ErrorKind, Result};
 
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this time without received data, a ping checks whether the node's machine has lost power. With
@@ -108,8 +107,8 @@ impl NodeRoutes {
             .await
             .map_err(|error| {
                 // Another host may have taken over the address.
-                let is_stranger =
-                    error.kind == ErrorKind::Invalid || kvorum_tls::is_untrusted(&error);
+                let is_stranger = error.kind == ErrorKind::Invalid
+                    || error.has_cause(ErrorCause::UntrustedCertificate);
                 if is_stranger {
                     Error::unavailable(error.message)
                 } else {
@@ -119,8 +118,8 @@ impl NodeRoutes {
     }
 }
 
+/// Returns whether a node of the right cluster has refused the call.
 fn is_refusal(error: &Error) -> bool {
-    error.overloaded
-        || (error.kind == ErrorKind::Denied
-            && !validate::is_from_other_cluster(&convert::error_to_proto(error)))
+    let is_denied = error.kind == ErrorKind::Denied && !error.has_cause(ErrorCause::OtherCluster);
+    is_denied || error.overloaded
 }

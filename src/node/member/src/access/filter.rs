@@ -35,32 +35,22 @@ pub fn filter_reply(check: RequestAuthorizer<'_>, is_list: bool, reply: &mut Rep
     }
 }
 
-/// Returns the end of the message for a duplicate, which names the other key.
-pub fn other_key_note(key: &[u8]) -> String {
-    format!(
-        ", or change the key {}, which has this value",
-        kvorum_protocol::convert::printable(key)
-    )
-}
-
 /// Removes the key of a conflict if the user may not read it. It can be the start of a range that another
 /// transaction has locked, or the other key of a duplicate.
 pub fn filter_error(permissions: &Permissions, mut error: Error) -> Error {
+    let is_hidden = |key: &mut bytes::Bytes| !permissions.allows_key(Read, key);
     if let Some(conflict) = &mut error.conflict
-        && let Some(key) = conflict
-            .key
-            .take_if(|key| !permissions.allows_key(Read, key))
+        && conflict.key.take_if(is_hidden).is_some()
     {
-        error.message = if error.is_duplicate() {
-            // Only the end is replaced, because a user could guess keys by writing them into a value.
-            error
-                .message
-                .strip_suffix(&other_key_note(&key))
-                .unwrap_or("duplicate value")
-                .into()
-        } else {
-            "the request conflicted with another transaction. Nothing was done: retry".into()
-        };
+        // The message names the key too.
+        error.message = match &error.duplicate {
+            Some(duplicate) => duplicate
+                .message_without_key
+                .as_deref()
+                .unwrap_or("duplicate value"),
+            None => "the request conflicted with another transaction. Nothing was done: retry",
+        }
+        .to_owned();
     }
     error
 }

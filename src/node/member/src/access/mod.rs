@@ -24,7 +24,7 @@ mod filter;
 pub use cache::RulesCache;
 pub use check::RequestAuthorizer;
 pub use delegation::DelegatedClients;
-pub use filter::{filter_error, filter_reply, other_key_note};
+pub use filter::{filter_error, filter_reply};
 pub use kvorum_gateway::{UserPermissions, lacks};
 pub use login::PasswordAuthenticator;
 pub use quotas::Quotas;

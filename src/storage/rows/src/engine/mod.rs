@@ -226,16 +226,14 @@ pub trait Engine: Send + Sync + 'static {
 /// An engine shared by all parts of a node.
 pub type SharedEngine = Arc<dyn Engine>;
 
-const NOT_CACHED: &str = "the row is not in memory";
-
 /// The error of a view with [`ReadTier::Memory`]. Repeat the read with a normal view, on a thread that may block.
 pub fn not_cached() -> Error {
-    Error::unavailable(NOT_CACHED)
+    Error::unavailable("the row is not in memory").with_cause(ErrorCause::NotCached)
 }
 
 /// Returns whether an error is [`not_cached`].
 pub fn is_not_cached(error: &Error) -> bool {
-    error.message == NOT_CACHED
+    error.has_cause(ErrorCause::NotCached)
 }
 
 /// The error for staged rows that are not in ascending order.

@@ -12,7 +12,6 @@ use kvorum_index_core::{
     DuplicateKeys, IndexVersionId, RowError, UniqueState, UniqueValue, ValuesByKey,
     recovery_marker_key,
 };
-use kvorum_member::access::other_key_note;
 use kvorum_member::txn_driver::WriteCheck;
 use kvorum_protocol::convert::printable_internal;
 use kvorum_two_phase_commit::TxnCommit;
@@ -213,15 +212,19 @@ fn duplicate_error(
     duplicate: &DuplicateKeys,
 ) -> Error {
     let owner = keyspace::strip_user(&duplicate.owner).unwrap_or_default();
-    let message = format!(
-        "duplicate value in the unique index {index}: the key {} can't have {}. Nothing was written: use another value{}",
+    let message_without_key = format!(
+        "duplicate value in the unique index {index}: the key {} can't have {}. Nothing was written: use another value",
         printable_internal(&duplicate.key),
         value.map(UniqueValue::describe).unwrap_or_default(),
-        other_key_note(&owner)
+    );
+    let message = format!(
+        "{message_without_key}, or change the key {}, which has this value",
+        kvorum_types::printable(&owner)
     );
     let details = DuplicateValue {
         index: index.to_owned(),
         value: value.map(UniqueValue::to_json),
+        message_without_key: Some(message_without_key),
     };
     Error::duplicate(message, details, Some(owner))
 }
