@@ -160,7 +160,7 @@ impl State {
             if first.commit_ts == INITIAL_TS
                 && let Some(record) = first.clone().into_record()
             {
-                let put = TxnWrite::put(key.clone(), record.value, record.expiry);
+                let put = TxnWrite::expiring_put(key.clone(), record.value, record.expiry);
                 history.push(OperationRecord {
                     id: Some(first.id),
                     part: TxnPart {

@@ -75,10 +75,9 @@ fn transaction(number: u64, steps: &str) -> TxnCommit {
         match step.split(' ').collect::<Vec<_>>()[..] {
             ["get", name] => part.reads.push(key(name)),
             ["scan", start, end] => part.ranges.push(KeyRange::new(key(start), Some(key(end)))),
-            ["put", name] => part.writes.push(TxnWrite::Put {
-                key: key(name),
-                value: number.to_string().into(),
-            }),
+            ["put", name] => part
+                .writes
+                .push(TxnWrite::put(key(name), number.to_string().into())),
             ["add", name] => part.writes.push(TxnWrite::Add {
                 key: key(name),
                 delta: 10,

@@ -202,10 +202,7 @@ impl<'s> CommittedVersions<'s> {
                 .record(write.key(), commit_ts.prev(), commit_ts)
                 .map(|record| record.value);
             let expected = match write {
-                TxnWrite::Put { value, .. }
-                | TxnWrite::LeasedPut { value, .. }
-                | TxnWrite::ExpiringPut { value, .. }
-                | TxnWrite::RestoredPut { value, .. } => Some(value.clone()),
+                TxnWrite::Put { value, .. } => Some(value.clone()),
                 TxnWrite::Delete { .. } => None,
                 TxnWrite::Add { delta, .. } => {
                     Some((number(before.as_ref()) + delta).to_string().into())

@@ -200,10 +200,7 @@ impl Simulation {
                 delta: number,
                 expiry: Expiry::Never,
             },
-            _ => TxnWrite::Put {
-                key,
-                value: number.to_string().into(),
-            },
+            _ => TxnWrite::put(key, number.to_string().into()),
         }
     }
 }

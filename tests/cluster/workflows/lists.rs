@@ -40,7 +40,7 @@ fn with_marks(listings: &[BackupRow]) -> Vec<BackupRow> {
     mark_buckets(&mut writes);
     let mut rows = listings.to_vec();
     for write in writes {
-        if let TxnWrite::Put { key, value } = write {
+        if let TxnWrite::Put { key, value, .. } = write {
             rows.push(BackupRow {
                 key,
                 value: Some(value),

@@ -191,7 +191,7 @@ impl BatchAsTxn {
             .written()
             .filter(|(key, record)| record.is_some() || stored(key).is_some());
         let writes = changed.map(|(key, record)| match record {
-            Some(record) => TxnWrite::put(key, record.value, record.expiry),
+            Some(record) => TxnWrite::expiring_put(key, record.value, record.expiry),
             None => TxnWrite::Delete { key },
         });
         Ok(Self {

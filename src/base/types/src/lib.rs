@@ -63,7 +63,7 @@ pub use refusal::{Lock, MergeRefusalReason, Refusal};
 pub use timestamp::Timestamp;
 pub use tuple::escape::{escape, unescape};
 pub use txn::{
-    AbortReason, CommitWindow, Decision, PreparedShards, TxnCommand, TxnListItem, TxnOutcome,
-    TxnPart, TxnStatus, TxnWrite,
+    AbortReason, CommitWindow, Decision, PreparedShards, PutLease, PutOptions, TxnCommand,
+    TxnListItem, TxnOutcome, TxnPart, TxnStatus, TxnWrite,
 };
 pub use version::{ClusterVersion, SupportedVersions};

@@ -8,14 +8,20 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{BudgetExceeded, Condition, Expiry, KeyRange, Refusal, Timestamp, TxnId};
+use super::{
+    BudgetExceeded, Condition, Expiry, KeyRange, Refusal, Timestamp, TxnId, VersionOrigin,
+};
 use crate::refusal::Lock;
 
 /// A write of a transaction.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TxnWrite {
     /// Writes a value.
-    Put { key: Bytes, value: Bytes },
+    Put {
+        key: Bytes,
+        value: Bytes,
+        options: PutOptions,
+    },
     /// Deletes a key. A tombstone is written even if the key does not exist, because the tombstone proves
     /// that the transaction was committed (rule R6).
     Delete { key: Bytes },
@@ -28,72 +34,97 @@ pub enum TxnWrite {
         /// Applies unless the counter already has an expiry.
         expiry: Expiry,
     },
-    /// Writes a value that is deleted when a lease ends.
-    LeasedPut {
-        key: Bytes,
-        value: Bytes,
-        /// The id of the lease, which is not 0.
-        lease: u64,
-        /// A timestamp at which the lease exists, if it may have been granted after the start timestamp.
-        lease_ts: Option<Timestamp>,
-    },
-    /// Writes a value from a backup or from etcd.
-    RestoredPut {
-        key: Bytes,
-        value: Bytes,
-        /// The id of the lease, or 0.
-        lease: u64,
-        expiry: Expiry,
-        /// The metadata that reads report.
-        origin: Box<super::VersionOrigin>,
-    },
-    /// Writes a value that expires.
-    ExpiringPut {
-        key: Bytes,
-        value: Bytes,
-        expiry: Expiry,
-    },
+}
+
+/// The options of a [`TxnWrite::Put`]. By default, the key is permanent, and gets the metadata of a normal write.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct PutOptions {
+    /// When the key expires.
+    pub expiry: Expiry,
+    /// The lease at whose end the key is deleted.
+    pub lease: Option<PutLease>,
+    /// For a value from a backup or from etcd: the original metadata, which reads keep reporting.
+    pub origin: Option<Box<VersionOrigin>>,
+}
+
+/// The lease to which a put attaches its key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PutLease {
+    /// The id of the lease, which is not 0.
+    pub id: u64,
+    /// A timestamp at which the lease exists, if it may have been granted after the start timestamp. Otherwise zero.
+    pub exists_at: Timestamp,
+}
+
+impl PutLease {
+    /// Returns a lease that exists at the start timestamp of the transaction.
+    pub fn new(id: u64) -> Self {
+        Self {
+            id,
+            exists_at: Timestamp::ZERO,
+        }
+    }
+}
+
+impl PutOptions {
+    /// Returns whether no option is set.
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 impl TxnWrite {
-    /// Returns a `Put` or an `ExpiringPut`.
-    pub fn put(key: Bytes, value: Bytes, expiry: Expiry) -> Self {
-        if expiry == Expiry::Never {
-            Self::Put { key, value }
-        } else {
-            Self::ExpiringPut { key, value, expiry }
+    /// Returns a put without options.
+    pub fn put(key: Bytes, value: Bytes) -> Self {
+        Self::expiring_put(key, value, Expiry::Never)
+    }
+
+    /// Returns a put whose only option is an expiry.
+    pub fn expiring_put(key: Bytes, value: Bytes, expiry: Expiry) -> Self {
+        let options = PutOptions {
+            expiry,
+            ..PutOptions::default()
+        };
+        Self::Put {
+            key,
+            value,
+            options,
+        }
+    }
+
+    /// Returns a put whose only option is a lease.
+    pub fn leased_put(key: Bytes, value: Bytes, lease: PutLease) -> Self {
+        let options = PutOptions {
+            lease: Some(lease),
+            ..PutOptions::default()
+        };
+        Self::Put {
+            key,
+            value,
+            options,
         }
     }
 
     /// Returns the expiry that the write specifies. An addition prefers the stored one.
     pub fn expiry(&self) -> Expiry {
         match self {
-            Self::ExpiringPut { expiry, .. }
-            | Self::RestoredPut { expiry, .. }
-            | Self::Add { expiry, .. } => *expiry,
-            Self::Put { .. } | Self::Delete { .. } | Self::LeasedPut { .. } => Expiry::Never,
+            Self::Put { options, .. } => options.expiry,
+            Self::Add { expiry, .. } => *expiry,
+            Self::Delete { .. } => Expiry::Never,
         }
     }
 
     /// Returns the key that is written.
     pub fn key(&self) -> &Bytes {
         match self {
-            Self::Put { key, .. }
-            | Self::Delete { key }
-            | Self::Add { key, .. }
-            | Self::LeasedPut { key, .. }
-            | Self::ExpiringPut { key, .. }
-            | Self::RestoredPut { key, .. } => key,
+            Self::Put { key, .. } | Self::Delete { key } | Self::Add { key, .. } => key,
         }
     }
 
     /// Returns the value that is written, or `None` for a deletion or an addition.
     pub fn value(&self) -> Option<&Bytes> {
         match self {
-            Self::Put { value, .. }
-            | Self::LeasedPut { value, .. }
-            | Self::ExpiringPut { value, .. }
-            | Self::RestoredPut { value, .. } => Some(value),
+            Self::Put { value, .. } => Some(value),
             Self::Delete { .. } | Self::Add { .. } => None,
         }
     }
@@ -106,12 +137,8 @@ impl TxnWrite {
     /// Returns the lease to which the write attaches its key.
     pub fn lease(&self) -> Option<u64> {
         match self {
-            Self::LeasedPut { lease, .. } => Some(*lease),
-            Self::RestoredPut { lease, .. } => (*lease != 0).then_some(*lease),
-            Self::Put { .. }
-            | Self::ExpiringPut { .. }
-            | Self::Delete { .. }
-            | Self::Add { .. } => None,
+            Self::Put { options, .. } => options.lease.map(|lease| lease.id),
+            Self::Delete { .. } | Self::Add { .. } => None,
         }
     }
 

@@ -177,12 +177,13 @@ impl Feature for LeaseFeature {
             let client = self.node.client_until(deadline).await?;
             let mut leases = BTreeMap::new();
             for write in &commit.part.writes {
-                if let TxnWrite::LeasedPut {
-                    lease, lease_ts, ..
-                } = write
+                // The leases of restored keys are not checked.
+                if let TxnWrite::Put { options, .. } = write
+                    && options.origin.is_none()
+                    && let Some(lease) = options.lease
                 {
-                    let at = leases.entry(*lease).or_insert(commit.start_ts());
-                    *at = lease_ts.unwrap_or_default().max(*at);
+                    let at = leases.entry(lease.id).or_insert(commit.start_ts());
+                    *at = lease.exists_at.max(*at);
                 }
             }
             for (lease, at) in leases {

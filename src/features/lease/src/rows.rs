@@ -242,14 +242,14 @@ impl LeaseRows<'_> {
                     .await?;
             let key = keyspace::lease_record(id);
             part.writes.push(match lease.record.filter(|_| !is_last) {
-                Some(record) => TxnWrite::Put {
+                Some(record) => TxnWrite::put(
                     key,
-                    value: codec::encode(&LeaseRecord {
+                    codec::encode(&LeaseRecord {
                         is_ending: true,
                         ..record
                     })
                     .into(),
-                },
+                ),
                 None => TxnWrite::Delete { key },
             });
             match self.rows.commit_part(lease.at, part, self.deadline).await {

@@ -38,10 +38,7 @@ pub type LeaseInstance = (u64, u128);
 pub fn add_attachments(part: &mut TxnPart) {
     let attachment = |write: &TxnWrite| {
         let key = keyspace::attachment(write.lease()?, &keyspace::strip_user(write.key())?);
-        Some(TxnWrite::Put {
-            key,
-            value: bytes::Bytes::new(),
-        })
+        Some(TxnWrite::put(key, bytes::Bytes::new()))
     };
     let attachments: Vec<_> = part.writes.iter().filter_map(attachment).collect();
     part.writes.extend(attachments);

@@ -260,7 +260,7 @@ impl ProcessRows {
         );
         writes.extend(
             new.into_iter()
-                .map(|(key, value)| TxnWrite::Put { key, value }),
+                .map(|(key, value)| TxnWrite::put(key, value)),
         );
     }
 

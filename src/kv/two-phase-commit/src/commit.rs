@@ -302,10 +302,7 @@ mod tests {
     }
 
     fn put(key: impl Into<Bytes>) -> TxnWrite {
-        TxnWrite::Put {
-            key: key.into(),
-            value: "v".into(),
-        }
+        TxnWrite::put(key.into(), "v".into())
     }
 
     fn commit(part: TxnPart) -> TxnCommit {
@@ -415,19 +412,13 @@ mod tests {
         let value = Bytes::from(vec![0; limits::MAX_VALUE_BYTES + 1]);
         refused(
             TxnPart {
-                writes: vec![TxnWrite::Put {
-                    key: "\x01a".into(),
-                    value,
-                }],
+                writes: vec![TxnWrite::put("\x01a".into(), value)],
                 ..good()
             },
             "2097152",
         );
         let value = Bytes::from(vec![0; limits::MAX_VALUE_BYTES]);
-        let put = |n: u32| TxnWrite::Put {
-            key: format!("\x01{n}").into(),
-            value: value.clone(),
-        };
+        let put = |n: u32| TxnWrite::put(format!("\x01{n}").into(), value.clone());
         refused(
             TxnPart {
                 writes: (0..17).map(put).collect(),

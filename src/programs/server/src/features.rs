@@ -50,7 +50,7 @@ mod tests {
         ) -> BoxFuture<'_, Result<Bytes>> {
             Box::pin(async move {
                 let rows = &self.0.rows;
-                let put = TxnWrite::Put { key, value };
+                let put = TxnWrite::put(key, value);
                 rows.commit(rows.now().await?, Vec::new(), vec![put], deadline)
                     .await?;
                 Ok("stored".into())

@@ -87,10 +87,7 @@ impl FakeState {
 
     fn apply_write(&mut self, ts: Timestamp, write: &TxnWrite) {
         match write {
-            TxnWrite::Put { key, value }
-            | TxnWrite::LeasedPut { key, value, .. }
-            | TxnWrite::ExpiringPut { key, value, .. }
-            | TxnWrite::RestoredPut { key, value, .. } => {
+            TxnWrite::Put { key, value, .. } => {
                 self.set(ts, key, Some(value.clone()));
             }
             TxnWrite::Delete { key } => {

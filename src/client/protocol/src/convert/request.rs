@@ -480,7 +480,7 @@ fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
 fn write_from_proto(write: v1::Write) -> Result<TxnWrite> {
     use v1::write::Write;
     match write.write {
-        Some(Write::Put(put)) => Ok(TxnWrite::put(
+        Some(Write::Put(put)) => Ok(TxnWrite::expiring_put(
             user_key(&put.key),
             put.value,
             expiry_from_proto(put.expiry)?,
@@ -499,14 +499,11 @@ fn write_from_proto(write: v1::Write) -> Result<TxnWrite> {
             lease,
             lease_ts,
         })) => {
-            let lease_ts = Some(validate::timestamp("lease_ts", lease_ts)?)
-                .filter(|ts| *ts != Timestamp::ZERO);
-            Ok(TxnWrite::LeasedPut {
-                key: user_key(&key),
-                value,
-                lease,
-                lease_ts,
-            })
+            let lease = kvorum_types::PutLease {
+                id: lease,
+                exists_at: validate::timestamp("lease_ts", lease_ts)?,
+            };
+            Ok(TxnWrite::leased_put(user_key(&key), value, lease))
         }
         None => Err(Error::invalid(
             "a write of the transaction is empty: set one of put, delete, add",

@@ -133,32 +133,31 @@ pub fn commit_to_proto(
     let write = |write: TxnWrite| {
         use v1::write::Write;
         let write = match write {
-            TxnWrite::Put { key, value } => Write::Put(v1::PutStep {
-                key: to_user_key(&key)?,
+            TxnWrite::Put { options, .. } if options.origin.is_some() => {
+                return Err(Error::invalid("only a restore can write restored values"));
+            }
+            TxnWrite::Put {
+                key,
                 value,
-                expiry: None,
-            }),
-            TxnWrite::ExpiringPut { key, value, expiry } => Write::Put(v1::PutStep {
-                key: to_user_key(&key)?,
-                value,
-                expiry: super::expiry_to_proto(expiry),
-            }),
+                options,
+            } => match options.lease {
+                None => Write::Put(v1::PutStep {
+                    key: to_user_key(&key)?,
+                    value,
+                    expiry: expiry_to_proto(options.expiry),
+                }),
+                Some(lease) => Write::LeasedPut(v1::LeasedPut {
+                    key: to_user_key(&key)?,
+                    value,
+                    lease: lease.id,
+                    lease_ts: lease.exists_at.0,
+                }),
+            },
             TxnWrite::Delete { key } => Write::Delete(to_user_key(&key)?),
             TxnWrite::Add { key, delta, expiry } => Write::Add(v1::AddStep {
                 key: to_user_key(&key)?,
                 delta,
                 expiry: expiry_to_proto(expiry),
-            }),
-            TxnWrite::RestoredPut { .. } => {
-                return Err(Error::invalid("only a restore can write restored values"));
-            }
-            TxnWrite::LeasedPut {
-                key, value, lease, ..
-            } => Write::LeasedPut(v1::LeasedPut {
-                key: to_user_key(&key)?,
-                value,
-                lease,
-                lease_ts: 0,
             }),
         };
         Ok(v1::Write { write: Some(write) })

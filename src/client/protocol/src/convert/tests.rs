@@ -185,10 +185,7 @@ fn part() -> impl Strategy<Value = TxnPart> {
         prop_oneof![
             value().prop_map({
                 let key = key.clone();
-                move |value| TxnWrite::Put {
-                    key: key.clone(),
-                    value,
-                }
+                move |value| TxnWrite::put(key.clone(), value)
             }),
             Just(TxnWrite::Delete { key: key.clone() }),
             any::<i64>().prop_map(move |delta| TxnWrite::Add {

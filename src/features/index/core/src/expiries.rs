@@ -76,10 +76,7 @@ impl ExpiryChanges {
             .map(move |((ts, key), is_listed)| {
                 let key = row_key(id, ts, &key);
                 if is_listed {
-                    TxnWrite::Put {
-                        key,
-                        value: Bytes::new(),
-                    }
+                    TxnWrite::put(key, Bytes::new())
                 } else {
                     TxnWrite::Delete { key }
                 }

@@ -466,7 +466,7 @@ impl ProjectionBatch {
         stored: &BTreeMap<Bytes, Bytes>,
     ) -> Result<(Vec<TxnWrite>, IndexCheckpoint)> {
         let write = |key: Bytes, value: Option<Bytes>| match value {
-            Some(value) => TxnWrite::Put { key, value },
+            Some(value) => TxnWrite::put(key, value),
             None => TxnWrite::Delete { key },
         };
         self.checkpoint.first_expiry =

@@ -357,14 +357,8 @@ impl Projector {
         };
         let definition = definition_key(self.definition.version_id());
         let writes = vec![
-            TxnWrite::Put {
-                key: key.clone(),
-                value: checkpoint.encode(),
-            },
-            TxnWrite::Put {
-                key: definition,
-                value: self.definition.encode().into(),
-            },
+            TxnWrite::put(key.clone(), checkpoint.encode()),
+            TxnWrite::put(definition, self.definition.encode().into()),
         ];
         let commit_ts = self
             .store

@@ -72,7 +72,7 @@ impl<E: ProcessEngine> Driver<E> {
             return Ok(());
         }
         let write = match value.clone() {
-            Some(value) => TxnWrite::Put { key, value },
+            Some(value) => TxnWrite::put(key, value),
             None => TxnWrite::Delete { key },
         };
         let committed = self

@@ -219,10 +219,7 @@ impl Job {
         let value = [self.due_ms, self.ready_ms, self.priority, self.steps]
             .map(u64::to_be_bytes)
             .concat();
-        TxnWrite::Put {
-            key: key.clone(),
-            value: value.into(),
-        }
+        TxnWrite::put(key.clone(), value.into())
     }
 }
 

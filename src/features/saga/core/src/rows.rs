@@ -280,14 +280,8 @@ pub fn start_writes(
     input: Bytes,
 ) -> Vec<TxnWrite> {
     let mut writes = transition_writes(id, definition, None, state, change);
-    writes.push(TxnWrite::Put {
-        key: input_key(id),
-        value: input,
-    });
-    writes.extend(by_attribute_keys(id, state).map(|key| TxnWrite::Put {
-        key,
-        value: Bytes::new(),
-    }));
+    writes.push(TxnWrite::put(input_key(id), input));
+    writes.extend(by_attribute_keys(id, state).map(|key| TxnWrite::put(key, Bytes::new())));
     writes
 }
 
@@ -300,7 +294,7 @@ pub fn transition_writes(
     change: &SagaChange,
 ) -> Vec<TxnWrite> {
     let mut writes = Vec::with_capacity(6);
-    let put = |key: Bytes, value: Bytes| TxnWrite::Put { key, value };
+    let put = |key: Bytes, value: Bytes| TxnWrite::put(key, value);
     if new.is_settled() {
         writes.push(TxnWrite::Delete { key: open_key(id) });
         writes.push(put(closed_key(id), new.encode()));

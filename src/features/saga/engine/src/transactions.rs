@@ -83,10 +83,8 @@ pub async fn add_to_commit(
             &index_entries,
             &mut part.writes,
         );
-        part.writes.push(TxnWrite::Put {
-            key: committed_start_key(id),
-            value: Default::default(),
-        });
+        part.writes
+            .push(TxnWrite::put(committed_start_key(id), Default::default()));
         let free = v1::SagaIdCheck {
             start: Some(request.clone()),
             at_ts: start_ts.0,
@@ -144,10 +142,10 @@ async fn add_step(
         part.reads.push(lease_key(&id, token.task));
     }
     let done = CommittedStep { token, output };
-    part.writes.push(TxnWrite::Put {
-        key: committed_step_key(&id, token.task),
-        value: codec::encode(&done).into(),
-    });
+    part.writes.push(TxnWrite::put(
+        committed_step_key(&id, token.task),
+        codec::encode(&done).into(),
+    ));
     Ok(())
 }
 

@@ -30,10 +30,9 @@ pub struct StagedMetadata {
 
 impl StagedMetadata {
     pub fn of(write: &TxnWrite) -> Self {
-        let origin = if let TxnWrite::RestoredPut { origin, .. } = write {
-            Some(**origin)
-        } else {
-            None
+        let origin = match write {
+            TxnWrite::Put { options, .. } => options.origin.as_deref().copied(),
+            TxnWrite::Delete { .. } | TxnWrite::Add { .. } => None,
         };
         Self {
             lease: write.lease(),

@@ -384,10 +384,7 @@ fn a_long_range_is_validated_outside_of_the_evaluator_and_no_change_is_missed() 
     {
         let mut leader = TestLeader::new();
         let fill = (0..5000)
-            .map(|number| TxnWrite::Put {
-                key: key(number),
-                value: Bytes::new(),
-            })
+            .map(|number| TxnWrite::put(key(number), Bytes::new()))
             .collect();
         leader.run(commit(Vec::new(), fill));
         let mut command = leader.command(commit(
@@ -468,10 +465,7 @@ fn a_range_is_deleted_in_small_steps_and_a_late_prepare_deletes_nothing() {
     leader.run(commit(
         Vec::new(),
         (0..KEYS)
-            .map(|number| TxnWrite::Put {
-                key: key(number),
-                value: "v".into(),
-            })
+            .map(|number| TxnWrite::put(key(number), "v".into()))
             .collect(),
     ));
     let part = TxnPart {

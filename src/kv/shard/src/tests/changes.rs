@@ -290,10 +290,7 @@ impl ChangelogModel {
             writes.push((second, None));
         }
         let write = |(key, value): &(Bytes, Option<Bytes>)| match value {
-            Some(value) => TxnWrite::Put {
-                key: key.clone(),
-                value: value.clone(),
-            },
+            Some(value) => TxnWrite::put(key.clone(), value.clone()),
             None => TxnWrite::Delete { key: key.clone() },
         };
         let part = TxnPart {

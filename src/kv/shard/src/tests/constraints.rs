@@ -20,10 +20,7 @@ fn set(stage: ConstraintStage) -> Operation {
 
 fn part() -> TxnPart {
     TxnPart {
-        writes: vec![TxnWrite::Put {
-            key: KEY,
-            value: "1".into(),
-        }],
+        writes: vec![TxnWrite::put(KEY, "1".into())],
         ..TxnPart::default()
     }
 }

@@ -202,10 +202,7 @@ fn a_committed_transaction_is_counted_once_before_and_after_its_locks_are_resolv
         seen_ts: shard.now,
         unique: 1,
     };
-    let writes = vec![TxnWrite::Put {
-        key: "k12".into(),
-        value: "new".into(),
-    }];
+    let writes = vec![TxnWrite::put("k12".into(), "new".into())];
     let part = TxnPart {
         writes,
         ..TxnPart::default()

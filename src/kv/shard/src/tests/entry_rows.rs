@@ -24,10 +24,7 @@ fn value(size_bytes: usize) -> Bytes {
 fn prepare(key: &str, value: Bytes) -> Operation {
     let key = user_key(key.as_bytes());
     let part = TxnPart {
-        writes: vec![TxnWrite::Put {
-            key: key.clone(),
-            value,
-        }],
+        writes: vec![TxnWrite::put(key.clone(), value)],
         ..TxnPart::default()
     };
     Operation::Txn(TxnCommand::Prepare {

@@ -138,14 +138,13 @@ fn additions_keep_the_expiry_and_other_writes_replace_it() {
             }),
             Some(7),
         ),
-        (commit(TxnWrite::put(KEY, ONE, expiry)), Some(7)),
+        (commit(TxnWrite::expiring_put(KEY, ONE, expiry)), Some(7)),
         (
-            commit(TxnWrite::LeasedPut {
-                key: KEY,
-                value: ONE,
-                lease: 7,
-                lease_ts: None,
-            }),
+            commit(TxnWrite::leased_put(
+                KEY,
+                ONE,
+                kvorum_types::PutLease::new(7),
+            )),
             None,
         ),
         (
@@ -170,7 +169,11 @@ fn additions_keep_the_expiry_and_other_writes_replace_it() {
 
 #[test]
 fn a_prepared_write_delays_the_expiry_and_counts_from_its_commit() {
-    let part = part(TxnWrite::put(KEY, ONE, Expiry::After { ttl_ms: 50 }));
+    let part = part(TxnWrite::expiring_put(
+        KEY,
+        ONE,
+        Expiry::After { ttl_ms: 50 },
+    ));
     let prepare = Operation::Txn(TxnCommand::Prepare {
         primary: "\x01a".into(),
         part,
@@ -254,7 +257,7 @@ fn every_command_treats_an_expired_key_as_absent() {
         }];
         let part = TxnPart {
             conditions: conditions.clone(),
-            ..part(TxnWrite::put(KEY, ONE, expiry))
+            ..part(TxnWrite::expiring_put(KEY, ONE, expiry))
         };
         commands.push(Operation::CompareAndSwap {
             key: KEY,

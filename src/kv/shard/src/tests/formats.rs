@@ -23,12 +23,14 @@ fn the_format_of_entries_and_rows_is_unchanged() {
     let part = TxnPart {
         reads: vec![user_key(b"read")],
         ranges: vec![KeyRange::prefix(user_key(b"scan"))],
-        writes: vec![TxnWrite::RestoredPut {
+        writes: vec![TxnWrite::Put {
             key: user_key(b"write"),
             value: "v".into(),
-            lease: 9,
-            origin,
-            expiry: Default::default(),
+            options: kvorum_types::PutOptions {
+                expiry: Default::default(),
+                lease: Some(kvorum_types::PutLease::new(9)),
+                origin: Some(origin),
+            },
         }],
         ..TxnPart::default()
     };

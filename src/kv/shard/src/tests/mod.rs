@@ -222,10 +222,7 @@ fn later_commands_do_not_change_the_checksum_at_a_timestamp() {
     let [before, _] = run(put("b", "1"), 20);
     assert_eq!(before.rows, 2);
     let part = TxnPart {
-        writes: vec![TxnWrite::Put {
-            key: "b".into(),
-            value: "locked".into(),
-        }],
+        writes: vec![TxnWrite::put("b".into(), "locked".into())],
         ..TxnPart::default()
     };
     let prepare = TxnCommand::Prepare {
@@ -275,10 +272,7 @@ fn resolving_the_locks_of_another_commit_with_the_same_id_writes_nothing() {
         },
         20,
     );
-    let writes = vec![TxnWrite::Put {
-        key: key.clone(),
-        value: "lost".into(),
-    }];
+    let writes = vec![TxnWrite::put(key.clone(), "lost".into())];
     let part = TxnPart {
         writes,
         ..TxnPart::default()

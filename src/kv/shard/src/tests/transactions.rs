@@ -501,13 +501,12 @@ impl TxnScript {
             "put" => {
                 let value = bytes(args.next_pos().ok_or("no value")?);
                 self.txn(name)?.write(match args.take_key("lease") {
-                    Some(lease) => TxnWrite::LeasedPut {
+                    Some(lease) => TxnWrite::leased_put(
                         key,
                         value,
-                        lease: lease.parse()?,
-                        lease_ts: None,
-                    },
-                    None => TxnWrite::Put { key, value },
+                        kvorum_types::PutLease::new(lease.parse()?),
+                    ),
+                    None => TxnWrite::put(key, value),
                 });
             }
             "delete" => self.txn(name)?.write(TxnWrite::Delete { key }),

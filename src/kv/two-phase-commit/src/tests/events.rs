@@ -21,10 +21,7 @@ fn shards(at: &[&'static str]) -> Vec<KeyRange> {
 }
 
 fn commit(reads: &[&'static str], ranges: Vec<KeyRange>, writes: &[&'static str]) -> TxnCommit {
-    let put = |key: &&'static str| TxnWrite::Put {
-        key: (*key).into(),
-        value: "v".into(),
-    };
+    let put = |key: &&'static str| TxnWrite::put((*key).into(), "v".into());
     let part = TxnPart {
         reads: reads.iter().map(|key| (*key).into()).collect(),
         ranges,

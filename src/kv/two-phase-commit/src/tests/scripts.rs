@@ -232,10 +232,7 @@ fn foreign_lock(key: &str) -> Lock {
 impl ScriptDriver {
     /// Starts a commit: `commit read=a,b range=c..d write=e,f add=g`.
     fn commit(&mut self, args: &mut ArgumentConsumer<'_>) -> ScriptResult<Vec<TxnAction>> {
-        let put = |key: Bytes| TxnWrite::Put {
-            key,
-            value: "v".into(),
-        };
+        let put = |key: Bytes| TxnWrite::put(key, "v".into());
         let writes = keys(args.take_key("write")).into_iter().map(put);
         let added = keys(args.take_key("add"))
             .into_iter()

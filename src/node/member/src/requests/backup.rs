@@ -225,7 +225,7 @@ pub async fn transaction(
         .writes
         .iter_mut()
         .find(|write| write.key() == keyspace::ACCESS_RULES);
-    if let Some(TxnWrite::Put { key, value }) = users {
+    if let Some(TxnWrite::Put { key, value, .. }) = users {
         let (_, mut found) = rows
             .read(
                 std::slice::from_ref(key),
@@ -266,23 +266,16 @@ fn write(row: v1::BackupRow, start_ts: Timestamp) -> Result<TxnWrite> {
         return Ok(TxnWrite::Delete { key });
     };
     let Some(user_key) = user_key else {
-        return Ok(TxnWrite::Put {
-            value: replace_token_keys(&key, value, new_token_key)?,
-            key,
-        });
+        let value = replace_token_keys(&key, value, new_token_key)?;
+        return Ok(TxnWrite::put(key, value));
     };
     validate::value(&user_key, &value)?;
     let expiry = kvorum_protocol::convert::checked_expiry(Expiry::from_unix_ms(expires_unix_ms))?;
+    let lease = (lease != 0).then(|| kvorum_types::PutLease::new(lease));
     if version == 0 {
-        return Ok(if lease == 0 {
-            TxnWrite::put(key, value, expiry)
-        } else {
-            TxnWrite::LeasedPut {
-                key,
-                value,
-                lease,
-                lease_ts: None,
-            }
+        return Ok(match lease {
+            None => TxnWrite::expiring_put(key, value, expiry),
+            Some(lease) => TxnWrite::leased_put(key, value, lease),
         });
     }
     if ![1, create_ts, original_ts, start_ts.0].is_sorted() || version > Timestamp::MAX.0 {
@@ -297,12 +290,15 @@ fn write(row: v1::BackupRow, start_ts: Timestamp) -> Result<TxnWrite> {
         create_ts: Timestamp(create_ts),
         version,
     };
-    Ok(TxnWrite::RestoredPut {
+    let options = kvorum_types::PutOptions {
+        expiry,
+        lease,
+        origin: Some(Box::new(origin)),
+    };
+    Ok(TxnWrite::Put {
         key,
         value,
-        lease,
-        expiry,
-        origin: Box::new(origin),
+        options,
     })
 }
 

@@ -599,7 +599,9 @@ fn predictable_write(operation: &Operation) -> Option<(&Bytes, Option<Bytes>)> {
     };
     let value = match (part.writes.iter().find(|write| write.key() == key)?, expect) {
         _ if part.has_reads() => return None,
-        (TxnWrite::Put { value, .. }, _) if value.len() <= limits::MAX_INLINE_VALUE_BYTES => {
+        (TxnWrite::Put { value, options, .. }, _)
+            if options.is_default() && value.len() <= limits::MAX_INLINE_VALUE_BYTES =>
+        {
             Some(value.clone())
         }
         (TxnWrite::Delete { .. }, _) => None,

@@ -62,7 +62,7 @@ impl WorkflowEngine {
             }
         }
         writes.extend(summaries.into_iter().map(|(key, summary)| match summary {
-            Some(value) => TxnWrite::Put { key, value },
+            Some(value) => TxnWrite::put(key, value),
             None => TxnWrite::Delete { key },
         }));
         Ok(())

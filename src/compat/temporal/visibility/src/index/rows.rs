@@ -265,10 +265,11 @@ pub fn mark_buckets(writes: &mut Vec<TxnWrite>) -> bool {
         return false;
     }
     writes.retain(|write| !marks.contains(write.key()));
-    writes.extend(marks.into_iter().map(|key| TxnWrite::Put {
-        key,
-        value: Bytes::new(),
-    }));
+    writes.extend(
+        marks
+            .into_iter()
+            .map(|key| TxnWrite::put(key, Bytes::new())),
+    );
     true
 }
 

@@ -72,7 +72,7 @@ impl ModelRows {
         }
         self.rows
             .extend(writes.into_iter().map(|write| match write {
-                TxnWrite::Put { key, value } => (key, Some(value)),
+                TxnWrite::Put { key, value, .. } => (key, Some(value)),
                 other => (other.key().clone(), None),
             }));
     }
@@ -215,10 +215,7 @@ fn listed(
         closed_ms.is_some(),
         closed_ms.unwrap_or(1000 * started_s),
     );
-    TxnWrite::Put {
-        key,
-        value: run.encode_to_vec().into(),
-    }
+    TxnWrite::put(key, run.encode_to_vec().into())
 }
 
 fn conditions() -> impl Strategy<Value = String> {

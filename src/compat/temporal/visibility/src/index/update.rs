@@ -80,10 +80,7 @@ fn put_or_delete<T: codec::Stored + Default + PartialEq>(key: Bytes, value: &T) 
     if *value == T::default() {
         TxnWrite::Delete { key }
     } else {
-        TxnWrite::Put {
-            key,
-            value: codec::encode(value).into(),
-        }
+        TxnWrite::put(key, codec::encode(value).into())
     }
 }
 
@@ -182,10 +179,7 @@ impl BucketPostings {
             let value = Bytes::from(codec::encode(&posting));
             let hash = xxh3_64(&value);
             if old.postings.get(&term) != Some(&hash) {
-                writes.push(TxnWrite::Put {
-                    key: key(&term),
-                    value,
-                });
+                writes.push(TxnWrite::put(key(&term), value));
             }
             new.postings.insert(term, hash);
         }

@@ -124,10 +124,9 @@ where
             let mut row = prefix();
             codec::encode_into(&key, &mut row);
             match (self.entries.get(&key), before) {
-                (Some(value), _) => writes.push(TxnWrite::Put {
-                    key: row.into(),
-                    value: Bytes::from(codec::encode(value)),
-                }),
+                (Some(value), _) => {
+                    writes.push(TxnWrite::put(row.into(), Bytes::from(codec::encode(value))))
+                }
                 (None, Some(_)) => writes.push(TxnWrite::Delete { key: row.into() }),
                 (None, None) => {}
             }

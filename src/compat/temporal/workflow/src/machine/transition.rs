@@ -324,7 +324,7 @@ impl WorkflowTransition<'_> {
         let rows = std::mem::take(&mut self.rows).into_iter();
         let mut writes: Vec<_> = rows
             .map(|(key, value)| match value {
-                Some(value) => TxnWrite::Put { key, value },
+                Some(value) => TxnWrite::put(key, value),
                 None => TxnWrite::Delete { key },
             })
             .collect();
@@ -353,10 +353,7 @@ impl WorkflowTransition<'_> {
         {
             writes.push(TxnWrite::Delete { key: old });
         }
-        writes.extend(key.map(|key| TxnWrite::Put {
-            key,
-            value: codec::encode(&workflow.head).into(),
-        }));
+        writes.extend(key.map(|key| TxnWrite::put(key, codec::encode(&workflow.head).into())));
         self.stored_head.clone_from(&workflow.head);
     }
 }

@@ -157,12 +157,9 @@ impl World {
         assert!(writes.len() <= max_writes);
         for write in writes {
             match write {
-                TxnWrite::Put { key, value } => self.stored.insert(key, value),
+                TxnWrite::Put { key, value, .. } => self.stored.insert(key, value),
                 TxnWrite::Delete { key } => self.stored.remove(&key),
-                TxnWrite::Add { .. }
-                | TxnWrite::LeasedPut { .. }
-                | TxnWrite::ExpiringPut { .. }
-                | TxnWrite::RestoredPut { .. } => {
+                TxnWrite::Add { .. } => {
                     panic!("a projector only puts and deletes")
                 }
             };

@@ -448,7 +448,7 @@ fn a_large_transaction_is_written_in_parts_and_halts_only_before_the_first() {
         };
         assert!(writes.len() <= max_writes);
         for write in writes {
-            let TxnWrite::Put { key, value } = write else {
+            let TxnWrite::Put { key, value, .. } = write else {
                 panic!("nothing is deleted")
             };
             store.index.insert(key, value);

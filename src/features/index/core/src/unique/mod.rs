@@ -323,10 +323,7 @@ impl OwnerAssignment {
         }
         let writes = taken
             .into_iter()
-            .map(|(row, key)| TxnWrite::Put {
-                key: row.clone(),
-                value: key.clone(),
-            })
+            .map(|(row, key)| TxnWrite::put(row.clone(), key.clone()))
             .collect();
         (
             TxnPart {

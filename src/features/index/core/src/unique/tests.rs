@@ -44,7 +44,7 @@ proptest! {
             }
             let mut rows = with_writes(latest);
             for write in part.writes {
-                let TxnWrite::Put { key, value } = write else { panic!("{write:?}") };
+                let TxnWrite::Put { key, value, .. } = write else { panic!("{write:?}") };
                 rows.insert(key, (now, [value].into()));
             }
             prop_assert!(!has_duplicates(&rows), "{:?}", rows);

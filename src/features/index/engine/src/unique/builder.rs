@@ -301,10 +301,7 @@ async fn latest<'a>(
 }
 
 fn put_state(id: IndexVersionId, state: &UniqueState) -> TxnWrite {
-    TxnWrite::Put {
-        key: UniqueState::key(id),
-        value: codec::encode(state).into(),
-    }
+    TxnWrite::put(UniqueState::key(id), codec::encode(state).into())
 }
 
 /// Describes the named duplicates that still exist.
@@ -380,10 +377,7 @@ pub async fn end(store: &IndexStore, id: IndexVersionId) -> Result<()> {
         return Ok(());
     };
     // Transactions that depend on an absent value have read the definition, and must now conflict.
-    let fence = TxnWrite::Put {
-        key: definition_key(id),
-        value: definition.encode().into(),
-    };
+    let fence = TxnWrite::put(definition_key(id), definition.encode().into());
     store
         .commit(
             store.now().await?,

@@ -285,10 +285,7 @@ impl HistoryModel {
         let writes: BTreeMap<Bytes, TxnWrite> = writes
             .iter()
             .map(|write| match write {
-                TxnWrite::Put { key, .. } => TxnWrite::Put {
-                    key: key.clone(),
-                    value: value.clone(),
-                },
+                TxnWrite::Put { key, .. } => TxnWrite::put(key.clone(), value.clone()),
                 write => write.clone(),
             })
             .map(|write| (write.key().clone(), write))
@@ -595,10 +592,7 @@ impl HistoryModel {
             HistoryStep::Recover(txn) => drop(pick(txn, txns).map(|txn| self.recover(txn))),
             HistoryStep::Put(key) => {
                 let value = Bytes::from(self.now.to_string());
-                let write = TxnWrite::Put {
-                    key: key.clone(),
-                    value: value.clone(),
-                };
+                let write = TxnWrite::put(key.clone(), value.clone());
                 self.plain(
                     Operation::Put {
                         key,
@@ -734,10 +728,7 @@ impl HistoryModel {
             }
             for write in writes {
                 match write {
-                    TxnWrite::Put { key, value }
-                    | TxnWrite::LeasedPut { key, value, .. }
-                    | TxnWrite::ExpiringPut { key, value, .. }
-                    | TxnWrite::RestoredPut { key, value, .. } => {
+                    TxnWrite::Put { key, value, .. } => {
                         keys.insert(key.clone(), value.clone());
                     }
                     TxnWrite::Delete { key } => drop(keys.remove(key)),

@@ -42,7 +42,7 @@ pub(super) fn range() -> impl Strategy<Value = KeyRange> {
 
 pub(super) fn write() -> impl Strategy<Value = TxnWrite> {
     prop_oneof![
-        3 => key().prop_map(|key| TxnWrite::Put { key, value: Bytes::new() }),
+        3 => key().prop_map(|key| TxnWrite::put(key, Bytes::new())),
         1 => key().prop_map(|key| TxnWrite::Delete { key }),
         1 => key().prop_map(|key| TxnWrite::Add { key, delta: 1, expiry: Expiry::Never }),
     ]

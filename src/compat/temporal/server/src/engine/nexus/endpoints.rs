@@ -140,10 +140,7 @@ impl WorkflowEngine {
                 self.check_endpoint_limit(at).await?;
             }
             writes.retain(|write| !keys.contains(write.key()));
-            writes.extend(keys.map(|key| TxnWrite::Put {
-                key,
-                value: new.encode_to_vec().into(),
-            }));
+            writes.extend(keys.map(|key| TxnWrite::put(key, new.encode_to_vec().into())));
         }
         let reads = writes.iter().map(|write| write.key().clone()).collect();
         match self.store.commit(at, reads, writes).await {

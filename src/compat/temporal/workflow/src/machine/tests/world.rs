@@ -69,7 +69,7 @@ impl WorkflowWorld {
         );
         for write in writes {
             match write {
-                TxnWrite::Put { key, value } => drop(self.rows.insert(key, value)),
+                TxnWrite::Put { key, value, .. } => drop(self.rows.insert(key, value)),
                 other => assert!(
                     self.rows.remove(other.key()).is_some() || other.key()[2] == WORKFLOW_LISTING,
                     "deletes a missing row"
