@@ -2,10 +2,12 @@
 //!
 //! `serde_json` reserves some member names for its own use, and doesn't treat such members as data.
 
+mod text;
 mod value;
 
 use serde::de::{DeserializeOwned, Error};
 
+pub use text::{ExtractedNumbers, JsonShape};
 pub use value::{JsonNumber, JsonObject, JsonValue};
 
 const RESERVED_PREFIX: &str = "$serde_json";

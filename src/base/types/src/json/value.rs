@@ -1,18 +1,18 @@
 //! JSON values whose numbers keep all digits.
 //!
-//! The feature `arbitrary_precision` would do this for `serde_json::Value`, but it would also change how every program that
-//! uses kvorum handles its own JSON.
+//! [`ExtractedNumbers`] keeps the digits while a text is parsed.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Index;
 use std::str::FromStr;
 
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, DeserializeSeed, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use super::{ExtractedNumbers, JsonShape};
 use crate::error::Result;
 
 /// The maximum nesting of arrays and objects in a parsed value.
@@ -104,33 +104,72 @@ impl JsonValue {
         }
     }
 
-    fn from_raw(raw: &RawValue, depth: usize) -> serde_json::Result<Self> {
-        let text = raw.get();
-        let child = |raw: &RawValue| Self::from_raw(raw, depth + 1);
-        match text.as_bytes() {
-            [b'[' | b'{', ..] if depth == MAX_DEPTH => Err(de::Error::custom(format!(
+    /// Parses a text whose syntax `serde_json` has already checked.
+    fn from_raw(raw: &RawValue) -> serde_json::Result<Self> {
+        let json = raw.get().as_bytes();
+        if JsonShape::of(json).depth > MAX_DEPTH {
+            return Err(de::Error::custom(format!(
                 "the value is nested more than {MAX_DEPTH} levels deep"
-            ))),
-            [b'[', ..] => {
-                let items: Vec<&RawValue> = serde_json::from_str(text)?;
-                items
-                    .into_iter()
-                    .map(child)
-                    .collect::<serde_json::Result<_>>()
-                    .map(Self::Array)
-            }
-            [b'{', ..] => {
-                let members: BTreeMap<String, &RawValue> = serde_json::from_str(text)?;
-                let members = members
-                    .into_iter()
-                    .map(|(name, raw)| child(raw).map(|value| (name, value)));
-                members.collect::<serde_json::Result<_>>().map(Self::Object)
-            }
-            [b'"', ..] => serde_json::from_str(text).map(Self::String),
-            b"null" => Ok(Self::Null),
-            b"true" | b"false" => Ok(Self::Bool(text == "true")),
-            _ => Ok(Self::number(text)),
+            )));
         }
+
+        let ExtractedNumbers { skeleton, numbers } = ExtractedNumbers::of(json);
+        let builder = ValueBuilder { numbers: &numbers };
+        builder.deserialize(&mut serde_json::Deserializer::from_slice(&skeleton))
+    }
+}
+
+/// Builds a value from the skeleton of [`ExtractedNumbers`], and puts the numbers back.
+#[derive(Clone, Copy)]
+struct ValueBuilder<'a> {
+    numbers: &'a [String],
+}
+
+impl<'de> DeserializeSeed<'de> for ValueBuilder<'_> {
+    type Value = JsonValue;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<JsonValue, D::Error> {
+        deserializer.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for ValueBuilder<'_> {
+    type Value = JsonValue;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a JSON value")
+    }
+
+    fn visit_unit<E>(self) -> Result<JsonValue, E> {
+        Ok(JsonValue::Null)
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<JsonValue, E> {
+        Ok(value.into())
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<JsonValue, E> {
+        Ok(text.into())
+    }
+
+    fn visit_u64<E>(self, index: u64) -> Result<JsonValue, E> {
+        Ok(JsonValue::number(&self.numbers[index as usize]))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Result<JsonValue, A::Error> {
+        let mut items = Vec::new();
+        while let Some(item) = array.next_element_seed(self)? {
+            items.push(item);
+        }
+        Ok(JsonValue::Array(items))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<JsonValue, A::Error> {
+        let mut members = JsonObject::new();
+        while let Some(name) = object.next_key()? {
+            members.insert(name, object.next_value_seed(self)?);
+        }
+        Ok(JsonValue::Object(members))
     }
 }
 
@@ -148,7 +187,7 @@ impl FromStr for JsonValue {
     type Err = serde_json::Error;
 
     fn from_str(text: &str) -> serde_json::Result<Self> {
-        Self::from_raw(serde_json::from_str::<&RawValue>(text)?, 0)
+        Self::from_raw(serde_json::from_str::<&RawValue>(text)?)
     }
 }
 
@@ -160,7 +199,7 @@ impl fmt::Display for JsonValue {
 
 impl<'de> Deserialize<'de> for JsonValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Self::from_raw(&Box::<RawValue>::deserialize(deserializer)?, 0).map_err(de::Error::custom)
+        Self::from_raw(&Box::<RawValue>::deserialize(deserializer)?).map_err(de::Error::custom)
     }
 }
 
@@ -252,6 +291,12 @@ mod tests {
         assert_eq!(JsonValue::from(u128::MAX).decode::<u128>(), Ok(u128::MAX));
         assert_eq!(JsonValue::from(u128::MAX).as_u64(), None);
         assert_eq!(JsonValue::from(0.1_f32).to_string(), "0.1");
+    }
+
+    #[test]
+    fn strings_and_reserved_names_are_only_data() {
+        let text = r#"{"$serde_json::private::RawValue":"1","a\"1":["-2\\",3,"[[4"]}"#;
+        assert_eq!(text.parse::<JsonValue>().unwrap().to_string(), text);
     }
 
     #[test]

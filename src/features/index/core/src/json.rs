@@ -1,19 +1,13 @@
-//! A JSON parser that does not round numbers.
+//! The parsed value of a row, on which JSON paths are evaluated.
 //!
-//! `serde_json` rounds numbers that don't fit in 64 bits to the nearest f64. Its feature
-//! `arbitrary_precision` would prevent this, but it would also change how the rest of the program handles
-//! JSON. Instead, this module moves all numbers to a list before parsing, and replaces each of them by its
-//! index in the list:
-//!
-//! ```text
-//! {"id": 89490200001234567890, "price": 0.10}      becomes      {"id": 0, "price": 1}
-//! ```
+//! Paths need a `serde_json::Value`, which would round numbers. So the value holds only the indexes of the
+//! [`ExtractedNumbers`].
 
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::{Datum, Number, describe_number};
-use kvorum_types::json::parse_json;
+use kvorum_types::json::{ExtractedNumbers, JsonShape, parse_json};
 
 /// The maximum memory for a parsed value. A value that consists of tiny objects needs 100 times its own size.
 const MAX_PARSED_BYTES: usize = 64 * 1024 * 1024;
@@ -38,8 +32,8 @@ impl JsonDocument {
         check_parsed_size(text)?;
         // Check the original text first, so that an error contains the position there.
         parse_json::<IgnoredAny>(text).map_err(|error| error.to_string())?;
-        let (replaced, numbers) = replace_numbers(text);
-        let value = serde_json::from_slice(&replaced).map_err(|error| error.to_string())?;
+        let ExtractedNumbers { skeleton, numbers } = ExtractedNumbers::of(text);
+        let value = serde_json::from_slice(&skeleton).map_err(|error| error.to_string())?;
         Ok(Self { value, numbers })
     }
 
@@ -80,35 +74,6 @@ impl JsonDocument {
     }
 }
 
-/// The properties of a JSON text that determine the cost of parsing it.
-#[derive(Default)]
-pub(super) struct JsonShape {
-    objects: usize,
-    items: usize,
-    pub depth: usize,
-}
-
-impl JsonShape {
-    pub(super) fn of(text: &[u8]) -> Self {
-        let mut shape = Self::default();
-        let mut depth = 0_usize;
-        let mut at = 0;
-        while let Some(byte) = text.get(at) {
-            depth += usize::from(matches!(byte, b'{' | b'['));
-            depth = depth.saturating_sub(usize::from(matches!(byte, b'}' | b']')));
-            shape.depth = shape.depth.max(depth);
-            shape.objects += usize::from(*byte == b'{');
-            shape.items += usize::from(matches!(byte, b'{' | b'[' | b','));
-            at += if *byte == b'"' {
-                string_length(&text[at..])
-            } else {
-                1
-            };
-        }
-        shape
-    }
-}
-
 fn check_parsed_size(text: &[u8]) -> Result<(), String> {
     let JsonShape { objects, items, .. } = JsonShape::of(text);
     if objects * OBJECT_BYTES + items * ITEM_BYTES <= MAX_PARSED_BYTES {
@@ -117,48 +82,6 @@ fn check_parsed_size(text: &[u8]) -> Result<(), String> {
     Err(format!(
         "it is too complex to parse in 64 MiB: it has {items} elements, including {objects} objects"
     ))
-}
-
-/// Replaces each number in valid JSON by its index in the returned list.
-fn replace_numbers(text: &[u8]) -> (Vec<u8>, Vec<String>) {
-    let mut replaced = Vec::with_capacity(text.len());
-    let mut numbers = Vec::new();
-    let mut at = 0;
-    while let Some(byte) = text.get(at) {
-        let length = match byte {
-            b'"' => string_length(&text[at..]),
-            b'-' | b'0'..=b'9' => number_length(&text[at..]),
-            _ => 1,
-        };
-        let token = &text[at..at + length];
-        if matches!(byte, b'-' | b'0'..=b'9') {
-            replaced.extend_from_slice(numbers.len().to_string().as_bytes());
-            numbers.push(String::from_utf8_lossy(token).into_owned());
-        } else {
-            replaced.extend_from_slice(token);
-        }
-        at += length;
-    }
-    (replaced, numbers)
-}
-
-/// Returns the length of the number at the start of the text. The number may be invalid.
-fn number_length(text: &[u8]) -> usize {
-    text.iter()
-        .take_while(|byte| matches!(byte, b'0'..=b'9' | b'+' | b'-' | b'.' | b'e' | b'E'))
-        .count()
-}
-
-/// Returns the length of the string literal at the start of the text, including its quotes. If the string is
-/// not terminated, returns the length of the text.
-fn string_length(text: &[u8]) -> usize {
-    let mut is_escaped = false;
-    let end = text.iter().skip(1).position(|byte| {
-        let is_end = *byte == b'"' && !is_escaped;
-        is_escaped = *byte == b'\\' && !is_escaped;
-        is_end
-    });
-    end.map_or(text.len(), |end| end + 2)
 }
 
 #[cfg(test)]

@@ -13,8 +13,8 @@ use serde::Deserializer;
 use serde::de::{MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::json::JsonShape;
 use super::{Datum, Number};
+use kvorum_types::json::JsonShape;
 
 /// Larger or deeper values might exceed the limits of the complete parser.
 const MAX_TEXT_BYTES: usize = 64 * 1024;
