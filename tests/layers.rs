@@ -1,4 +1,4 @@
-//! Checks the dependencies between the crates in `src` against the rules in `src/README.md`.
+//! Checks the names and the dependencies of the crates in `src` against the rules in `src/README.md`.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // Tests may use the operating system.
 
@@ -36,14 +36,40 @@ fn is_pure(src: &Path, package: &Path) -> bool {
     package.ancestors().find_map(config) == config(&src.join("kv"))
 }
 
-#[test]
-fn crates_depend_only_on_permitted_layers() {
+/// Returns cargo's description of the packages in the workspace.
+fn workspace_metadata() -> Value {
     let output = Command::new("cargo")
         .args(["metadata", "--no-deps", "--format-version=1"])
         .output()
         .unwrap();
     assert!(output.status.success(), "{output:?}");
-    let metadata: Value = serde_json::from_slice(&output.stdout).unwrap();
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
+#[test]
+fn packages_are_named_like_their_folders() {
+    let metadata = workspace_metadata();
+    let src = Path::new(metadata["workspace_root"].as_str().unwrap()).join("src");
+
+    for package in metadata["packages"].as_array().unwrap() {
+        let manifest = Path::new(package["manifest_path"].as_str().unwrap());
+        let Ok(directory) = manifest.parent().unwrap().strip_prefix(&src) else {
+            continue;
+        };
+
+        // The first folder is the group, which is not part of the name.
+        let mut expected = String::from("kvorum");
+        for folder in directory.iter().skip(1) {
+            expected.push('-');
+            expected.push_str(folder.to_str().unwrap());
+        }
+        assert_eq!(package["name"], expected, "in {}", manifest.display());
+    }
+}
+
+#[test]
+fn crates_depend_only_on_permitted_layers() {
+    let metadata = workspace_metadata();
     let src = Path::new(metadata["workspace_root"].as_str().unwrap()).join("src");
 
     let mut violations = Vec::new();
