@@ -22,7 +22,7 @@ pub use memory::MemoryEngine;
 pub use overlay::{LayeredView, Overlay, WrittenRows, merge_rows};
 
 use crate::pending_operations::PendingOperations;
-use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp};
+use kvorum_types::{Direction, Error, ErrorCause, KeyRange, Result, Timestamp};
 
 kvorum_types::named_enum! {
     /// A family of keys. Each family is a separate key space, ordered by bytes (see docs/architecture/storage.md).
