@@ -47,26 +47,33 @@ impl Calendar {
 
     /// Returns the first matching time at or after `from`.
     pub(crate) fn first_local(&self, from: NaiveDateTime) -> Option<NaiveDateTime> {
-        let first_of_day = self
-            .first_time(NaiveTime::MIN)
-            .filter(|_| self.has_dates())?;
-        let time_on = |date| {
-            if date == from.date() {
-                self.first_time(from.time())
-            } else {
-                Some(first_of_day)
+        if !self.has_dates() {
+            return None;
+        }
+        let first_of_day = self.first_time(NaiveTime::MIN)?;
+
+        for year in values_from(&self.years, from.year().unsigned_abs()) {
+            let year = year.cast_signed();
+            for month in values_from(&self.months, 1) {
+                if (year, month) < (from.year(), from.month()) {
+                    continue;
+                }
+                let dates = (1..=31).filter_map(|day| NaiveDate::from_ymd_opt(year, month, day));
+                for date in dates {
+                    if date < from.date() || !self.matches_day(date) {
+                        continue;
+                    }
+                    if date > from.date() {
+                        return Some(date.and_time(first_of_day));
+                    }
+                    // On the first day, all matching times may have passed.
+                    if let Some(time) = self.first_time(from.time()) {
+                        return Some(date.and_time(time));
+                    }
+                }
             }
-        };
-        values_from(&self.years, from.year().unsigned_abs())
-            .flat_map(|year| {
-                values_from(&self.months, 1).map(move |month| (year.cast_signed(), month))
-            })
-            .filter(|month| *month >= (from.year(), from.month()))
-            .flat_map(|(year, month)| {
-                (1..=31).filter_map(move |day| NaiveDate::from_ymd_opt(year, month, day))
-            })
-            .filter(|date| *date >= from.date() && self.matches_day(*date))
-            .find_map(|date| Some(date.and_time(time_on(date)?)))
+        }
+        None
     }
 
     /// Returns false for calendars such as "30 February", which would otherwise cause a long search.
@@ -89,8 +96,8 @@ impl Calendar {
         let first_minute = first_from(&self.minutes, 0)?;
         let first_second = first_from(&self.seconds, 0)?;
         if contains(&self.hours, hour) {
-            if let Some(second) =
-                first_from(&self.seconds, from.second()).filter(|_| contains(&self.minutes, minute))
+            if contains(&self.minutes, minute)
+                && let Some(second) = first_from(&self.seconds, from.second())
             {
                 return NaiveTime::from_hms_opt(hour, minute, second);
             }

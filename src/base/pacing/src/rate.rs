@@ -134,7 +134,8 @@ mod tests {
     use super::*;
 
     fn drain(limiter: &mut RateLimiter, at: Instant) -> usize {
-        (0..1000).filter(|_| limiter.take(1, at).is_ok()).count()
+        let attempts = (0..1000).map(|_| limiter.take(1, at));
+        attempts.filter(Result::is_ok).count()
     }
 
     #[test]

@@ -35,13 +35,13 @@ impl FromStr for StoreId {
 }
 
 fn random_id(text: &str, what: &str) -> Result<u128> {
-    u128::from_str_radix(text, 16)
-        .ok()
-        .filter(|_| text.len() == 32)
-        .ok_or_else(|| {
-            let shown: String = text.chars().take(64).collect();
-            Error::invalid(format!(
-                "{shown:?} is not a {what} id: it must be 32 hexadecimal digits"
-            ))
-        })
+    if text.len() == 32
+        && let Ok(id) = u128::from_str_radix(text, 16)
+    {
+        return Ok(id);
+    }
+    let shown: String = text.chars().take(64).collect();
+    Err(Error::invalid(format!(
+        "{shown:?} is not a {what} id: it must be 32 hexadecimal digits"
+    )))
 }

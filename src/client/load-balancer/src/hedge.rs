@@ -185,7 +185,8 @@ mod tests {
             rich.read_started();
             poor.read_started();
         }
-        assert_eq!((0..100).filter(|_| rich.try_spend()).count(), 10);
+        let attempts = (0..100).map(|_| rich.try_spend());
+        assert_eq!(attempts.filter(|is_spent| *is_spent).count(), 10);
         assert_eq!((poor.wait_us(), poor.try_spend()), (None, false));
     }
 

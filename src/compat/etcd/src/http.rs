@@ -87,7 +87,7 @@ impl PortHandler for EtcdPort {
             *response.status_mut() = code;
             let headers = response.headers_mut();
             headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
-            if let Some(origin) = origin.filter(|_| is_allowed) {
+            if is_allowed && let Some(origin) = origin {
                 headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
                 let allowed = HeaderValue::from_static("content-type, authorization");
                 headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, allowed);

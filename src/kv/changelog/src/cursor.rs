@@ -170,9 +170,10 @@ impl Cursor {
                  use the newer version that created it, or start without a cursor"
             )));
         }
-        let cursor = Self::decode_body(&mut input)
-            .filter(|_| input.is_empty())
-            .ok_or_else(damaged)?;
+        let cursor = Self::decode_body(&mut input).ok_or_else(damaged)?;
+        if !input.is_empty() {
+            return Err(damaged());
+        }
         cursor.check_limits()?;
         Ok(cursor)
     }

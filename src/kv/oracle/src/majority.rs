@@ -107,12 +107,16 @@ impl ClockComparison {
     /// Returns the median of the wall clocks, or `None` if there are other nodes, but none of their clocks is known.
     /// Of two clocks in the middle, chooses the one that is closer to the time in the cluster's timestamps.
     pub fn median_unix_ms(&self, cluster_unix_ms: u64) -> Option<u64> {
-        let middle =
-            [self.clocks() / 2, (self.clocks() - 1) / 2].map(|rank| self.walls_unix_ms[rank]);
-        let median = middle
+        if self.clocks() <= 1 && self.nodes != 1 {
+            return None;
+        }
+
+        // An even number of clocks has two medians.
+        let upper = self.walls_unix_ms[self.clocks() / 2];
+        let lower = self.walls_unix_ms[(self.clocks() - 1) / 2];
+        [upper, lower]
             .into_iter()
-            .min_by_key(|wall| wall.abs_diff(cluster_unix_ms));
-        median.filter(|_| self.clocks() > 1 || self.nodes == 1)
+            .min_by_key(|wall| wall.abs_diff(cluster_unix_ms))
     }
 
     /// Returns how far this node's clock is ahead of the [median](Self::median_unix_ms). Negative if it is behind.

@@ -50,31 +50,29 @@ impl BatchBody<'_> {
 /// is refused, no key changes.
 pub(super) fn run(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<Outcome> {
     // The outcome of a read-only batch is not recorded: a retry can execute the batch again.
-    let routing_key = body.routing_key().filter(|_| body.writes());
-    match routing_key
-        .map(|key| outcome::recorded(context, key))
-        .transpose()?
-        .flatten()
-    {
+    if !body.writes() {
+        return execute(context, body);
+    }
+    let routing_key = body.routing_key().expect("a batch that writes has a key");
+
+    // A retry gets the outcome of the first attempt.
+    match outcome::recorded(context, routing_key)? {
         Some(Outcome::Batch {
             commit_ts,
             succeeded,
             ..
-        }) => {
-            return repeat(context, commit_ts, body, succeeded);
-        }
+        }) => return repeat(context, commit_ts, body, succeeded),
         Some(first) => return Ok(first),
         None => {}
     }
-    let outcome = execute(context, body)?;
+
     // A refusal because of a lock is not recorded: the command is retried when the lock is released (rule R9 in
     // docs/architecture/rules.md).
-    Ok(
-        match routing_key.filter(|_| !matches!(outcome, Outcome::Refused(Refusal::Locked(_)))) {
-            Some(key) => outcome::record(context, key, outcome),
-            None => outcome,
-        },
-    )
+    let outcome = execute(context, body)?;
+    if matches!(outcome, Outcome::Refused(Refusal::Locked(_))) {
+        return Ok(outcome);
+    }
+    Ok(outcome::record(context, routing_key, outcome))
 }
 
 /// Computes the results of an earlier attempt again, from the versions before its timestamp.

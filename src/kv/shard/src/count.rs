@@ -160,10 +160,8 @@ impl KeyCounter<'_> {
         let mut spans = Vec::new();
         let mut scanned_keys = 0;
         let mut expired_keys = 0;
-        while let Some(start) = page
-            .next
-            .clone()
-            .filter(|_| scanned_keys < MAX_SCANNED_KEYS)
+        while scanned_keys < MAX_SCANNED_KEYS
+            && let Some(start) = page.next.clone()
         {
             let (span, is_kept) = match known.next_if(|span| span.range.start == start) {
                 Some(span) => (span, true),
@@ -211,23 +209,22 @@ impl KeyCounter<'_> {
                 }
             };
             page.keys += span.keys;
-            page.next = span
-                .range
-                .end
-                .clone()
-                .filter(|_| span.range.end != range.end);
-            spans.extend(is_kept.then_some(span));
+            let is_last = span.range.end == range.end;
+            page.next = if is_last {
+                None
+            } else {
+                span.range.end.clone()
+            };
+            if is_kept {
+                spans.push(span);
+            }
         }
         page.keys -= expired_keys;
         spans.extend(known);
-        Ok((
-            page,
-            if has_news {
-                self.join_small(spans)
-            } else {
-                Vec::new()
-            },
-        ))
+        if !has_news {
+            return Ok((page, Vec::new()));
+        }
+        Ok((page, self.join_small(spans)))
     }
 
     fn scan(&self, range: KeyRange) -> Result<ReadAttempt<ScanPage>> {

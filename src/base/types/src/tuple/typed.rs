@@ -44,8 +44,10 @@ pub fn unpack<K: TupleKey>(key: &[u8]) -> Result<K> {
     let mut elements = decode(key)?;
     let element = if K::IS_TUPLE {
         Some(Element::Tuple(elements))
+    } else if elements.len() == 1 {
+        elements.pop()
     } else {
-        elements.pop().filter(|_| elements.is_empty())
+        None
     };
     element.and_then(K::from_element).ok_or_else(|| {
         Error::invalid(format!(

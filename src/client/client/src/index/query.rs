@@ -324,7 +324,9 @@ impl IndexQuery {
     /// As for [`page`](Self::page).
     pub async fn all(&self, max_items: usize) -> Result<QueryPage> {
         let mut all = self.page().await?;
-        while let Some(next) = all.next.clone().filter(|_| all.items.len() < max_items) {
+        while all.items.len() < max_items
+            && let Some(next) = all.next.clone()
+        {
             let page = self
                 .clone()
                 .page_token(next)
@@ -363,15 +365,20 @@ impl IndexQuery {
             if let Some(halted) = page.halted {
                 return Err(Error::invalid(format!("index {}: {halted}", query.name)));
             }
-            let warning = page.first_dead_letter.filter(|_| query.request.page_token.is_empty()).map(|first| {
+            // Warn only once, on the first page.
+            let mut warning = None;
+            if query.request.page_token.is_empty()
+                && let Some(first) = page.first_dead_letter
+            {
                 let name = &query.name;
                 let key = kvorum_types::quoted_key(&first.key);
-                format!(
+                warning = Some(format!(
                     "index {name} lacks rows that can't be indexed ({} in total), such as {key}: {}. To list them, run \
                      `kvorum index dead-letters {name}`",
                     page.dead_letters, first.reason
-                )
-            });
+                ));
+            }
+
             Ok((
                 convert(warning, page.items),
                 page.next

@@ -347,10 +347,10 @@ impl Scan {
         self.read_info = page.read_info;
         self.rows.extend(page.rows);
         self.more = page.limited;
-        let left = page.left.filter(|_| !page.limited);
-        self.stage = left.map_or(ScanStage::Done(None), |left| {
-            ScanStage::Fetching(left.fetch())
-        });
+        self.stage = match page.left {
+            Some(left) if !page.limited => ScanStage::Fetching(left.fetch()),
+            _ => ScanStage::Done(None),
+        };
     }
 }
 

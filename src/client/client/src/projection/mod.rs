@@ -64,8 +64,9 @@ const CLEAR_PAGE_KEYS: u64 = 1000;
 ///             ChangeEvent::Row(_) => txn.add("view/orders", 1)?,
 ///             ChangeEvent::Changes(changes) => {
 ///                 for change in &changes.changes {
-///                     let (was, is) = (change.before != BeforeImage::Absent, change.value.is_some());
-///                     txn.add("view/orders", i64::from(is) - i64::from(was))?;
+///                     let existed = change.before != BeforeImage::Absent;
+///                     let exists = change.value.is_some();
+///                     txn.add("view/orders", i64::from(exists) - i64::from(existed))?;
 ///                 }
 ///             }
 ///             ChangeEvent::Progress(_) => {}

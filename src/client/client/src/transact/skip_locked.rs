@@ -48,7 +48,9 @@ impl Txn {
         let mut rest = options.key_range()?;
         let limit = self.check_locking_scan(&options)?;
         let mut rows = Vec::new();
-        while let Some(range) = rest.take().filter(|_| rows.len() < limit) {
+        while rows.len() < limit
+            && let Some(range) = rest.take()
+        {
             let (keys, next) = reader
                 .client
                 .lock_page(

@@ -288,11 +288,15 @@ impl IndexDefinition {
     /// or `max` index. A `text` index has no such fields.
     pub fn entry_columns(&self) -> impl Iterator<Item = &Field> {
         let spec = self.spec();
-        let measure = spec.measure.as_ref().filter(|_| spec.kind.has_entries());
-        spec.on
-            .iter()
-            .filter(move |_| spec.kind != IndexKind::Text)
-            .chain(measure)
+        let mut columns: &[Field] = &[];
+        if spec.kind != IndexKind::Text {
+            columns = &spec.on;
+        }
+        let mut measure = None;
+        if spec.kind.has_entries() {
+            measure = spec.measure.as_ref();
+        }
+        columns.iter().chain(measure)
     }
 }
 

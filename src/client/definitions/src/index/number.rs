@@ -71,11 +71,11 @@ impl Number {
         if !is_json_number(text.as_bytes()) {
             return None;
         }
-        let (is_negative, text) = text
-            .strip_prefix('-')
-            .map_or((false, text), |text| (true, text));
+        let is_negative = text.starts_with('-');
+        let text = text.strip_prefix('-').unwrap_or(text);
         let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
         let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+        // Remove the leading and trailing zeros.
         let digits = || {
             integer
                 .bytes()
@@ -96,11 +96,13 @@ impl Number {
                 digits,
             });
         }
+        // Move the decimal point before the first digit.
         let point = i64::try_from(integer.len()).ok()? - i64::try_from(zeros).ok()?;
         let exponent = exponent.parse::<i64>().ok()?.checked_add(point)?;
-        let exponent = i16::try_from(exponent)
-            .ok()
-            .filter(|_| exponent.abs() <= MAX_EXPONENT)?;
+        if !(-MAX_EXPONENT..=MAX_EXPONENT).contains(&exponent) {
+            return None;
+        }
+        let exponent = i16::try_from(exponent).ok()?;
         Some(Self {
             is_negative,
             exponent,

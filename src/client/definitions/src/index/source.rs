@@ -350,11 +350,10 @@ impl FromStr for FieldSource {
             ))
         };
         let position = |digits: &str| {
-            digits
-                .parse::<u16>()
-                .ok()
-                .filter(|_| !digits.starts_with('+'))
-                .ok_or_else(invalid)
+            if digits.starts_with('+') {
+                return Err(invalid());
+            }
+            digits.parse::<u16>().map_err(|_| invalid())
         };
         if let Some(digits) = text.strip_prefix("key-element:") {
             return position(digits).map(Self::KeyElement);

@@ -122,11 +122,11 @@ impl TopNSagas {
     /// Returns the start time of the oldest saga that is kept, or 0 while there are fewer than `count`. Sagas
     /// that were started earlier can be ignored.
     fn oldest_unix_ms(&self) -> u64 {
-        let oldest = self
-            .sagas
-            .first_key_value()
-            .filter(|_| self.sagas.len() >= self.count);
-        oldest.map_or(0, |((created_ms, _), _)| *created_ms)
+        if self.sagas.len() < self.count {
+            return 0;
+        }
+        let oldest = self.sagas.keys().next();
+        oldest.map_or(0, |(created_ms, _)| *created_ms)
     }
 }
 

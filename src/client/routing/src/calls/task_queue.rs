@@ -93,7 +93,11 @@ impl Connection {
                 Err(error) => failed = Some(error),
             }
         }
-        failed.filter(|_| !has_reply).map_or(Ok(Vec::new()), Err)
+        // The poll has failed only if no shard has replied.
+        match failed {
+            Some(error) if !has_reply => Err(error),
+            _ => Ok(Vec::new()),
+        }
     }
 
     /// Waits until a shard may have tasks for a queue, or until `wait` has passed.
@@ -162,7 +166,7 @@ impl Connection {
         };
         // If the output was rejected, don't request the next task: this function then returns an error, so
         // the caller would not receive the task.
-        let next = next.filter(|_| rejected.is_none());
+        let next = if rejected.is_some() { None } else { next };
         let report = v1::SagaTaskReport {
             token: token.to_owned(),
             what: Some(report),

@@ -216,7 +216,10 @@ impl SessionCore {
         let mut backoff = DIRECT_BACKOFF;
         loop {
             backoff.wait().await;
-            let Some(core) = core.upgrade().filter(|_| relayed.strong_count() > 0) else {
+            if relayed.strong_count() == 0 {
+                return;
+            }
+            let Some(core) = core.upgrade() else {
                 return;
             };
             let open = |channel, token| core.open(channel, token).boxed();

@@ -128,12 +128,19 @@ fn search<Id: Copy, T>(
     key: fn(&T) -> &[u8],
     found: &mut impl FnMut(Id),
 ) -> usize {
-    let Some(node) = tree.as_ref().filter(|_| !items.is_empty()) else {
+    let Some(node) = tree else {
         return 0;
     };
+    if items.is_empty() {
+        return 0;
+    }
+
+    // No range in this subtree contains the items after its largest end.
     let is_before_end = |item: &T| node.max_end.as_ref().is_none_or(|end| key(item) < &end[..]);
     let items = &items[..items.partition_point(is_before_end)];
-    let from_start = &items[items.partition_point(|item| key(item) < &node.range.start[..])..];
+    // The ranges of this node and of its right subtree start at or after this node's start.
+    let before_start = items.partition_point(|item| key(item) < &node.range.start[..]);
+    let from_start = &items[before_start..];
     if from_start
         .first()
         .is_some_and(|item| node.range.contains(key(item)))

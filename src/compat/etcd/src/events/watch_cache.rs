@@ -114,11 +114,10 @@ impl WatchCache {
     /// Replaces the keys of a stream, and lets it examine the revisions after `after`. Returns false, and does nothing,
     /// if some of these revisions have left the cache.
     pub fn attach(&mut self, stream: StreamId, keys: &RangeSet, after: i64) -> bool {
-        let Some(cursor) = self
-            .streams
-            .get_mut(&stream)
-            .filter(|_| after >= self.start)
-        else {
+        if after < self.start {
+            return false;
+        }
+        let Some(cursor) = self.streams.get_mut(&stream) else {
             return false;
         };
         if cursor.keys != *keys {

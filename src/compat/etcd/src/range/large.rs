@@ -128,7 +128,10 @@ fn pieces(
         while left_bytes > 0 {
             while reader.collector.size_bytes() < CHUNK_BYTES && reader.read_step().await? {}
             let piece = Bytes::from(take_keys(&mut reader).encode_to_vec());
-            left_bytes = left_bytes.checked_sub(piece.len()).filter(|_| !piece.is_empty()).ok_or_else(differs)?;
+            if piece.is_empty() || piece.len() > left_bytes {
+                Err(differs())?;
+            }
+            left_bytes -= piece.len();
             yield piece;
         }
     })

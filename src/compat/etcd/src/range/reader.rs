@@ -59,10 +59,10 @@ impl<'a> RangeReader<'a> {
         };
         let collector = RangeCollector::new(request);
         let rest = Some(call.prefix().stored_range(&range)).filter(|rest| !rest.is_empty());
-        let rows = rest
-            .clone()
-            .filter(|_| collector.needs_more())
-            .map(|keys| scan(call, keys, &collector, at));
+        let rows = match &rest {
+            Some(keys) if collector.needs_more() => Some(scan(call, keys.clone(), &collector, at)),
+            _ => None,
+        };
         Ok(Self {
             call,
             collector,
@@ -100,9 +100,9 @@ impl<'a> RangeReader<'a> {
     }
 
     pub async fn finish(self) -> Result<RangeResponse, Status> {
-        let others = match self.rest.filter(|_| !self.collector.needs_more()) {
-            Some(rest) => count(self.call, rest, self.at).await?,
-            None => 0,
+        let others = match self.rest {
+            Some(rest) if !self.collector.needs_more() => count(self.call, rest, self.at).await?,
+            _ => 0,
         };
         Ok(RangeResponse {
             header: self.call.header(self.now),

@@ -62,10 +62,10 @@ impl<'a> RangeCollector<'a> {
             self.is_in_key_order() || self.request.sort_order() == SortOrder::None;
         if self.request.count_only {
             Some(0)
+        } else if needs_only_first && !self.has_filter() {
+            self.limit().checked_add(1)
         } else {
-            self.limit()
-                .checked_add(1)
-                .filter(|_| needs_only_first && !self.has_filter())
+            None
         }
     }
 

@@ -456,26 +456,30 @@ impl TxnExecutor<'_> {
 
     fn put(&mut self, put: &pb::PutRequest) -> Result<pb::PutResponse, Status> {
         let old = self.kvs.get(&put.key).cloned();
-        let kept = |is_kept: bool| {
-            is_kept
-                .then(|| old.as_ref().ok_or_else(errors::key_not_found))
-                .transpose()
-        };
-        let new = KeyValue {
+        let mut new = KeyValue {
             key: put.key.clone(),
-            create_revision: old
-                .as_ref()
-                .map_or(self.revision, |old| old.create_revision),
+            create_revision: self.revision,
             mod_revision: self.revision,
-            version: old.as_ref().map_or(1, |old| old.version + 1),
-            value: kept(put.ignore_value)?
-                .map_or(&put.value, |old| &old.value)
-                .clone(),
-            lease: kept(put.ignore_lease)?.map_or(put.lease, |old| old.lease),
+            version: 1,
+            value: put.value.clone(),
+            lease: put.lease,
         };
+        if let Some(old) = &old {
+            new.create_revision = old.create_revision;
+            new.version = old.version + 1;
+            if put.ignore_value {
+                new.value = old.value.clone();
+            }
+            if put.ignore_lease {
+                new.lease = old.lease;
+            }
+        } else if put.ignore_value || put.ignore_lease {
+            return Err(errors::key_not_found());
+        }
+
         self.writes.push((put.key.clone(), Some(new.clone())));
         self.kvs.insert(put.key.clone(), new);
-        let prev_kv = old.filter(|_| put.prev_kv);
+        let prev_kv = if put.prev_kv { old } else { None };
         self.cost
             .add_to_response(prev_kv.as_ref().map_or(0, memory_bytes))?;
         Ok(pb::PutResponse {

@@ -137,10 +137,11 @@ async fn execute(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, St
     call.check_keys(&reads, &writes).await?;
     let mut accessed = reads;
     accessed.extend(writes);
+    // Use the cheapest way that can execute the transaction.
     let (response, at) = if let Some(swap) = as_swap(&request) {
         run_swap(call, &request, swap).await?
-    } else if let Some(batch) =
-        as_batch(call.prefix(), &request).filter(|_| is_in_one_shard(call, &accessed))
+    } else if let Some(batch) = as_batch(call.prefix(), &request)
+        && is_in_one_shard(call, &accessed)
     {
         let outcome = Box::pin(call.client.batch(batch)).await.or_status()?;
         respond(

@@ -171,7 +171,7 @@ impl TxnSnapshot {
         self.held_bytes += memory_bytes(&kv) + kv.key.len() + ENTRY_BYTES;
         self.reserve(0)?;
         let kv = detached(&kv);
-        if let Some(savepoint) = self.savepoint.as_mut().filter(|_| is_new) {
+        if is_new && let Some(savepoint) = &mut self.savepoint {
             savepoint.added_keys.push(kv.key.clone());
         }
         self.kvs.insert(kv.key.clone(), kv);

@@ -172,7 +172,10 @@ impl WatcherGroup {
     pub fn take_notifications(&mut self, position: i64) -> Vec<i64> {
         let mut due = Vec::new();
         self.notifications.retain(|id, target| {
-            let Some(watcher) = self.by_id.get_mut(id).filter(|_| !self.behind.contains(id)) else {
+            if self.behind.contains(id) {
+                return false;
+            }
+            let Some(watcher) = self.by_id.get_mut(id) else {
                 return false;
             };
             // A notification must not be older than a watcher's start: its client would resume the watch too early.

@@ -200,7 +200,10 @@ fn pieces(
         yield WatchOutput::Piece(first);
         while left_bytes > 0 {
             let piece = only_events(chunks.next().await?).encode_to_vec();
-            left_bytes = left_bytes.checked_sub(piece.len()).filter(|_| !piece.is_empty()).ok_or_else(differs)?;
+            if piece.is_empty() || piece.len() > left_bytes {
+                Err(differs())?;
+            }
+            left_bytes -= piece.len();
             let mut memory = chunks.call.take_response_memory();
             memory.shrink_to(piece.len());
             chunks.call.memory.charge_reserved(memory);

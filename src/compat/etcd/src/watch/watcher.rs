@@ -46,7 +46,11 @@ impl EtcdWatcher {
             .iter()
             .filter(|event| self.wants(event))
             .map(move |event| {
-                let prev_kv = event.prev_kv.as_ref().filter(|_| has_previous).cloned();
+                let prev_kv = if has_previous {
+                    event.prev_kv.clone()
+                } else {
+                    None
+                };
                 Event {
                     r#type: event.r#type,
                     kv: event.kv.clone(),

@@ -270,7 +270,7 @@ impl RunCopier {
             if !is_begun || state != copied {
                 progress = self.copy_run(&run, known, &progress).await?;
             }
-            known.copied = state.filter(|_| progress.is_held);
+            known.copied = if progress.is_held { state } else { None };
             if progress.is_held && !is_latest {
                 return Err(CopyError::Unsettled(
                     "its runs have changed during the copy".to_owned(),

@@ -232,10 +232,9 @@ impl TemporalApi {
             return Box::pin(audited(&call, run)).await;
         }
         let response = run.await;
-        if let Some(namespace) = call
-            .subject
-            .get()
-            .filter(|_| access == Read || method.path.contains("/Poll"))
+        let may_wait = access == Read || method.path.contains("/Poll");
+        if may_wait
+            && let Some(namespace) = call.subject.get()
             && began.elapsed() > MAX_PERMISSION_AGE
         {
             // The caller may have lost its permission while the call was waiting.

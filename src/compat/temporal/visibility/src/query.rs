@@ -142,21 +142,21 @@ impl RunCounts {
 
     /// Returns the total, and also the groups if the query has a `GROUP BY` clause.
     pub fn response(&self, query: &ListQuery) -> CountWorkflowExecutionsResponse {
-        let groups = all_statuses()
-            .filter(|_| query.is_grouped)
-            .filter_map(|status| {
-                let group_values = vec![attribute_payload(
-                    IndexedValueType::Keyword,
-                    status_name(status),
-                )];
-                Some(AggregationGroup {
-                    group_values,
-                    count: *self.0.get(&status.into())?,
-                })
-            });
+        let mut groups = Vec::new();
+        if query.is_grouped {
+            for status in all_statuses() {
+                if let Some(&count) = self.0.get(&status.into()) {
+                    let name = attribute_payload(IndexedValueType::Keyword, status_name(status));
+                    groups.push(AggregationGroup {
+                        group_values: vec![name],
+                        count,
+                    });
+                }
+            }
+        }
         CountWorkflowExecutionsResponse {
             count: self.total(),
-            groups: groups.collect(),
+            groups,
         }
     }
 }

@@ -18,15 +18,16 @@ pub fn summary_json(info: &WorkflowExecutionInfo) -> Vec<u8> {
             .iter()
             .flat_map(|attributes| &attributes.indexed_fields)
     };
-    let fits = fields()
+    let attributes_bytes: usize = fields()
         .map(|(name, value)| name.len() + value.data.len())
-        .sum::<usize>()
-        <= MAX_ATTRIBUTES_BYTES;
-    let parse = |data: &[u8]| parse_json(data).unwrap_or(Value::Null);
-    let attributes: Map<_, _> = fields()
-        .filter(|_| fits)
-        .map(|(name, value)| (name.clone(), parse(&value.data)))
-        .collect();
+        .sum();
+    let mut attributes = Map::new();
+    if attributes_bytes <= MAX_ATTRIBUTES_BYTES {
+        for (name, value) in fields() {
+            attributes.insert(name.clone(), parse_json(&value.data).unwrap_or(Value::Null));
+        }
+    }
+
     let summary = json!({
         "workflow_id": execution.workflow_id,
         "run_id": execution.run_id,

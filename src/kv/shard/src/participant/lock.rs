@@ -162,11 +162,12 @@ pub fn oldest_write_lock(
     ) {
         let (row, value) = row?;
         let mut input = &row[..];
-        let Some(key) =
-            ordered::take_bytes(&mut input).filter(|_| input.first() == Some(&WRITE_LOCK))
-        else {
+        let Some(key) = ordered::take_bytes(&mut input) else {
             continue;
         };
+        if input.first() != Some(&WRITE_LOCK) {
+            continue;
+        }
         let (LockValueHead(txn, primary, prepare_ts), _) = codec::decode_prefix(&value, "a lock")?;
         if oldest
             .as_ref()

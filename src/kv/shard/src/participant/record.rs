@@ -73,9 +73,9 @@ fn row_key(key: &[u8], id: RequestId) -> Bytes {
 }
 
 pub fn parse_key(mut row: &[u8]) -> Option<(Bytes, RequestId)> {
-    ordered::take_bytes(&mut row)
-        .zip(ordered::take_id(&mut row))
-        .filter(|_| row.is_empty())
+    let key = ordered::take_bytes(&mut row)?;
+    let id = ordered::take_id(&mut row)?;
+    row.is_empty().then_some((key, id))
 }
 
 pub fn decode(value: &[u8]) -> Result<TxnRow> {

@@ -41,7 +41,10 @@ impl ScheduleRecord {
         if can_backfill || !self.starting.is_empty() || self.eligible_actions().any(can_start) {
             return Some(0);
         }
-        self.next_due_ms().filter(|_| self.is_active())
+        if !self.is_active() {
+            return None;
+        }
+        self.next_due_ms()
     }
 
     /// Returns when the schedule is deleted because it has nothing left to do.

@@ -154,7 +154,7 @@ impl ScheduleRecord {
         } else {
             WorkflowIdReusePolicy::RejectDuplicate
         };
-        service::StartWorkflowExecutionRequest {
+        let mut request = service::StartWorkflowExecutionRequest {
             namespace: self.name.namespace.clone(),
             workflow_id: start.workflow_id.clone(),
             workflow_type: workflow.workflow_type,
@@ -170,13 +170,16 @@ impl ScheduleRecord {
             memo: workflow.memo,
             search_attributes: Some(attributes),
             header: workflow.header,
-            continued_failure: unwrapped(&self.last_failure).filter(|_| start.is_tracked),
-            last_completion_result: unwrapped(&self.last_result).filter(|_| start.is_tracked),
             user_metadata: workflow.user_metadata,
             priority: workflow.priority,
             versioning_override: workflow.versioning_override,
             ..Default::default()
+        };
+        if start.is_tracked {
+            request.continued_failure = unwrapped(&self.last_failure);
+            request.last_completion_result = unwrapped(&self.last_result);
         }
+        request
     }
 
     /// Records the result of [`ScheduleEffect::Start`]. `run_id` is `None` if the start was rejected for good.

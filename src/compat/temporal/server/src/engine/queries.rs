@@ -103,11 +103,13 @@ impl WorkflowEngine {
     async fn ready_query(&self, run: &RunSnapshot) -> ApiResult<ReadyTask> {
         let namespace = self.routed_namespace(&run.name.namespace).await?;
         let version = run.run.target_version(&namespace.deployments, &run.name.id);
-        let sticky = run
-            .run
-            .sticky
-            .as_ref()
-            .filter(|_| run.run.is_running() && version == run.run.versions.route);
+        // Prefer the worker that has the run in its cache, unless the run has closed or moves to another version.
+        let may_be_cached = run.run.is_running() && version == run.run.versions.route;
+        let sticky = if may_be_cached {
+            run.run.sticky.as_ref()
+        } else {
+            None
+        };
         let queue = versioned_queue(&run.run.queue, version.as_ref());
         Ok(ReadyTask {
             queue: queue_key(&namespace.name, QueueKind::Workflow, &queue),

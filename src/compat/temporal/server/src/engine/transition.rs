@@ -278,11 +278,13 @@ impl WorkflowEngine {
         self.metrics.record(change.observations);
         let run = snapshot(process);
         trim(&mut process.state.recent);
-        let last = run
-            .recent
-            .last()
-            .filter(|_| change.has_closed_run && !run.run.is_running());
-        let close_event = last.map(|event| (run.run.id.clone(), event.clone()));
+        let mut close_event = None;
+        if change.has_closed_run
+            && !run.run.is_running()
+            && let Some(last) = run.recent.last()
+        {
+            close_event = Some((run.run.id.clone(), last.clone()));
+        }
         let notice = ChangeNotification {
             close_event,
             rejections: change.rejections.into(),

@@ -127,10 +127,8 @@ fn reserved_names_are_rejected() {
 #[test]
 fn a_payload_keeps_integers_beyond_64_bits() {
     let short = r#"[18446744073709551617,{"a":[-9223372036854775809]}]"#;
-    let (payloads, body) = (
-        message_type(PAYLOADS).unwrap(),
-        format!(r#"{{"payloads": {short}}}"#),
-    );
+    let payloads = message_type(PAYLOADS).unwrap();
+    let body = format!(r#"{{"payloads": {short}}}"#);
     let encoded = to_protobuf(&payloads, body.as_bytes(), Vec::new(), &mut |_| Ok(())).unwrap();
     assert_eq!(
         serde_json::to_string(&response_json(payloads, &encoded, true)).unwrap(),

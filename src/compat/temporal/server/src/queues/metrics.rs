@@ -68,15 +68,21 @@ impl TaskSeries {
             type_name,
         }: &MetricLabels,
     ) -> Self {
-        let statuses = CLOSE_STATUSES
-            .into_iter()
-            .filter(|_| *kind == TaskQueueType::Workflow);
+        // Only workflows have runs that close.
+        let statuses: &[_] = if *kind == TaskQueueType::Workflow {
+            &CLOSE_STATUSES
+        } else {
+            &[]
+        };
         let closed = |status| {
             metrics::counter!("kvorum_workflow_runs_closed_total", "namespace" => namespace.clone(),
                 "queue" => queue.clone(), "type" => type_name.clone(), "status" => status_name(status))
         };
         Self {
-            closed: statuses.map(|status| (status, closed(status))).collect(),
+            closed: statuses
+                .iter()
+                .map(|&status| (status, closed(status)))
+                .collect(),
             wait: metrics::histogram!("kvorum_workflow_task_wait_seconds", "namespace" => namespace.clone(),
                 "queue" => queue.clone(), "kind" => kind_name(*kind)),
             timer_delay: metrics::histogram!("kvorum_workflow_timer_delay_seconds", "namespace" => namespace.clone()),

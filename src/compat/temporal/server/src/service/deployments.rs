@@ -276,10 +276,10 @@ pub async fn list(
         .deployments
         .list(&request.next_page_token);
     let rest = page.split_off(page_entries(request.page_size).min(page.len()));
-    let last = page.last().filter(|_| !rest.is_empty());
-    let next_page_token = last
-        .map(|it| it.name.clone().into_bytes())
-        .unwrap_or_default();
+    let next_page_token = match page.last() {
+        Some(last) if !rest.is_empty() => last.name.clone().into_bytes(),
+        _ => Vec::new(),
+    };
     Ok(rpc::ListWorkerDeploymentsResponse {
         next_page_token,
         worker_deployments: page,

@@ -87,14 +87,15 @@ pub async fn describe(
         response.pollers.extend(pollers(version.as_ref(), &report));
         total.merge(report);
     }
-    let configured = namespace
-        .queues
-        .rate_per_s(name, kind)
-        .map(|rate| (rate, RateLimitSource::Api));
-    let limit = configured.or(total
-        .worker_rate_per_s
-        .map(|rate| (rate, RateLimitSource::Worker)));
-    let (rate, source) = limit.unwrap_or((UNLIMITED_PER_S, RateLimitSource::System));
+    // A limit from the API takes precedence over one from a worker.
+    let (rate, source) = match (
+        namespace.queues.rate_per_s(name, kind),
+        total.worker_rate_per_s,
+    ) {
+        (Some(rate), _) => (rate, RateLimitSource::Api),
+        (None, Some(rate)) => (rate, RateLimitSource::Worker),
+        (None, None) => (UNLIMITED_PER_S, RateLimitSource::System),
+    };
     response.effective_rate_limit = Some(EffectiveRateLimit {
         requests_per_second: rate as f32,
         rate_limit_source: source.into(),
@@ -109,11 +110,9 @@ pub async fn describe(
         (response.stats, response.stats_by_priority_key) =
             (Some(total.stats()), total.stats_by_priority());
     }
-    response.config = namespace
-        .queues
-        .get(name, kind)
-        .filter(|_| request.report_config)
-        .cloned();
+    if request.report_config {
+        response.config = namespace.queues.get(name, kind).cloned();
+    }
     response.versioning_info = Some(namespace.deployments.routing(name, kind).describe());
     Ok(response)
 }

@@ -179,9 +179,8 @@ impl<'q> ListPlan<'q> {
         let status = match self.statuses.get(&run.status) {
             None => return Some(false),
             Some(true) => return Some(true),
-            Some(false) => WorkflowExecutionStatus::try_from(run.status)
-                .ok()
-                .filter(|_| self.is_cheap)?,
+            Some(false) if !self.is_cheap => return None,
+            Some(false) => WorkflowExecutionStatus::try_from(run.status).ok()?,
         };
         let (is_closed, time_ms) = split_sort_key(at);
         self.query.filter.evaluate(&|test| {
@@ -310,7 +309,8 @@ fn equal_values(test: &AttributePredicate) -> Option<(Selectivity, Vec<TermLooku
         _ => return None,
     };
     let lookups = test.operands.iter().flat_map(|value| {
-        let holds = Some(test).filter(|_| breadth != Selectivity::Id && has_own_term(value));
+        let is_exact = breadth != Selectivity::Id && has_own_term(value);
+        let holds = is_exact.then_some(test);
         value_terms(name, test.value_type, value)
             .into_iter()
             .map(move |term| TermLookup::One(term, holds))

@@ -181,7 +181,8 @@ fn listed(
     value: u64,
 ) -> TxnWrite {
     let name = ObjectName::new("default", &kind.stored_id(IDS[number as usize % 2]));
-    let closed_ms = Some(1000 * (started_s + age_s)).filter(|_| !matches!(status, 1 | 8));
+    let is_closed = !matches!(status, 1 | 8);
+    let closed_ms = is_closed.then_some(1000 * (started_s + age_s));
     let list =
         Vec::from_iter((value..value + if value == 7 { 150 } else { 2 }).map(|it| it.to_string()));
     let attributes = [
@@ -199,7 +200,11 @@ fn listed(
         .into();
     let run = WorkflowExecutionInfo {
         execution: execution(&name.id, &number.to_string()),
-        root_execution: execution("a", "1").filter(|_| value == 3),
+        root_execution: if value == 3 {
+            execution("a", "1")
+        } else {
+            None
+        },
         r#type: Some(WorkflowType {
             name: format!("type{}", value % 2),
         }),
@@ -207,7 +212,7 @@ fn listed(
         start_time: timestamp(1000 * started_s),
         execution_time: timestamp(1000 * (started_s + value % 10)),
         close_time: closed_ms.and_then(timestamp),
-        search_attributes: Some(SearchAttributes { indexed_fields }).filter(|_| value > 0),
+        search_attributes: (value > 0).then_some(SearchAttributes { indexed_fields }),
         ..Default::default()
     };
     let key = name.listing_key(

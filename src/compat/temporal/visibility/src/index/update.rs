@@ -136,13 +136,15 @@ impl BucketPostings {
         };
         let has_capacity =
             self.postings.len() < MAX_BUCKET_TERMS && self.entries < MAX_BUCKET_ENTRIES;
-        let terms = Some(run).filter(|_| has_capacity).and_then(run_terms);
+        let terms = if has_capacity { run_terms(run) } else { None };
         let mut groups = vec![
             ALL_RUNS,
             status_group(run.status),
             age_group(posted.ages_ms),
         ];
-        groups.extend(terms.is_none().then_some(UNINDEXED_RUNS));
+        if terms.is_none() {
+            groups.push(UNINDEXED_RUNS);
+        }
         for group in &groups {
             *self.totals.0.entry(*group).or_default() += 1;
         }

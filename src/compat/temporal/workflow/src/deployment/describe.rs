@@ -85,7 +85,11 @@ impl Deployment {
             None => (Status::Inactive, 0),
         };
         let since = |role, changed_ms: Option<u64>| {
-            changed_ms.filter(|_| status == role).and_then(timestamp)
+            if status == role {
+                timestamp(changed_ms?)
+            } else {
+                None
+            }
         };
         WorkerDeploymentVersionSummary {
             version: version.dotted(),

@@ -98,11 +98,8 @@ impl RunVersions {
     pub(crate) fn pinned(&self) -> Option<WorkerVersion> {
         match &self.overridden {
             Some(overridden) => override_version(overridden),
-            None => self
-                .reported
-                .as_ref()
-                .filter(|_| self.is_reported_as_pinned)
-                .cloned(),
+            None if self.is_reported_as_pinned => self.reported.clone(),
+            None => None,
         }
     }
 
@@ -136,7 +133,11 @@ impl RunVersions {
         let Some(version) = self.effective().filter(has_queue) else {
             return InheritedVersions::default();
         };
-        let pinned = self.pinned().filter(|_| upgrade == Upgrade::Unspecified);
+        let pinned = if upgrade == Upgrade::Unspecified {
+            self.pinned()
+        } else {
+            None
+        };
         let is_upgrading =
             pinned.is_none() && (self.revision_number > 0 || upgrade == Upgrade::UseRampingVersion);
         let upgrading = InheritedAutoUpgradeInfo {

@@ -254,25 +254,26 @@ impl Deployments {
 
     /// Returns the internal queues of the current version that would lose their workers if `build_id` replaced it.
     pub fn missing_queues(&self, deployment: &str, build_id: &str) -> Vec<(String, TaskQueueType)> {
-        let Some(it) = self
-            .by_name
-            .get(deployment)
-            .filter(|_| !build_id.is_empty())
-        else {
+        if build_id.is_empty() {
+            return Vec::new();
+        }
+        let Some(deployment) = self.by_name.get(deployment) else {
             return Vec::new();
         };
-        let current = it.named(&it.current);
-        let proposed = it.versions.get(build_id);
-        let queues = it
-            .versions
-            .get(&it.current)
-            .into_iter()
-            .flat_map(VersionState::queues);
-        queues
-            .filter(|(name, kind)| proposed.is_none_or(|proposed| !proposed.has_queue(name, *kind)))
-            .filter(|(name, kind)| self.routing(name, *kind).current == current)
-            .map(|(name, kind)| (versioned_queue(name, current.as_ref()), kind))
-            .collect()
+        let Some(current_state) = deployment.versions.get(&deployment.current) else {
+            return Vec::new();
+        };
+        let current = deployment.named(&deployment.current);
+        let proposed = deployment.versions.get(build_id);
+
+        let mut missing = Vec::new();
+        for (name, kind) in current_state.queues() {
+            let is_served = proposed.is_some_and(|proposed| proposed.has_queue(name, kind));
+            if !is_served && self.routing(name, kind).current == current {
+                missing.push((versioned_queue(name, current.as_ref()), kind));
+            }
+        }
+        missing
     }
 
     /// Whether a run must be recorded for a version before it is pinned to this version.

@@ -40,48 +40,43 @@ impl WorkflowRun {
         name: &ObjectName,
         details: Option<&RunDetails>,
     ) -> WorkflowExecutionInfo {
-        let is_closed = !self.is_running();
-        let parent = self.parent.as_ref();
-        WorkflowExecutionInfo {
+        let mut info = WorkflowExecutionInfo {
             execution: execution(&name.id, &self.id),
             r#type: self.workflow_type(),
             start_time: timestamp(self.started_ms),
             execution_time: timestamp(self.execution_ms),
-            close_time: timestamp(self.closed_ms).filter(|_| is_closed),
-            execution_duration: duration(self.closed_ms.saturating_sub(self.execution_ms))
-                .filter(|_| is_closed),
             status: self.status,
             external_payload_count: self.extras.external_payloads,
             external_payload_size_bytes: self.extras.external_bytes,
             history_length: self.last_event_id,
             history_size_bytes: self.history_bytes.cast_signed(),
             state_transition_count: self.transitions.cast_signed(),
-            parent_namespace_id: parent
-                .map(|_| namespace_id(&name.namespace))
-                .unwrap_or_default(),
-            parent_execution: parent.and_then(|parent| parent.execution()),
             root_execution: unwrapped(&self.root).or_else(|| execution(&name.id, &self.id)),
-            memo: Some(
-                details
-                    .map(|details| details.memo.0.clone())
-                    .unwrap_or_default(),
-            ),
-            search_attributes: Some(
-                details
-                    .map(|details| details.search_attributes.0.clone())
-                    .unwrap_or_default(),
-            ),
+            memo: Some(Default::default()),
+            search_attributes: Some(Default::default()),
             task_queue: self.queue.clone(),
             first_run_id: self.first_id.clone(),
             versioning_info: self.versions.describe(false),
-            worker_deployment_name: self
-                .versions
-                .effective()
-                .map(|it| it.deployment)
-                .unwrap_or_default(),
             priority: unwrapped(&self.priority),
             ..Default::default()
+        };
+
+        if !self.is_running() {
+            info.close_time = timestamp(self.closed_ms);
+            info.execution_duration = duration(self.closed_ms.saturating_sub(self.execution_ms));
         }
+        if let Some(parent) = &self.parent {
+            info.parent_namespace_id = namespace_id(&name.namespace);
+            info.parent_execution = parent.execution();
+        }
+        if let Some(details) = details {
+            info.memo = Some(details.memo.0.clone());
+            info.search_attributes = Some(details.search_attributes.0.clone());
+        }
+        if let Some(version) = self.versions.effective() {
+            info.worker_deployment_name = version.deployment;
+        }
+        info
     }
 
     pub(super) fn describe(
@@ -101,29 +96,28 @@ impl WorkflowRun {
             event_id: 1,
             buffered: false,
         };
-        let extended = WorkflowExecutionExtendedInfo {
-            request_id_infos: (!self.request_id.is_empty())
-                .then(|| (self.request_id.clone(), start))
-                .into_iter()
-                .collect(),
+        let mut extended = WorkflowExecutionExtendedInfo {
             execution_expiration_time: self.expires_ms.and_then(timestamp),
             run_expiration_time: self.run_expires_ms().map_or(Some(NO_EXPIRATION), timestamp),
             reset_run_id: self.extras.reset_run_id.clone(),
             cancel_requested: self.is_cancel_requested,
             pause_info: self.extras.pause.as_ref().map(|pause| pause.0.clone()),
             original_start_time: timestamp(self.original_started_ms),
-            last_reset_time: timestamp(self.started_ms)
-                .filter(|_| !self.reset_request_id.is_empty()),
             ..Default::default()
         };
+        if !self.request_id.is_empty() {
+            extended
+                .request_id_infos
+                .insert(self.request_id.clone(), start);
+        }
+        if !self.reset_request_id.is_empty() {
+            extended.last_reset_time = timestamp(self.started_ms);
+        }
         let task = self.task.as_ref().map(|task| PendingWorkflowTaskInfo {
-            state: task
-                .started
-                .as_ref()
-                .map_or(PendingWorkflowTaskState::Scheduled, |_| {
-                    PendingWorkflowTaskState::Started
-                })
-                .into(),
+            state: match task.started {
+                Some(_) => PendingWorkflowTaskState::Started.into(),
+                None => PendingWorkflowTaskState::Scheduled.into(),
+            },
             scheduled_time: timestamp(task.scheduled_ms),
             original_scheduled_time: timestamp(task.scheduled_ms),
             started_time: task
@@ -194,9 +188,6 @@ impl Workflow {
 
     #[expect(deprecated, reason = "SDKs still read the version as text")]
     pub(super) fn activity_info(&self, id: i64, activity: &PendingActivity) -> PendingActivityInfo {
-        let version = self
-            .activity_version(id)
-            .filter(|_| activity.starts > 0 && activity.phase != ActivityPhase::Ready);
         let state = match (activity.started_ms(), activity.is_paused) {
             _ if activity.cancel_event_id > 0 => PendingActivityState::CancelRequested,
             (Some(_), true) => PendingActivityState::PauseRequested,
@@ -206,22 +197,18 @@ impl Workflow {
             }
             (None, _) => PendingActivityState::Scheduled,
         };
-        let has_failed = activity.failed_ms > 0;
-        let is_backing_off = activity.phase == ActivityPhase::BackingOff && !activity.is_paused;
         let queue = TaskQueue {
             name: activity.queue.clone(),
             kind: 0,
             normal_name: activity.queue.clone(),
         };
-        PendingActivityInfo {
+        let mut info = PendingActivityInfo {
             activity_id: activity.id.clone(),
             activity_type: Some(ActivityType {
                 name: activity.type_name.clone(),
             }),
             state: state.into(),
             heartbeat_details: unwrapped(&activity.heartbeat_details),
-            last_heartbeat_time: timestamp(activity.heartbeat_ms)
-                .filter(|_| activity.heartbeat_ms > 0),
             last_started_time: activity.started_ms().and_then(timestamp),
             attempt: activity.attempt,
             paused: activity.is_paused,
@@ -237,15 +224,34 @@ impl Workflow {
             scheduled_time: timestamp(activity.ready_ms),
             expiration_time: activity.expires_ms().and_then(timestamp),
             last_failure: unwrapped(&activity.last_failure),
-            last_deployment_version: version.map(|it| it.message()),
-            last_worker_deployment_version: version.map(|it| it.dotted()).unwrap_or_default(),
             last_worker_identity: activity.identity.clone(),
-            current_retry_interval: duration(activity.ready_ms.saturating_sub(activity.failed_ms))
-                .filter(|_| is_backing_off && has_failed),
-            last_attempt_complete_time: timestamp(activity.failed_ms).filter(|_| has_failed),
-            next_attempt_schedule_time: timestamp(activity.ready_ms).filter(|_| is_backing_off),
             priority: unwrapped(&activity.priority),
             ..Default::default()
+        };
+
+        if activity.heartbeat_ms > 0 {
+            info.last_heartbeat_time = timestamp(activity.heartbeat_ms);
         }
+        if activity.starts > 0
+            && activity.phase != ActivityPhase::Ready
+            && let Some(version) = self.activity_version(id)
+        {
+            info.last_deployment_version = Some(version.message());
+            info.last_worker_deployment_version = version.dotted();
+        }
+
+        let has_failed = activity.failed_ms > 0;
+        let is_backing_off = activity.phase == ActivityPhase::BackingOff && !activity.is_paused;
+        if has_failed {
+            info.last_attempt_complete_time = timestamp(activity.failed_ms);
+        }
+        if is_backing_off {
+            info.next_attempt_schedule_time = timestamp(activity.ready_ms);
+        }
+        if has_failed && is_backing_off {
+            info.current_retry_interval =
+                duration(activity.ready_ms.saturating_sub(activity.failed_ms));
+        }
+        info
     }
 }

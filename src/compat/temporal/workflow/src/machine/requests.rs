@@ -152,11 +152,14 @@ impl WorkflowTransition<'_> {
             duration_ms(&request.workflow_run_timeout),
             duration_ms(&request.workflow_task_timeout),
         );
-        let delay_ms = next_cron_ms(&request.cron_schedule, self.now_ms)
-            .map_or(duration_ms(&request.workflow_start_delay), |next_ms| {
-                next_ms - self.now_ms
-            });
+        let has_run_timeout = request.workflow_run_timeout.is_some() || execution_ms > 0;
+
+        // A cron schedule takes precedence over a start delay.
         let has_cron = !request.cron_schedule.is_empty();
+        let delay_ms = match next_cron_ms(&request.cron_schedule, self.now_ms) {
+            Some(next_ms) => next_ms - self.now_ms,
+            None => duration_ms(&request.workflow_start_delay),
+        };
         let mut started = history::WorkflowExecutionStartedEventAttributes {
             workflow_id: self.workflow.name.id.clone(),
             workflow_type: request.workflow_type,
@@ -168,11 +171,7 @@ impl WorkflowTransition<'_> {
             original_execution_run_id: run_id.clone(),
             first_execution_run_id: run_id.clone(),
             workflow_execution_timeout: request.workflow_execution_timeout,
-            workflow_run_timeout: workflow_run_timeout
-                .filter(|_| request.workflow_run_timeout.is_some() || execution_ms > 0),
             workflow_task_timeout,
-            workflow_execution_expiration_time: timestamp(self.now_ms + delay_ms + execution_ms)
-                .filter(|_| execution_ms > 0),
             first_workflow_task_backoff: duration(delay_ms),
             attempt: 1,
             retry_policy: request.retry_policy,
@@ -192,6 +191,13 @@ impl WorkflowTransition<'_> {
             root_workflow_execution: parent.map(|(_, root, _)| root.clone()),
             ..Default::default()
         };
+        if has_run_timeout {
+            started.workflow_run_timeout = workflow_run_timeout;
+        }
+        if execution_ms > 0 {
+            started.workflow_execution_expiration_time =
+                timestamp(self.now_ms + delay_ms + execution_ms);
+        }
         self.set_parent(&mut started, parent.map(|(parent, ..)| parent));
         if let Some((_, _, Some(versions))) = parent {
             versions.add_to(&mut started);

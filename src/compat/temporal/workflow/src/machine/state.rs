@@ -576,7 +576,12 @@ impl Workflow {
     }
 
     pub fn outbox(&self) -> impl Iterator<Item = (&MessageKey, &OutboxMessage)> {
-        self.outbox.iter().filter(|_| !self.is_held())
+        let sendable = if self.is_held() {
+            None
+        } else {
+            Some(self.outbox.iter())
+        };
+        sendable.into_iter().flatten()
     }
 
     pub fn update(&self, id: &str) -> Option<&UpdateProgress> {
@@ -598,63 +603,69 @@ impl Workflow {
 
     /// Returns where a task waits for a worker, or `None` if it isn't ready.
     pub fn ready(&self, task: WorkflowTaskId) -> Option<DispatchableTask<'_>> {
-        let run = Some(self.run()).filter(|_| !self.is_held())?;
-        let key = |priority: &Option<Proto<Priority>>| {
-            priority
-                .as_ref()
-                .map(|it| it.priority_key)
-                .filter(|key| *key > 0)
+        if self.is_held() {
+            return None;
+        }
+        let run = self.run();
+
+        // A task inherits the priority of its run, unless it has its own.
+        let key_of = |priority: &Option<Proto<Priority>>| {
+            let key = priority.as_ref()?.priority_key;
+            (key > 0).then_some(key.min(5) as u8)
         };
-        let mut namespace = &self.name.namespace;
-        let (queue, sticky_queue, own_key, ready_ms) = match task {
+        let run_priority_key = key_of(&run.priority).unwrap_or(DEFAULT_PRIORITY_KEY);
+
+        match task {
             WorkflowTaskId::Workflow => {
-                let task = run.task.as_ref().filter(|task| task.started.is_none())?;
-                (
-                    &run.queue,
-                    task.sticky.as_ref().map(|sticky| &*sticky.name),
-                    None,
-                    task.scheduled_ms,
-                )
+                let task = run.task.as_ref()?;
+                if task.started.is_some() {
+                    return None;
+                }
+                Some(DispatchableTask {
+                    namespace: &self.name.namespace,
+                    queue: &run.queue,
+                    sticky_queue: task.sticky.as_ref().map(|sticky| &*sticky.name),
+                    priority_key: run_priority_key,
+                    ready_ms: task.scheduled_ms,
+                })
             }
-            WorkflowTaskId::Activity(_) if run.is_paused() => return None,
             WorkflowTaskId::Activity(id) => {
-                let activity = self
-                    .activities
-                    .get(&id)
-                    .filter(|it| it.phase == ActivityPhase::Ready)?;
-                (
-                    &activity.queue,
-                    None,
-                    key(&activity.priority),
-                    activity.ready_ms,
-                )
+                let activity = self.activities.get(&id)?;
+                if run.is_paused() || activity.phase != ActivityPhase::Ready {
+                    return None;
+                }
+                Some(DispatchableTask {
+                    namespace: &self.name.namespace,
+                    queue: &activity.queue,
+                    sticky_queue: None,
+                    priority_key: key_of(&activity.priority).unwrap_or(run_priority_key),
+                    ready_ms: activity.ready_ms,
+                })
             }
             WorkflowTaskId::Nexus(id) => {
-                let operation = self
-                    .operations
-                    .get(&id)
-                    .filter(|it| it.phase == NexusPhase::Ready)?;
-                namespace = &operation.target.namespace;
-                (&operation.target.queue, None, None, operation.phase_ms)
+                let operation = self.operations.get(&id)?;
+                if operation.phase != NexusPhase::Ready {
+                    return None;
+                }
+                Some(DispatchableTask {
+                    namespace: &operation.target.namespace,
+                    queue: &operation.target.queue,
+                    sticky_queue: None,
+                    priority_key: run_priority_key,
+                    ready_ms: operation.phase_ms,
+                })
             }
-            WorkflowTaskId::Query(_) => return None,
-        };
-        let priority_key = own_key
-            .or(key(&run.priority))
-            .unwrap_or(DEFAULT_PRIORITY_KEY.into())
-            .min(5) as u8;
-        Some(DispatchableTask {
-            namespace,
-            queue,
-            sticky_queue,
-            priority_key,
-            ready_ms,
-        })
+            WorkflowTaskId::Query(_) => None,
+        }
     }
 
     /// Returns when the next timer fires, or the next timeout expires.
     pub fn due_ms(&self) -> Option<u64> {
-        let run = Some(self.run()).filter(|_| !self.is_held())?;
+        let run = self.run();
+        if self.is_held() || !run.is_running() {
+            return None;
+        }
+
         let of_run = [
             run.run_expires_ms(),
             run.task_due_ms(),
@@ -676,6 +687,5 @@ impl Workflow {
             .chain(timers)
             .chain(activities)
             .min()
-            .filter(|_| run.is_running())
     }
 }

@@ -172,17 +172,15 @@ impl WorkflowTransition<'_> {
         let TokenTask::Workflow(number) = token.task else {
             return Err(token::malformed());
         };
-        let task = self
-            .run()
-            .task
-            .clone()
-            .filter(|_| token.run_id == self.run().id);
-        let started = task
-            .as_ref()
-            .and_then(|task| task.started.clone())
-            .filter(|started| started.number == number);
-        task.zip(started)
-            .ok_or_else(|| ApiError::not_found("Workflow task not found."))
+        let run = self.run();
+        if token.run_id == run.id
+            && let Some(task) = &run.task
+            && let Some(started) = &task.started
+            && started.number == number
+        {
+            return Ok((task.clone(), started.clone()));
+        }
+        Err(ApiError::not_found("Workflow task not found."))
     }
 
     /// Ends the pending workflow task without a result. Doesn't schedule the next task.

@@ -188,8 +188,10 @@ impl PendingOperation {
     }
 
     fn retry_ms(&self) -> Option<u64> {
-        self.phase_due_ms()
-            .filter(|_| self.phase == NexusPhase::BackingOff)
+        match self.phase {
+            NexusPhase::BackingOff => self.phase_due_ms(),
+            _ => None,
+        }
     }
 
     #[expect(deprecated, reason = "older clients read `operation_id`")]

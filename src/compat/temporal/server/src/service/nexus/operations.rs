@@ -128,17 +128,22 @@ pub async fn describe(
     };
     let describe =
         WorkflowCall::DescribeOperation(request.run_id, OperationWait::Change(seen), wait_ms);
-    let Proto(found) = send::<DescribedOperation>(call, &name, describe)
+    let Proto(mut found) = send::<DescribedOperation>(call, &name, describe)
         .await?
         .unwrap_or_default();
+
+    if !request.include_input {
+        found.input = None;
+    }
+    if !request.include_outcome {
+        found.outcome = None;
+    }
     let token = found
         .info
         .as_ref()
         .map(|it| it.state_transition_count.to_be_bytes().to_vec());
     Ok(rpc::DescribeNexusOperationExecutionResponse {
         long_poll_token: token.unwrap_or_default(),
-        input: found.input.filter(|_| request.include_input),
-        outcome: found.outcome.filter(|_| request.include_outcome),
         ..found
     })
 }

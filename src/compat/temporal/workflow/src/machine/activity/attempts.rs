@@ -102,10 +102,10 @@ impl WorkflowTransition<'_> {
         scheduled_id: i64,
         identity: &str,
     ) -> Option<PollActivityTaskQueueResponse> {
-        self.workflow
-            .activities
-            .get(&scheduled_id)
-            .filter(|activity| activity.phase == ActivityPhase::Ready && !self.run().is_paused())?;
+        let activity = self.workflow.activities.get(&scheduled_id)?;
+        if activity.phase != ActivityPhase::Ready || self.run().is_paused() {
+            return None;
+        }
         self.observe_start(WorkflowTaskId::Activity(scheduled_id));
         let activity = self.workflow.activities.get_mut(&scheduled_id)?;
         activity.starts += 1;
@@ -114,24 +114,12 @@ impl WorkflowTransition<'_> {
         let activity = self.workflow.activities.get(&scheduled_id)?;
         let run = self.run();
         let name = &self.workflow.name;
-        let is_standalone = self.workflow.is_standalone_activity();
-        Some(PollActivityTaskQueueResponse {
+        let mut response = PollActivityTaskQueueResponse {
             task_token: self.token(TokenTask::Activity {
                 scheduled_id,
                 start: activity.starts,
             }),
             workflow_namespace: name.namespace.clone(),
-            workflow_type: run.workflow_type().filter(|_| !is_standalone),
-            workflow_execution: if is_standalone {
-                execution("", "")
-            } else {
-                execution(&name.id, &run.id)
-            },
-            activity_run_id: if is_standalone {
-                run.id.clone()
-            } else {
-                String::new()
-            },
             activity_type: Some(ActivityType {
                 name: activity.type_name.clone(),
             }),
@@ -148,7 +136,17 @@ impl WorkflowTransition<'_> {
             retry_policy: Some(activity.retry_policy.0.clone()),
             priority: run.inherited_priority(unwrapped(&activity.priority)),
             ..Default::default()
-        })
+        };
+
+        // A standalone activity is stored as a run, but workers must not see a workflow.
+        if self.workflow.is_standalone_activity() {
+            response.workflow_execution = execution("", "");
+            response.activity_run_id = run.id.clone();
+        } else {
+            response.workflow_execution = execution(&name.id, &run.id);
+            response.workflow_type = run.workflow_type();
+        }
+        Some(response)
     }
 
     /// Finds the running activity to which a token belongs. With `may_be_waiting`, an activity that is identified by its
@@ -360,7 +358,11 @@ impl WorkflowTransition<'_> {
             }
             delay_ms => (next, delay_ms?),
         };
-        let started_ms = activity.started_ms().filter(|_| is_standalone);
+        let started_ms = if is_standalone {
+            activity.started_ms()
+        } else {
+            None
+        };
         self.change_extras(id, |extras| extras.started_ms = started_ms);
         self.change_activity(id, |activity| activity.record_failure(failure, now_ms));
         self.await_attempt(id, attempt, now_ms + delay_ms);
@@ -383,7 +385,9 @@ impl WorkflowTransition<'_> {
             if extras.resets_heartbeat {
                 (activity.heartbeat_ms, activity.heartbeat_details) = (0, None);
             }
-            if let Some(options) = extras.original_options.filter(|_| extras.restores_options) {
+            if extras.restores_options
+                && let Some(options) = extras.original_options
+            {
                 activity.set_options(&options);
             }
             (activity.attempt, activity.is_reset) = (attempt, false);

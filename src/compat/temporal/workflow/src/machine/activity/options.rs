@@ -190,8 +190,8 @@ impl Workflow {
     /// Returns the options of an activity, including the start delay of a standalone one.
     pub(super) fn options_of(&self, activity: &PendingActivity) -> ActivityOptions {
         let delay_ms = activity.scheduled_ms.saturating_sub(self.run().started_ms);
-        let start_delay =
-            duration(delay_ms).filter(|_| delay_ms > 0 && self.is_standalone_activity());
+        let is_delayed = delay_ms > 0 && self.is_standalone_activity();
+        let start_delay = if is_delayed { duration(delay_ms) } else { None };
         ActivityOptions {
             start_delay,
             ..activity.options()

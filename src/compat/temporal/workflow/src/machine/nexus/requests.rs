@@ -64,10 +64,9 @@ impl WorkflowTransition<'_> {
 
     /// Gives an operation's request to a worker. Returns `None` if it isn't ready. The caller must add the input.
     pub fn start_nexus_task(&mut self, scheduled_id: i64) -> Option<PollNexusTaskQueueResponse> {
-        self.workflow
-            .operations
-            .get(&scheduled_id)
-            .filter(|it| it.phase == NexusPhase::Ready)?;
+        if self.workflow.operations.get(&scheduled_id)?.phase != NexusPhase::Ready {
+            return None;
+        }
         self.observe_start(WorkflowTaskId::Nexus(scheduled_id));
         let operation = self.workflow.operations.get_mut(&scheduled_id)?;
         let scheduled_time = timestamp(operation.phase_ms);
@@ -75,6 +74,7 @@ impl WorkflowTransition<'_> {
         operation.dispatches += 1;
         let operation = self.workflow.operations.get(&scheduled_id)?;
         let it = &operation.scheduled;
+        // The headers tell the handler how much time this request has left, and how much the whole operation has.
         let mut header = operation.scheduled.nexus_header.clone();
         let left_ms = |due_ms: u64| due_ms.saturating_sub(self.now_ms).max(1);
         let request_ms = operation
@@ -88,7 +88,9 @@ impl WorkflowTransition<'_> {
             .into_iter()
             .chain(optional_ms(&it.start_to_close_timeout))
             .min();
-        if let Some(ms) = operation_ms.filter(|_| operation.started_ms.is_none()) {
+        if operation.started_ms.is_none()
+            && let Some(ms) = operation_ms
+        {
             header
                 .entry("operation-timeout".to_owned())
                 .or_insert_with(|| format!("{ms}ms"));

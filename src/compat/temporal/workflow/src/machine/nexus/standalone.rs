@@ -241,7 +241,11 @@ fn complete(
     pending: PendingNexusOperationInfo,
     reason: String,
 ) -> NexusOperationExecutionInfo {
-    let total_ms = duration_ms(&pending.schedule_to_close_timeout);
+    let mut expiration_time = None;
+    if pending.schedule_to_close_timeout.is_some() {
+        let total_ms = duration_ms(&pending.schedule_to_close_timeout);
+        expiration_time = timestamp(unix_ms(&listed.schedule_time) + total_ms);
+    }
     NexusOperationExecutionInfo {
         operation_id: listed.operation_id,
         run_id: listed.run_id,
@@ -250,8 +254,7 @@ fn complete(
         operation: listed.operation,
         status: listed.status,
         schedule_time: listed.schedule_time,
-        expiration_time: timestamp(unix_ms(&listed.schedule_time) + total_ms)
-            .filter(|_| pending.schedule_to_close_timeout.is_some()),
+        expiration_time,
         close_time: listed.close_time,
         execution_duration: listed.execution_duration,
         state_transition_count: listed.state_transition_count,

@@ -94,30 +94,31 @@ impl ResetSource {
 
     /// Returns the id of the run whose events must be added next.
     pub fn next_run(&mut self, request: &ResetWorkflowExecutionRequest) -> Option<String> {
-        self.run_id = self
-            .next_run_id
-            .take()
-            .filter(|_| reapplied_kinds(request) != (false, false))?;
+        let next_run_id = self.next_run_id.take()?;
+        let reapplies_nothing = reapplied_kinds(request) == (false, false);
+        if reapplies_nothing {
+            return None;
+        }
+        self.run_id = next_run_id;
         Some(self.run_id.clone())
     }
 
     fn needs_later(&self, request: &ResetWorkflowExecutionRequest, event: &HistoryEvent) -> bool {
-        let cause = event
-            .attributes
-            .as_ref()
-            .and_then(|it| delivered_message(it).or(closed_child(it)));
-        let has_operations = request
-            .reset_reapply_exclude_types()
-            .all(|it| it != Exclude::Nexus);
-        let operation = event
-            .attributes
-            .as_ref()
-            .and_then(operation_result)
-            .filter(|_| has_operations);
-        let is_answer = cause
-            .or(operation.map(|(id, _)| id))
-            .is_some_and(|id| id < request.workflow_task_finish_event_id);
-        (is_answer && self.run_id == self.base.id) || reapplied(request, event).is_some()
+        // If the event answers a command of the workflow, find the event of this command.
+        let mut cause_id = None;
+        if let Some(attributes) = &event.attributes {
+            cause_id = delivered_message(attributes).or(closed_child(attributes));
+            let excludes_operations = request
+                .reset_reapply_exclude_types()
+                .any(|kind| kind == Exclude::Nexus);
+            if cause_id.is_none() && !excludes_operations {
+                cause_id = operation_result(attributes).map(|(id, _)| id);
+            }
+        }
+
+        let answers_kept_command =
+            cause_id.is_some_and(|id| id < request.workflow_task_finish_event_id);
+        (answers_kept_command && self.run_id == self.base.id) || reapplied(request, event).is_some()
     }
 }
 

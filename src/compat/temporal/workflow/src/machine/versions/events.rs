@@ -44,11 +44,9 @@ impl Workflow {
                 self.routes.clear();
             }
             Event::WorkflowTaskCompletedEventAttributes(task) => {
-                used = task
-                    .deployment_version
-                    .as_ref()
-                    .filter(|_| task.versioning_behavior != 0)
-                    .map(WorkerVersion::from);
+                if task.versioning_behavior != 0 {
+                    used = task.deployment_version.as_ref().map(WorkerVersion::from);
+                }
                 (versions.reported, versions.completed_route) = (used.clone(), used.clone());
                 versions.is_reported_as_pinned = task.versioning_behavior() == Behavior::Pinned;
                 if matches!(versions.override_kind(), Some(Override::OneTime(_)))

@@ -43,15 +43,18 @@ impl Workflow {
         };
         next.versioning_override = None;
         if keeps_version {
-            inherited
+            inherited.add_to(next);
         } else {
-            inherited.without_version()
+            inherited.without_version().add_to(next);
         }
-        .add_to(next);
-        let declined = offered
-            .or(versions.declined.as_deref())
-            .filter(|_| next.inherited_pinned_version.is_some());
-        next.declined_target_version_upgrade = declined.map(|it| it.0.clone());
+
+        // Only a run that stays pinned has declined an upgrade.
+        next.declined_target_version_upgrade = None;
+        if next.inherited_pinned_version.is_some()
+            && let Some(declined) = offered.or(versions.declined.as_deref())
+        {
+            next.declined_target_version_upgrade = Some(declined.0.clone());
+        }
         next.prev_auto_reset_points = self
             .run()
             .auto_reset_points(Some(now_ms + self.settings.retention_ms));

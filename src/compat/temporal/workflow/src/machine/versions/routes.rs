@@ -29,10 +29,10 @@ impl WorkflowRun {
 impl Workflow {
     /// Returns the version that must not be drained while the latest run is open.
     pub fn pinned_version(&self) -> Option<WorkerVersion> {
-        self.run()
-            .versions
-            .pinned()
-            .filter(|_| self.run().is_running() && !self.is_held())
+        if !self.run().is_running() || self.is_held() {
+            return None;
+        }
+        self.run().versions.pinned()
     }
 
     /// Returns the version to which a transition has pinned the workflow, if its deployment must learn of this before the
