@@ -356,6 +356,7 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
         commit.read_ranges.len() + commit.delete_ranges.len(),
         commit.writes.len() + sagas,
     )?;
+    // Check each part, and add up their sizes.
     let mut bytes = 0;
     let mut seen = HashSet::with_capacity(commit.read_keys.len());
     for read in &commit.read_keys {
@@ -369,6 +370,7 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
         check_unique(&mut seen, of, "written")?;
         bytes += write_bytes;
     }
+    // Each condition uses up a written key, so a second condition on this key fails too.
     for condition in &commit.conditions {
         if !seen.remove(&condition.key) {
             return Err(Error::invalid(format!(
@@ -381,15 +383,12 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
     for range in commit.read_ranges.iter().chain(&commit.delete_ranges) {
         bytes += read_range(range)?;
     }
-    bytes += commit
-        .saga_starts
-        .iter()
-        .map(|start| start.id.len() + start.input.len())
-        .sum::<usize>();
-    bytes += commit
-        .saga_step
-        .as_ref()
-        .map_or(0, |step| step.output.len());
+    for start in &commit.saga_starts {
+        bytes += start.id.len() + start.input.len();
+    }
+    if let Some(step) = &commit.saga_step {
+        bytes += step.output.len();
+    }
     for operation in &commit.workflow_operations {
         bytes += workflow_operation(operation)?;
     }

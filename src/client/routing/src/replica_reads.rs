@@ -31,6 +31,20 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub type LinkResult = Result<Reply, LinkError>;
 
+/// The result of a read that may have been sent to two replicas.
+pub(crate) enum HedgedResult {
+    FromFirst(LinkResult),
+    FromSecond(RequestTarget, LinkResult),
+}
+
+/// What a node reports with the reply to a read.
+#[derive(Default)]
+struct LoadReport<'a> {
+    load: u32,
+    /// The nodes that the cluster considers slow.
+    slow_nodes: &'a [u64],
+}
+
 /// Chooses a replica for each read of a client. Contains the load balancer and the budget for hedged reads.
 pub struct ReplicaSelector {
     balancer: Mutex<Balancer>,
@@ -110,7 +124,12 @@ impl<'a> InFlightRead<'a> {
         let mut balancer = replicas.balancer.lock();
         balancer.read_ended(self.node, now_us, outcome);
         if matches!(outcome, ReadOutcome::Answered { .. }) {
-            let slow: Vec<NodeId> = load_report(result).1.iter().copied().map(NodeId).collect();
+            let slow: Vec<NodeId> = load_report(result)
+                .slow_nodes
+                .iter()
+                .copied()
+                .map(NodeId)
+                .collect();
             balancer.slow_nodes_reported(&slow, now_us);
         }
     }
@@ -144,20 +163,19 @@ fn outcome_of(result: &LinkResult, took_us: u64) -> ReadOutcome {
         },
         Ok(Reply::Get(_)) => ReadOutcome::Answered {
             latency_us: Some(took_us),
-            load: load_report(result).0,
+            load: load_report(result).load,
         },
         // Only the latencies of single-key gets can be compared.
         Ok(_) => ReadOutcome::Answered {
             latency_us: None,
-            load: load_report(result).0,
+            load: load_report(result).load,
         },
         Err(LinkError::NotSent(_)) => ReadOutcome::Failed(ReadFailure::Unreachable),
         Err(LinkError::Unknown(_)) => ReadOutcome::Failed(ReadFailure::NoReply),
     }
 }
 
-/// Returns the load that a node has reported, and the nodes that the cluster considers slow.
-fn load_report(result: &LinkResult) -> (u32, &[u64]) {
+fn load_report(result: &LinkResult) -> LoadReport<'_> {
     let read_info = match result {
         Ok(Reply::Get(get)) => get.read_info.as_ref(),
         Ok(Reply::GetMany(many)) => many.read_info.first(),
@@ -166,12 +184,18 @@ fn load_report(result: &LinkResult) -> (u32, &[u64]) {
         Ok(Reply::IndexVersion(v1::IndexVersionReply {
             what: Some(What::Page(page)),
         })) => {
-            return (page.load, &page.slow_nodes);
+            return LoadReport {
+                load: page.load,
+                slow_nodes: &page.slow_nodes,
+            };
         }
         _ => None,
     };
     read_info
-        .map(|info| (info.load, info.slow_nodes.as_slice()))
+        .map(|info| LoadReport {
+            load: info.load,
+            slow_nodes: &info.slow_nodes,
+        })
         .unwrap_or_default()
 }
 
@@ -187,39 +211,42 @@ impl ConnectionState {
         let router = self.map.router();
         let candidates = router.candidates(destination, &self.zone);
         let replicas = candidates.len();
-        let chosen = |target, probe| {
-            Some(ChosenReplica {
-                target,
-                probe,
-                replicas,
-            })
-        };
-        let preferred = candidates
-            .iter()
-            .find(|it| Some(it.node) == reading.prefer.or(self.prefer));
-        if let Some(&Candidate {
-            node, is_leader, ..
-        }) = preferred
-            && (is_leader || reading.policy != ReadPolicy::Leader)
+
+        // A preferred node bypasses the load balancer, until an attempt has failed there.
+        if let Some(node) = reading.prefer.or(self.prefer)
+            && let Some(candidate) = candidates.iter().find(|candidate| candidate.node == node)
+            && (candidate.is_leader || reading.policy != ReadPolicy::Leader)
             && !tried.contains(&node)
         {
             reading.explain(|| format!("node {node}: the preferred node"));
-            return chosen(router.target(destination, node)?, None);
+            let target = router.target(destination, node)?;
+            return Some(ChosenReplica {
+                target,
+                probe: None,
+                replicas,
+            });
         }
+
         let now_us = self.replicas.now_us();
         let mut balancer = self.replicas.balancer.lock();
         let selection =
             balancer.choose(reading.policy, &candidates, tried, now_us, rand::random())?;
         reading.explain(|| balancer.explain(selection, &candidates, now_us));
         drop(balancer);
+
+        let target = router.target(destination, selection.node)?;
         let probe = selection
             .probe
             .and_then(|node| router.target(destination, node));
-        chosen(router.target(destination, selection.node)?, probe)
+        Some(ChosenReplica {
+            target,
+            probe,
+            replicas,
+        })
     }
 
     /// Sends a read to `target`, and to a second replica if `target` is slow and the budget allows it. Returns the
-    /// first successful reply, and the second replica if the result is from there.
+    /// first successful reply.
     pub(crate) async fn call_hedged(
         &self,
         budget: &Mutex<HedgeBudget>,
@@ -228,51 +255,69 @@ impl ConnectionState {
         destination: Destination<'_>,
         request: Request,
         limit: crate::AttemptDeadline,
-    ) -> (Option<RequestTarget>, LinkResult) {
+    ) -> HedgedResult {
+        use HedgedResult::{FromFirst, FromSecond};
+
         let wait_us = {
             let mut budget = budget.lock();
             budget.read_started();
             budget.wait_us()
         };
         let began = Instant::now();
+
         let race = async {
             let Some(wait_us) = wait_us else {
-                return (None, self.call_tracked(target, request, limit).await);
+                return FromFirst(self.call_tracked(target, request, limit).await);
             };
+
+            // Give the first replica a head start.
             let mut first = Box::pin(self.call_tracked(target, request.clone(), limit));
-            if let Ok(result) = timeout_at(began + Duration::from_micros(wait_us), &mut first).await
-            {
-                return (None, result);
+            let hedge_at = began + Duration::from_micros(wait_us);
+            if let Ok(result) = timeout_at(hedge_at, &mut first).await {
+                return FromFirst(result);
             }
-            let second = ReadRouting {
+
+            // A copy needs another replica, and room in the budget.
+            let routing = ReadRouting {
                 prefer: None,
                 ..*reading
             };
-            let other = self.choose_replica(destination, &second, &[target.node]);
-            let other = other
-                .map(|other| other.target)
-                .filter(|other| other.node != target.node);
-            let Some(other) = other.filter(|_| budget.lock().try_spend()) else {
-                return (None, first.await);
+            let other = match self.choose_replica(destination, &routing, &[target.node]) {
+                Some(chosen) if chosen.target.node != target.node => chosen.target,
+                _ => return FromFirst(first.await),
             };
+            let is_in_budget = budget.lock().try_spend();
+            if !is_in_budget {
+                return FromFirst(first.await);
+            }
             reading.explain(|| {
                 format!(
                     "node {} is slow: sent a hedged read to node {}",
                     target.node, other.node
                 )
             });
-            let mut copy = Box::pin(self.call_tracked(&other, request, limit));
+            let mut second = Box::pin(self.call_tracked(&other, request, limit));
+
             // If one of the two requests fails, wait for the other request.
             let has_failed =
                 |result: &LinkResult| matches!(outcome_of(result, 0), ReadOutcome::Failed(_));
             tokio::select! {
-                result = &mut first => if has_failed(&result) { (Some(other), copy.await) } else { (None, result) },
-                result = &mut copy => if has_failed(&result) { (None, first.await) } else { (Some(other), result) },
+                result = &mut first => if has_failed(&result) {
+                    FromSecond(other, second.await)
+                } else {
+                    FromFirst(result)
+                },
+                result = &mut second => if has_failed(&result) {
+                    FromFirst(first.await)
+                } else {
+                    FromSecond(other, result)
+                },
             }
         };
-        let reply = race.await;
+        let result = race.await;
+
         budget.lock().read_ended(as_us(began.elapsed()));
-        reply
+        result
     }
 
     /// Sends a read, and reports its result to the load balancer.

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::replica_reads::{ChosenReplica, LinkResult, ReadRouting, attempt_until};
+use crate::replica_reads::{ChosenReplica, HedgedResult, LinkResult, ReadRouting, attempt_until};
 pub use crate::retry::SendMode;
 use crate::retry::{AttemptFailure, RetryDecision, RetryState};
 use crate::router::{Destination, RequestTarget};
@@ -159,86 +159,102 @@ impl ConnectionState {
         build: BuildRequest<'_>,
         mut until: Instant,
     ) -> Result<Reply> {
-        let (mut id, read) = match &mode {
-            SendMode::LeaderRead
-            | SendMode::Idempotent
-            | SendMode::IdempotentFor(_)
-            | SendMode::Unrepeatable => (None, None),
-            SendMode::ReplicaRead(reading) => (None, Some(reading)),
-            SendMode::Write => (Some(self.new_id(until).await?), None),
-            SendMode::IdempotentAs(id) | SendMode::WriteAs(id) | SendMode::Commit(id) => {
-                (Some(*id), None)
-            }
+        let mut id = self.first_id(&mode, until).await?;
+        let read = match &mode {
+            SendMode::ReplicaRead(routing) => Some(routing),
+            _ => None,
         };
-        // A long poll is neither timed nor copied to other nodes.
-        let timed_read = read.filter(|reading| !reading.is_long_poll);
         let mut attempts = RetryState::new(mode);
+        let mut attempts_made = 0;
         let mut tried: Vec<NodeId> = Vec::new();
-        let mut made = 0;
         let mut write_limit = FIRST_WRITE_ATTEMPT;
-        let salt = rand::random::<u32>() as usize;
+        // Clients that don't know the leader start their search at different nodes.
+        let first_salt = rand::random::<u32>() as usize;
+
         loop {
             let now = Instant::now();
             if !attempts.has_time(until.saturating_duration_since(now)) {
                 return Err(attempts.deadline_error());
             }
-            let Some(chosen) =
-                self.select_node(destination, read, &tried, salt.wrapping_add(tried.len()))
-            else {
+
+            // Choose a node. This needs a map that contains the shard.
+            let salt = first_salt.wrapping_add(tried.len());
+            let Some(chosen) = self.select_node(destination, read, &tried, salt) else {
                 self.refresh_map(None);
                 sleep_until((now + MAP_REFRESH_PAUSE).min(until)).await;
                 continue;
             };
+            if let Some(probe) = &chosen.probe {
+                self.send_probe(probe, &|header| match read {
+                    Some(routing) if !routing.is_long_poll => build(header, probe).ok(),
+                    _ => None,
+                });
+            }
+
+            // Reads and single writes leave time for another attempt at another node.
             let attempt_until = match read {
-                Some(_) => attempt_until(now, made, until),
+                Some(_) => attempt_until(now, attempts_made, until),
                 None if id.is_some() && !attempts.is_commit() => until.min(now + write_limit),
                 None => until,
             };
-            made += 1;
-            if let Some(probe) = &chosen.probe {
-                self.send_probe(probe, &|header| {
-                    timed_read.and_then(|_| build(header, probe).ok())
-                });
-            }
-            let target = &chosen.target;
-            let header = self.header(id, attempt_until - now);
-            let request = build(Some(header), target).map_err(|e| attempts.final_error(e))?;
             let limit = AttemptDeadline {
                 soft: attempt_until,
                 hard: until,
             };
-            let (hedged, result) = match (timed_read, &self.replicas.hedging) {
-                (None, _) if read.is_none() && leader_watch::is_short(&request) => {
-                    let call = self.call(target, request, limit);
+            attempts_made += 1;
+
+            // Send the request, and wait for its result.
+            let mut target = chosen.target;
+            let header = self.header(id, attempt_until - now);
+            let request =
+                build(Some(header), &target).map_err(|error| attempts.final_error(error))?;
+            let result = match (read, &self.replicas.hedging) {
+                (None, _) if leader_watch::is_short(&request) => {
+                    // Don't keep waiting for a leader that has been replaced.
+                    let call = self.call(&target, request, limit);
                     let replaced = async {
                         sleep_until(now + leader_watch::FIRST_CHECK).await;
-                        Box::pin(self.wait_for_other_leader(destination, target, &tried)).await;
+                        Box::pin(self.wait_for_other_leader(destination, &target, &tried)).await;
                     };
-                    let result = tokio::select! {
+                    tokio::select! {
                         biased;
                         result = call => result,
                         () = replaced => Err(LinkError::Unknown("another node has become the leader".into())),
-                    };
-                    (None, result)
+                    }
                 }
-                (None, _) => (None, self.call(target, request, limit).await),
-                (Some(_), None) => (None, self.call_tracked(target, request, limit).await),
-                (Some(reading), Some(budget)) => {
+                (None, _) => self.call(&target, request, limit).await,
+                // A long poll is neither timed nor copied to other nodes.
+                (Some(routing), _) if routing.is_long_poll => {
+                    self.call(&target, request, limit).await
+                }
+                (Some(_), None) => self.call_tracked(&target, request, limit).await,
+                (Some(routing), Some(budget)) => {
                     let call =
-                        self.call_hedged(budget, target, reading, destination, request, limit);
+                        self.call_hedged(budget, &target, routing, destination, request, limit);
                     // Boxed because this future is large and rarely needed.
-                    Box::pin(call).await
+                    match Box::pin(call).await {
+                        HedgedResult::FromFirst(result) => result,
+                        HedgedResult::FromSecond(second, result) => {
+                            target = second;
+                            result
+                        }
+                    }
                 }
             };
-            let target = hedged.as_ref().unwrap_or(target);
-            let failure = match self.classify(target, result) {
+
+            let failure = match self.classify(&target, result) {
                 Ok(reply) => {
-                    self.observed
-                        .observe_reply(&reply, read.map_or(id.is_some(), |read| read.is_latest));
+                    let has_new_timestamp = match read {
+                        Some(routing) => routing.is_latest,
+                        None => id.is_some(),
+                    };
+                    self.observed.observe_reply(&reply, has_new_timestamp);
                     return Ok(reply);
                 }
                 Err(failure) => failure,
             };
+
+            // The attempt has failed. Use its duration and its error for the next one.
             tracing::debug!(
                 node = target.node.0,
                 addr = &*target.addr,
@@ -250,11 +266,12 @@ impl ConnectionState {
             let is_overload = failure.error.overloaded;
             // An overloaded leader is still the leader. Searching for another one would only add load.
             if !is_overload || read.is_some() {
-                self.record_failure(target, &failure, &mut tried);
+                self.record_failure(&target, &failure, &mut tried);
             }
+
             // After a failed read, try another replica immediately. But wait after an overload, because the
             // other replicas may soon be overloaded too. Count the attempts, because `tried` doesn't always grow.
-            let has_other_replica = (made as usize) < chosen.replicas && !is_overload;
+            let has_other_replica = (attempts_made as usize) < chosen.replicas && !is_overload;
             match attempts.on_failure(failure, kvorum_pacing::jitter()) {
                 RetryDecision::Now => {}
                 RetryDecision::After(_) if has_other_replica => {}
@@ -269,6 +286,25 @@ impl ConnectionState {
             if let Some(window) = attempts.retry_window() {
                 until = until.min(now + window);
             }
+        }
+    }
+
+    /// Returns the request id of the first attempt, or `None` if the request needs none.
+    async fn first_id(
+        self: &Arc<Self>,
+        mode: &SendMode<'_>,
+        until: Instant,
+    ) -> Result<Option<RequestId>> {
+        match mode {
+            SendMode::Write => Ok(Some(self.new_id(until).await?)),
+            SendMode::IdempotentAs(id) | SendMode::WriteAs(id) | SendMode::Commit(id) => {
+                Ok(Some(*id))
+            }
+            SendMode::LeaderRead
+            | SendMode::ReplicaRead(_)
+            | SendMode::Idempotent
+            | SendMode::IdempotentFor(_)
+            | SendMode::Unrepeatable => Ok(None),
         }
     }
 
@@ -432,24 +468,21 @@ fn next_write_limit(limit: Duration, took: Duration) -> Duration {
 /// Returns the start of the first partition in which a commit writes saga rows, or `None` if it writes no
 /// saga rows.
 fn first_saga_key(commit: &v1::CommitRequest) -> Option<Bytes> {
-    let step = commit
-        .saga_step
-        .as_ref()
-        .and_then(|step| TaskToken::from_text(&step.token).ok());
-    let started = commit
-        .saga_starts
-        .iter()
-        .map(|start| keyspace::saga_partition(&start.id));
-    let workflows = commit
-        .workflow_operations
-        .iter()
-        .map(|it| keyspace::saga_partition(&it.workflow_id));
-    let partitions = started
-        .chain(step.map(|(id, _)| keyspace::saga_partition(&id)))
-        .chain(workflows);
-    partitions
-        .min()
-        .map(|partition| keyspace::saga_prefix(partition, 0).freeze())
+    let mut partitions = Vec::new();
+    for start in &commit.saga_starts {
+        partitions.push(keyspace::saga_partition(&start.id));
+    }
+    if let Some(step) = &commit.saga_step
+        && let Ok((saga_id, _)) = TaskToken::from_text(&step.token)
+    {
+        partitions.push(keyspace::saga_partition(&saga_id));
+    }
+    for operation in &commit.workflow_operations {
+        partitions.push(keyspace::saga_partition(&operation.workflow_id));
+    }
+
+    let first = partitions.into_iter().min()?;
+    Some(keyspace::saga_prefix(first, 0).freeze())
 }
 
 fn written_key(write: &v1::Write) -> Option<&Bytes> {

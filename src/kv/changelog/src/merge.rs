@@ -290,7 +290,7 @@ impl ChangelogMerger {
     fn merge_ranges(&mut self) {
         self.ranges.dedup_by(|right, left| {
             let touch = left.range.end.as_ref() == Some(&right.range.start);
-            let alike = (left.position, left.epoch) == (right.position, right.epoch);
+            let alike = left.position == right.position && left.epoch == right.epoch;
             let join = touch && alike && left.buffered == 0 && right.buffered == 0;
             if join {
                 left.range.end = right.range.end.take();
@@ -306,10 +306,9 @@ impl ChangelogMerger {
             return;
         };
         let is_omitted = self.pending.get(&commit_ts).is_some_and(Vec::is_empty);
-        if is_omitted
-            || advancing.binary_search(&index).is_err()
-            || commit_ts <= self.ranges[index].position
-        {
+        let is_advancing = advancing.binary_search(&index).is_ok();
+        let is_known = commit_ts <= self.ranges[index].position;
+        if is_omitted || is_known || !is_advancing {
             return;
         }
         self.ranges[index].buffered += buffered_bytes(&change);

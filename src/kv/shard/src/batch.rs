@@ -116,14 +116,18 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
             return Ok(Outcome::Refused(Refusal::Locked(lock)));
         }
     }
+    // The first condition that is not met decides.
     let mut stored = StoredVersions::new();
     let mut succeeded = true;
     for Condition { key, expect } in body.conditions {
-        succeeded = succeeded && {
-            let existing = context.existing(read_once(&mut stored, key, current)?)?;
-            single::matches(view, key, existing, expect)?
-        };
+        let row = read_once(&mut stored, key, current)?;
+        if !single::matches(view, key, context.existing(row)?, expect)? {
+            succeeded = false;
+            break;
+        }
     }
+
+    // Read the keys of the chosen branch.
     let steps = body.steps(succeeded);
     for step in steps {
         let access = if step.is_get() {
@@ -136,6 +140,7 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
         }
         context.existing(read_once(&mut stored, step.key(), current)?)?;
     }
+    // Execute the steps in memory, so that a refusal leaves nothing to undo.
     let (executor, results) = match execute_steps(context, context.timestamp, &stored, steps)? {
         Ok(executed) => executed,
         Err(refusal) => return Ok(Outcome::Refused(refusal)),
@@ -146,6 +151,7 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
             succeeded,
         }));
     }
+    // Write the final value of each changed key.
     for (key, record) in executor.written() {
         let previous = stored.remove(&key).flatten();
         let version = match record {

@@ -177,6 +177,7 @@ impl ChangesPagePlan {
     ///
     /// Errors of the storage engine; `Corrupt` if rows are invalid.
     pub fn new(view: &dyn View, state: &ShardState, request: &ChangesRequest) -> Result<Self> {
+        // A locked key may still be committed at any timestamp since its prepare, so the page ends before that.
         let mut through = request.up_to;
         let oldest = lock::oldest_write_lock(view, state.counts, &request.range)?;
         let blocked_by =
@@ -195,33 +196,45 @@ impl ChangesPagePlan {
             rest: None,
             blocked_by,
         };
-        // The timestamp of the last row, and the end and size of the page without the transaction of that row.
-        let mut last = request.after;
-        let mut complete = (request.after, 0);
+        // The timestamp of the current transaction, and the position of its first row.
+        let mut current_ts = request.after;
         let mut first_row = 0;
+        // The end and the size of the page without the current transaction.
+        let mut complete_ts = request.after;
+        let mut complete_bytes = 0;
+
         let logs = changelogs(state, through).filter(|log| log.through > request.after);
         let scans = logs.map(|log| rows_of(view, log, request.after, through));
-        for (rows, row) in merge_scans(scans).enumerate() {
+        for (position, row) in merge_scans(scans).enumerate() {
             let (row, value) = row?;
             let (shard, commit_ts, key) = shard_history::parse_key(&row)?;
-            if commit_ts != last {
-                if rows >= request.max_rows || plan.size_bytes >= request.max_bytes {
-                    plan.through = last;
+
+            // A full page ends between two transactions.
+            if commit_ts != current_ts {
+                if position >= request.max_rows || plan.size_bytes >= request.max_bytes {
+                    plan.through = current_ts;
                     break;
                 }
-                (complete, last, first_row) = ((last, plan.size_bytes), commit_ts, rows);
+                complete_ts = current_ts;
+                complete_bytes = plan.size_bytes;
+                current_ts = commit_ts;
+                first_row = position;
             }
+
+            // A transaction that is too large for a page is read in parts, after all earlier transactions.
             let change_bytes = change_bytes(&key, &value)?;
-            if rows - first_row >= limits::MAX_TXN_KEYS
-                || plan.size_bytes - complete.1 + change_bytes > MAX_PART_BYTES
-            {
+            let txn_rows = position - first_row + 1;
+            let txn_bytes = plan.size_bytes - complete_bytes + change_bytes;
+            if txn_rows > limits::MAX_TXN_KEYS || txn_bytes > MAX_PART_BYTES {
                 if request.after == commit_ts.prev() {
                     return Self::of_large_txn(view, state, &request.range, commit_ts);
                 }
                 plan.transactions.retain(|(ts, _)| *ts < commit_ts);
-                (plan.through, plan.size_bytes) = (commit_ts.prev(), complete.1);
+                plan.through = commit_ts.prev();
+                plan.size_bytes = complete_bytes;
                 break;
             }
+
             if !request.range.contains(&key) {
                 continue;
             }
@@ -230,9 +243,12 @@ impl ChangesPagePlan {
                 Some((ts, keys)) if *ts == commit_ts => keys.push((key, shard)),
                 _ => plan.transactions.push((commit_ts, vec![(key, shard)])),
             }
+
+            // Only the first transaction may exceed the size of the page.
             if plan.size_bytes > request.max_bytes && plan.transactions.len() > 1 {
                 plan.transactions.pop();
-                (plan.through, plan.size_bytes) = complete;
+                plan.through = complete_ts;
+                plan.size_bytes = complete_bytes;
                 break;
             }
         }
@@ -342,12 +358,8 @@ impl ChangesPagePlan {
             }
         }
         for (key, (change, commit_ts)) in last_changes {
-            set_value(
-                view,
-                change,
-                commit_ts,
-                mvcc::committed_at(view, key, commit_ts)?,
-            )?;
+            let version = mvcc::committed_at(view, key, commit_ts)?;
+            set_value(view, change, commit_ts, version)?;
         }
         transactions.retain(|transaction| transaction.commit_ts <= through);
         for (transaction, (_, keys)) in transactions.iter_mut().zip(&self.transactions) {
@@ -448,24 +460,13 @@ fn add_before_images(
         let record = superseded
             .as_ref()
             .and_then(VersionRow::record_without_value);
-        change.replaced = record.as_ref().map(
-            |&Record {
-                 commit_ts,
-                 create_ts,
-                 version,
-                 lease,
-                 expiry,
-                 ..
-             }| {
-                ReplacedVersion {
-                    commit_ts,
-                    create_ts,
-                    version,
-                    lease,
-                    expiry,
-                }
-            },
-        );
+        change.replaced = record.map(|record| ReplacedVersion {
+            commit_ts: record.commit_ts,
+            create_ts: record.create_ts,
+            version: record.version,
+            lease: record.lease,
+            expiry: record.expiry,
+        });
         change.before = match superseded {
             None => BeforeImage::Absent,
             Some(row) if size_bytes + row.value_bytes() > max_bytes => BeforeImage::TooLarge,

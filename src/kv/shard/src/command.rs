@@ -155,9 +155,10 @@ fn run_txn(context: &mut CommandContext<'_, '_>, command: &TxnCommand) -> Result
 /// effect.
 fn check_admissible(context: &CommandContext<'_, '_>, operation: &Operation) -> Option<Refusal> {
     let is_frozen = context.state.frozen.is_some() && !bugs::on(Bug::MergeWithoutFreeze);
-    if (is_frozen && !matches!(operation, Operation::Unfreeze { .. }))
-        || !in_range(context.range(), operation)
-    {
+    if is_frozen && !matches!(operation, Operation::Unfreeze { .. }) {
+        return Some(Refusal::OutOfRange);
+    }
+    if !in_range(context.range(), operation) {
         return Some(Refusal::OutOfRange);
     }
     // These operations don't look for earlier attempts, so their ids need no checks.
@@ -176,8 +177,8 @@ fn check_admissible(context: &CommandContext<'_, '_>, operation: &Operation) -> 
         // they have looked for an earlier attempt. The other commands only finish or abort a transaction that
         // has already begun, so they are accepted at any age (rule R7).
         Operation::Txn(command) => {
-            let later = earlier_ts_in(command).filter(|earlier| *earlier >= context.timestamp);
-            later.map(|seen_ts| Refusal::FutureId { seen_ts })
+            let seen_ts = earlier_ts_in(command)?;
+            (seen_ts >= context.timestamp).then_some(Refusal::FutureId { seen_ts })
         }
         _ => context.too_old(),
     }
@@ -202,8 +203,9 @@ fn in_range(range: &KeyRange, operation: &Operation) -> bool {
             primary, listed, ..
         } => {
             // A prepare has either deletions, or reads and writes.
-            let has_one_kind =
-                part.deletions.is_empty() == (part.has_reads() || !part.writes.is_empty());
+            let has_deletions = !part.deletions.is_empty();
+            let has_reads_or_writes = part.has_reads() || !part.writes.is_empty();
+            let has_one_kind = has_deletions != has_reads_or_writes;
             // A STAGING record requires a write lock on the primary key.
             has_one_kind && (listed.is_none() || writes(primary))
         }

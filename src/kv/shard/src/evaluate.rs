@@ -151,17 +151,19 @@ impl Evaluator {
                 engine_error: None,
             });
         };
+        // The commands read the pending rows on top of the applied ones. The meter counts what they read.
         let layered = LayeredView {
             base: view,
             layers: self.pending.iter().map(|(_, rows)| &**rows).collect(),
         };
-        let mut requests = self
-            .caches
-            .requests
-            .take()
-            .unwrap_or_else(|| RecentRequests::new(base.descriptor.id, base.closed));
+        let mut requests = match self.caches.requests.take() {
+            Some(requests) => requests,
+            None => RecentRequests::new(base.descriptor.id, base.closed),
+        };
         let filtered = requests.filter(&layered);
         let meter = CommandMeter::new(&filtered);
+
+        // Execute the commands in order. Each sees the writes of the previous ones in the overlay.
         let keys: usize = commands
             .iter()
             .map(|command| command.operation.key_count())
@@ -173,11 +175,14 @@ impl Evaluator {
             shards: ShardChanges::default(),
             staged: Vec::new(),
             caches: &mut self.caches,
-            work_bytes: [0; 2],
+            small_work_bytes: 0,
+            large_work_bytes: 0,
             read_rows: 0,
         };
-        let run = |(position, command)| batch.run(command, &|execute| wrapper(position, execute));
-        let results = commands.into_iter().enumerate().map(run).collect();
+        let mut results = Vec::with_capacity(commands.len());
+        for (position, command) in commands.into_iter().enumerate() {
+            results.push(batch.run(command, &|execute| wrapper(position, execute)));
+        }
         let BatchEvaluation {
             mut overlay,
             mut state,
@@ -186,32 +191,35 @@ impl Evaluator {
             read_rows,
             ..
         } = batch;
-        let counted = state.garbage;
+
+        // Derive the totals for garbage collection, and the changelog, from the written rows.
+        let garbage_before = state.garbage;
         state.garbage.count(overlay.batch(), closed)?;
+        let new_garbage = state.garbage.since(garbage_before);
         for child in &mut shards.new_shards {
-            child
-                .garbage
-                .inherit(state.garbage.since(counted), child.closed);
+            child.garbage.inherit(new_garbage, child.closed);
         }
         changes::write_rows(&mut state, &mut overlay)?;
+
         let rows = Arc::new(overlay.into_rows());
         let engine_error = meter.engine_error.take();
         drop(filtered);
         requests.record(rows.batch(), closed);
         self.caches.requests = Some(requests);
-        let entry = (!rows.batch().is_empty() || state != base).then(|| {
+
+        // Only a batch that changes something needs an entry. The next batch builds on it.
+        let mut entry = None;
+        if !rows.batch().is_empty() || state != base {
             state.closed = closed;
             let change = state_change(&base, &state, shards);
             self.pending.push_back((closed, rows.clone()));
             self.head = Some(state);
-            ShardEntry::Writes(
-                Box::new(change),
-                EntryRows {
-                    written: rows,
-                    staged,
-                },
-            )
-        });
+            let rows = EntryRows {
+                written: rows,
+                staged,
+            };
+            entry = Some(ShardEntry::Writes(Box::new(change), rows));
+        }
         Ok(EvaluatedBatch {
             entry,
             results,
@@ -222,28 +230,42 @@ impl Evaluator {
 
     /// Returns the state on which the next batch is evaluated.
     fn base_state(&mut self, term: u64, applied: &ShardState) -> ShardState {
-        if std::mem::replace(&mut self.term, term) != term && !bugs::on(Bug::PendingKeptInNewTerm) {
+        // The pending entries of an earlier term may have been lost.
+        let is_new_term = self.term != term;
+        self.term = term;
+        if is_new_term && !bugs::on(Bug::PendingKeptInNewTerm) {
             self.reset();
         }
         self.forget_applied(applied);
+
         match &self.head {
             Some(head) if !self.pending.is_empty() => return head.clone(),
+            // The replica has applied exactly the entries of this evaluator, so the caches are still valid.
             Some(head) if head.closed == applied.closed => {}
             _ => self.caches = LeaderCaches::default(),
         }
+
         // The applied state also has the changes that don't pass through the evaluator, such as new replicas.
-        self.head.insert(applied.clone()).clone()
+        self.head = Some(applied.clone());
+        applied.clone()
     }
 }
 
 /// Returns the timestamp of the last command, or `None` if a timestamp is not above the previous one. All timestamps
 /// of a batch are assigned together, so if one of them is wrong, none can be trusted.
 fn last_timestamp(state: &ShardState, commands: &[&ShardCommand]) -> Option<Timestamp> {
-    let next =
-        |last, command: &ShardCommand| (command.timestamp > last).then_some(command.timestamp);
-    commands.iter().copied().try_fold(state.closed, next)
+    let mut last = state.closed;
+    for command in commands {
+        if command.timestamp <= last {
+            return None;
+        }
+        last = command.timestamp;
+    }
+    Some(last)
 }
 
+/// Returns the difference between two states. It contains the whole new state only if a field has changed that most
+/// entries don't change.
 fn state_change(base: &ShardState, new: &ShardState, shards: ShardChanges) -> StateChange {
     let ShardState {
         closed,
@@ -252,15 +274,14 @@ fn state_change(base: &ShardState, new: &ShardState, shards: ShardChanges) -> St
         garbage,
         ..
     } = *new;
-    let has_other_changes = *new
-        != ShardState {
-            closed,
-            counts,
-            changes,
-            garbage,
-            ..base.clone()
-        };
-    let state = has_other_changes.then(|| new.clone());
+    let with_usual_changes = ShardState {
+        closed,
+        counts,
+        changes,
+        garbage,
+        ..base.clone()
+    };
+    let state = (*new != with_usual_changes).then(|| new.clone());
     let ShardChanges {
         new_shards,
         absorbed,
@@ -287,44 +308,62 @@ struct BatchEvaluation<'a> {
     shards: ShardChanges,
     staged: Vec<StagedVersion>,
     caches: &'a mut LeaderCaches,
-    /// The work of the large commands, and of the small ones.
-    work_bytes: [usize; 2],
+    /// How much of their [share](BATCH_SHARE_BYTES) the commands with a small budget have used.
+    small_work_bytes: usize,
+    /// How much of their share the other commands have used.
+    large_work_bytes: usize,
     read_rows: usize,
 }
 
 impl BatchEvaluation<'_> {
+    /// Returns the counter for the work of commands like this one.
+    fn work_bytes(&mut self, command: &ShardCommand) -> &mut usize {
+        if command.budget.is_small() {
+            &mut self.small_work_bytes
+        } else {
+            &mut self.large_work_bytes
+        }
+    }
+
+    /// Evaluates one command of the batch.
     fn run(&mut self, command: &ShardCommand, wrapper: BoundWrapper<'_>) -> CommandResult {
-        let lane = usize::from(command.budget.is_small());
-        if self.work_bytes[lane] >= BATCH_SHARE_BYTES {
+        if *self.work_bytes(command) >= BATCH_SHARE_BYTES {
             return CommandResult::Deferred;
         }
         if let Operation::Cleanup(items) = &command.operation {
-            return CommandResult::Outcome(Outcome::Cleanup(
-                self.run_cleanup(command, items, wrapper),
-            ));
+            let outcomes = self.run_cleanup(command, items, wrapper);
+            return CommandResult::Outcome(Outcome::Cleanup(outcomes));
         }
-        let result = self.attempt(command, None, wrapper);
-        let [rows, read, written] = [
-            BudgetKind::ReadRows,
-            BudgetKind::ReadBytes,
-            BudgetKind::WrittenBytes,
-        ]
-        .map(|kind| self.meter.used(kind));
-        self.work_bytes[lane] += written.max(read + rows * ROW_COST_BYTES);
-        self.read_rows += rows;
-        let result = match (result, self.meter.interruption()) {
-            (Err(_), Some(Interruption::NeedsRangeValidation)) => {
-                return CommandResult::NeedsRangeValidation;
+
+        let mut result = self.attempt(command, None, wrapper);
+
+        // The work counts even if the attempt was undone.
+        let read_rows = self.meter.used(BudgetKind::ReadRows);
+        let read_bytes = self.meter.used(BudgetKind::ReadBytes) + read_rows * ROW_COST_BYTES;
+        let written_bytes = self.meter.used(BudgetKind::WrittenBytes);
+        *self.work_bytes(command) += read_bytes.max(written_bytes);
+        self.read_rows += read_rows;
+
+        // The meter interrupts an expensive command with an error.
+        if result.is_err()
+            && let Some(interruption) = self.meter.interruption()
+        {
+            match interruption {
+                Interruption::NeedsRangeValidation => return CommandResult::NeedsRangeValidation,
+                Interruption::OverBudget(_) if !command.budget.is_largest() => {
+                    return CommandResult::NeedsLargerBudget;
+                }
+                // No budget is large enough. The second attempt only records the refusal.
+                Interruption::OverBudget(excess) => {
+                    result = self.attempt(command, Some(excess), wrapper)
+                }
             }
-            (Err(_), Some(_)) if !command.budget.is_largest() => {
-                return CommandResult::NeedsLargerBudget;
-            }
-            (Err(_), Some(Interruption::OverBudget(excess))) => {
-                self.attempt(command, Some(excess), wrapper)
-            }
-            (result, _) => result,
-        };
-        result.map_or_else(CommandResult::Failed, CommandResult::Outcome)
+        }
+
+        match result {
+            Ok(outcome) => CommandResult::Outcome(outcome),
+            Err(error) => CommandResult::Failed(error),
+        }
     }
 
     /// Executes each item like a command of its transaction, with the timestamp and the budget of the list (rule R15).
@@ -346,15 +385,11 @@ impl BatchEvaluation<'_> {
             } else {
                 item.txn
             };
-            let command =
-                ShardCommand::new(txn, list.timestamp, Operation::Txn(item.command.clone()));
-            let result = self.run(
-                &ShardCommand {
-                    budget: list.budget,
-                    ..command
-                },
-                wrapper,
-            );
+            let operation = Operation::Txn(item.command.clone());
+            let mut command = ShardCommand::new(txn, list.timestamp, operation);
+            command.budget = list.budget;
+
+            let result = self.run(&command, wrapper);
             outcomes.push(match result {
                 CommandResult::Outcome(Outcome::Txn(outcome)) => Some(outcome),
                 _ if bugs::on(Bug::CleanupHidesRefusal) => Some(TxnOutcome::LocksResolved {
@@ -373,22 +408,30 @@ impl BatchEvaluation<'_> {
         excess: Option<BudgetExceeded>,
         wrapper: BoundWrapper<'_>,
     ) -> Result<Outcome> {
+        // Remember what an error must restore. Most commands change only the counts in the state.
         let first = self.overlay.batch().entries().len();
         let counts = self.state.counts;
-        // Other commands change only the counts.
-        let saved = command::changes_shard(&command.operation)
-            .then(|| (self.state.clone(), self.shards.clone()));
-        let result = wrapper(&mut || self.execute(command, excess)).and_then(|outcome| {
-            self.update_caches(first, &outcome)
-                .inspect_err(|_| *self.caches = LeaderCaches::default())?;
-            Ok(outcome)
-        });
+        let mut saved = None;
+        if command::changes_shard(&command.operation) {
+            saved = Some((self.state.clone(), self.shards.clone()));
+        }
+
+        let mut result = wrapper(&mut || self.execute(command, excess));
+        if let Ok(outcome) = &result
+            && let Err(error) = self.update_caches(first, outcome)
+        {
+            // The caches may contain a part of the writes.
+            *self.caches = LeaderCaches::default();
+            result = Err(error);
+        }
+
         if result.is_err() {
             self.overlay.roll_back(first);
             self.staged.retain(|staged| staged.position < first);
             self.state.counts = counts;
-            if let Some(saved) = saved {
-                (self.state, self.shards) = saved;
+            if let Some((state, shards)) = saved {
+                self.state = state;
+                self.shards = shards;
             }
         }
         result
@@ -405,6 +448,7 @@ impl BatchEvaluation<'_> {
             validation,
             ..
         } = command;
+        // Filling the caches doesn't count towards the command's budget.
         self.meter.start(budget.unlimited());
         let range_locks = match &mut self.caches.range_locks {
             Some(known) => known,
@@ -416,13 +460,13 @@ impl BatchEvaluation<'_> {
         if let Some(validation) = validation {
             self.caches.validations.register(validation);
         }
-        let is_limited =
-            excess.is_none() && (!budget.is_largest() || command::may_refuse(operation));
-        self.meter.start(if is_limited {
-            *budget
+        // A budget applies only if the command can be repeated with a larger one, or can be refused.
+        let can_interrupt = !budget.is_largest() || command::may_refuse(operation);
+        if can_interrupt && excess.is_none() {
+            self.meter.start(*budget);
         } else {
-            budget.unlimited()
-        });
+            self.meter.start(budget.unlimited());
+        }
         let first = self.overlay.batch().entries().len();
         let mut context = CommandContext {
             id: command.id,
@@ -442,18 +486,18 @@ impl BatchEvaluation<'_> {
         };
         let outcome = command::execute(&mut context, operation)?;
         invariants::check_command(&context, operation, &outcome)?;
-        let changelog_bytes = context.overlay.batch().entries()[first..]
-            .iter()
-            .map(|entry| match entry {
-                BatchEntry::Put(Family::Current, key, _) => key.len() + CHANGELOG_ROW_BYTES,
-                _ => 0,
-            });
-        let written_bytes = context.written_bytes() + changelog_bytes.sum::<usize>();
+        // The changelog rows are written later, but they count for this command.
+        let mut written_bytes = context.written_bytes();
+        for entry in &context.overlay.batch().entries()[first..] {
+            if let BatchEntry::Put(Family::Current, key, _) = entry {
+                written_bytes += key.len() + CHANGELOG_ROW_BYTES;
+            }
+        }
         self.meter.count(BudgetKind::WrittenBytes, written_bytes)?;
         Ok(outcome)
     }
 
-    /// `first` is the position of the command's first write.
+    /// Adds the writes of a command to the leader's caches. `first` is the position of its first write.
     fn update_caches(&mut self, first: usize, outcome: &Outcome) -> Result<()> {
         if matches!(
             outcome,

@@ -66,14 +66,12 @@ impl<T> ReadAttempt<T> {
     ///
     /// `Conflict` if a lock hides a row.
     pub fn unlocked(self) -> Result<T> {
-        let txn = match self {
+        let locks = match self {
             Self::Read(rows) => return Ok(rows),
-            Self::Locked(locks) => {
-                locks
-                    .first()
-                    .ok_or_else(|| Error::corrupt("a locked page has no locks: report this"))?
-                    .txn
-            }
+            Self::Locked(locks) => locks,
+        };
+        let Some(Lock { txn, .. }) = locks.first() else {
+            return Err(Error::corrupt("a locked page has no locks: report this"));
         };
         let message =
             format!("transaction {txn}, which is being committed, has locked the key: retry");
@@ -141,20 +139,24 @@ pub fn read_key(
         row.as_ref().is_none_or(|row| row.version.commit_ts <= at),
         "rule R2: a snapshot has no later version"
     );
-    let held = if counts.write_locks() > 0 {
-        lock::write_lock(view, key)?
-    } else {
-        None
+    // A prepared transaction may write the key, or delete a range that contains it.
+    let mut held = None;
+    if counts.write_locks() > 0 {
+        held = lock::write_lock(view, key)?;
+    }
+    if held.is_none() && counts.deletion_locks > 0 && row.is_some() {
+        let range = KeyRange::single(Bytes::copy_from_slice(key));
+        held = lock::deletions(view, counts, &range)?.pop();
+    }
+
+    let effect = match held {
+        Some(held) => lock_effect(held, at, resolved),
+        None => LockEffect::Ignored,
     };
-    let held = match held {
-        None if counts.deletion_locks > 0 && row.is_some() => {
-            lock::deletions(view, counts, &KeyRange::single(Bytes::copy_from_slice(key)))?.pop()
-        }
-        held => held,
-    };
-    let effect = held.map_or(LockEffect::Ignored, |held| lock_effect(held, at, resolved));
-    let read = effect.read(row, |row| Ok(row.load(view, key)?.into_record()))?;
-    Ok(read.map_or_else(|lock| ReadAttempt::Locked(vec![lock]), ReadAttempt::Read))
+    match effect.read(row, |row| Ok(row.load(view, key)?.into_record()))? {
+        Ok(record) => Ok(ReadAttempt::Read(record)),
+        Err(lock) => Ok(ReadAttempt::Locked(vec![lock])),
+    }
 }
 
 enum LockEffect {
@@ -330,8 +332,13 @@ pub fn scan_short_page(
         ..request.clone()
     };
     let attempt = scan_page_examining(view, counts, &short, resolved, MAX_SHORT_PAGE_ROWS)?;
-    let ends_early = matches!(&attempt, ReadAttempt::Read(page) if page.next.is_some() && page.rows.len() < request.max_rows);
-    Ok((!ends_early).then_some(attempt))
+    if let ReadAttempt::Read(page) = &attempt {
+        let ends_early = page.next.is_some() && page.rows.len() < request.max_rows;
+        if ends_early {
+            return Ok(None);
+        }
+    }
+    Ok(Some(attempt))
 }
 
 pub(super) fn scan_page_examining(
@@ -441,6 +448,7 @@ fn examine<'v>(
         LockEffect::Ignored => None,
         effect => Some(Box::new(effect)),
     };
+    // Only the locks that affect this read are merged with the versions.
     let locks = lock::scan(view, &request.range, direction)
         .filter_ok(|held| !held.is_deletion())
         .map_ok(move |held| (held.key.clone(), effect_of(held)))
@@ -449,15 +457,19 @@ fn examine<'v>(
         Ok(deletions) => deletions,
         Err(error) => return Box::new(std::iter::once(Err(error))),
     };
-    let with_deletion = move |(key, row, effect): ExaminedKey| {
-        let last = deletions[..deletions.partition_point(|held| held.key <= key)].last();
-        let covering = last.filter(|held| row.is_some() && held.range().contains(&key));
-        (
-            key,
-            row,
-            covering.map_or(effect, |held| effect_of(held.clone())),
-        )
+    // The lock of a deleted range applies to each key in it that has a version.
+    let with_deletion = move |(key, row, mut effect): ExaminedKey| {
+        let started = deletions.partition_point(|held| held.key <= key);
+        if row.is_some()
+            && let Some(held) = deletions[..started].last()
+            && held.range().contains(&key)
+        {
+            effect = effect_of(held.clone());
+        }
+        (key, row, effect)
     };
+
+    // An error sorts first, so that it is returned immediately.
     let merged = versions.merge_join_by(locks, move |version, lock| {
         match (version, lock, direction) {
             (Err(_), ..) => Ordering::Less,

@@ -36,6 +36,7 @@ pub(super) fn check_key(context: &CommandContext<'_, '_>, key: &[u8]) -> Result<
     })
 }
 
+/// Writes a value, unless an earlier attempt has done so, or the key is locked.
 pub(super) fn put(
     context: &mut CommandContext<'_, '_>,
     key: &Bytes,
@@ -79,6 +80,7 @@ pub(super) fn compare_and_swap(
 ) -> Result<Outcome> {
     let current = match check_key(context, key)? {
         KeyCheck::Duplicate(first) => return Ok(outcome::of_version(&first.version)),
+        // A recorded mismatch lacks the value that the first attempt found, so a retry reads it again.
         KeyCheck::Answered(Outcome::NotMatched { .. }) if context.excess.is_some() => {
             return Err(outcome_too_costly());
         }
@@ -90,18 +92,12 @@ pub(super) fn compare_and_swap(
         KeyCheck::Ready(current) => current,
     };
     if let Some(excess) = context.excess {
-        return Ok(outcome::record(
-            context,
-            key,
-            Outcome::Refused(Refusal::OverBudget(excess)),
-        ));
+        let refused = Outcome::Refused(Refusal::OverBudget(excess));
+        return Ok(outcome::record(context, key, refused));
     }
-    if !matches(
-        context.view(),
-        key,
-        context.existing(current.as_ref())?,
-        expect,
-    )? {
+
+    let existing = context.existing(current.as_ref())?;
+    if !matches(context.view(), key, existing, expect)? {
         let not_matched = not_matched(context, key, current, context.timestamp)?;
         if bugs::on(Bug::RefusalNotRecorded) {
             return Ok(not_matched);
@@ -149,6 +145,7 @@ fn not_matched(
     Ok(Outcome::NotMatched { commit_ts, current })
 }
 
+/// Writes the version that follows `current`, or deletes the key if `value` is `None`.
 pub(super) fn write(
     context: &mut CommandContext<'_, '_>,
     key: &Bytes,
@@ -157,6 +154,7 @@ pub(super) fn write(
     expiry: Expiry,
 ) -> Result<Outcome> {
     let version = match value {
+        // A unique index must check the value first, which needs a transaction.
         Some(_) if context.state.constraints.covers(key) => {
             let constrained = Refusal::Constrained {
                 at: context.timestamp,

@@ -94,14 +94,15 @@ impl TxnCommit {
                 limits::MAX_TXN_RANGES
             )));
         }
-        reads
-            .iter()
-            .chain(writes.iter().map(TxnWrite::key))
-            .try_for_each(|key| check_key(key, max.key_bytes))?;
-        writes
-            .iter()
-            .try_for_each(|write| check_value(write, max.value_bytes))?;
-        self.part.all_ranges().try_for_each(check_range)?;
+        for key in reads.iter().chain(writes.iter().map(TxnWrite::key)) {
+            check_key(key, max.key_bytes)?;
+        }
+        for write in writes {
+            check_value(write, max.value_bytes)?;
+        }
+        for range in self.part.all_ranges() {
+            check_range(range)?;
+        }
         check_not_deleted(writes, deletions)?;
         check_size(&self.part, max.bytes)?;
         check_once("read", reads.iter())?;
@@ -160,10 +161,13 @@ impl TxnCommit {
     /// Returns the protocol to use if the transaction spans several shards.
     pub fn path(&self) -> CommitPath {
         let keys = self.part.keys();
-        let few = keys.len() <= limits::MAX_LISTED_KEYS
-            && keys.iter().map(Bytes::len).sum::<usize>() <= limits::MAX_LISTED_BYTES;
-        let adds = self.part.writes.iter().any(is_addition);
-        if self.part.all_ranges().next().is_none() && few && !adds {
+        let keys_bytes: usize = keys.iter().map(Bytes::len).sum();
+        let can_list_keys =
+            keys.len() <= limits::MAX_LISTED_KEYS && keys_bytes <= limits::MAX_LISTED_BYTES;
+        let has_ranges = self.part.all_ranges().next().is_some();
+        let has_additions = self.part.writes.iter().any(is_addition);
+
+        if can_list_keys && !has_ranges && !has_additions {
             CommitPath::Parallel
         } else {
             CommitPath::PrimaryLast
@@ -271,17 +275,16 @@ fn check_not_deleted(writes: &[TxnWrite], deletions: &[KeyRange]) -> Result<()> 
         return Ok(());
     }
     let deleted = KeyRange::merge(deletions.to_vec());
-    match writes.iter().find(|write| {
-        !KeyRange::single(write.key().clone())
-            .overlapping(&deleted)
-            .is_empty()
-    }) {
-        None => Ok(()),
-        Some(write) => Err(Error::invalid(format!(
-            "the transaction writes the key {} in a range that it deletes: delete the ranges before and after this key",
-            display_key(write.key())
-        ))),
+    for write in writes {
+        let written = KeyRange::single(write.key().clone());
+        if !written.overlapping(&deleted).is_empty() {
+            return Err(Error::invalid(format!(
+                "the transaction writes the key {} in a range that it deletes: delete the ranges before and after this key",
+                display_key(write.key())
+            )));
+        }
     }
+    Ok(())
 }
 
 fn display_key(key: &[u8]) -> String {

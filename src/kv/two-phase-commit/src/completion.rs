@@ -152,15 +152,12 @@ impl Completion {
         self.stage = CompletionStage::Aborting;
         let primary = self.primary.clone();
         let spans = self.lock_spans.clone();
-        self.calls.send(
-            &self.primary,
-            TxnCommand::Abort {
-                primary,
-                certain,
-                spans,
-            },
-            actions,
-        );
+        let command = TxnCommand::Abort {
+            primary,
+            certain,
+            spans,
+        };
+        self.calls.send(&self.primary, command, actions);
     }
 
     /// Sends a `WriteRollbackMarker` command for each key that the STAGING record lists. The command writes a rollback
@@ -173,11 +170,8 @@ impl Completion {
         }
         self.stage = CompletionStage::Marking { window: None };
         for key in listed {
-            self.calls.send(
-                key,
-                TxnCommand::WriteRollbackMarker { key: key.clone() },
-                actions,
-            );
+            let command = TxnCommand::WriteRollbackMarker { key: key.clone() };
+            self.calls.send(key, command, actions);
         }
     }
 
@@ -231,9 +225,8 @@ impl Completion {
             [spans, split(&self.deletions)].concat()
         } else {
             // The locks of a prepare must be released in the order of their keys, so spans must not overlap.
-            split(&KeyRange::merge(
-                [&self.lock_spans[..], &self.deletions[..]].concat(),
-            ))
+            let all = [&self.lock_spans[..], &self.deletions[..]].concat();
+            split(&KeyRange::merge(all))
         };
         self.resolve_spans(spans, decision, actions);
     }
@@ -250,11 +243,9 @@ impl Completion {
             "rule R4: the decision is stored first"
         );
         for span in spans {
-            self.calls.send(
-                &span.start.clone(),
-                TxnCommand::ResolveLocks { span, decision },
-                actions,
-            );
+            let start = span.start.clone();
+            let command = TxnCommand::ResolveLocks { span, decision };
+            self.calls.send(&start, command, actions);
         }
     }
 
@@ -317,6 +308,7 @@ impl Completion {
                 if bugs::on(Bug::DecideCoversOldShard) {
                     covered = self.shards.shard_of(&self.primary);
                 }
+                // `Decide` has already released the locks in its own shard.
                 self.lock_spans = self
                     .lock_spans
                     .iter()
@@ -347,6 +339,8 @@ impl Completion {
                 if !self.calls.is_empty() {
                     return;
                 }
+
+                // All listed keys are locked, so the transaction is committed, unless a key has expired first.
                 if window.missed_expiry().is_some() {
                     self.abort(true, actions);
                 } else {
@@ -401,6 +395,7 @@ impl Completion {
         };
         let parts = parts_of(&self.shards, span);
         let decision = *decision;
+        // Without any progress, repeating the call at once could cause an endless loop.
         if parts.first() == Some(span) {
             return self.calls.mark_failed(call);
         }

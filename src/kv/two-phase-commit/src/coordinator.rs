@@ -77,41 +77,49 @@ impl Coordinator {
             .primary()
             .expect("a normalised transaction writes a key")
             .clone();
-        let mut completion = Completion::new(primary.clone(), shards);
         let path = commit.path();
-        let deleted = TxnPart {
-            deletions: std::mem::take(&mut commit.part.deletions),
-            ..TxnPart::default()
-        };
-        let after_deletions = (!deleted.is_empty()).then(|| Box::new(commit.part.clone()));
-        let parts = completion.shards.split_part(if deleted.is_empty() {
-            &commit.part
-        } else {
-            &deleted
-        });
-        let is_one_command = parts.len() == 1 && deleted.is_empty();
-        let mut actions = Vec::new();
-        completion.deletions = deleted.deletions;
-        let only_call = is_one_command.then(|| {
-            let command = TxnCommand::Commit {
-                primary: primary.clone(),
-                part: commit.part.clone(),
-            };
-            completion.calls.send(&primary, command, &mut actions)
-        });
-        let participants = Participants {
-            only_call,
-            after_deletions,
-            ..Participants::default()
-        };
+        let deletions = std::mem::take(&mut commit.part.deletions);
+
+        let mut completion = Completion::new(primary.clone(), shards);
+        completion.deletions = deletions.clone();
         let mut coordinator = Self {
             commit,
             path,
-            participants,
+            participants: Participants::default(),
             blocked_by: None,
             completion,
         };
-        if !is_one_command {
+        let mut actions = Vec::new();
+
+        // Deleted ranges are locked before all other keys (rule R12).
+        if !deletions.is_empty() {
+            coordinator.participants.after_deletions =
+                Some(Box::new(coordinator.commit.part.clone()));
+            let deleted = TxnPart {
+                deletions,
+                ..TxnPart::default()
+            };
+            let parts = coordinator.completion.shards.split_part(&deleted);
+            coordinator.send_prepares(parts, &mut actions);
+            return (coordinator, actions);
+        }
+
+        // A transaction in one shard needs only one command, and no locks.
+        let parts = coordinator
+            .completion
+            .shards
+            .split_part(&coordinator.commit.part);
+        if parts.len() == 1 {
+            let command = TxnCommand::Commit {
+                primary: primary.clone(),
+                part: coordinator.commit.part.clone(),
+            };
+            let call = coordinator
+                .completion
+                .calls
+                .send(&primary, command, &mut actions);
+            coordinator.participants.only_call = Some(call);
+        } else {
             coordinator.send_prepares(parts, &mut actions);
         }
         (coordinator, actions)
@@ -205,13 +213,8 @@ impl Coordinator {
             // An earlier attempt of this prepare may have succeeded, so the transaction may be committed in
             // spite of this refusal. `false` makes the abort check this first.
             Outcome::Refused(Refusal::TooOld { .. }) => {
-                self.abort(
-                    false,
-                    TxnResult::Aborted {
-                        reason: AbortReason::RolledBack,
-                    },
-                    actions,
-                );
+                let reason = AbortReason::RolledBack;
+                self.abort(false, TxnResult::Aborted { reason }, actions);
             }
             Outcome::Refused(refusal @ Refusal::FutureId { .. }) => {
                 self.abort(false, TxnResult::Refused(refusal), actions);
@@ -228,35 +231,42 @@ impl Coordinator {
         self.continue_if_prepared(actions);
     }
 
+    /// Takes the next step of the commit, once all participants are prepared.
     fn continue_if_prepared(&mut self, actions: &mut Vec<TxnAction>) {
-        let prepared = self.participants.prepared.values();
-        let windows = prepared
-            .map(|participant| participant.window)
-            .collect::<Option<Vec<_>>>();
-        let Some(windows) = windows else { return };
+        let mut windows = Vec::with_capacity(self.participants.prepared.len());
+        for participant in self.participants.prepared.values() {
+            let Some(window) = participant.window else {
+                return;
+            };
+            windows.push(window);
+        }
+
+        // So far, only the deleted ranges are locked. Prepare the reads and writes.
         if let Some(rest) = self.participants.after_deletions.take() {
             let parts = self.completion.shards.split_part(&rest);
             self.send_prepares(parts, actions);
             return self.continue_if_prepared(actions);
         }
 
-        let window = windows.iter().fold(None, |so_far, window| {
-            Some(completion::narrow(so_far, *window))
-        });
-        if let Some(last) = self.participants.last.clone() {
-            return self.commit_primary(last, window.and_then(|window| window.expires_at), actions);
-        }
-        let Some(window) = window else { return };
-        if let Some(at) = window.missed_expiry() {
-            return self.abort(
-                true,
-                TxnResult::Aborted {
-                    reason: AbortReason::Expired { at },
-                },
-                actions,
-            );
+        // The commit timestamp must lie in the windows of all participants.
+        let mut window = None;
+        for other in &windows {
+            window = Some(completion::narrow(window, *other));
         }
 
+        // With "primary last", the shard of the primary key decides.
+        if let Some(last) = self.participants.last.clone() {
+            let expires_at = window.and_then(|window| window.expires_at);
+            return self.commit_primary(last, expires_at, actions);
+        }
+
+        let Some(window) = window else { return };
+        if let Some(at) = window.missed_expiry() {
+            let reason = AbortReason::Expired { at };
+            return self.abort(true, TxnResult::Aborted { reason }, actions);
+        }
+
+        // A parallel commit has happened with its last prepare, so the client doesn't wait for the record.
         let commit_ts = window.prepare_ts;
         assert!(
             windows.iter().all(|window| window.prepare_ts <= commit_ts),
@@ -323,19 +333,22 @@ impl Coordinator {
         if self.participants.only_call.is_some() {
             return self.commit.part.span().into_iter().collect();
         }
+
+        let mut spans = Vec::new();
+        for participant in self.participants.prepared.values() {
+            spans.extend(participant.part.span());
+        }
+
         // An earlier attempt may have locked the parts that this one has not sent yet (rule R7).
-        let unsent = self.participants.after_deletions.as_deref();
-        let unsent = unsent
-            .map(|rest| self.completion.shards.split_part(rest))
-            .unwrap_or_default();
-        let sent = self
-            .participants
-            .prepared
-            .values()
-            .map(|participant| &participant.part);
-        sent.chain(&unsent).filter_map(TxnPart::span).collect()
+        if let Some(unsent) = &self.participants.after_deletions {
+            for part in self.completion.shards.split_part(unsent) {
+                spans.extend(part.span());
+            }
+        }
+        spans
     }
 
+    /// Sends a prepare for each part, except for one that is committed last.
     fn send_prepares(&mut self, parts: Vec<TxnPart>, actions: &mut Vec<TxnAction>) {
         for part in parts {
             let has_primary = part
@@ -346,12 +359,11 @@ impl Coordinator {
                 self.participants.last = Some(part);
                 continue;
             }
+            // The shard of the primary key stores all keys in the STAGING record.
             let listed = has_primary.then(|| self.commit.part.keys());
-            let to = part
-                .first_key()
-                .or(part.all_ranges().next().map(|range| &range.start))
-                .cloned();
-            let to = to.expect("each part has a key or a range");
+            let first_range_start = part.all_ranges().next().map(|range| &range.start);
+            let to = part.first_key().or(first_range_start);
+            let to = to.expect("each part has a key or a range").clone();
             let command = TxnCommand::Prepare {
                 primary: self.completion.primary.clone(),
                 part: part.clone(),

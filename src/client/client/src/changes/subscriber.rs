@@ -74,6 +74,15 @@ pub(super) struct Subscriber {
     pub(super) future_target: Timestamp,
 }
 
+/// The result of reading one page from each shard.
+#[derive(Default)]
+struct FetchedPages {
+    /// Whether at least one shard has made progress.
+    has_advanced: bool,
+    /// The last error that a retry may avoid.
+    transient_error: Option<Error>,
+}
+
 enum WaitOutcome {
     /// A shard has new changes up to this timestamp. If all subscribed keys are in this shard, the long poll
     /// has already returned these changes.
@@ -141,42 +150,49 @@ impl Subscriber {
             // If progress up to a timestamp was requested, read only up to this timestamp. The round then
             // doesn't wait for concurrent writes with later timestamps.
             let is_requested = target > merger.watermark() && target <= now;
-            let has_changes = self
-                .fetch_up_to(merger, if is_requested { target } else { now })
-                .await?;
-            let shards = self
-                .split_by_shard(merger.next_requests(usize::MAX).into_iter())
-                .len();
+            let up_to = if is_requested { target } else { now };
+            let has_changes = self.fetch_up_to(merger, up_to).await?;
+            // While several shards have changes, one round follows another.
+            let requests = merger.next_requests(usize::MAX);
+            let shards = self.split_by_shard(requests.into_iter()).len();
             if has_changes && shards > 1 {
-                sleep(
-                    ROUND_PAUSE
-                        .max(ROUND_PAUSE_PER_SHARD * u32::try_from(shards).unwrap_or(u32::MAX)),
-                )
-                .await;
+                let shards = u32::try_from(shards).unwrap_or(u32::MAX);
+                sleep(ROUND_PAUSE.max(ROUND_PAUSE_PER_SHARD * shards)).await;
                 continue;
             }
-            loop {
-                let before = merger.watermark();
-                match self.wait(merger, &mut waits).await? {
-                    WaitOutcome::NewChanges(available_ts) if available_ts <= merger.watermark() => {
-                        self.deliver(merger).await?;
-                        self.send_progress(merger.position()).await?;
-                    }
-                    // Read the changes of the other shards up to the reported timestamp. Requesting a new
-                    // timestamp would cost another round trip.
-                    WaitOutcome::NewChanges(available_ts) => {
-                        self.fetch_up_to(merger, available_ts).await?;
-                        break;
-                    }
-                    WaitOutcome::ProgressRequested => break,
-                    WaitOutcome::TimedOut => self.send_progress(merger.position()).await?,
+
+            self.follow_long_polls(merger, &mut waits).await?;
+        }
+    }
+
+    /// Delivers the results of long polls. Returns when the next round must start.
+    async fn follow_long_polls(
+        &mut self,
+        merger: &mut ChangelogMerger,
+        waits: &mut LongPolls,
+    ) -> Result<()> {
+        loop {
+            let before = merger.watermark();
+            match self.wait(merger, waits).await? {
+                // The long poll has returned the changes itself.
+                WaitOutcome::NewChanges(available_ts) if available_ts <= merger.watermark() => {
+                    self.deliver(merger).await?;
+                    self.send_progress(merger.position()).await?;
                 }
-                if merger.watermark() == before {
-                    // The watermark usually advances even if there are no changes. If it has not advanced,
-                    // the replicas may be cut off from their leaders. So start a round, which tries other
-                    // replicas.
-                    break;
+                // Read the changes of the other shards up to the reported timestamp. Requesting a new
+                // timestamp would cost another round trip.
+                WaitOutcome::NewChanges(available_ts) => {
+                    self.fetch_up_to(merger, available_ts).await?;
+                    return Ok(());
                 }
+                WaitOutcome::ProgressRequested => return Ok(()),
+                WaitOutcome::TimedOut => self.send_progress(merger.position()).await?,
+            }
+            if merger.watermark() == before {
+                // The watermark usually advances even if there are no changes. If it has not advanced,
+                // the replicas may be cut off from their leaders. So start a round, which tries other
+                // replicas.
+                return Ok(());
             }
         }
     }
@@ -189,41 +205,19 @@ impl Subscriber {
         let mut locked = LOCKED_BACKOFF;
         let mut deadline = super::CALL_DEADLINE;
         while merger.watermark() < target {
-            let client = self.client.with_deadline(deadline);
-            let share = BUFFER_BYTES / merger.ranges().len().max(1);
-            let wanted = merger
-                .next_requests(share)
-                .into_iter()
-                .filter(|request| request.after < target);
-            let requests = self.split_by_shard(wanted);
-            let up_to = AtomicU64::new(read_ahead_limit(merger, target).0);
-            let mut pages = futures::stream::iter(requests)
-                .map(|request| (request, Timestamp(up_to.load(Ordering::Relaxed))))
-                .filter(|(request, up_to)| std::future::ready(request.after < *up_to))
-                .map(|(request, up_to)| client.changes_up_to(request, up_to, self.before_images))
-                .buffer_unordered(SHARDS_AT_A_TIME);
             let before = merger.watermark();
-            let mut advanced = false;
-            let mut failed = None;
-            while let Some(page) = pages.next().await {
-                match page {
-                    Ok(page) => {
-                        let is_locked = page.after == page.through;
-                        advanced |= merger.accept(page)? && !is_locked;
-                        up_to.store(read_ahead_limit(merger, target).0, Ordering::Relaxed);
-                    }
-                    Err(error) if is_transient(&error) => failed = Some(error),
-                    Err(error) => return Err(error),
-                }
-            }
-            drop(pages);
+            let FetchedPages {
+                has_advanced,
+                transient_error,
+            } = self.fetch_pages(merger, target, deadline).await?;
             sent_any |= self.deliver(merger).await?;
-            if let Some(error) = failed {
+
+            if let Some(error) = transient_error {
                 // On a narrow link, a page with a large transaction needs longer.
                 deadline = (2 * deadline).min(16 * super::CALL_DEADLINE);
                 warn_occasionally(&mut warned, &error);
                 sleep(Backoff::REQUEST.steady_delay()).await;
-            } else if advanced {
+            } else if has_advanced {
                 locked.reset();
             } else {
                 // No shard has made progress, because running transactions hold locks. Wait for these
@@ -237,6 +231,43 @@ impl Subscriber {
         Ok(sent_any)
     }
 
+    /// Reads one page from each shard that is behind `target`, and passes the pages to the merger.
+    async fn fetch_pages(
+        &self,
+        merger: &mut ChangelogMerger,
+        target: Timestamp,
+        deadline: Duration,
+    ) -> Result<FetchedPages> {
+        let client = self.client.with_deadline(deadline);
+        let share_bytes = BUFFER_BYTES / merger.ranges().len().max(1);
+        let mut requests = merger.next_requests(share_bytes);
+        requests.retain(|request| request.after < target);
+        let requests = self.split_by_shard(requests.into_iter());
+
+        // The limit falls when the buffer is full. So each request reads it only when it is about to be sent.
+        let up_to = AtomicU64::new(read_ahead_limit(merger, target).0);
+        let mut pages = futures::stream::iter(requests)
+            .map(|request| (request, Timestamp(up_to.load(Ordering::Relaxed))))
+            .filter(|(request, up_to)| std::future::ready(request.after < *up_to))
+            .map(|(request, up_to)| client.changes_up_to(request, up_to, self.before_images))
+            .buffer_unordered(SHARDS_AT_A_TIME);
+
+        let mut fetched = FetchedPages::default();
+        while let Some(page) = pages.next().await {
+            match page {
+                Ok(page) => {
+                    let is_locked = page.after == page.through;
+                    let is_new = merger.accept(page)?;
+                    fetched.has_advanced |= is_new && !is_locked;
+                    up_to.store(read_ahead_limit(merger, target).0, Ordering::Relaxed);
+                }
+                Err(error) if is_transient(&error) => fetched.transient_error = Some(error),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(fetched)
+    }
+
     /// Delivers all complete transactions. Returns whether any transaction was delivered.
     async fn deliver(&self, merger: &mut ChangelogMerger) -> Result<bool> {
         let mut sent_any = false;
@@ -247,6 +278,7 @@ impl Subscriber {
                 && size_bytes < MAX_BATCH_BYTES
                 && let Some(changes) = merger.next()
             {
+                // The merger returns a transaction without changes in place of one that is too large.
                 if let Some((max_changes, Oversized::Fail)) = self.limit
                     && changes.changes.is_empty()
                 {
@@ -268,11 +300,11 @@ impl Subscriber {
     }
 
     async fn send_progress(&self, after: Timestamp) -> Result<()> {
-        self.send(vec![self.delivery(
+        let progress = self.delivery(
             ChangeEvent::Progress(after),
             CursorState::Streaming { after },
-        )])
-        .await
+        );
+        self.send(vec![progress]).await
     }
 
     fn delivery(&self, event: ChangeEvent, position: CursorState) -> Delivery {
@@ -362,14 +394,13 @@ impl Subscriber {
         requests: impl Iterator<Item = ChangelogRequest>,
     ) -> Vec<ChangelogRequest> {
         let router = self.client.connection.shared.map.router();
-        let split = |request: ChangelogRequest| {
-            let ranges = router.split_by_shard(&request.range);
-            ranges.into_iter().map(move |range| ChangelogRequest {
-                range,
-                after: request.after,
-            })
-        };
-        requests.flat_map(split).collect()
+        let mut parts = Vec::new();
+        for ChangelogRequest { range, after } in requests {
+            for range in router.split_by_shard(&range) {
+                parts.push(ChangelogRequest { range, after });
+            }
+        }
+        parts
     }
 
     /// Repeats an operation until it succeeds or fails permanently.

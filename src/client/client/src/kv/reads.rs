@@ -285,13 +285,9 @@ impl MultiGet<'_> {
         };
         let mut reads = Vec::with_capacity(groups.len());
         for group in groups {
-            reads.push((
-                self.found[group[0]]
-                    .as_ref()
-                    .and_then(|found| found.by)
-                    .or(one_node),
-                group,
-            ));
+            // A second round returns to the node of the first one.
+            let earlier_node = self.found[group[0]].as_ref().and_then(|found| found.by);
+            reads.push((earlier_node.or(one_node), group));
         }
         let mut answers = stream::iter(reads)
             .map(|(prefer, group)| async move {

@@ -354,31 +354,32 @@ impl Client {
     }
 
     async fn send_command(&self, key: &[u8], build: BuildRequest<'_>) -> Result<Outcome> {
-        convert::outcome_from_reply(
-            self.connection
-                .send_with(SendMode::Write, Destination::Key(key), build)
-                .await?,
-        )
+        let destination = Destination::Key(key);
+        let reply = self
+            .connection
+            .send_with(SendMode::Write, destination, build)
+            .await?;
+        convert::outcome_from_reply(reply)
     }
 
     /// Fails with `Invalid` if the keys of a batch are in several shards according to the cached map.
     fn check_one_shard(&self, batch: &Batch) -> Result<()> {
         let router = self.connection.shared.map.router();
-        let mut first: Option<(&Bytes, ShardId)> = None;
+        let mut previous: Option<(&Bytes, ShardId)> = None;
         for key in batch_keys(&batch.request) {
             let Some((shard, _)) = router.shard_of(key) else {
                 continue;
             };
-            match first {
-                Some((other, theirs)) if theirs != shard => {
-                    return Err(Error::invalid(format!(
-                        "the batch's keys are in several shards: {} is in shard {theirs} and {} in shard {shard}",
-                        convert::printable(other),
-                        convert::printable(key)
-                    )));
-                }
-                _ => first = Some((key, shard)),
+            if let Some((other_key, other_shard)) = previous
+                && other_shard != shard
+            {
+                return Err(Error::invalid(format!(
+                    "the batch's keys are in several shards: {} is in shard {other_shard} and {} in shard {shard}",
+                    convert::printable(other_key),
+                    convert::printable(key)
+                )));
             }
+            previous = Some((key, shard));
         }
         Ok(())
     }

@@ -293,8 +293,11 @@ impl TransactionBuilder {
             if self.read_only {
                 txn.read_only()?;
             }
-            let error = match timeout_at(until, body(txn.clone())).await {
-                Ok(Ok(value)) => match txn.commit(until).await {
+            let Ok(result) = timeout_at(until, body(txn.clone())).await else {
+                return Err(self.timeout_error(state.attempts).into());
+            };
+            let error = match result {
+                Ok(value) => match txn.commit(until).await {
                     Ok(commit_ts) => {
                         return Ok(CommitResult {
                             value,
@@ -304,12 +307,14 @@ impl TransactionBuilder {
                     }
                     Err(error) => error,
                 },
-                Ok(Err(rejection)) => match txn.abandon().await {
+                // The closure's error is final, unless abandoning the attempt fails too.
+                Err(rejection) => match txn.abandon().await {
                     Ok(()) => return Err(rejection),
                     Err(error) => error,
                 },
-                Err(_) => return Err(self.timeout_error(state.attempts).into()),
             };
+
+            // An attempt that locks more keys waits for these locks, so it needs no backoff.
             let locks_more = plan.after_failure(&txn, &error, state.attempts);
             let wait = self.wait_after(error, &mut state)?;
             if !locks_more {
@@ -333,6 +338,7 @@ impl TransactionBuilder {
         }
         let left = state.until.saturating_duration_since(Instant::now());
         if !self.can_retry(&error) {
+            // If the deadline has cut this attempt off, the previous conflict explains more.
             let ran_out = error.kind == ErrorKind::Unavailable && left.is_zero();
             return Err(match state.last.take() {
                 Some(last) if ran_out => self.give_up_error(last, state.attempts),
@@ -361,7 +367,7 @@ impl TransactionBuilder {
         let is_unspecific = error
             .conflict
             .as_ref()
-            .is_some_and(|it| it.key.is_none() && it.ts.is_none());
+            .is_some_and(|conflict| conflict.key.is_none() && conflict.ts.is_none());
         if error.kind == ErrorKind::TooOld || is_unspecific {
             // The next attempt must not reuse an old timestamp as its start timestamp.
             self.client.connection.shared.observed.invalidate();

@@ -263,9 +263,11 @@ fn page_from_proto(page: v1::ScanPageRequest) -> Result<ScanQuery> {
             "a count can't have `reverse` or a limit: leave them out",
         ));
     }
-    let lock_owner = (!page.lock_owner.is_empty())
-        .then(|| lock_owner(&page.lock_owner))
-        .transpose()?;
+    let lock_owner = if page.lock_owner.is_empty() {
+        None
+    } else {
+        Some(lock_owner(&page.lock_owner)?)
+    };
     let is_short = scan
         .limit_rows
         .is_some_and(|rows| rows <= limits::MAX_TXN_LOCKS as u64);
@@ -444,14 +446,8 @@ fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
         .map(write_from_proto)
         .collect::<Result<Vec<_>>>()?;
     writes.sort_unstable_by(|a, b| a.key().cmp(b.key()));
-    let [ranges, deletions] = [commit.read_ranges, commit.delete_ranges].map(|ranges| {
-        KeyRange::merge(
-            ranges
-                .into_iter()
-                .map(|range| user_range(&KeyRange::new(range.start, range.end)))
-                .collect(),
-        )
-    });
+    let ranges = merged_user_ranges(commit.read_ranges);
+    let deletions = merged_user_ranges(commit.delete_ranges);
     let conditions = commit
         .conditions
         .into_iter()
@@ -475,6 +471,11 @@ fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
         },
         sagas,
     })
+}
+
+fn merged_user_ranges(ranges: Vec<v1::KeyRange>) -> Vec<KeyRange> {
+    let to_internal = |range: v1::KeyRange| user_range(&KeyRange::new(range.start, range.end));
+    KeyRange::merge(ranges.into_iter().map(to_internal).collect())
 }
 
 fn write_from_proto(write: v1::Write) -> Result<TxnWrite> {

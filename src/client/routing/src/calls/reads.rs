@@ -45,20 +45,17 @@ impl Connection {
             if left.is_empty() {
                 break;
             }
+            // Read a page from each of the shards that have the first missing keys.
             let mut groups = self.shared.map.router().group_by_shard(keys, &left);
             groups.sort_unstable_by_key(|group| group[0]);
             groups.truncate(CONCURRENT_SHARDS);
             let reads = groups
                 .iter()
                 .map(|group| self.shared.get_from_shard(keys, group, at, reading, until));
-            for (group, reply) in groups
-                .iter()
-                .zip(futures::future::try_join_all(reads).await?)
-            {
-                for (index, entry) in group
-                    .iter()
-                    .zip(reply.into_iter().flat_map(|reply| reply.records))
-                {
+            let replies = futures::future::try_join_all(reads).await?;
+            for (group, reply) in groups.iter().zip(replies) {
+                let Some(reply) = reply else { continue };
+                for (index, entry) in group.iter().zip(reply.records) {
                     let record = entry.record.map(convert::record_from_proto);
                     read_bytes += value_bytes(&record);
                     found[*index] = Some(record);
@@ -69,16 +66,18 @@ impl Connection {
                 (found, read_bytes) = (vec![None; keys.len()], 0);
             }
         }
+        // Return the records before the first gap, as far as they fit.
+        let mut records = Vec::new();
         let mut size_bytes = 0;
-        let fitting = found
-            .into_iter()
-            .map_while(|record| record)
-            .enumerate()
-            .take_while(|(index, record)| {
-                size_bytes += value_bytes(record);
-                *index == 0 || size_bytes <= max_bytes
-            });
-        Ok(fitting.map(|(_, record)| record).collect())
+        for record in found {
+            let Some(record) = record else { break };
+            size_bytes += value_bytes(&record);
+            if size_bytes > max_bytes && !records.is_empty() {
+                break;
+            }
+            records.push(record);
+        }
+        Ok(records)
     }
 
     /// Sends `payload` to a node. The node ignores the payload and sends an empty reply. Used to measure the

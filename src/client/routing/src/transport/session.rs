@@ -378,14 +378,19 @@ impl GrpcSession {
             reply_sender,
             send_or_cancel,
         });
+        // Wait beyond the soft limit for as long as the stream is transferring data.
         let mut deadline = limit.soft;
         let reply = loop {
             let reply = timeout_at(deadline, &mut reply_receiver).await;
-            match reply.is_err().then(|| self.calls.extension(limit)) {
-                Some(Some(later)) => deadline = later,
-                _ => break reply,
+            if reply.is_err()
+                && let Some(later) = self.calls.extension(limit)
+            {
+                deadline = later;
+            } else {
+                break reply;
             }
         };
+
         match reply {
             Ok(Ok(result)) => {
                 guard.has_result = true;
@@ -471,11 +476,9 @@ impl SentCalls {
 
     /// Returns a later deadline for an attempt that has timed out, if the stream is transferring data.
     fn extension(&self, limit: AttemptDeadline) -> Option<Instant> {
-        let extended = self
-            .received_at
-            .lock()
-            .map(|at| limit.hard.min(at + STALL_TIMEOUT));
-        extended.filter(|deadline| *deadline > Instant::now())
+        let received_at = (*self.received_at.lock())?;
+        let extended = limit.hard.min(received_at + STALL_TIMEOUT);
+        (extended > Instant::now()).then_some(extended)
     }
 
     /// Adds a call from the queue to a message, unless its caller has cancelled it or the stream has broken.
@@ -542,15 +545,16 @@ struct ReplyReader {
 
 impl ReplyReader {
     async fn run(mut self, mut replies: tonic::Streaming<v1::SessionReplies>) {
-        let mut first = true;
+        let mut is_first = true;
         self.reason = loop {
             match replies.message().await {
                 Ok(Some(message)) => {
-                    if std::mem::take(&mut first)
-                        && let Some(core) = self.core.upgrade()
-                    {
+                    // The first reply shows that the connection works.
+                    if is_first && let Some(core) = self.core.upgrade() {
                         core.state.lock().failures = 0;
                     }
+                    is_first = false;
+
                     for reply in message.replies {
                         self.calls.resolve(reply.call, reply.reply);
                     }

@@ -24,10 +24,12 @@ pub fn commit(
     part: &TxnPart,
     others: Option<&PreparedShards>,
 ) -> Result<Outcome> {
+    // A retry gets the result of the first attempt.
     let first_written = part.writes.first().map(TxnWrite::key);
     if let Some(known) = record::find_result(context, first_written, [primary])? {
         return Ok(Outcome::Txn(known));
     }
+    // A key that the transaction has read in another shard may have expired since its prepare (rule R18).
     let validated = match others.and_then(|others| others.expires_at) {
         Some(at) if at <= context.timestamp => {
             ValidationResult::Aborted(AbortReason::Expired { at })
@@ -40,33 +42,25 @@ pub fn commit(
         ValidationResult::Aborted(reason) => {
             // This replaces no decision, because `find_result` has found none.
             if !bugs::on(Bug::RefusalNotRecorded) {
-                record::put(
-                    context,
-                    primary,
-                    &TxnRow::Aborted {
-                        reason: reason.clone(),
-                    },
-                );
+                let aborted = TxnRow::Aborted {
+                    reason: reason.clone(),
+                };
+                record::put(context, primary, &aborted);
             }
             return Ok(Outcome::Txn(TxnOutcome::Aborted { reason }));
         }
     };
     let commit_ts = context.timestamp;
-    for (key, value, metadata) in &staged {
-        resolve::write_version(context, key, value.as_ref(), *metadata, commit_ts)?;
+    for write in &staged {
+        let value = write.value.as_ref();
+        resolve::write_version(context, &write.key, value, write.metadata, commit_ts)?;
     }
     let committed = Outcome::Txn(TxnOutcome::Committed { commit_ts });
     if let Some(PreparedShards { spans, .. }) = others {
         // There is no COMMITTED record yet. Otherwise, `find_result` would have returned its
         // outcome.
-        record::put(
-            context,
-            primary,
-            &TxnRow::Committed {
-                commit_ts,
-                spans: spans.clone(),
-            },
-        );
+        let spans = spans.clone();
+        record::put(context, primary, &TxnRow::Committed { commit_ts, spans });
     } else if staged.is_empty() {
         // Record the outcome for retries, since the transaction wrote no version that proves the commit.
         return Ok(outcome::record(context, primary, committed));

@@ -18,29 +18,25 @@ pub fn decide(
     spans: &[KeyRange],
 ) -> Result<Outcome> {
     let existing = record::own(context, primary)?;
-    let locked = lock::own_lock(context.view(), primary, context.id)?.is_some();
-    if !locked || !matches!(existing, None | Some(TxnRow::Staging { .. })) {
+    let is_undecided = matches!(existing, None | Some(TxnRow::Staging { .. }));
+    let is_locked = lock::own_lock(context.view(), primary, context.id)?.is_some();
+    if !is_locked || !is_undecided {
         let known = record::find_result(context, Some(primary), [primary])?;
         return Ok(Outcome::Txn(known.unwrap_or(TxnOutcome::NotPrepared)));
     }
+
+    // A command that is full has stopped early, and leaves the other locks to `ResolveLocks`.
     release_own(context, primary, spans, Decision::Committed { commit_ts })?;
     let may_have_locks = context.is_full() && !bugs::on(Bug::DecideCoversRemainingLocks);
-    record::put(
-        context,
-        primary,
-        &TxnRow::Committed {
-            commit_ts,
-            spans: spans.to_vec(),
-        },
-    );
-    Ok(Outcome::Txn(if may_have_locks {
-        TxnOutcome::Committed { commit_ts }
-    } else {
-        TxnOutcome::Decided {
-            commit_ts,
-            covered: context.range().clone(),
-        }
-    }))
+
+    let spans = spans.to_vec();
+    record::put(context, primary, &TxnRow::Committed { commit_ts, spans });
+
+    if may_have_locks {
+        return Ok(Outcome::Txn(TxnOutcome::Committed { commit_ts }));
+    }
+    let covered = context.range().clone();
+    Ok(Outcome::Txn(TxnOutcome::Decided { commit_ts, covered }))
 }
 
 /// Aborts the transaction: writes the ABORTED record and releases the transaction's locks in this shard. Has
@@ -52,7 +48,9 @@ pub fn abort(
     certain: bool,
     spans: &[KeyRange],
 ) -> Result<Outcome> {
-    if let (Some(TxnRow::Staging { listed }), false) = (record::own(context, primary)?, certain) {
+    if let Some(TxnRow::Staging { listed }) = record::own(context, primary)?
+        && !certain
+    {
         return Ok(Outcome::Txn(TxnOutcome::StillStaging { listed }));
     }
     if let Some(known) = record::find_result(context, Some(primary), [primary])? {
@@ -69,13 +67,10 @@ pub fn abort(
         return Ok(Outcome::Txn(TxnOutcome::AbortedLate));
     }
     let reason = AbortReason::RolledBack;
-    record::put(
-        context,
-        primary,
-        &TxnRow::Aborted {
-            reason: reason.clone(),
-        },
-    );
+    let aborted = TxnRow::Aborted {
+        reason: reason.clone(),
+    };
+    record::put(context, primary, &aborted);
     Ok(Outcome::Txn(TxnOutcome::Aborted { reason }))
 }
 
@@ -98,19 +93,17 @@ fn release_own(
     spans: &[KeyRange],
     decision: Decision,
 ) -> Result<bool> {
-    let primary = spans
-        .iter()
-        .all(|span| !span.contains(primary))
-        .then(|| KeyRange::single(primary.clone()));
-    let mut any = false;
+    let has_primary = spans.iter().any(|span| span.contains(primary));
+    let primary_span = (!has_primary).then(|| KeyRange::single(primary.clone()));
+    let mut has_released = false;
     // Release the locks in `spans` before the lock on the primary key. That lock may contain a list of the
     // transaction's other locks in this shard. Without the list, `spans` would have to be searched for them.
-    for span in spans.iter().chain(&primary) {
+    for span in spans.iter().chain(&primary_span) {
         let Some(span) = context.range().intersect(span) else {
             continue;
         };
         let released = resolve::release(context, &span, decision)?;
-        any |= released.first.is_some();
+        has_released |= released.first.is_some();
         // After a merge, the shard can contain several parts of the transaction. If a part has written
         // nothing, no version proves the commit.
         if matches!(decision, Decision::Committed { .. }) {
@@ -119,5 +112,5 @@ fn release_own(
             deletion::release(context, &span, decision)?;
         }
     }
-    Ok(any)
+    Ok(has_released)
 }

@@ -6,12 +6,12 @@ use bytes::Bytes;
 
 use super::lock_row::{LockKind, StoredLock};
 use super::record::{self, TxnRow};
-use super::validate::{self, StagedWrites, ValidationResult};
+use super::validate::{self, StagedWrite, ValidationResult};
 use super::{deletion, lock};
 use crate::context::CommandContext;
 use kvorum_rows::engine::View;
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{CommitWindow, Outcome, Result, TxnId, TxnOutcome, TxnPart, TxnWrite};
+use kvorum_types::{CommitWindow, KeyRange, Outcome, Result, TxnId, TxnOutcome, TxnPart, TxnWrite};
 
 /// Prepares the shard's part of a transaction.
 ///
@@ -38,6 +38,7 @@ pub fn prepare(
     if !part.deletions.is_empty() {
         return deletion::prepare(context, primary, &part.deletions);
     }
+    // A retry finds the locks of the first attempt, or the decision that has released them.
     if context.state.counts.locks > 0
         && let Some(window) = window_of_locks(context.view(), part, context.id)?
     {
@@ -68,13 +69,10 @@ pub fn prepare(
     };
     lock_all(context, primary, part, staged, window)?;
     if let Some(listed) = listed {
-        record::put(
-            context,
-            primary,
-            &TxnRow::Staging {
-                listed: listed.to_vec(),
-            },
-        );
+        let staging = TxnRow::Staging {
+            listed: listed.to_vec(),
+        };
+        record::put(context, primary, &staging);
     }
     Ok(Outcome::Txn(TxnOutcome::Prepared(window)))
 }
@@ -85,17 +83,19 @@ fn window_of_locks(view: &dyn View, part: &TxnPart, id: TxnId) -> Result<Option<
         .reads
         .iter()
         .chain(part.writes.iter().map(TxnWrite::key));
-    let on_ranges = part
+    let key_locks = keys.map(|key| lock::own_lock(view, key, id));
+    let range_locks = part
         .ranges
         .iter()
         .map(|range| lock::own_range_lock(view, range, id));
+
     let mut window: Option<CommitWindow> = None;
-    for held in keys
-        .map(|key| lock::own_lock(view, key, id))
-        .chain(on_ranges)
-    {
+    for held in key_locks.chain(range_locks) {
         let Some(held) = held? else { return Ok(None) };
-        window = Some(window.map_or(held.window(), |so_far| so_far.intersect(held.window())));
+        window = match window {
+            None => Some(held.window()),
+            Some(so_far) => Some(so_far.intersect(held.window())),
+        };
     }
     Ok(window)
 }
@@ -105,38 +105,38 @@ fn lock_all(
     context: &mut CommandContext<'_, '_>,
     primary: &Bytes,
     part: &TxnPart,
-    staged: StagedWrites,
-    CommitWindow {
-        prepare_ts,
-        expires_at,
-    }: CommitWindow,
+    staged: Vec<StagedWrite>,
+    window: CommitWindow,
 ) -> Result<()> {
-    let written: BTreeSet<&Bytes> = part.writes.iter().map(TxnWrite::key).collect();
-    let only_read = part.reads.iter().filter(|key| !written.contains(key));
-    let reads = only_read.map(|key| (key.clone(), LockKind::Read));
-    let writes = staged
-        .into_iter()
-        .map(|(key, value, metadata)| (key, LockKind::Write { value, metadata }));
-    let ranges = part.ranges.iter().map(|range| {
-        (
-            range.start.clone(),
-            LockKind::Range {
-                end: range.end.clone(),
-            },
-        )
-    });
     let txn = context.id;
-    let locks = reads.chain(writes).chain(ranges).map(|(key, kind)| {
-        let primary = primary.clone();
-        StoredLock {
-            key,
-            txn,
-            primary,
-            prepare_ts,
-            expires_at,
-            kind,
-            others: None,
+    let new_lock = |key, kind| StoredLock {
+        key,
+        txn,
+        primary: primary.clone(),
+        prepare_ts: window.prepare_ts,
+        expires_at: window.expires_at,
+        kind,
+        others: None,
+    };
+
+    let mut locks = Vec::with_capacity(staged.len());
+    let written: BTreeSet<&Bytes> = part.writes.iter().map(TxnWrite::key).collect();
+    for key in &part.reads {
+        if !written.contains(key) {
+            locks.push(new_lock(key.clone(), LockKind::Read));
         }
-    });
-    lock::acquire_all(context, locks.collect())
+    }
+    for StagedWrite {
+        key,
+        value,
+        metadata,
+    } in staged
+    {
+        locks.push(new_lock(key, LockKind::Write { value, metadata }));
+    }
+    for KeyRange { start, end } in part.ranges.iter().cloned() {
+        locks.push(new_lock(start, LockKind::Range { end }));
+    }
+
+    lock::acquire_all(context, locks)
 }

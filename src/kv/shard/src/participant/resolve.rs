@@ -24,19 +24,21 @@ pub fn resolve_locks(
     span: &KeyRange,
     decision: Decision,
 ) -> Result<Outcome> {
-    let mut covered = context.range().intersect(span);
-    if let Some(covered) = &mut covered {
-        let released = release(context, covered, decision)?;
-        if let Some(rest) = &released.rest {
-            covered.end = Some(rest.clone());
-        }
-        record_decision(context, covered, released, decision)?;
-        if let Some(rest) = deletion::release(context, covered, decision)? {
-            covered.end = Some(rest);
-        }
+    let Some(mut covered) = context.range().intersect(span) else {
+        let nothing = KeyRange::new(span.start.clone(), Some(span.start.clone()));
+        return Ok(Outcome::Txn(TxnOutcome::LocksResolved { covered: nothing }));
+    };
+
+    // Both kinds of locks may need more than one command. The outcome covers only the finished keys.
+    let released = release(context, &covered, decision)?;
+    if let Some(rest) = &released.rest {
+        covered.end = Some(rest.clone());
     }
-    let covered =
-        covered.unwrap_or_else(|| KeyRange::new(span.start.clone(), Some(span.start.clone())));
+    record_decision(context, &covered, released, decision)?;
+    if let Some(rest) = deletion::release(context, &covered, decision)? {
+        covered.end = Some(rest);
+    }
+
     Ok(Outcome::Txn(TxnOutcome::LocksResolved { covered }))
 }
 
@@ -64,24 +66,23 @@ pub fn release(
     }
     let locks = lock::own_locks_in(context.view(), span, context.id)?;
     let has_several_prepares = has_several_prepares(&locks, context.state.range_since);
-    let mut previous = None;
+    let mut previous_key: Option<Bytes> = None;
     for held in locks {
         if let Decision::Committed { commit_ts } = decision {
-            if previous
-                .replace(held.key.clone())
-                .is_some_and(|previous| previous != held.key)
-                && context.is_full()
-            {
+            // Stop only between two keys, so that the next command can continue at a key.
+            let is_next_key = previous_key.is_some_and(|key| key != held.key);
+            if is_next_key && context.is_full() {
                 released.rest = Some(held.key);
                 break;
             }
+            previous_key = Some(held.key.clone());
             if has_several_prepares && !held.is_write() {
                 record_commit(context, &held.key, commit_ts)?;
             }
         }
         lock::remove(context, &held);
-        if let (LockKind::Write { value, metadata }, Decision::Committed { commit_ts }) =
-            (&held.kind, decision)
+        if let Decision::Committed { commit_ts } = decision
+            && let LockKind::Write { value, metadata } = &held.kind
         {
             // A transaction is never committed below its prepare timestamps. So if this lock's prepare
             // timestamp is above the commit timestamp, the lock belongs to another transaction, for which the

@@ -29,12 +29,17 @@ use kvorum_types::bugs::{self, Bug};
 use kvorum_types::counter;
 use kvorum_types::{AbortReason, Condition, Lock, Refusal, Result, Timestamp, TxnPart, TxnWrite};
 
-/// Keys with their new values and metadata. A key without a new value is deleted.
-pub type StagedWrites = Vec<(Bytes, Option<Bytes>, StagedMetadata)>;
+/// A validated write, with the value that the commit will store.
+pub struct StagedWrite {
+    pub key: Bytes,
+    /// `None` deletes the key.
+    pub value: Option<Bytes>,
+    pub metadata: StagedMetadata,
+}
 
 pub enum ValidationResult {
     Valid {
-        staged: StagedWrites,
+        staged: Vec<StagedWrite>,
         /// The result is no longer valid from this timestamp on, because a key expires (rule R18).
         expires_at: Option<Timestamp>,
     },
@@ -60,19 +65,20 @@ pub fn check(
     }
     let reads = part.reads.iter().map(|key| Access::Read(key));
     let writes = part.writes.iter().map(|write| Access::Write(write.key()));
-    for access in reads
-        .chain(writes)
-        .chain(part.ranges.iter().map(Access::Range))
-    {
+    let ranges = part.ranges.iter().map(Access::Range);
+    for access in reads.chain(writes).chain(ranges) {
         let Some(lock) = lock::find_conflict(context, access)? else {
             continue;
         };
+        // A transaction in one shard holds no locks, so it can't be part of a deadlock.
         if is_whole || may_wait(context, access, &lock) {
             return Ok(ValidationResult::Refused(Refusal::Locked(lock)));
         }
         return Ok(ValidationResult::Aborted(AbortReason::Locked(lock)));
     }
-    if let Some(at) = expires_at.filter(|at| *at <= context.timestamp) {
+    if let Some(at) = expires_at
+        && at <= context.timestamp
+    {
         return Ok(ValidationResult::Aborted(AbortReason::Expired { at }));
     }
     stage_writes(context, part, expires_at)
@@ -115,6 +121,7 @@ fn find_abort_reason(
     }
     let view = context.view();
     let meter = context.meter;
+    // Short ranges are checked now. The driver validates long ones before it submits the command again.
     let step = match context.validation {
         Some(validation) => {
             // Once the progress is complete, so is the expiry.
@@ -175,9 +182,9 @@ fn stage_writes(
     for Condition { key, expect } in &part.conditions {
         let row = context.current(key)?;
         depend_on(row.as_ref());
-        if !single::matches(context.view(), key, context.existing(row.as_ref())?, expect)?
-            && !bugs::on(Bug::LockingReadTrusted)
-        {
+        let existing = context.existing(row.as_ref())?;
+        let is_met = single::matches(context.view(), key, existing, expect)?;
+        if !is_met && !bugs::on(Bug::LockingReadTrusted) {
             let commit_ts = row.map_or(context.timestamp, |row| row.version.commit_ts);
             return Ok(ValidationResult::Aborted(AbortReason::Changed {
                 key: key.clone(),
@@ -197,13 +204,16 @@ fn stage_writes(
             match stored_sum(key, existing, *delta) {
                 Ok(sum) => value = Some(counter::text(sum)),
                 Err(refusal) => {
-                    return Ok(ValidationResult::Aborted(AbortReason::Counter(Box::new(
-                        refusal,
-                    ))));
+                    let reason = AbortReason::Counter(Box::new(refusal));
+                    return Ok(ValidationResult::Aborted(reason));
                 }
             }
         }
-        staged.push((write.key().clone(), value, metadata));
+        staged.push(StagedWrite {
+            key: write.key().clone(),
+            value,
+            metadata,
+        });
     }
     Ok(ValidationResult::Valid { staged, expires_at })
 }
