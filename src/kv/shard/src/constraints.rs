@@ -71,13 +71,15 @@ impl WriteConstraints {
 
     /// Returns the rules that may apply to a transaction.
     pub fn rules_for(&self, start_ts: Timestamp, writes: &[TxnWrite]) -> Vec<Bytes> {
-        let current = self.0.iter().filter(|held| {
-            held.constraint.stage != ConstraintStage::Ended || start_ts < held.since
-        });
-        current
-            .filter(|held| held.affects(writes))
-            .map(|held| held.constraint.rule.clone())
-            .collect()
+        let mut rules = Vec::new();
+        for held in &self.0 {
+            let ended_before_start =
+                held.constraint.stage == ConstraintStage::Ended && held.since <= start_ts;
+            if !ended_before_start && held.affects(writes) {
+                rules.push(held.constraint.rule.clone());
+            }
+        }
+        rules
     }
 
     /// Returns whether a rule for these writes may have begun or ended after `start_ts`.
@@ -147,8 +149,8 @@ impl WriteConstraints {
                     ours.since = ours.since.max(theirs.since)
                 }
                 Some(ours) => {
-                    (ours.constraint.stage, ours.since) =
-                        (ours.constraint.stage.max(theirs.constraint.stage), now)
+                    ours.constraint.stage = ours.constraint.stage.max(theirs.constraint.stage);
+                    ours.since = now;
                 }
                 None => self.0.push(theirs.clone()),
             }

@@ -195,8 +195,8 @@ impl Evaluator {
         // Derive the totals for garbage collection, and the changelog, from the written rows.
         let garbage_before = state.garbage;
         state.garbage.count(overlay.batch(), closed)?;
-        let new_garbage = state.garbage.since(garbage_before);
         for child in &mut shards.new_shards {
+            let new_garbage = state.garbage.since(garbage_before);
             child.garbage.inherit(new_garbage, child.closed);
         }
         changes::write_rows(&mut state, &mut overlay)?;

@@ -73,18 +73,17 @@ impl RevisionEvents {
                     None
                 }
                 (BeforeImage::Value(value), Some(old)) => {
-                    let commit_ts = old.commit_ts;
-                    let create_ts = old.create_ts;
                     let record = Record {
                         value,
-                        commit_ts,
-                        create_ts,
+                        commit_ts: old.commit_ts,
+                        create_ts: old.create_ts,
                         version: old.version,
                         lease: old.lease,
                         expiry: old.expiry,
                     };
                     Some(prefix.key_value(&change.key, record))
                 }
+                // An empty placeholder: see `lacks_previous`.
                 (BeforeImage::TooLarge | BeforeImage::Value(_), _) => Some(KeyValue::default()),
             };
             let kind = match (&change.value, &prev_kv) {
@@ -93,16 +92,12 @@ impl RevisionEvents {
                 // kvorum's transactions can delete keys that don't exist.
                 (None, None) => continue,
             };
-            let commit_ts = change.original_ts.unwrap_or(commit_ts);
-            let create_ts = change.create_ts;
-            let version = change.version;
-            let lease = change.lease;
             let record = Record {
                 value: change.value.unwrap_or_default(),
-                commit_ts,
-                create_ts,
-                version,
-                lease,
+                commit_ts: change.original_ts.unwrap_or(commit_ts),
+                create_ts: change.create_ts,
+                version: change.version,
+                lease: change.lease,
                 expiry: change.expiry,
             };
             let kv = Some(prefix.key_value(&change.key, record));
@@ -118,11 +113,14 @@ impl RevisionEvents {
         }
     }
 
+    /// Returns the events of the keys in a range.
     pub fn within(&self, range: &KeyRange) -> &[Event] {
-        let rest = &self.events[self
+        let start = self
             .events
-            .partition_point(|event| event_key(event) < range.start)..];
-        &rest[..rest.partition_point(|event| range.contains(event_key(event)))]
+            .partition_point(|event| event_key(event) < range.start);
+        let from_start = &self.events[start..];
+        let count = from_start.partition_point(|event| range.contains(event_key(event)));
+        &from_start[..count]
     }
 
     /// Whether a key in the range was restored in this revision. Such a key has an earlier `mod_revision`, which an

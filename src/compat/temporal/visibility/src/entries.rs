@@ -39,7 +39,8 @@ pub trait Searchable {
 impl Searchable for WorkflowExecutionInfo {
     fn values(&self, name: &str, value_type: IndexedValueType) -> Vec<AttributeValue> {
         let workflow_id = |run: &Option<WorkflowExecution>| {
-            string(ExecutionKind::split(&run.as_ref()?.workflow_id).1)
+            let (_, id) = ExecutionKind::split(&run.as_ref()?.workflow_id);
+            string(id)
         };
         let run_id = |run: &Option<WorkflowExecution>| string(&run.as_ref()?.run_id);
         let time = |time: Option<Timestamp>| {
@@ -104,20 +105,21 @@ fn stored_values(
     name: &str,
     value_type: IndexedValueType,
 ) -> Vec<AttributeValue> {
-    let payload = attributes
-        .as_ref()
-        .and_then(|attributes| attributes.indexed_fields.get(name));
-    let payload =
-        payload.filter(|payload| stored_types(payload).any(|stored| stored == value_type));
-    payload
-        .and_then(|payload| AttributeValue::decode(payload, value_type))
-        .unwrap_or_default()
+    let Some(attributes) = attributes else {
+        return Vec::new();
+    };
+    match attributes.indexed_fields.get(name) {
+        Some(payload) if stored_types(payload).any(|stored| stored == value_type) => {
+            AttributeValue::decode(payload, value_type).unwrap_or_default()
+        }
+        _ => Vec::new(),
+    }
 }
 
 /// Returns the type in the metadata of a value, or all types if it has none.
 pub(crate) fn stored_types(payload: &Payload) -> impl Iterator<Item = IndexedValueType> {
     let declared = payload.metadata.get("type");
-    let all = (1..).map_while(|it| IndexedValueType::try_from(it).ok());
+    let all = (1..).map_while(|number| IndexedValueType::try_from(number).ok());
     all.filter(move |value_type| {
         declared.is_none_or(|name| name == type_name(*value_type).as_bytes())
     })

@@ -40,36 +40,33 @@ impl ListQuery {
                 ("Service", "Service"),
             ],
         };
-        let alias = |name: &str| {
-            aliases
-                .iter()
-                .any(|it| it.0 == name)
-                .then_some(IndexedValueType::Keyword)
+        let type_of = |name: &str| {
+            if aliases.iter().any(|(alias, _)| *alias == name) {
+                return Some(IndexedValueType::Keyword);
+            }
+            namespace.attribute_type(name)
         };
-        let mut query = Self::new(text, &|name| {
-            alias(name).or_else(|| namespace.attribute_type(name))
-        })?;
+        let mut query = Self::new(text, &type_of)?;
         for (alias, name) in aliases {
             query.filter.rename(alias, name);
         }
-        let ids = query.filter.required_values("WorkflowId");
-        let partitions = ids.map(|ids| {
-            ids.into_iter()
-                .map(|id| saga_partition(&kind.stored_id(id)))
-                .collect()
-        });
-        Ok(Self {
-            kind,
-            partitions,
-            ..query
-        })
+        query.kind = kind;
+
+        // A workflow id determines its partition.
+        if let Some(ids) = query.filter.required_values("WorkflowId") {
+            let partitions = ids
+                .into_iter()
+                .map(|id| saga_partition(&kind.stored_id(id)));
+            query.partitions = Some(partitions.collect());
+        }
+        Ok(query)
     }
 
     /// Parses a query for schedules, which can also use the attribute `ScheduleId`.
     pub fn for_schedules(text: &str, namespace: &Namespace) -> ApiResult<Self> {
-        let schedule_id = |name: &str| (name == SCHEDULE_ID).then_some(IndexedValueType::Keyword);
-        Self::new(text, &|name| {
-            schedule_id(name).or_else(|| namespace.attribute_type(name))
+        Self::new(text, &|name| match name {
+            SCHEDULE_ID => Some(IndexedValueType::Keyword),
+            _ => namespace.attribute_type(name),
         })
     }
 
@@ -77,34 +74,30 @@ impl ListQuery {
         let invalid = |reason: String| ApiError::invalid(format!("invalid query: {reason}"));
         let unsupported = |what: &str| Err(invalid(format!("operation is not supported: {what}")));
         let syntax = syntax::parse(text).map_err(invalid)?;
-        let filter = syntax
-            .condition
-            .map(|condition| ListFilter::new(condition, types));
-        let filter = filter
-            .transpose()
-            .map_err(invalid)?
-            .unwrap_or(ListFilter::And(Vec::new()));
-        let kind = ExecutionKind::Workflow;
-        let partitions = None;
-        match &syntax.group_by[..] {
-            _ if syntax.has_order_by => unsupported("'ORDER BY' clause"),
-            [] => Ok(Self {
-                filter,
-                kind,
-                is_grouped: false,
-                partitions,
-            }),
-            [name] if name == EXECUTION_STATUS => Ok(Self {
-                filter,
-                kind,
-                is_grouped: true,
-                partitions,
-            }),
-            [name] => unsupported(&format!(
-                "'GROUP BY' clause is not supported for search attribute {name}"
-            )),
-            _ => unsupported("'GROUP BY' clause supports only a single field"),
+        let filter = match syntax.condition {
+            Some(condition) => ListFilter::new(condition, types).map_err(invalid)?,
+            None => ListFilter::And(Vec::new()),
+        };
+
+        if syntax.has_order_by {
+            return unsupported("'ORDER BY' clause");
         }
+        let is_grouped = match &syntax.group_by[..] {
+            [] => false,
+            [name] if name == EXECUTION_STATUS => true,
+            [name] => {
+                return unsupported(&format!(
+                    "'GROUP BY' clause is not supported for search attribute {name}"
+                ));
+            }
+            _ => return unsupported("'GROUP BY' clause supports only a single field"),
+        };
+        Ok(Self {
+            filter,
+            kind: ExecutionKind::Workflow,
+            is_grouped,
+            partitions: None,
+        })
     }
 
     pub fn matches(&self, entry: &impl Searchable) -> bool {
@@ -130,10 +123,9 @@ impl RunCounts {
     }
 
     pub fn merge(&mut self, other: Self) {
-        other
-            .0
-            .into_iter()
-            .for_each(|(status, count)| self.add(status, count));
+        for (status, count) in other.0 {
+            self.add(status, count);
+        }
     }
 
     pub fn total(&self) -> i64 {

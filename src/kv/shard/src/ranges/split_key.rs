@@ -48,6 +48,7 @@ pub fn split_key_for_size(
     let Some(first) = first_key(view, range, Direction::Forward)? else {
         return Ok(None);
     };
+    // Find the key at the intended offset.
     let estimate = (estimate(range) > MAX_READ_BYTES).then_some(estimate);
     let rows = MeasuredRows {
         view,
@@ -59,24 +60,23 @@ pub fn split_key_for_size(
     let Some(key) = rows.key_at(offset_bytes)? else {
         return Ok(None);
     };
+    // Move to the nearest boundary of a group. If that is too far away, try smaller groups.
     let tolerance_bytes =
         offset_bytes.min(total_bytes - offset_bytes) * MAX_DEVIATION_PERCENT / 100;
     for depth in depths() {
-        let next = group(&key, depth)
-            .end
-            .map(|end| rows.key_from(end))
-            .transpose()?
-            .flatten();
-        let starts = [&key]
-            .into_iter()
-            .chain(&next)
-            .filter_map(|key| group_start(key, depth));
+        let key_in_next_group = match group(&key, depth).end {
+            Some(end) => rows.key_from(end)?,
+            None => None,
+        };
+
         let mut candidates = Vec::new();
-        for at in starts.filter(|at| *at > first) {
-            candidates.push((
-                rows.bytes_before(Some(at.clone()))?.abs_diff(offset_bytes),
-                at,
-            ));
+        for key in [&key].into_iter().chain(&key_in_next_group) {
+            if let Some(at) = group_start(key, depth)
+                && at > first
+            {
+                let deviation_bytes = rows.bytes_before(Some(at.clone()))?.abs_diff(offset_bytes);
+                candidates.push((deviation_bytes, at));
+            }
         }
         if let Some((deviation_bytes, at)) = candidates.into_iter().min()
             && (deviation_bytes <= tolerance_bytes || depth.is_none())
@@ -147,11 +147,11 @@ fn first_key(view: &dyn View, range: &KeyRange, direction: Direction) -> Result<
     if range.is_empty() {
         return Ok(None);
     }
-    Ok(view
+    let first = view
         .scan(Family::Current, range, direction)
         .next()
-        .transpose()?
-        .map(|(key, _)| key))
+        .transpose()?;
+    Ok(first.map(|(key, _)| key))
 }
 
 /// Returns the range in which a split key would divide an operation. The result shares no memory with the operation.
@@ -192,10 +192,12 @@ pub fn split_key_for_load(sample: &[KeyRange], range: &KeyRange) -> Option<Bytes
         .filter_map(|span| span.end)
         .sorted()
         .collect();
+    // After a split, the busier shard has the requests on its side, and those that cross the split key.
     let remaining_work = |at: &Bytes| {
         let left = ends.partition_point(|end| end <= at);
         let right = starts.len() - starts.partition_point(|start| start < at);
-        left.max(right) + CROSSING_WORK * (starts.len() - left - right)
+        let crossing = starts.len() - left - right;
+        left.max(right) + CROSSING_WORK * crossing
     };
     depths().find_map(|depth| {
         let candidates = starts.iter().filter_map(|key| group_start(key, depth));

@@ -27,6 +27,22 @@ fn page_size(requested: i32) -> usize {
     }
 }
 
+/// Returns the cursor for the first page of a history. Unless the caller waits for new events, all pages show the run
+/// as it is now.
+fn first_cursor(run: &WorkflowRun, waits_for_events: bool) -> HistoryCursor {
+    let mut cursor = HistoryCursor {
+        run_id: run.id.clone(),
+        next_id: 1,
+        last_id: None,
+        unrecorded: Vec::new(),
+    };
+    if !waits_for_events {
+        cursor.last_id = Some(run.last_event_id);
+        cursor.unrecorded = run.unrecorded_events().into_iter().map(Proto).collect();
+    }
+    cursor
+}
+
 impl WorkflowEngine {
     /// Returns a run that a later run has replaced.
     pub(super) async fn earlier_run(
@@ -48,11 +64,15 @@ impl WorkflowEngine {
         Ok((closed, run))
     }
 
+    /// Returns the run with this id, or the latest run if the id is empty.
     pub(super) async fn find_run(&self, name: &ObjectName, run_id: &str) -> ApiResult<RunSnapshot> {
-        match self.change(name, |_| Ok(())).await? {
-            ((), latest) if is_run(&latest.run, run_id) => Ok(latest),
-            _ => Ok(self.earlier_run(name, run_id).await?.1),
+        // A transition without changes reads the latest run.
+        let ((), latest) = self.change(name, |_| Ok(())).await?;
+        if is_run(&latest.run, run_id) {
+            return Ok(latest);
         }
+        let (_, earlier) = self.earlier_run(name, run_id).await?;
+        Ok(earlier)
     }
 
     /// Corrects the error for a run that is not the latest one: if the run exists, it has already completed.
@@ -62,12 +82,12 @@ impl WorkflowEngine {
         run_id: &str,
         error: ApiError,
     ) -> ApiError {
-        if error == ApiError::no_run(name, run_id) {
-            self.earlier_run(name, run_id)
-                .await
-                .map_or_else(|error| error, |_| ApiError::completed())
-        } else {
-            error
+        if error != ApiError::no_run(name, run_id) {
+            return error;
+        }
+        match self.earlier_run(name, run_id).await {
+            Ok(_) => ApiError::completed(),
+            Err(error) => error,
         }
     }
 
@@ -76,65 +96,67 @@ impl WorkflowEngine {
         name: &ObjectName,
         run_id: &str,
     ) -> ApiResult<DescribeWorkflowExecutionResponse> {
-        let latest = self.change(name, |it| {
-            Ok(is_run(it.workflow().run(), run_id).then(|| it.workflow().describe()))
+        let describe_latest = self.change(name, |transition| {
+            let workflow = transition.workflow();
+            Ok(is_run(workflow.run(), run_id).then(|| workflow.describe()))
         });
-        match latest.await?.0 {
-            Some(description) => Ok(description),
-            None => Ok(self.earlier_run(name, run_id).await?.0.describe(name)),
+        if let (Some(description), _) = describe_latest.await? {
+            return Ok(description);
         }
+
+        let (closed, _) = self.earlier_run(name, run_id).await?;
+        Ok(closed.describe(name))
     }
 
+    /// Returns a page of a run's history, or only its last event. Waits for events if the request asks for that.
     pub(super) async fn history(
         &self,
         name: &ObjectName,
         request: &GetWorkflowExecutionHistoryRequest,
         limit: &WaitDeadline,
     ) -> ApiResult<GetWorkflowExecutionHistoryResponse> {
+        // Subscribe before the first read, so that no change is missed.
         let wants_close = request.history_event_filter_type() == HistoryEventFilterType::CloseEvent;
-        let mut changes = (wants_close || request.wait_new_event)
-            .then(|| self.waiters.subscribe(workflow_key(name), wants_close));
+        let may_wait = wants_close || request.wait_new_event;
+        let mut changes = may_wait.then(|| self.waiters.subscribe(workflow_key(name), wants_close));
+
         let cursor = HistoryCursor::decode(&request.next_page_token)?;
-        let run_id = cursor
-            .as_ref()
-            .map_or(run_id_in(&request.execution), |it| &it.run_id);
-        let mut run = self.find_run(name, run_id).await?;
-        let cursor = cursor.unwrap_or_else(|| {
-            let (last_id, unrecorded) = if request.wait_new_event {
-                (None, Vec::new())
-            } else {
-                (
-                    Some(run.run.last_event_id),
-                    run.run.unrecorded_events().into_iter().map(Proto).collect(),
-                )
-            };
-            HistoryCursor {
-                run_id: run.run.id.clone(),
-                next_id: 1,
-                last_id,
-                unrecorded,
-            }
-        });
-        let (history, next_page_token) = match &mut changes {
-            Some(changes) if wants_close => match self.wait_for_close(run, changes, limit).await? {
-                history if history.events.is_empty() && request.wait_new_event => {
-                    (history, codec::encode_message(&cursor))
-                }
-                history => (history, Vec::new()),
-            },
-            changes => {
-                while let Some(changes) = changes
-                    && cursor.last_id.is_none()
-                    && run.run.is_running()
-                    && run.run.last_event_id < cursor.next_id
-                    && !changes.next(limit).await?.is_empty()
-                {
-                    run = self.find_run(name, &cursor.run_id).await?;
-                }
-                self.history_page(&run, cursor, page_size(request.maximum_page_size))
-                    .await?
-            }
+        let run_id = match &cursor {
+            Some(cursor) => &cursor.run_id,
+            None => run_id_in(&request.execution),
         };
+        let mut run = self.find_run(name, run_id).await?;
+        let cursor = cursor.unwrap_or_else(|| first_cursor(&run.run, request.wait_new_event));
+
+        if wants_close && let Some(changes) = &mut changes {
+            let history = self.wait_for_close(run, changes, limit).await?;
+            // If the run is still open, a token tells the client to poll again.
+            let mut next_page_token = Vec::new();
+            if history.events.is_empty() && request.wait_new_event {
+                next_page_token = codec::encode_message(&cursor);
+            }
+            return Ok(GetWorkflowExecutionHistoryResponse {
+                history: Some(history),
+                next_page_token,
+                ..Default::default()
+            });
+        }
+
+        // A cursor without an end waits until an open run has its next event.
+        if cursor.last_id.is_none()
+            && let Some(changes) = &mut changes
+        {
+            while run.run.is_running() && run.run.last_event_id < cursor.next_id {
+                let has_timed_out = changes.next(limit).await?.is_empty();
+                if has_timed_out {
+                    break;
+                }
+                run = self.find_run(name, &cursor.run_id).await?;
+            }
+        }
+
+        let max_events = page_size(request.maximum_page_size);
+        let (history, next_page_token) = self.history_page(&run, cursor, max_events).await?;
         Ok(GetWorkflowExecutionHistoryResponse {
             history: Some(history),
             next_page_token,
@@ -154,11 +176,11 @@ impl WorkflowEngine {
             if notices.is_empty() {
                 return Ok(History::default());
             }
-            if let Some((_, event)) = notices
+            // A notification usually contains the event, which saves a read.
+            let mut close_events = notices
                 .iter()
-                .filter_map(|it| it.close_event.as_ref())
-                .find(|(id, _)| *id == run.run.id)
-            {
+                .filter_map(|notice| notice.close_event.as_ref());
+            if let Some((_, event)) = close_events.find(|(run_id, _)| *run_id == run.run.id) {
                 return Ok(History {
                     events: vec![(**event).clone()],
                 });
@@ -170,6 +192,7 @@ impl WorkflowEngine {
         })
     }
 
+    /// Returns a page of a run's history, with the newest event first.
     pub(super) async fn reverse_history(
         &self,
         name: &ObjectName,
@@ -186,13 +209,12 @@ impl WorkflowEngine {
         // Rows are read forwards. If the events are too large for one page, try again with fewer.
         let mut count = page_size(request.maximum_page_size).min(last_id as usize);
         let mut events = loop {
-            match self
-                .events(&run, last_id - count as i64 + 1, last_id, count)
-                .await?
-            {
-                events if events.len() == count => break events,
-                _ => count = count.div_ceil(2),
+            let first_id = last_id - count as i64 + 1;
+            let events = self.events(&run, first_id, last_id, count).await?;
+            if events.len() == count {
+                break events;
             }
+            count = count.div_ceil(2);
         };
         events.reverse();
         let next_id = last_id - count as i64;

@@ -41,6 +41,13 @@ enum Selectivity {
     Range,
 }
 
+/// Terms that together contain all runs which match a filter.
+struct TermChoice<'q> {
+    selectivity: Selectivity,
+    lookups: Vec<TermLookup<'q>>,
+}
+
+/// The parts of the index that a query reads.
 pub struct ListPlan<'q> {
     pub(super) query: &'q ListQuery,
     pub(super) namespace: &'q str,
@@ -59,32 +66,37 @@ pub struct ListPlan<'q> {
 impl<'q> ListPlan<'q> {
     pub fn new(query: &'q ListQuery, namespace: &'q str) -> Self {
         let filter = &query.filter;
-        let tests = query.filter.tests();
         let closed_ms = time_bounds(filter, "CloseTime");
-        let possible = all_statuses()
-            .skip(1)
-            .filter(|status| closed_ms == ANY_TIME || !is_open(*status));
-        let statuses = possible.filter_map(|status| {
+        let mut began_ms = time_bounds(filter, "StartTime");
+        if began_ms == ANY_TIME {
+            began_ms = time_bounds(filter, "ExecutionTime");
+        }
+
+        // Evaluate the filter for each status alone. The first status is `Unspecified`, which no run has.
+        let mut statuses = BTreeMap::new();
+        for status in all_statuses().skip(1) {
+            if is_open(status) && closed_ms != ANY_TIME {
+                continue;
+            }
             let result = filter.evaluate(&|test| evaluate_for_status(test, status));
-            (result != Some(false)).then_some((status.into(), result.is_some()))
-        });
-        let started_ms =
-            Some(time_bounds(filter, "StartTime")).filter(|bounds| *bounds != ANY_TIME);
+            if result != Some(false) {
+                statuses.insert(status.into(), result == Some(true));
+            }
+        }
+
+        let tests = filter.tests();
+        let operands: usize = tests.iter().map(|test| test.operands.len().max(1)).sum();
         let posted = [EXECUTION_STATUS, "StartTime", "ExecutionTime", "CloseTime"];
         Self {
             query,
             namespace,
-            lookups: lookups(filter)
-                .map(|(_, lookups)| lookups)
+            lookups: choose_terms(filter)
+                .map(|choice| choice.lookups)
                 .unwrap_or_default(),
-            statuses: statuses.collect(),
+            statuses,
             closed_ms,
-            began_ms: started_ms.unwrap_or_else(|| time_bounds(filter, "ExecutionTime")),
-            is_cheap: tests
-                .iter()
-                .map(|test| test.operands.len().max(1))
-                .sum::<usize>()
-                <= MAX_CHEAP_OPERANDS,
+            began_ms,
+            is_cheap: operands <= MAX_CHEAP_OPERANDS,
             is_covered: tests
                 .iter()
                 .all(|test| posted.contains(&test.name.as_str())),
@@ -93,26 +105,26 @@ impl<'q> ListPlan<'q> {
 
     /// Returns the sorted spans within a part of the list that contain all matching runs up to an age.
     pub(super) fn spans(&self, within: Range<SortKey>, max_age_ms: u64) -> Vec<Range<SortKey>> {
+        // A run is listed under a time that differs from the time at which it began by at most its age.
+        let oldest_ms = self.began_ms.start().saturating_sub(max_age_ms);
+        let oldest_ms = oldest_ms.max(*self.closed_ms.start());
+        let newest_ms = self.began_ms.end().saturating_add(max_age_ms);
+        let newest_ms = newest_ms.min(*self.closed_ms.end());
+
+        // Open runs sort before closed ones, and newer runs before older ones.
         let mut spans: Vec<Range<SortKey>> = Vec::new();
         for is_closed in [false, true] {
-            let can_match = all_statuses()
-                .any(|it| is_open(it) != is_closed && self.statuses.contains_key(&it.into()));
-            let oldest_ms = self
-                .began_ms
-                .start()
-                .saturating_sub(max_age_ms)
-                .max(*self.closed_ms.start());
-            let newest_ms = self
-                .began_ms
-                .end()
-                .saturating_add(max_age_ms)
-                .min(*self.closed_ms.end());
-            let span = sort_key(is_closed, newest_ms).max(within.start)
-                ..(sort_key(is_closed, oldest_ms) + 1).min(within.end);
+            let can_match = all_statuses().any(|status| {
+                is_open(status) != is_closed && self.statuses.contains_key(&status.into())
+            });
+            let start = sort_key(is_closed, newest_ms).max(within.start);
+            let end = (sort_key(is_closed, oldest_ms) + 1).min(within.end);
+            if start >= end || !can_match {
+                continue;
+            }
             match spans.last_mut() {
-                _ if span.is_empty() || !can_match => {}
-                Some(last) if last.end == span.start => last.end = span.end,
-                _ => spans.push(span),
+                Some(last) if last.end == start => last.end = end,
+                _ => spans.push(start..end),
             }
         }
         spans
@@ -128,22 +140,26 @@ impl<'q> ListPlan<'q> {
         let mut groups = Vec::new();
         let mut rest = ALL_SORT_KEYS;
         let runs = |status: &i32| totals.of(status_group(*status));
-        for (is_closed, bound) in [(false, &mut rest.start), (true, &mut rest.end)] {
+        let first_closed = sort_key(true, u64::MAX);
+
+        for is_closed in [false, true] {
             let mut statuses: Vec<i32> = all_statuses()
-                .filter(|it| is_open(*it) != is_closed)
+                .filter(|status| is_open(*status) != is_closed)
                 .map(i32::from)
                 .collect();
-            let all: i64 = statuses.iter().map(runs).sum();
+            let all_runs: i64 = statuses.iter().map(runs).sum();
             statuses.retain(|status| self.statuses.contains_key(status) && runs(status) > 0);
-            if statuses
-                .iter()
-                .map(runs)
-                .sum::<i64>()
-                .saturating_mul(rarity)
-                <= all
-            {
-                groups.extend(statuses.into_iter().map(status_group));
-                *bound = sort_key(true, u64::MAX);
+            let possible_runs: i64 = statuses.iter().map(runs).sum();
+            if possible_runs.saturating_mul(rarity) > all_runs {
+                continue;
+            }
+
+            // The groups replace this half of the list.
+            groups.extend(statuses.into_iter().map(status_group));
+            if is_closed {
+                rest.end = first_closed;
+            } else {
+                rest.start = first_closed;
             }
         }
         (groups, rest)
@@ -197,6 +213,7 @@ impl<'q> ListPlan<'q> {
     }
 }
 
+/// Returns the result of a comparison for all runs with a status, or `None` if it depends on more than the status.
 fn evaluate_for_status(test: &AttributePredicate, status: WorkflowExecutionStatus) -> Option<bool> {
     match test.name.as_str() {
         EXECUTION_STATUS => {
@@ -219,14 +236,18 @@ fn operand_bounds(test: &AttributePredicate) -> [Option<&AttributeValue>; 2] {
     }
 }
 
+/// Returns the times, in milliseconds, that the attribute `name` can have in a matching run.
 fn time_bounds(filter: &ListFilter, name: &str) -> RangeInclusive<u64> {
     match filter {
-        ListFilter::And(parts) => parts
-            .iter()
-            .map(|part| time_bounds(part, name))
-            .fold(ANY_TIME, |all, part| {
-                *all.start().max(part.start())..=*all.end().min(part.end())
-            }),
+        ListFilter::And(parts) => {
+            let (mut first_ms, mut last_ms) = ANY_TIME.into_inner();
+            for part in parts {
+                let bounds = time_bounds(part, name);
+                first_ms = first_ms.max(*bounds.start());
+                last_ms = last_ms.min(*bounds.end());
+            }
+            first_ms..=last_ms
+        }
         ListFilter::Test(test) if test.name == name => {
             let [first_ms, last_ms] = operand_bounds(test).map(|bound| match bound {
                 Some(AttributeValue::Integer(ns)) => u64::try_from((ns / NS_PER_MS).max(0)).ok(),
@@ -238,38 +259,46 @@ fn time_bounds(filter: &ListFilter, name: &str) -> RangeInclusive<u64> {
     }
 }
 
-fn lookups(filter: &ListFilter) -> Option<(Selectivity, Vec<TermLookup<'_>>)> {
-    let found = match filter {
+/// Returns the most selective terms for a filter, or `None` if it has none, or needs too many.
+fn choose_terms(filter: &ListFilter) -> Option<TermChoice<'_>> {
+    let choice = match filter {
+        // The terms of any part will do.
         ListFilter::And(parts) => {
-            let ranges = parts
-                .iter()
-                .filter_map(ListFilter::as_test)
-                .filter(|test| is_range(test));
-            let ranges = Vec::from_iter(ranges);
+            let tests = parts.iter().filter_map(ListFilter::as_test);
+            let ranges: Vec<_> = tests.filter(|test| is_range(test)).collect();
+
             // The combined range comes first, so that it is preferred to its halves.
-            between(&ranges)
+            let mut choices = Vec::from_iter(between(&ranges));
+            choices.extend(parts.iter().filter_map(choose_terms));
+            choices
                 .into_iter()
-                .chain(parts.iter().filter_map(lookups))
-                .min_by_key(|it| (it.0, it.1.len()))?
+                .min_by_key(|choice| (choice.selectivity, choice.lookups.len()))?
         }
+        // The terms of all parts are needed.
         ListFilter::Or(parts) => {
-            let parts: Vec<_> = parts.iter().map(lookups).collect::<Option<_>>()?;
-            (
-                parts.iter().map(|part| part.0).max()?,
-                parts.into_iter().flat_map(|part| part.1).collect(),
-            )
+            let choices: Vec<_> = parts.iter().map(choose_terms).collect::<Option<_>>()?;
+            TermChoice {
+                selectivity: choices.iter().map(|choice| choice.selectivity).max()?,
+                lookups: choices
+                    .into_iter()
+                    .flat_map(|choice| choice.lookups)
+                    .collect(),
+            }
         }
+        // `IS NOT NULL` selects all terms of an attribute. But a text without words has no terms.
         ListFilter::Not(inner) => {
-            // A text without words has no terms.
-            let test = inner
-                .as_test()
-                .filter(|it| it.value_type != IndexedValueType::Text && is_indexed(&it.name));
-            between(&[test.filter(|test| test.operator == QueryOperator::IsNull)?])?
+            let test = inner.as_test()?;
+            let always_has_terms =
+                is_indexed(&test.name) && test.value_type != IndexedValueType::Text;
+            if test.operator != QueryOperator::IsNull || !always_has_terms {
+                return None;
+            }
+            between(&[test])?
         }
         ListFilter::Test(test) if is_range(test) => between(&[test])?,
         ListFilter::Test(test) => equal_values(test)?,
     };
-    Some(found).filter(|(_, lookups)| lookups.len() <= MAX_LOOKUPS)
+    (choice.lookups.len() <= MAX_LOOKUPS).then_some(choice)
 }
 
 fn is_range(test: &AttributePredicate) -> bool {
@@ -279,41 +308,56 @@ fn is_range(test: &AttributePredicate) -> bool {
 }
 
 /// Returns a range of terms for the attribute of the first comparison, given that all comparisons are true.
-fn between<'q>(tests: &[&AttributePredicate]) -> Option<(Selectivity, Vec<TermLookup<'q>>)> {
+fn between<'q>(tests: &[&AttributePredicate]) -> Option<TermChoice<'q>> {
     let AttributePredicate {
         name, value_type, ..
     } = tests.first()?;
-    let [first, last] = [0, 1].map(|side| {
-        let bound = tests
-            .iter()
-            .filter(|test| test.name == *name)
-            .find_map(|test| operand_bounds(test)[side]);
+    let mut lower = None;
+    let mut upper = None;
+    for test in tests.iter().filter(|test| test.name == *name) {
+        let [first, last] = operand_bounds(test);
+        lower = lower.or(first);
+        upper = upper.or(last);
+    }
+
+    let term = |bound: Option<&AttributeValue>| {
         [
             attribute_prefix(name, *value_type),
             bound.map(sortable).unwrap_or_default(),
         ]
         .concat()
-    });
-    Some((Selectivity::Range, vec![TermLookup::Between(first, last)]))
+    };
+    Some(TermChoice {
+        selectivity: Selectivity::Range,
+        lookups: vec![TermLookup::Between(term(lower), term(upper))],
+    })
 }
 
-fn equal_values(test: &AttributePredicate) -> Option<(Selectivity, Vec<TermLookup<'_>>)> {
+/// Returns the terms for the operands of `=` or `IN`.
+fn equal_values(test: &AttributePredicate) -> Option<TermChoice<'_>> {
     let name = test.name.as_str();
-    let breadth = match test.operator {
-        QueryOperator::Equal | QueryOperator::In if is_indexed(name) => match test.value_type {
-            _ if ID_FIELDS.contains(&name) => Selectivity::Id,
-            _ if NAME_FIELDS.contains(&name) => Selectivity::CommonValue,
-            IndexedValueType::Bool => Selectivity::CommonValue,
-            _ => Selectivity::Value,
-        },
-        _ => return None,
+    if !matches!(test.operator, QueryOperator::Equal | QueryOperator::In) || !is_indexed(name) {
+        return None;
+    }
+
+    let selectivity = if ID_FIELDS.contains(&name) {
+        Selectivity::Id
+    } else if NAME_FIELDS.contains(&name) || test.value_type == IndexedValueType::Bool {
+        Selectivity::CommonValue
+    } else {
+        Selectivity::Value
     };
     let lookups = test.operands.iter().flat_map(|value| {
-        let is_exact = breadth != Selectivity::Id && has_own_term(value);
+        let is_exact = selectivity != Selectivity::Id && has_own_term(value);
         let holds = is_exact.then_some(test);
         value_terms(name, test.value_type, value)
             .into_iter()
             .map(move |term| TermLookup::One(term, holds))
     });
-    Some((breadth, lookups.take(MAX_LOOKUPS + 1).collect()))
+    // One lookup over the limit is enough to reject the choice.
+    let lookups = lookups.take(MAX_LOOKUPS + 1).collect();
+    Some(TermChoice {
+        selectivity,
+        lookups,
+    })
 }

@@ -45,13 +45,17 @@ pub async fn update_index(snapshot: &impl ListSnapshot, marks: &[Bytes]) -> Resu
         .chunk_by(|a, b| ListPartition::of_mark(a) == ListPartition::of_mark(b))
         .collect();
     for marks in buckets {
+        // A transaction stays within one partition, and has a limited size.
         let has_capacity = update.writes.len().max(runs) < ENOUGH_ROWS;
-        let Some((_, bucket)) =
-            ListPartition::of_mark(&marks[0]).filter(|(own, _)| has_capacity && *own == part)
-        else {
-            update.next_mark = Some(marks[0].clone());
-            break;
+        let bucket = match ListPartition::of_mark(&marks[0]) {
+            Some((own, bucket)) if own == part && has_capacity => bucket,
+            _ => {
+                update.next_mark = Some(marks[0].clone());
+                break;
+            }
         };
+
+        // Index the bucket's current runs, in place of those that its summary describes.
         let Some(new) = BucketPostings::read(snapshot, part, bucket).await? else {
             continue;
         };
@@ -60,14 +64,12 @@ pub async fn update_index(snapshot: &impl ListSnapshot, marks: &[Bytes]) -> Resu
         totals.add(&new.totals, 1);
         runs += new.totals.of(ALL_RUNS) as usize;
         new.replace(&old, part, bucket, &mut update.writes);
-        update
-            .reads
-            .extend(marks.iter().cloned().chain([part.summary(bucket)]));
-        update.writes.extend(
-            marks
-                .iter()
-                .map(|mark| TxnWrite::Delete { key: mark.clone() }),
-        );
+        // If a run changes meanwhile, it writes its mark again, and the transaction fails.
+        for mark in marks {
+            update.reads.push(mark.clone());
+            update.writes.push(TxnWrite::Delete { key: mark.clone() });
+        }
+        update.reads.push(part.summary(bucket));
     }
     if totals != stored {
         update.reads.push(part.head());
@@ -119,18 +121,16 @@ impl BucketPostings {
 
     fn add(&mut self, sort_key: SortKey, run: &WorkflowExecutionInfo) {
         let offset_ms = (sort_key % BUCKET_MS) as u16;
-        let age_ms = |time| {
-            split_sort_key(sort_key)
-                .1
-                .wrapping_sub(unix_ms(time))
-                .cast_signed()
+        let (_, listed_ms) = split_sort_key(sort_key);
+        let age_ms = |time| listed_ms.wrapping_sub(unix_ms(time)).cast_signed();
+        // The ordinal distinguishes runs that are listed under the same millisecond.
+        let ordinal = match self.previous {
+            Some(previous) if previous.offset_ms == offset_ms => previous.ordinal + 1,
+            _ => 0,
         };
         let posted = PostedRun {
             offset_ms,
-            ordinal: self
-                .previous
-                .filter(|it| it.offset_ms == offset_ms)
-                .map_or(0, |it| it.ordinal + 1),
+            ordinal,
             status: run.status,
             ages_ms: (age_ms(&run.start_time), age_ms(&run.execution_time)),
         };
@@ -148,11 +148,9 @@ impl BucketPostings {
         for group in &groups {
             *self.totals.0.entry(*group).or_default() += 1;
         }
-        for term in groups
-            .into_iter()
-            .map(group_term)
-            .chain(terms.unwrap_or_default())
-        {
+        // Each group has a term too.
+        let group_terms = groups.into_iter().map(group_term);
+        for term in group_terms.chain(terms.unwrap_or_default()) {
             self.postings.entry(term).or_default().0.push(posted);
             self.entries += 1;
         }

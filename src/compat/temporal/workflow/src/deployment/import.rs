@@ -13,7 +13,7 @@ use crate::api::service::DescribeWorkerDeploymentVersionResponse;
 use crate::error::ApiResult;
 use crate::time::{optional_unix_ms, unix_ms};
 
-/// The result is empty for workers without versioning.
+/// Returns the build id of a version that is given as a message or as text. It is empty for workers without versioning.
 fn build_id(message: &Option<WorkerDeploymentVersion>, text: &str) -> ApiResult<String> {
     match (message, text) {
         (Some(version), _) => Ok(version.build_id.clone()),
@@ -31,15 +31,18 @@ impl Deployment {
             &routing.ramping_deployment_version,
             &routing.ramping_version,
         )?;
+        let current = build_id(
+            &routing.current_deployment_version,
+            &routing.current_version,
+        )?;
+        // A ramp can also lead to workers without versioning, whose build id is empty.
+        let has_ramp = !ramping.is_empty() || routing.ramping_version_percentage > 0.0;
+
         Ok(Self {
             name: original.name.clone(),
             created_ms: unix_ms(&original.create_time),
-            current: build_id(
-                &routing.current_deployment_version,
-                &routing.current_version,
-            )?,
-            ramping: Some(ramping)
-                .filter(|it| !it.is_empty() || routing.ramping_version_percentage > 0.0),
+            current,
+            ramping: has_ramp.then_some(ramping),
             ramp_percent: routing.ramping_version_percentage,
             current_changed_ms: optional_unix_ms(&routing.current_version_changed_time),
             ramping_changed_ms: optional_unix_ms(&routing.ramping_version_changed_time),
@@ -51,6 +54,7 @@ impl Deployment {
         })
     }
 
+    /// Adds a version, with its metadata, its drainage and its queues.
     pub fn import_version(
         &mut self,
         summary: &WorkerDeploymentVersionSummary,
@@ -69,12 +73,15 @@ impl Deployment {
                 .collect(),
             modifier: info.last_modifier_identity,
             routed_ms: optional_unix_ms(&info.routing_changed_time),
-            activated_ms: optional_unix_ms(&summary.first_activation_time)
-                .or(is_routed.then_some(created_ms)),
+            activated_ms: optional_unix_ms(&summary.first_activation_time),
             last_current_ms: optional_unix_ms(&summary.last_current_time),
             deactivated_ms: optional_unix_ms(&summary.last_deactivation_time),
             ..VersionState::default()
         };
+        if is_routed && state.activated_ms.is_none() {
+            state.activated_ms = Some(created_ms);
+        }
+
         let drainage = info.drainage_info.unwrap_or_default();
         // Temporal updates the status of a version after the routing.
         if !is_routed && (drainage.status != 0 || state.activated_ms.is_some()) {
@@ -84,17 +91,20 @@ impl Deployment {
                 checked_ms: unix_ms(&drainage.last_checked_time),
             });
         }
-        let older_queues = info
-            .task_queue_infos
-            .into_iter()
-            .map(|it| (it.name, it.r#type));
-        for (name, kind) in original
-            .version_task_queues
-            .into_iter()
-            .map(|it| (it.name, it.r#type))
-            .chain(older_queues)
-        {
-            state.queues.entry(name).or_default().insert(kind);
+        // Older servers list the queues in another field.
+        for queue in original.version_task_queues {
+            state
+                .queues
+                .entry(queue.name)
+                .or_default()
+                .insert(queue.r#type);
+        }
+        for queue in info.task_queue_infos {
+            state
+                .queues
+                .entry(queue.name)
+                .or_default()
+                .insert(queue.r#type);
         }
         state.check_limits()?;
         self.versions.insert(version.build_id, state);
@@ -103,11 +113,16 @@ impl Deployment {
 
     /// Takes over an imported deployment. Keeps the versions and the queues that are already in use here.
     pub(super) fn adopt(&mut self, imported: &Self) -> ApiResult<()> {
-        let routing = |it: &Self| (it.current.clone(), it.ramping.clone(), it.ramp_percent);
+        let routes_like = |other: &Self| {
+            self.current == other.current
+                && self.ramping == other.ramping
+                && self.ramp_percent == other.ramp_percent
+        };
         require!(
-            [routing(imported), routing(&Self::default())].contains(&routing(self)),
+            routes_like(imported) || routes_like(&Self::default()),
             "it has another current version or another ramp in kvorum: set the same ones in both servers"
         )?;
+        // The imported state replaces the own one, but no counter may go back.
         let own = std::mem::replace(self, imported.clone());
         (self.conflict_token, self.revision) = (own.conflict_token, own.revision);
         self.routing_changes = self.routing_changes.max(own.routing_changes);

@@ -57,6 +57,7 @@ pub struct InheritedVersions {
 }
 
 impl InheritedVersions {
+    /// Keeps only the override.
     pub(crate) fn without_version(self) -> Self {
         Self {
             overridden: self.overridden,
@@ -64,37 +65,41 @@ impl InheritedVersions {
         }
     }
 
+    /// Sets the fields in the first event of the new run. An override of that run takes precedence.
     pub(crate) fn add_to(&self, started: &mut StartedAttributes) {
         started.inherited_pinned_version = self.pinned.as_ref().map(WorkerVersion::message);
         started.inherited_auto_upgrade_info = unwrapped(&self.upgrading);
-        started.versioning_override = started
-            .versioning_override
-            .take()
-            .or_else(|| unwrapped(&self.overridden));
+        if started.versioning_override.is_none() {
+            started.versioning_override = unwrapped(&self.overridden);
+        }
     }
 }
 
 impl RunVersions {
+    /// Returns the versions of a run after its first event.
     pub(crate) fn at_start(started: &StartedAttributes) -> Self {
-        let pinned = started.inherited_pinned_version.as_ref();
-        let upgrading = started.inherited_auto_upgrade_info.as_ref();
-        Self {
-            reported: pinned
-                .or(upgrading.and_then(|it| it.source_deployment_version.as_ref()))
-                .map(Into::into),
-            is_reported_as_pinned: pinned.is_some(),
+        let mut versions = Self {
             overridden: started.versioning_override.clone().map(Proto).map(Box::new),
-            revision_number: upgrading.map_or(0, |it| it.source_deployment_revision_number),
-            upgrade: upgrading.map_or(0, |it| it.continue_as_new_initial_versioning_behavior),
             declined: started
                 .declined_target_version_upgrade
                 .clone()
                 .map(Proto)
                 .map(Box::new),
             ..Self::default()
+        };
+        if let Some(upgrading) = &started.inherited_auto_upgrade_info {
+            versions.reported = upgrading.source_deployment_version.as_ref().map(Into::into);
+            versions.revision_number = upgrading.source_deployment_revision_number;
+            versions.upgrade = upgrading.continue_as_new_initial_versioning_behavior;
         }
+        if let Some(pinned) = &started.inherited_pinned_version {
+            versions.reported = Some(pinned.into());
+            versions.is_reported_as_pinned = true;
+        }
+        versions
     }
 
+    /// Returns the version that the run must stay on, if any. An override takes precedence over the worker's report.
     pub(crate) fn pinned(&self) -> Option<WorkerVersion> {
         match &self.overridden {
             Some(overridden) => override_version(overridden),
@@ -109,10 +114,12 @@ impl RunVersions {
     }
 
     pub(crate) fn behavior(&self) -> Behavior {
-        match (self.pinned(), &self.reported, &self.overridden) {
-            (Some(_), ..) => Behavior::Pinned,
-            (_, None, None) => Behavior::Unspecified,
-            _ => Behavior::AutoUpgrade,
+        if self.pinned().is_some() {
+            Behavior::Pinned
+        } else if self.reported.is_some() || self.overridden.is_some() {
+            Behavior::AutoUpgrade
+        } else {
+            Behavior::Unspecified
         }
     }
 
@@ -127,35 +134,38 @@ impl RunVersions {
         other_queue: Option<&str>,
         upgrade: Upgrade,
     ) -> InheritedVersions {
-        let has_queue = |it: &WorkerVersion| {
-            other_queue.is_none_or(|queue| all.has_queue(it, queue, TaskQueueType::Workflow))
+        let mut inherited = InheritedVersions::default();
+        let Some(version) = self.effective() else {
+            return inherited;
         };
-        let Some(version) = self.effective().filter(has_queue) else {
-            return InheritedVersions::default();
-        };
-        let pinned = if upgrade == Upgrade::Unspecified {
-            self.pinned()
-        } else {
-            None
-        };
-        let is_upgrading =
-            pinned.is_none() && (self.revision_number > 0 || upgrade == Upgrade::UseRampingVersion);
-        let upgrading = InheritedAutoUpgradeInfo {
-            source_deployment_version: Some(version.message()),
-            source_deployment_revision_number: self.revision_number,
-            continue_as_new_initial_versioning_behavior: upgrade.into(),
-        };
-        let overridden = self
-            .overridden
-            .as_deref()
-            .filter(|it| matches!(it.r#override, Some(Override::Pinned(_))));
-        InheritedVersions {
-            pinned,
-            upgrading: is_upgrading.then_some(Proto(upgrading)),
-            overridden: overridden.cloned(),
+
+        // A version that doesn't poll the new run's queue could never execute it.
+        if let Some(queue) = other_queue
+            && !all.has_queue(&version, queue, TaskQueueType::Workflow)
+        {
+            return inherited;
         }
+
+        // A pin is inherited unless the run asks for an upgrade.
+        if upgrade == Upgrade::Unspecified {
+            inherited.pinned = self.pinned();
+        }
+        if inherited.pinned.is_none()
+            && (self.revision_number > 0 || upgrade == Upgrade::UseRampingVersion)
+        {
+            inherited.upgrading = Some(Proto(InheritedAutoUpgradeInfo {
+                source_deployment_version: Some(version.message()),
+                source_deployment_revision_number: self.revision_number,
+                continue_as_new_initial_versioning_behavior: upgrade.into(),
+            }));
+        }
+        if matches!(self.override_kind(), Some(Override::Pinned(_))) {
+            inherited.overridden = self.overridden.as_deref().cloned();
+        }
+        inherited
     }
 
+    /// Returns `None` for a run without versioning.
     #[expect(
         deprecated,
         reason = "SDKs still read the fields that contain a version as text"
@@ -164,41 +174,45 @@ impl RunVersions {
         &self,
         is_task_running: bool,
     ) -> Option<WorkflowExecutionVersioningInfo> {
+        // The run is moving while a task is running on another version than the last one.
         let is_moving = is_task_running && self.route != self.reported && self.pinned().is_none();
-        let behavior = if self.is_reported_as_pinned {
-            Behavior::Pinned
-        } else {
-            Behavior::AutoUpgrade
+        if !is_moving && self.behavior() == Behavior::Unspecified {
+            return None;
+        }
+
+        let mut info = WorkflowExecutionVersioningInfo {
+            revision_number: self.revision_number,
+            continue_as_new_initial_versioning_behavior: self.upgrade,
+            ..Default::default()
         };
-        let with_older_fields = |it: &Proto<VersioningOverride>| match it.r#override {
-            Some(Override::OneTime(_)) => it.0.clone(),
-            _ => VersioningOverride {
-                behavior: self.behavior().into(),
-                pinned_version: self
+        if let Some(reported) = &self.reported {
+            let behavior = if self.is_reported_as_pinned {
+                Behavior::Pinned
+            } else {
+                Behavior::AutoUpgrade
+            };
+            info.behavior = behavior.into();
+            info.version = reported.dotted();
+            info.deployment_version = Some(reported.message());
+        }
+        if let Some(Proto(overridden)) = self.overridden.as_deref() {
+            let mut overridden = overridden.clone();
+            // The older fields can't express a one-time override.
+            if !matches!(overridden.r#override, Some(Override::OneTime(_))) {
+                overridden.behavior = self.behavior().into();
+                overridden.pinned_version = self
                     .pinned()
                     .map(|pinned| pinned.dotted())
-                    .unwrap_or_default(),
-                ..it.0.clone()
-            },
-        };
-        (is_moving || self.behavior() != Behavior::Unspecified).then(|| {
-            WorkflowExecutionVersioningInfo {
-                behavior: self.reported.as_ref().map_or(0, |_| behavior.into()),
-                version: self
-                    .reported
-                    .as_ref()
-                    .map(WorkerVersion::dotted)
-                    .unwrap_or_default(),
-                deployment_version: self.reported.as_ref().map(WorkerVersion::message),
-                versioning_override: self.overridden.as_deref().map(with_older_fields),
-                version_transition: is_moving.then(|| DeploymentVersionTransition {
-                    version: dotted_or_unversioned(&self.route),
-                    deployment_version: self.route.as_ref().map(WorkerVersion::message),
-                }),
-                revision_number: self.revision_number,
-                continue_as_new_initial_versioning_behavior: self.upgrade,
-                ..Default::default()
+                    .unwrap_or_default();
             }
-        })
+            info.versioning_override = Some(overridden);
+        }
+        if is_moving {
+            info.version_transition = Some(DeploymentVersionTransition {
+                version: dotted_or_unversioned(&self.route),
+                deployment_version: self.route.as_ref().map(WorkerVersion::message),
+            });
+        }
+        Some(info)
     }
 }

@@ -1,4 +1,8 @@
 //! The stored deployments of a namespace, and the routing that follows from them.
+//!
+//! A deployment has several versions of the same workers. Tasks that are not pinned go to its *current* version, except
+//! for a percentage that goes to its *ramping* version. A version that has lost both roles is *draining* until no open run
+//! is pinned to it. It is then *drained*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -112,14 +116,13 @@ impl VersionState {
             .is_some_and(|kinds| kinds.contains(&i32::from(kind)))
     }
 
+    /// Returns each queue that the version's workers poll, once for each kind of task.
     pub fn queues(&self) -> impl Iterator<Item = (&str, TaskQueueType)> {
         self.queues.iter().flat_map(|(name, kinds)| {
-            kinds.iter().map(move |kind| {
-                (
-                    name.as_str(),
-                    TaskQueueType::try_from(*kind).unwrap_or_default(),
-                )
-            })
+            let kinds = kinds
+                .iter()
+                .map(|kind| TaskQueueType::try_from(*kind).unwrap_or_default());
+            kinds.map(move |kind| (name.as_str(), kind))
         })
     }
 
@@ -129,16 +132,18 @@ impl VersionState {
 
     /// Whether the version is unused, or could be drained by a count that misses a run which is pinned now.
     fn may_miss_pin(&self, now_ms: u64) -> bool {
-        !self.is_in_use()
-            || self
-                .drainage
-                .is_some_and(|it| it.due_ms() < now_ms + PIN_GRACE_MS)
+        let is_counted_soon = self
+            .drainage
+            .is_some_and(|drainage| drainage.due_ms() < now_ms + PIN_GRACE_MS);
+        is_counted_soon || !self.is_in_use()
     }
 
     /// Whether the version is current, ramping or draining.
     pub fn is_in_use(&self) -> bool {
-        self.drainage
-            .map_or(self.activated_ms.is_some(), |it| !it.is_drained)
+        match self.drainage {
+            Some(drainage) => !drainage.is_drained,
+            None => self.activated_ms.is_some(),
+        }
     }
 }
 
@@ -169,24 +174,29 @@ impl Deployment {
         self.conflict_token.to_be_bytes().into()
     }
 
+    /// Returns `None` if neither the current nor the ramping version polls the queue.
     fn routing(&self, queue: &str, kind: TaskQueueType) -> Option<QueueRouting> {
-        let member = |build_id: &str| {
-            self.versions
-                .get(build_id)
-                .filter(|it| it.has_queue(queue, kind))?;
-            self.named(build_id)
+        let if_polling = |build_id: &str| {
+            let state = self.versions.get(build_id)?;
+            if state.has_queue(queue, kind) {
+                self.named(build_id)
+            } else {
+                None
+            }
         };
-        let current = member(&self.current);
-        let ramping = self.ramping.as_deref().and_then(member);
-        (current.is_some() || ramping.is_some()).then_some(QueueRouting {
+        let current = if_polling(&self.current);
+        let ramping = self.ramping.as_deref().and_then(if_polling);
+        if current.is_none() && ramping.is_none() {
+            return None;
+        }
+
+        let changed_ms = self.current_changed_ms.max(self.percent_changed_ms);
+        Some(QueueRouting {
             current,
             ramping,
             ramp_percent: self.ramp_percent,
             revision_number: self.routing_changes,
-            changed_ms: self
-                .current_changed_ms
-                .max(self.percent_changed_ms)
-                .unwrap_or(0),
+            changed_ms: changed_ms.unwrap_or(0),
         })
     }
 }
@@ -218,36 +228,42 @@ impl Deployments {
 
     /// If a queue is moving from one deployment to another, the more recent change decides.
     pub fn routing(&self, queue: &str, kind: TaskQueueType) -> QueueRouting {
-        let mut all = Vec::from_iter(
-            self.by_name
-                .values()
-                .filter_map(|it| it.routing(queue, kind)),
-        );
+        let mut all: Vec<QueueRouting> = self
+            .by_name
+            .values()
+            .filter_map(|deployment| deployment.routing(queue, kind))
+            .collect();
         all.sort_by_key(|routing| routing.changed_ms);
-        let merge = |older: QueueRouting, newer: QueueRouting| QueueRouting {
-            current: newer.current.or(older.current),
-            ..newer
-        };
-        all.into_iter().reduce(merge).unwrap_or_default()
+
+        // A deployment that only ramps leaves the current version of an older one in place.
+        let mut merged = QueueRouting::default();
+        for newer in all {
+            merged = QueueRouting {
+                current: newer.current.or(merged.current),
+                ..newer
+            };
+        }
+        merged
     }
 
     /// Returns the internal queues whose tasks may have to move because of the changes after `revision`.
     pub fn changed_queues(&self, revision: u64) -> BTreeSet<(String, TaskQueueType)> {
-        let changed = self.by_name.values().filter(|it| it.revision > revision);
-        let queues = BTreeSet::from_iter(
-            changed
-                .flat_map(|it| it.versions.values())
-                .flat_map(VersionState::queues),
-        );
-        let mut internal = BTreeSet::from_iter(
-            queues
-                .iter()
-                .map(|(name, kind)| ((*name).to_owned(), *kind)),
-        );
+        let mut queues = BTreeSet::new();
+        for deployment in self.by_name.values() {
+            if deployment.revision > revision {
+                queues.extend(deployment.versions.values().flat_map(VersionState::queues));
+            }
+        }
+
+        // The tasks of a queue wait for workers without versioning, or for any version that is in use.
+        let mut internal = BTreeSet::new();
+        for (name, kind) in &queues {
+            internal.insert((versioned_queue(name, None), *kind));
+        }
         for (version, state) in self.versions().filter(|(_, state)| state.is_in_use()) {
-            let affected = state.queues().filter(|queue| queues.contains(queue));
-            internal
-                .extend(affected.map(|(name, kind)| (versioned_queue(name, Some(&version)), kind)));
+            for (name, kind) in state.queues().filter(|queue| queues.contains(queue)) {
+                internal.insert((versioned_queue(name, Some(&version)), kind));
+            }
         }
         internal
     }
@@ -288,8 +304,8 @@ impl Deployments {
         let changed = self
             .by_name
             .values_mut()
-            .filter(|it| it.revision > self.propagated_revision);
-        for state in changed.flat_map(|it| it.versions.values_mut()) {
+            .filter(|deployment| deployment.revision > self.propagated_revision);
+        for state in changed.flat_map(|deployment| deployment.versions.values_mut()) {
             if state.may_miss_pin(now_ms)
                 && let Some(drainage) = &mut state.drainage
                 && state.deactivated_ms == Some(drainage.checked_ms)
@@ -302,10 +318,14 @@ impl Deployments {
 
     /// Returns the draining version whose runs must be counted next, and when.
     pub fn next_drainage_check(&self) -> Option<(u64, WorkerVersion)> {
-        let due_ms =
-            |state: &VersionState| Some(state.drainage.filter(|it| !it.is_drained)?.due_ms());
-        self.versions()
-            .filter_map(|(version, state)| Some((due_ms(state)?, version)))
-            .min()
+        let mut checks = Vec::new();
+        for (version, state) in self.versions() {
+            if let Some(drainage) = state.drainage
+                && !drainage.is_drained
+            {
+                checks.push((drainage.due_ms(), version));
+            }
+        }
+        checks.into_iter().min()
     }
 }

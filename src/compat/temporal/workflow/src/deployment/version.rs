@@ -33,23 +33,27 @@ impl WorkerVersion {
 
     /// Returns the version that a request names, either as a message or in its older text field.
     pub fn requested(message: Option<&WorkerDeploymentVersion>, text: &str) -> ApiResult<Self> {
-        let parts = message
-            .map(|it| (&*it.deployment_name, &*it.build_id))
-            .or(text.split_once(['.', ':']));
-        let missing = || ApiError::invalid("a version needs a deployment name and a build id");
-        parts
-            .ok_or_else(missing)
-            .and_then(|(deployment, build_id)| Self::new(deployment, build_id))
+        if let Some(message) = message {
+            return Self::new(&message.deployment_name, &message.build_id);
+        }
+        match text.split_once(['.', ':']) {
+            Some((deployment, build_id)) => Self::new(deployment, build_id),
+            None => Err(ApiError::invalid(
+                "a version needs a deployment name and a build id",
+            )),
+        }
     }
 
     /// Returns `None` for a worker without versioning.
     pub fn of_worker(options: &Option<WorkerDeploymentOptions>) -> ApiResult<Option<Self>> {
-        let options = options
-            .as_ref()
-            .filter(|it| it.worker_versioning_mode() == WorkerVersioningMode::Versioned);
-        options
-            .map(|it| Self::new(&it.deployment_name, &it.build_id))
-            .transpose()
+        match options {
+            Some(options)
+                if options.worker_versioning_mode() == WorkerVersioningMode::Versioned =>
+            {
+                Self::new(&options.deployment_name, &options.build_id).map(Some)
+            }
+            _ => Ok(None),
+        }
     }
 
     pub fn worker_options(&self) -> WorkerDeploymentOptions {

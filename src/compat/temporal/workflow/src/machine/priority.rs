@@ -18,33 +18,28 @@ pub struct TaskFairness {
     pub weight: f32,
     /// `None` if the task has no finish tag in its current queue yet.
     pub finish_tag: Option<u64>,
+    /// A hash of the task's place in its queue. A stored finish tag is valid only for the same place.
     pub(super) placement: u64,
 }
 
 impl WorkflowRun {
     /// Returns the priority of an activity or a child. Each field that it doesn't set comes from this run.
     pub(super) fn inherited_priority(&self, own: Option<Priority>) -> Option<Priority> {
-        let (own, base) = match (own, unwrapped(&self.priority)) {
+        let (mut priority, base) = match (own, unwrapped(&self.priority)) {
             (Some(own), Some(base)) => (own, base),
             (own, base) => return own.or(base),
         };
-        Some(Priority {
-            priority_key: if own.priority_key > 0 {
-                own.priority_key
-            } else {
-                base.priority_key
-            },
-            fairness_key: if own.fairness_key.is_empty() {
-                base.fairness_key
-            } else {
-                own.fairness_key
-            },
-            fairness_weight: if own.fairness_weight > 0.0 {
-                own.fairness_weight
-            } else {
-                base.fairness_weight
-            },
-        })
+        if priority.priority_key <= 0 {
+            priority.priority_key = base.priority_key;
+        }
+        if priority.fairness_key.is_empty() {
+            priority.fairness_key = base.fairness_key;
+        }
+        let has_weight = priority.fairness_weight > 0.0;
+        if !has_weight {
+            priority.fairness_weight = base.fairness_weight;
+        }
+        Some(priority)
     }
 }
 
@@ -61,41 +56,36 @@ impl Workflow {
     /// Returns `None` unless the task is ready and has a fairness key.
     pub fn fairness(&self, task: WorkflowTaskId) -> Option<TaskFairness> {
         let key = finish_tag_key(task)?;
-        let own = self
-            .activities
-            .get(&key)
-            .and_then(|activity| unwrapped(&activity.priority));
-        let priority = self
-            .run()
-            .inherited_priority(own)
-            .filter(|it| !it.fairness_key.is_empty())?;
+        let activity = self.activities.get(&key);
+        let own = activity.and_then(|activity| unwrapped(&activity.priority));
+        let priority = self.run().inherited_priority(own)?;
+        if priority.fairness_key.is_empty() {
+            return None;
+        }
+
+        // The task needs a new finish tag if its key, its priority, its time or its queue changes.
         let ready = self.ready(task)?;
+        let queue = self.routed_queue(task, ready.queue)?;
         let key_hash = xxh3_64(priority.fairness_key.as_bytes());
-        let placement = format!(
-            "{} {} {}",
-            ready.priority_key,
-            ready.ready_ms,
-            self.routed_queue(task, ready.queue)?
-        );
-        let placement = xxh3_64_with_seed(placement.as_bytes(), key_hash);
-        let kind = if task == WorkflowTaskId::Workflow {
-            TaskQueueType::Workflow
-        } else {
-            TaskQueueType::Activity
+        let place = format!("{} {} {queue}", ready.priority_key, ready.ready_ms);
+        let placement = xxh3_64_with_seed(place.as_bytes(), key_hash);
+        let finish_tag = match self.finish_tags.get(&key) {
+            Some(stored) if stored.placement == placement => Some(stored.number),
+            _ => None,
         };
-        let weight = self
+
+        // The queue's settings take precedence over the task's own weight.
+        let kind = match task {
+            WorkflowTaskId::Workflow => TaskQueueType::Workflow,
+            _ => TaskQueueType::Activity,
+        };
+        let configured = self
             .settings
             .queues
             .weight(ready.queue, kind, &priority.fairness_key);
-        let weight = weight
-            .or(Some(priority.fairness_weight))
-            .filter(|weight| *weight > 0.0)
-            .unwrap_or(1.0);
-        let finish_tag = self
-            .finish_tags
-            .get(&key)
-            .filter(|finish_tag| finish_tag.placement == placement)
-            .map(|finish_tag| finish_tag.number);
+        let weight = configured.unwrap_or(priority.fairness_weight);
+        let weight = if weight > 0.0 { weight } else { 1.0 };
+
         Some(TaskFairness {
             key_hash,
             weight,
@@ -105,8 +95,8 @@ impl Workflow {
     }
 
     pub(super) fn set_finish_tag(&mut self, task: WorkflowTaskId, number: u64) {
-        if let Some((key, TaskFairness { placement, .. })) =
-            finish_tag_key(task).zip(self.fairness(task))
+        if let Some(key) = finish_tag_key(task)
+            && let Some(TaskFairness { placement, .. }) = self.fairness(task)
         {
             self.finish_tags
                 .insert(key, StoredFinishTag { number, placement });
@@ -116,41 +106,45 @@ impl Workflow {
     /// Removes the finish tags of those `tasks` that have left their place in a queue.
     pub(super) fn remove_old_finish_tags(&mut self, tasks: &[WorkflowTaskId]) {
         for &task in tasks {
-            if let Some(key) = finish_tag_key(task).filter(|key| self.finish_tags.contains_key(key))
-                && self.fairness(task).is_none_or(|it| it.finish_tag.is_none())
+            if let Some(key) = finish_tag_key(task)
+                && self.finish_tags.contains_key(&key)
+                && self
+                    .fairness(task)
+                    .is_none_or(|fairness| fairness.finish_tag.is_none())
             {
                 self.finish_tags.remove(&key);
             }
         }
     }
 
+    /// Returns the labels for the metrics of a task, or `None` if the task doesn't exist.
     pub(super) fn labels(&self, task: WorkflowTaskId) -> Option<MetricLabels> {
-        let own = &self.name.namespace;
         let run = self.run();
-        let (namespace, queue, kind, type_name) = match task {
-            WorkflowTaskId::Workflow | WorkflowTaskId::Query(_) => {
-                (own, &run.queue, TaskQueueType::Workflow, &run.type_name)
-            }
+        match task {
+            WorkflowTaskId::Workflow | WorkflowTaskId::Query(_) => Some(MetricLabels {
+                namespace: self.name.namespace.clone(),
+                queue: base_queue(&run.queue).to_owned(),
+                kind: TaskQueueType::Workflow,
+                type_name: run.type_name.clone(),
+            }),
             WorkflowTaskId::Activity(id) => {
-                let it = self.activities.get(&id)?;
-                (own, &it.queue, TaskQueueType::Activity, &it.type_name)
+                let activity = self.activities.get(&id)?;
+                Some(MetricLabels {
+                    namespace: self.name.namespace.clone(),
+                    queue: base_queue(&activity.queue).to_owned(),
+                    kind: TaskQueueType::Activity,
+                    type_name: activity.type_name.clone(),
+                })
             }
             WorkflowTaskId::Nexus(id) => {
-                let it = self.operations.get(&id)?;
-                (
-                    &it.target.namespace,
-                    &it.target.queue,
-                    TaskQueueType::Nexus,
-                    &it.scheduled.operation,
-                )
+                let operation = self.operations.get(&id)?;
+                Some(MetricLabels {
+                    namespace: operation.target.namespace.clone(),
+                    queue: base_queue(&operation.target.queue).to_owned(),
+                    kind: TaskQueueType::Nexus,
+                    type_name: operation.scheduled.operation.clone(),
+                })
             }
-        };
-        let queue = base_queue(queue).to_owned();
-        Some(MetricLabels {
-            namespace: namespace.clone(),
-            queue,
-            kind,
-            type_name: type_name.clone(),
-        })
+        }
     }
 }

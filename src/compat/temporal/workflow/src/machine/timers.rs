@@ -9,6 +9,14 @@ use crate::observation::MetricEvent;
 /// The maximum number of activities that one transition times out or retries. It limits the size of the transaction.
 const MAX_DUE_ACTIVITIES: usize = 4;
 
+/// A deadline that has passed.
+struct ExpiredDeadline {
+    due_ms: u64,
+    /// The event that has set the deadline.
+    event_id: i64,
+    kind: RunDeadline,
+}
+
 enum RunDeadline {
     Task,
     Timer(String),
@@ -20,29 +28,31 @@ impl WorkflowTransition<'_> {
     /// Fires the timers that are due, and applies expired timeouts. If some remain due, call this again.
     pub fn tick(&mut self) {
         let now_ms = self.now_ms;
-        let is_due = |due_ms: Option<u64>| due_ms.is_some_and(|due_ms| due_ms <= now_ms);
         if !self.run().is_running() {
             return;
         }
-        if let Some(delay_ms) = self
-            .workflow
-            .due_ms()
-            .and_then(|due_ms| now_ms.checked_sub(due_ms))
+        if let Some(due_ms) = self.workflow.due_ms()
+            && due_ms <= now_ms
         {
+            let delay_ms = now_ms - due_ms;
             self.observe(
                 WorkflowTaskId::Workflow,
                 MetricEvent::TimerFired { delay_ms },
             );
         }
-        if is_due(self.run().run_expires_ms()) {
+        // The run's own timeout makes all other deadlines irrelevant.
+        if let Some(expires_ms) = self.run().run_expires_ms()
+            && expires_ms <= now_ms
+        {
             return self.time_out_run();
         }
         if self.run().is_delayed && self.run().execution_ms <= now_ms {
             self.schedule_task_of_kind(WorkflowTaskKind::Recorded);
         }
+        // A worker must learn of fired timers, and of activities that have ended.
         let mut needs_task = false;
-        for (_, event_id, deadline) in self.expired_deadlines() {
-            match deadline {
+        for ExpiredDeadline { event_id, kind, .. } in self.expired_deadlines() {
+            match kind {
                 RunDeadline::Task => {
                     self.report_problem("WorkflowTaskTimedOut", TimeoutType::StartToClose);
                     self.time_out_task();
@@ -66,49 +76,53 @@ impl WorkflowTransition<'_> {
         }
     }
 
-    /// Returns each expired deadline with its time, and the event that has set it. The event orders equal times.
-    fn expired_deadlines(&self) -> Vec<(u64, i64, RunDeadline)> {
+    /// Returns the expired deadlines in the order of their times. Equal times are ordered by their events.
+    fn expired_deadlines(&self) -> Vec<ExpiredDeadline> {
         let run = self.run();
         let activities = &self.workflow.activities;
-        let operations = &self.workflow.operations;
-        let task = run.task_due_ms().zip(run.task.as_ref());
-        let timers = self
-            .workflow
-            .timers
-            .iter()
-            .filter(|(_, timer)| timer.due_ms <= self.now_ms);
-        let mut expired: Vec<_> = timers
-            .map(|(id, timer)| {
-                (
-                    timer.due_ms,
+
+        let mut expired = Vec::new();
+        let mut add = |due_ms: Option<u64>, event_id, kind| {
+            if let Some(due_ms) = due_ms
+                && due_ms <= self.now_ms
+            {
+                expired.push(ExpiredDeadline {
+                    due_ms,
+                    event_id,
+                    kind,
+                });
+            }
+        };
+        for (id, timer) in self.workflow.timers.iter() {
+            // Copy only the ids of timers that are due.
+            if timer.due_ms <= self.now_ms {
+                add(
+                    Some(timer.due_ms),
                     timer.started_id,
                     RunDeadline::Timer(id.clone()),
-                )
-            })
-            .chain(task.map(|(due_ms, task)| (due_ms, task.scheduled_id, RunDeadline::Task)))
-            .chain(
-                activities
-                    .iter()
-                    .filter_map(|(id, it)| Some((it.due_ms()?, *id, RunDeadline::Activity))),
-            )
-            .chain(
-                operations
-                    .iter()
-                    .filter_map(|(id, it)| Some((it.due_ms()?, *id, RunDeadline::Operation))),
-            )
-            .filter(|(due_ms, ..)| *due_ms <= self.now_ms)
-            .collect();
-        expired.sort_by_key(|(due_ms, event_id, _)| (*due_ms, *event_id));
-        // Only the details of heartbeats can make an activity large.
-        let is_large = |id| {
-            activities
-                .get(&id)
-                .is_some_and(|activity| activity.heartbeat_details.is_some())
-        };
-        let end = (0..expired.len())
-            .filter(|index| is_large(expired[*index].1))
-            .nth(MAX_DUE_ACTIVITIES);
-        expired.truncate(end.unwrap_or(usize::MAX));
-        expired
+                );
+            }
+        }
+        if let Some(task) = &run.task {
+            add(run.task_due_ms(), task.scheduled_id, RunDeadline::Task);
+        }
+        for (id, activity) in activities.iter() {
+            add(activity.due_ms(), *id, RunDeadline::Activity);
+        }
+        for (id, operation) in self.workflow.operations.iter() {
+            add(operation.due_ms(), *id, RunDeadline::Operation);
+        }
+        expired.sort_by_key(|deadline| (deadline.due_ms, deadline.event_id));
+
+        // Stop before there are too many large activities. Only the details of heartbeats can make an activity large.
+        let mut large_activities = 0;
+        let within_limit = expired.into_iter().take_while(|deadline| {
+            let activity = activities.get(&deadline.event_id);
+            if activity.is_some_and(|activity| activity.heartbeat_details.is_some()) {
+                large_activities += 1;
+            }
+            large_activities <= MAX_DUE_ACTIVITIES
+        });
+        within_limit.collect()
     }
 }

@@ -20,16 +20,16 @@ fn decode(row: &[u8]) -> ApiResult<Endpoint> {
         .map_err(|error| Error::corrupt(format!("an endpoint is damaged: {error}")).into())
 }
 
+/// An endpoint is stored twice: under its id, and under its name.
 fn keys_of(endpoint: &Endpoint) -> [Bytes; 2] {
     [id_key(&endpoint.id), name_key(name_of(endpoint))]
 }
 
 impl WorkflowEngine {
     pub(crate) async fn find_endpoint(&self, id: &str, name: &str) -> ApiResult<Option<Endpoint>> {
-        Ok(self
-            .read_endpoint(&[id_key(id), name_key(name)], ReadAt::Latest)
-            .await?
-            .1)
+        let keys = [id_key(id), name_key(name)];
+        let (_, endpoint) = self.read_endpoint(&keys, ReadAt::Latest).await?;
+        Ok(endpoint)
     }
 
     /// Returns the endpoint under the first of the keys that exists.
@@ -119,11 +119,11 @@ impl WorkflowEngine {
                 )));
             }
         };
-        let mut writes = Vec::from_iter(
-            old.iter()
-                .flat_map(keys_of)
-                .map(|key| TxnWrite::Delete { key }),
-        );
+        // Delete the old rows, except those that the new ones replace.
+        let mut writes = Vec::new();
+        if let Some(old) = &old {
+            writes.extend(keys_of(old).map(|key| TxnWrite::Delete { key }));
+        }
         if let Some(new) = &new {
             let name = name_of(new);
             let keys = keys_of(new);
@@ -142,6 +142,7 @@ impl WorkflowEngine {
             writes.retain(|write| !keys.contains(write.key()));
             writes.extend(keys.map(|key| TxnWrite::put(key, new.encode_to_vec().into())));
         }
+        // Listing the keys as read makes the commit fail if another leader has changed them since the snapshot.
         let reads = writes.iter().map(|write| write.key().clone()).collect();
         match self.store.commit(at, reads, writes).await {
             Ok(_) => Ok(new),

@@ -20,6 +20,7 @@ use kvorum_temporal_workflow::{ApiResult, ObjectName, Proto};
 use kvorum_types::Error;
 
 impl WorkflowEngine {
+    /// Applies a call to its workflow, and returns the encoded reply.
     pub(crate) async fn serve_nexus(&self, name: &ObjectName, call: NexusCall) -> ApiResult<Bytes> {
         match call {
             NexusCall::Complete(token, namespace, response) => {
@@ -65,29 +66,34 @@ impl WorkflowEngine {
         Ok(encode(&()))
     }
 
+    /// Adds the input to a task that starts an operation. Only the history stores it.
     pub(in crate::engine) async fn add_nexus_input(
         &self,
         run: &RunSnapshot,
         task: &mut PollNexusTaskQueueResponse,
     ) -> ApiResult<()> {
+        let TokenTask::Nexus { scheduled_id, .. } = WorkerToken::decode(&task.task_token, "")?.task
+        else {
+            return Ok(());
+        };
         let request = task
             .request
             .as_mut()
             .and_then(|request| request.variant.as_mut());
-        let (Some(Variant::StartOperation(start)), TokenTask::Nexus { scheduled_id, .. }) =
-            (request, WorkerToken::decode(&task.task_token, "")?.task)
-        else {
+        let Some(Variant::StartOperation(start)) = request else {
             return Ok(());
         };
-        match self.event(run, scheduled_id).await?.attributes {
-            Some(Attributes::NexusOperationScheduledEventAttributes(it)) => {
-                start.payload = Some(it.input.unwrap_or_else(null_payload));
-            }
-            _ => Err(Error::corrupt(format!(
+
+        let event = self.event(run, scheduled_id).await?;
+        let Some(Attributes::NexusOperationScheduledEventAttributes(scheduled)) = event.attributes
+        else {
+            let message = format!(
                 "event {scheduled_id} of run {} is not an operation",
                 run.run.id
-            )))?,
-        }
+            );
+            return Err(Error::corrupt(message).into());
+        };
+        start.payload = Some(scheduled.input.unwrap_or_else(null_payload));
         Ok(())
     }
 
@@ -99,6 +105,7 @@ impl WorkflowEngine {
         wait: OperationWait,
         limit: &WaitDeadline,
     ) -> ApiResult<Option<Proto<DescribeNexusOperationExecutionResponse>>> {
+        // Subscribe before the first read, so that no change is missed.
         let mut changes = self.waiters.subscribe(workflow_key(name), false);
         let (description, run) = loop {
             let (description, run) = self.change(name, |it| Ok(it.workflow().describe())).await?;
@@ -110,31 +117,30 @@ impl WorkflowEngine {
                 OperationWait::Change(seen) => description
                     .workflow_execution_info
                     .iter()
-                    .any(|it| it.state_transition_count > seen),
+                    .any(|info| info.state_transition_count > seen),
                 OperationWait::Start => description
                     .pending_nexus_operations
                     .iter()
-                    .any(|it| !it.operation_token.is_empty()),
+                    .any(|operation| !operation.operation_token.is_empty()),
                 OperationWait::Close => false,
             };
             if is_satisfied || !run.run.is_running() {
                 break (description, run);
             }
+            // Keep waiting for this run, even if a later one starts.
             run_id = run.run.id;
             if changes.next(limit).await?.is_empty() {
                 return Ok(None);
             }
         };
+        // The input and the outcome are in the history.
         let mut events = Vec::new();
         self.visit_events(&run, &mut |event| {
             events.push(event);
             Ok(())
         })
         .await?;
-        Ok(Some(Proto(describe_operation(
-            description,
-            events,
-            self.clock.now_ms(),
-        ))))
+        let response = describe_operation(description, events, self.clock.now_ms());
+        Ok(Some(Proto(response)))
     }
 }

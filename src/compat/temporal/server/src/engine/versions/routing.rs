@@ -38,6 +38,7 @@ impl WorkflowEngine {
         if known_id == Some(cached.registration_id) {
             return Ok(self.follow(cached));
         }
+        // This engine doesn't know the namespace yet. An earlier leader may have used a newer routing than the cached one.
         let read = Box::pin(self.read_routing(name));
         if cached.deployments.revision > 0 {
             return read.await;
@@ -48,6 +49,7 @@ impl WorkflowEngine {
         }
     }
 
+    /// Reads the settings of a namespace without the cache, and adopts their routing.
     pub(super) async fn read_routing(&self, name: &str) -> ApiResult<Arc<Namespace>> {
         let read = self.router.current_namespace(name).await;
         Ok(self.follow(read.inspect_err(|error| self.forget_deleted(name, error))?))
@@ -91,6 +93,7 @@ impl WorkflowEngine {
         if namespace.deployments.revision >= routing.namespace.deployments.revision {
             routing.namespace = namespace;
         }
+        // At most one task moves the waiting tasks of a namespace.
         if !routing.is_moving
             && routing.applied_revision < routing.namespace.deployments.revision
             && let Ok(engine) = self.driver.engine()
@@ -103,6 +106,7 @@ impl WorkflowEngine {
         routing.namespace.clone()
     }
 
+    /// Wakes the queues whose routing has changed since `applied_revision`, until no newer revision is known.
     async fn move_tasks(self: Arc<Self>, mut namespace: Arc<Namespace>, mut applied_revision: u64) {
         while applied_revision < namespace.deployments.revision {
             let queues = namespace
@@ -118,17 +122,20 @@ impl WorkflowEngine {
                     return;
                 }
             }
+            // Stop if the namespace has been deleted, or registered again.
             let mut routings = self.routings.lock();
-            let own = routings
-                .get_mut(&namespace.name)
-                .filter(|it| it.namespace.registration_id == namespace.registration_id);
-            let Some(routing) = own else { return };
-            (applied_revision, namespace) =
-                (namespace.deployments.revision, routing.namespace.clone());
-            (routing.applied_revision, routing.is_moving) = (
-                applied_revision,
-                applied_revision < namespace.deployments.revision,
-            );
+            let Some(routing) = routings.get_mut(&namespace.name) else {
+                return;
+            };
+            if routing.namespace.registration_id != namespace.registration_id {
+                return;
+            }
+
+            // Continue with the newest revision, which may have arrived meanwhile.
+            applied_revision = namespace.deployments.revision;
+            namespace = routing.namespace.clone();
+            routing.applied_revision = applied_revision;
+            routing.is_moving = applied_revision < namespace.deployments.revision;
         }
     }
 
@@ -146,20 +153,17 @@ impl WorkflowEngine {
 
     /// Call this after a commit. If the routing has changed meanwhile, `move_tasks` may have missed the new tasks.
     pub(in crate::engine) fn recheck_routes(&self, workflow: &Workflow) {
-        let is_newer = |it: &ShardRouting| {
-            it.namespace.deployments.revision > workflow.settings.deployments.revision
-        };
-        if self
-            .routings
-            .lock()
+        let routings = self.routings.lock();
+        let is_outdated = routings
             .get(&workflow.name.namespace)
-            .is_some_and(is_newer)
-        {
-            kvorum_process_driver::spawn(
-                self.driver
-                    .clone()
-                    .tick(workflow_key(&workflow.name), Freshness::Cached),
-            );
+            .is_some_and(|routing| {
+                routing.namespace.deployments.revision > workflow.settings.deployments.revision
+            });
+        drop(routings);
+
+        if is_outdated {
+            let key = workflow_key(&workflow.name);
+            kvorum_process_driver::spawn(self.driver.clone().tick(key, Freshness::Cached));
         }
     }
 }

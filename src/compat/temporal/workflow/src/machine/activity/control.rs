@@ -127,16 +127,19 @@ fn is_delayed(activity: &PendingActivity, now_ms: u64) -> bool {
 impl WorkflowTransition<'_> {
     /// Applies an operator's change, and returns the options of the last selected activity.
     pub fn control_activities(&mut self, control: &ActivityControl) -> ApiResult<ActivityOptions> {
-        let selected =
-            self.workflow
-                .activities
-                .iter()
-                .filter(|(_, activity)| match &control.selector {
-                    ActivitySelector::Id(id) => activity.id == *id,
-                    ActivitySelector::Type(name) => activity.type_name == *name,
-                    ActivitySelector::All => true,
-                });
-        let ids = Vec::from_iter(selected.map(|(id, _)| *id));
+        let mut ids = Vec::new();
+        for (id, activity) in self.workflow.activities.iter() {
+            let is_selected = match &control.selector {
+                ActivitySelector::Id(id) => activity.id == *id,
+                ActivitySelector::Type(name) => activity.type_name == *name,
+                ActivitySelector::All => true,
+            };
+            if is_selected {
+                ids.push(*id);
+            }
+        }
+
+        // A repeated request changes nothing, and only returns the options.
         let unique_id = format!(
             "{} {:?} {}",
             control.action.name(),
@@ -155,8 +158,9 @@ impl WorkflowTransition<'_> {
                 Err(_) if control.action == ActivityAction::Terminate => {}
                 recorded => recorded?,
             }
-            ids.iter()
-                .try_for_each(|id| self.control_activity(*id, control))?;
+            for id in &ids {
+                self.control_activity(*id, control)?;
+            }
             self.workflow.update_pause_attribute();
         }
         let last = ids.last().and_then(|id| self.workflow.activities.get(id));
@@ -219,39 +223,49 @@ impl WorkflowTransition<'_> {
     ) -> ApiResult<()> {
         let now_ms = self.now_ms;
         let is_standalone = self.workflow.is_standalone_activity();
-        let is_running = self
-            .workflow
-            .activities
-            .get(&id)
-            .is_some_and(|it| it.started_ms().is_some());
+        let activity = self.workflow.activities.get(&id);
+        let is_running = activity.is_some_and(|activity| activity.started_ms().is_some());
+        // A standalone activity finishes its running attempt unchanged.
         let is_deferred = is_running && is_standalone;
+
         if restart.restores_options && !is_deferred {
             self.update_activity_options(id, &OptionsUpdate::Original)?;
         }
+
+        // Remember the changes that must wait for the next attempt.
         self.change_extras(id, |extras| {
-            extras.pause.take_if(|_| !restart.keeps_paused);
+            if !restart.keeps_paused {
+                extras.pause = None;
+            }
             extras.resets_heartbeat |= restart.resets_heartbeat && is_running;
             extras.restores_options |= restart.restores_options && is_deferred;
         });
+
         let jitter_ms = (self.random() as u64)
             .checked_rem(restart.jitter_ms)
             .unwrap_or(0);
         self.change_activity(id, |activity| {
-            activity.is_paused &= restart.keeps_paused;
-            activity.is_reset |= is_reset && is_running;
+            if !restart.keeps_paused {
+                activity.is_paused = false;
+            }
             if (is_reset || restart.resets_attempts) && !is_deferred {
                 activity.attempt = 1;
             }
             if is_running {
+                activity.is_reset |= is_reset;
                 return;
             }
+
+            // No attempt is running, so the other changes apply now.
             if restart.resets_heartbeat {
-                (activity.heartbeat_ms, activity.heartbeat_details) = (0, None);
+                activity.heartbeat_ms = 0;
+                activity.heartbeat_details = None;
             }
-            activity
-                .last_failure
-                .take_if(|_| !is_standalone && !activity.is_paused);
-            let earliest_ms = if is_standalone && !is_reset {
+            if !is_standalone && !activity.is_paused {
+                activity.last_failure = None;
+            }
+            let keeps_backoff = is_standalone && !is_reset;
+            let earliest_ms = if keeps_backoff {
                 activity.ready_ms
             } else {
                 activity.scheduled_ms
@@ -274,22 +288,25 @@ impl WorkflowTransition<'_> {
         self.change_extras(id, |extras| {
             _ = extras.original_options.get_or_insert(Proto(old))
         });
-        self.change_activity(id, |it| {
-            it.set_options(&new);
-            let is_retrying = it.phase == ActivityPhase::BackingOff && it.attempt > 1;
-            let ready_ms = if is_standalone && is_delayed(it, now_ms) {
-                it.scheduled_ms = first_ms;
+        self.change_activity(id, |activity| {
+            activity.set_options(&new);
+
+            // The new options may move the next attempt: see the table in this module's documentation.
+            let is_retrying = activity.phase == ActivityPhase::BackingOff && activity.attempt > 1;
+            let ready_ms = if is_standalone && is_delayed(activity, now_ms) {
+                activity.scheduled_ms = first_ms;
                 first_ms
             } else if is_retrying && !is_standalone {
-                it.last_failure = None;
-                it.failed_ms + backoff_ms(&it.retry_policy, it.attempt, None)
+                activity.last_failure = None;
+                activity.failed_ms + backoff_ms(&activity.retry_policy, activity.attempt, None)
             } else if is_retrying && has_new_policy {
-                it.failed_ms
-                    + backoff_ms(&it.retry_policy, it.attempt - 1, it.last_failure.as_deref())
+                let failure = activity.last_failure.as_deref();
+                activity.failed_ms
+                    + backoff_ms(&activity.retry_policy, activity.attempt - 1, failure)
             } else {
                 return;
             };
-            it.wait_until(ready_ms.max(now_ms), now_ms);
+            activity.wait_until(ready_ms.max(now_ms), now_ms);
         });
         Ok(())
     }

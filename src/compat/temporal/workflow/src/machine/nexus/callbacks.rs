@@ -25,6 +25,7 @@ fn is_waiting(callback: &AttachedCallback) -> bool {
     callback.info.state() == CallbackState::Standby
 }
 
+/// Returns the event that attaches callbacks to an update, or to the run if `update_id` is empty.
 fn attachment(
     update_id: &str,
     request_id: &str,
@@ -53,21 +54,19 @@ fn attachment(
 impl WorkflowTransition<'_> {
     /// Checks that the run has room for further callbacks.
     pub(crate) fn check_callback_limit(&self, added: &[Callback]) -> ApiResult<()> {
+        if added.is_empty() {
+            return Ok(());
+        }
+
+        let count = self.workflow.callbacks.len();
         let attached = self
             .workflow
             .callbacks
             .values()
-            .filter_map(|it| it.info.callback.as_ref());
-        let count = self.workflow.callbacks.len();
-        let has_capacity = added.is_empty()
-            || (count + added.len() <= MAX_CALLBACKS
-                && attached
-                    .chain(added)
-                    .map(Message::encoded_len)
-                    .sum::<usize>()
-                    <= MAX_CALLBACKS_BYTES);
+            .filter_map(|attached| attached.info.callback.as_ref());
+        let size_bytes: usize = attached.chain(added).map(Message::encoded_len).sum();
         require!(
-            has_capacity,
+            count + added.len() <= MAX_CALLBACKS && size_bytes <= MAX_CALLBACKS_BYTES,
             precondition,
             "cannot attach more than {MAX_CALLBACKS} callbacks or {MAX_CALLBACKS_BYTES} bytes of callbacks to a \
              workflow ({count} callbacks already attached)"
@@ -84,11 +83,10 @@ impl WorkflowTransition<'_> {
             return Ok(());
         };
         let callbacks = &request.completion_callbacks;
-        if !self.run().is_running()
-            || callbacks
-                .iter()
-                .all(|it| self.workflow.has_callback(Some(it), id))
-        {
+        let are_attached = callbacks
+            .iter()
+            .all(|callback| self.workflow.has_callback(Some(callback), id));
+        if are_attached || !self.run().is_running() {
             return Ok(());
         }
         match self.workflow.update(id) {
@@ -158,10 +156,14 @@ impl WorkflowTransition<'_> {
         }
     }
 
+    /// Fails the waiting callbacks of the updates for which `is_lost` is true.
     fn abandon_update_callbacks(&mut self, is_lost: fn(Option<&UpdateProgress>) -> bool) {
         for AttachedCallback { update_id, .. } in self.waiting_callbacks() {
+            let belongs_to_run = update_id.is_empty();
+            if belongs_to_run {
+                continue;
+            }
             match self.workflow.update(&update_id) {
-                _ if update_id.is_empty() => {}
                 // A reset has copied the update. The run that completed it has sent the callback.
                 Some(UpdateProgress::Completed(_)) => self
                     .workflow
@@ -196,29 +198,27 @@ impl WorkflowTransition<'_> {
         }
     }
 
+    /// Puts a message with the outcome into the outbox, for the waiting callbacks of an update, or of the run if
+    /// `update_id` is empty.
     fn send_callbacks(&mut self, update_id: &str, outcome: impl FnOnce() -> NexusOutcome) {
-        let waiting = self
-            .workflow
-            .callbacks
-            .iter()
-            .filter(|(_, it)| it.update_id == update_id && is_waiting(it));
-        let receivers = Vec::from_iter(waiting.map(|(number, it)| {
-            CallbackReceiver {
-                number: *number,
-                address: it.info.callback.as_ref().and_then(CallbackAddress::of),
-                token: it
-                    .info
-                    .callback
-                    .as_ref()
-                    .map_or("", operation_token)
-                    .to_owned(),
-                link: it.link.clone(),
+        let mut receivers = Vec::new();
+        for (number, attached) in self.workflow.callbacks.iter() {
+            if attached.update_id != update_id || !is_waiting(attached) {
+                continue;
             }
-        }));
-        // The positions of all other messages are positive.
-        let Some(position) = receivers.first().map(|first| -first.number.cast_signed()) else {
+            let callback = attached.info.callback.as_ref();
+            receivers.push(CallbackReceiver {
+                number: *number,
+                address: callback.and_then(CallbackAddress::of),
+                token: callback.map_or("", operation_token).to_owned(),
+                link: attached.link.clone(),
+            });
+        }
+        let Some(first) = receivers.first() else {
             return;
         };
+        // The positions of all other messages are positive.
+        let position = -first.number.cast_signed();
         for receiver in &receivers {
             if let Some(callback) = self.workflow.callbacks.get_mut(&receiver.number) {
                 callback.info.set_state(CallbackState::Scheduled);
@@ -251,7 +251,9 @@ impl WorkflowTransition<'_> {
         if receivers.is_empty() {
             workflow.outbox.remove(&key);
         }
-        if key.0 != workflow.head.runs {
+        // Only the callbacks of the latest run are still stored.
+        let (run_number, _) = key;
+        if run_number != workflow.head.runs {
             return;
         }
         for (number, receipt) in receipts {

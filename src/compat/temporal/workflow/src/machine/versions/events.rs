@@ -31,7 +31,14 @@ pub fn pinned_runs_query(version: &WorkerVersion) -> String {
     )
 }
 
+/// Removes all but the last [`MAX_REMEMBERED`] items.
+fn keep_latest<T>(items: &mut Vec<T>) {
+    let excess = items.len().saturating_sub(MAX_REMEMBERED);
+    items.drain(..excess);
+}
+
 impl Workflow {
+    /// Applies an event to the run's versions, and updates the search attributes that show them.
     pub(crate) fn track_versions(&mut self, event: &HistoryEvent, attributes: &Event) {
         let run = &mut self.head.run;
         let versions = &mut run.versions;
@@ -47,11 +54,12 @@ impl Workflow {
                 if task.versioning_behavior != 0 {
                     used = task.deployment_version.as_ref().map(WorkerVersion::from);
                 }
-                (versions.reported, versions.completed_route) = (used.clone(), used.clone());
+                versions.reported = used.clone();
+                versions.completed_route = used.clone();
                 versions.is_reported_as_pinned = task.versioning_behavior() == Behavior::Pinned;
-                if matches!(versions.override_kind(), Some(Override::OneTime(_)))
-                    && versions.pinned() == used
-                {
+                // A one-time override ends as soon as its version has completed a task.
+                let is_one_time = matches!(versions.override_kind(), Some(Override::OneTime(_)));
+                if is_one_time && versions.pinned() == used {
                     versions.overridden = None;
                 }
                 self.add_reset_point(event, task);
@@ -75,6 +83,7 @@ impl Workflow {
         }
     }
 
+    /// Remembers a completed task as a point to which the run can be reset, if it is the first task of its build.
     #[expect(
         deprecated,
         reason = "workers without versioning report their build id in these fields"
@@ -84,74 +93,70 @@ impl Workflow {
         event: &HistoryEvent,
         task: &WorkflowTaskCompletedEventAttributes,
     ) {
-        let build_id = task.deployment_version.as_ref().map(|it| &*it.build_id);
-        let build_id = build_id
-            .or(task.worker_version.as_ref().map(|it| &*it.build_id))
-            .unwrap_or_default();
-        let points = &mut self.head.run.reset_points.points;
-        if build_id.len() + task.binary_checksum.len() > MAX_ID_BYTES
-            || points
-                .iter()
-                .any(|it| it.build_id == build_id && it.binary_checksum == task.binary_checksum)
-        {
+        let build_id = match (&task.deployment_version, &task.worker_version) {
+            (Some(version), _) => version.build_id.as_str(),
+            (None, Some(version)) => version.build_id.as_str(),
+            (None, None) => "",
+        };
+        if build_id.len() + task.binary_checksum.len() > MAX_ID_BYTES {
             return;
         }
+
+        let points = &mut self.head.run.reset_points.points;
+        let is_known = points.iter().any(|point| {
+            point.build_id == build_id && point.binary_checksum == task.binary_checksum
+        });
+        if is_known {
+            return;
+        }
+
+        let has_unsent_messages = self.outbox.keys().any(|(run, _)| *run == self.head.runs);
         points.push(ResetPointInfo {
             build_id: build_id.to_owned(),
             binary_checksum: task.binary_checksum.clone(),
             first_workflow_task_completed_id: event.event_id,
             create_time: event.event_time,
-            resettable: self.children.is_empty()
-                && self.outbox.keys().all(|(run, _)| *run != self.head.runs),
+            resettable: self.children.is_empty() && !has_unsent_messages,
             ..Default::default()
         });
-        points.drain(..points.len().saturating_sub(MAX_REMEMBERED));
+        keep_latest(points);
     }
 
+    /// Sets the search attributes for the run's versions. `used` has just completed a workflow task.
     fn set_version_attributes(&mut self, used: Option<WorkerVersion>) {
-        let stored = self.attribute(USED_VERSIONS);
-        let mut all_used: Vec<String> = stored
-            .and_then(|it| serde_json::from_slice(&it.data).ok())
-            .unwrap_or_default();
-        let new = used
-            .map(|it| it.to_string())
-            .filter(|it| !all_used.contains(it));
-        all_used.extend(new);
-        all_used.drain(..all_used.len().saturating_sub(MAX_REMEMBERED));
-        let versions = &self.run().versions;
-        let behavior = Some(versions.behavior()).filter(|it| *it != Behavior::Unspecified);
-        let values: [(&str, _, Option<Value>); 5] = [
-            (
-                "TemporalWorkerDeployment",
-                Keyword,
-                versions.effective().map(|it| it.deployment.into()),
-            ),
-            (
-                VERSION,
-                Keyword,
-                versions.effective().map(|it| it.to_string().into()),
-            ),
-            (
-                BEHAVIOR,
-                Keyword,
-                behavior.map(|it| format!("{it:?}").into()),
-            ),
-            (
-                USED_VERSIONS,
-                KeywordList,
-                (!all_used.is_empty()).then(|| all_used.into()),
-            ),
-            (
-                "BuildIds",
-                KeywordList,
-                versions
-                    .pinned()
-                    .map(|it| vec![format!("pinned:{it}")].into()),
-            ),
-        ];
-        for (name, kind, value) in values {
-            self.set_attribute(name, kind, value);
+        let mut all_used: Vec<String> = match self.attribute(USED_VERSIONS) {
+            Some(stored) => serde_json::from_slice(&stored.data).unwrap_or_default(),
+            None => Vec::new(),
+        };
+        if let Some(used) = used.map(|version| version.to_string())
+            && !all_used.contains(&used)
+        {
+            all_used.push(used);
         }
+        keep_latest(&mut all_used);
+
+        // An attribute whose value is `None` is removed.
+        let versions = &self.run().versions;
+        let deployment = versions
+            .effective()
+            .map(|version| Value::from(version.deployment));
+        let version = versions
+            .effective()
+            .map(|version| Value::from(version.to_string()));
+        let behavior = match versions.behavior() {
+            Behavior::Unspecified => None,
+            behavior => Some(Value::from(format!("{behavior:?}"))),
+        };
+        let all_used = (!all_used.is_empty()).then(|| Value::from(all_used));
+        let build_ids = versions
+            .pinned()
+            .map(|version| Value::from(vec![format!("pinned:{version}")]));
+
+        self.set_attribute("TemporalWorkerDeployment", Keyword, deployment);
+        self.set_attribute(VERSION, Keyword, version);
+        self.set_attribute(BEHAVIOR, Keyword, behavior);
+        self.set_attribute(USED_VERSIONS, KeywordList, all_used);
+        self.set_attribute("BuildIds", KeywordList, build_ids);
     }
 }
 
@@ -159,14 +164,17 @@ impl WorkflowRun {
     /// Returns the first workflow task of each build in this chain of runs. `expires_ms` is when this run is deleted.
     pub(crate) fn auto_reset_points(&self, expires_ms: Option<u64>) -> Option<ResetPoints> {
         let mut all = self.reset_points.0.clone();
-        for own in all
-            .points
-            .iter_mut()
-            .filter(|point| point.run_id.is_empty())
-        {
-            (own.run_id, own.expire_time) =
-                (self.id.clone(), expires_ms.and_then(crate::time::timestamp));
+        if all.points.is_empty() {
+            return None;
         }
-        (!all.points.is_empty()).then_some(all)
+
+        // The points of this run are stored without its id.
+        for point in &mut all.points {
+            if point.run_id.is_empty() {
+                point.run_id = self.id.clone();
+                point.expire_time = expires_ms.and_then(crate::time::timestamp);
+            }
+        }
+        Some(all)
     }
 }

@@ -13,16 +13,17 @@ use crate::proto::Proto;
 impl WorkflowRun {
     /// Returns the version that must receive the next workflow task or query.
     pub fn target_version(&self, all: &Deployments, workflow_id: &str) -> Option<WorkerVersion> {
-        self.versions.pinned().or_else(|| {
-            let routing = all.routing(&self.queue, TaskQueueType::Workflow);
-            if self.previous_started_id == 0
-                && self.versions.upgrade == i32::from(Upgrade::UseRampingVersion)
-            {
-                routing.ramping.or(routing.current)
-            } else {
-                routing.target(workflow_id)
-            }
-        })
+        if let Some(pinned) = self.versions.pinned() {
+            return Some(pinned);
+        }
+
+        // The previous run can choose the ramping version for the first task of this one.
+        let routing = all.routing(&self.queue, TaskQueueType::Workflow);
+        let is_first_task = self.previous_started_id == 0;
+        if is_first_task && self.versions.upgrade == i32::from(Upgrade::UseRampingVersion) {
+            return routing.ramping.or(routing.current);
+        }
+        routing.target(workflow_id)
     }
 }
 
@@ -42,8 +43,9 @@ impl Workflow {
         before: Option<&WorkerVersion>,
         now_ms: u64,
     ) -> Option<WorkerVersion> {
-        self.pinned_version()
-            .filter(|it| Some(it) != before && self.settings.deployments.may_miss_pin(it, now_ms))
+        let pinned = self.pinned_version()?;
+        let is_new = before != Some(&pinned);
+        (is_new && self.settings.deployments.may_miss_pin(&pinned, now_ms)).then_some(pinned)
     }
 
     fn target_version(&self) -> Option<WorkerVersion> {
@@ -81,12 +83,15 @@ impl Workflow {
             .routing(queue, TaskQueueType::Activity)
             .target(&self.name.id);
         if let Some(pinned) = run.versions.pinned() {
-            let follows = all.version(&pinned).map_or(queue == run.queue, |it| {
-                it.has_queue(queue, TaskQueueType::Activity)
-            });
-            return if follows { Some(pinned) } else { target }.map(TaskRoute::To);
+            let follows = match all.version(&pinned) {
+                Some(state) => state.has_queue(queue, TaskQueueType::Activity),
+                None => queue == run.queue,
+            };
+            let version = if follows { Some(pinned) } else { target };
+            return version.map(TaskRoute::To);
         }
-        // Otherwise, older code of the workflow could receive the result of a newer activity.
+        // If the run will move to the activity's version, it must move first. Otherwise, older code of the workflow could
+        // receive the result of a newer activity.
         let must_move = run.previous_started_id > 0
             && target != run.versions.completed_route
             && target == self.target_version();
@@ -99,15 +104,21 @@ impl Workflow {
 
     /// Whether the worker that has just completed a workflow task may also run an activity.
     pub(crate) fn may_run_eagerly(&self, activity_id: i64) -> bool {
-        let own = self.run().versions.route.clone().map(TaskRoute::To);
-        self.activities.get(&activity_id).is_some_and(|activity| {
-            let is_limited = self
-                .settings
-                .queues
-                .rate_per_s(&activity.queue, TaskQueueType::Activity)
-                .is_some();
-            !is_limited && self.activity_route(&activity.queue) == own
-        })
+        let Some(activity) = self.activities.get(&activity_id) else {
+            return false;
+        };
+
+        // An eager task bypasses its queue, and therefore the queue's rate limit.
+        let rate_per_s = self
+            .settings
+            .queues
+            .rate_per_s(&activity.queue, TaskQueueType::Activity);
+        if rate_per_s.is_some() {
+            return false;
+        }
+
+        let worker_route = self.run().versions.route.clone().map(TaskRoute::To);
+        self.activity_route(&activity.queue) == worker_route
     }
 
     /// Whether that worker may also run the next workflow task. `is_continuation` is true if it needs the task for its
@@ -119,20 +130,24 @@ impl Workflow {
 
     /// Whether the client's own worker gets the first workflow task.
     pub(crate) fn accepts_eager_start(&self, request: &StartWorkflowExecutionRequest) -> bool {
-        let queue = request.task_queue.as_ref().map_or("", |queue| &queue.name);
-        let routed = || {
-            self.settings
+        if !request.request_eager_execution {
+            return false;
+        }
+
+        // The client's worker must have the version to which the task would be sent.
+        let mut target = request
+            .versioning_override
+            .as_ref()
+            .and_then(override_version);
+        if target.is_none() {
+            let queue = request.task_queue.as_ref().map_or("", |queue| &queue.name);
+            let routing = self
+                .settings
                 .deployments
-                .routing(queue, TaskQueueType::Workflow)
-                .target(&self.name.id)
-        };
-        request.request_eager_execution
-            && WorkerVersion::of_worker(&request.eager_worker_deployment_options)
-                == Ok(request
-                    .versioning_override
-                    .as_ref()
-                    .and_then(override_version)
-                    .or_else(routed))
+                .routing(queue, TaskQueueType::Workflow);
+            target = routing.target(&self.name.id);
+        }
+        WorkerVersion::of_worker(&request.eager_worker_deployment_options) == Ok(target)
     }
 }
 
@@ -150,12 +165,15 @@ impl WorkflowTransition<'_> {
 
     fn route_activities(&mut self) {
         let workflow = &*self.workflow;
-        let closed = workflow
-            .routes
-            .keys()
-            .filter(|id| !workflow.activities.contains_key(*id));
+
+        // Closed activities lose their route. Ready ones get the route of their queue, which is computed only once.
+        let mut routes = Vec::new();
+        for id in workflow.routes.keys() {
+            if !workflow.activities.contains_key(id) {
+                routes.push((*id, None));
+            }
+        }
         let mut by_queue = BTreeMap::new();
-        let mut routes = Vec::from_iter(closed.map(|id| (*id, None)));
         for id in workflow.activities.keys() {
             if let Some(ready) = workflow.ready(WorkflowTaskId::Activity(*id)) {
                 let route = by_queue
@@ -167,18 +185,25 @@ impl WorkflowTransition<'_> {
         let must_move = by_queue
             .into_values()
             .any(|route| route == Some(TaskRoute::Held));
-        for (key, route) in routes {
+
+        // Write only the routes that have changed.
+        for (id, route) in routes {
+            if self.workflow.routes.get(&id) == route.as_ref() {
+                continue;
+            }
             match route {
-                _ if self.workflow.routes.get(&key) == route.as_ref() => {}
-                Some(route) => self.workflow.routes.insert(key, route),
-                None => _ = self.workflow.routes.remove(&key),
+                Some(route) => self.workflow.routes.insert(id, route),
+                None => _ = self.workflow.routes.remove(&id),
             }
         }
+
+        // A workflow task moves the run to the version for which an activity waits.
         if must_move {
             self.schedule_task();
         }
     }
 
+    /// Sends the waiting workflow task to the run's target version, if this version has changed.
     pub(crate) fn route_workflow_task(&mut self) {
         let target = self.workflow.target_version();
         if target == self.run().versions.route
@@ -195,7 +220,10 @@ impl WorkflowTransition<'_> {
         if run.versions.pinned().is_none() {
             run.versions.revision_number = routing.revision_number;
         }
-        (run.versions.route, run.sticky) = (target, None);
+        run.versions.route = target;
+
+        // The sticky queue belongs to a worker of the previous version.
+        run.sticky = None;
         if let Some(task) = &mut run.task {
             task.sticky = None;
         }
@@ -220,6 +248,7 @@ impl WorkflowTransition<'_> {
         let revision_number = routing.revision_number;
         let target = routing.target(&name.id);
         let deployment_version = target.as_ref().map(WorkerVersion::message);
+        // An offer that was declined is made again only for another version.
         versions
             .declined
             .take_if(|declined| declined.deployment_version != deployment_version);
