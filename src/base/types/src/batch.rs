@@ -211,7 +211,8 @@ fn continue_from(result: &mut BatchResult, stored: &Record) {
         } if record.commit_ts == PLACEHOLDER_TS => (&mut record.version, &mut record.create_ts),
         _ => return,
     };
-    (*version, *create_ts) = (stored.version + 1, stored.create_ts);
+    *version = stored.version + 1;
+    *create_ts = stored.create_ts;
 }
 
 /// Completes the results of a [`BatchAsTxn`].

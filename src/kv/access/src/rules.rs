@@ -183,7 +183,8 @@ impl AccessRules {
             ),
             AccessChange::SetPassword(hash, key) => {
                 let user = self.user(name)?;
-                (user.password_hash, user.token_key) = (hash, key);
+                user.password_hash = hash;
+                user.token_key = key;
             }
             AccessChange::AddRole(role) => {
                 self.role(&role)?;

@@ -176,7 +176,10 @@ fn change_state(state: &mut ShardState, change: StateChange) -> AppliedEntry {
             ..new
         };
     }
-    (state.closed, state.counts, state.changes, state.garbage) = (closed, counts, changes, garbage);
+    state.closed = closed;
+    state.counts = counts;
+    state.changes = changes;
+    state.garbage = garbage;
     AppliedEntry {
         new_shards,
         absorbed,

@@ -441,8 +441,9 @@ fn set_value(
     change.original_ts = version.original_ts;
     change.expiry = version.expiry();
     change.lease = version.lease.unwrap_or_default();
-    (change.value, change.create_ts, change.version) =
-        (version.value, version.create_ts, version.number);
+    change.value = version.value;
+    change.create_ts = version.create_ts;
+    change.version = version.number;
     Ok(())
 }
 

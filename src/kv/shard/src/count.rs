@@ -248,7 +248,8 @@ impl KeyCounter<'_> {
             let joins = last.range.end.as_ref() == Some(&next.range.start)
                 && last.keys + next.keys <= self.span_keys as u64;
             if joins {
-                (last.range.end, last.keys) = (next.range.end.take(), last.keys + next.keys);
+                last.range.end = next.range.end.take();
+                last.keys = last.keys + next.keys;
                 last.first_expiry = Timestamp::earlier(last.first_expiry, next.first_expiry);
             }
             joins
@@ -282,7 +283,8 @@ impl KeyCounter<'_> {
                 && !(oldest..=newest).contains(&at)
                 && changes_after(at)?.abs_diff(changes_after(self.at)?) <= max_changes
             {
-                (oldest, newest) = (oldest.min(at), newest.max(at));
+                oldest = oldest.min(at);
+                newest = newest.max(at);
             }
         }
         spans.retain(|span| (oldest..=newest).contains(&span.at));

@@ -246,7 +246,8 @@ impl Client {
         while let Some(mut cursor) = left {
             cursor.count_only = true;
             let page = Box::pin(cursor.page()).await?;
-            (count, left) = (count + page.count, page.left);
+            count = count + page.count;
+            left = page.left;
         }
         Ok(count)
     }

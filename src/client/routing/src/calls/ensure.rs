@@ -80,7 +80,8 @@ impl BuildWatch {
             self.healthy_at = now;
         }
         if status != self.status {
-            (self.status, self.changed_at) = (status, now);
+            self.status = status;
+            self.changed_at = now;
         }
     }
 

@@ -218,7 +218,8 @@ impl Connection {
                 .index_version_request((rows.id, rows.version), RequestKind::Dump(dump))
                 .await?;
             let page = expect_reply!(reply, ReplyKind::Dump)?;
-            (rows.read_ts, rows.watermark) = (Timestamp(page.read_ts), Timestamp(page.watermark));
+            rows.read_ts = Timestamp(page.read_ts);
+            rows.watermark = Timestamp(page.watermark);
             rows.rows
                 .extend(page.rows.into_iter().map(|row| (row.key, row.value)));
             next = page.next;

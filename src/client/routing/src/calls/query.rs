@@ -236,7 +236,8 @@ impl Connection {
         }
         if stored < ts {
             // Only the projector knows that the entries have not changed since the stored watermark.
-            (request.read_ts, request.watermark) = (reached.read_ts, reached.watermark);
+            request.read_ts = reached.read_ts;
+            request.watermark = reached.watermark;
         }
         Ok(request)
     }
@@ -272,7 +273,8 @@ impl Connection {
             // Repeat the query at the same timestamp with a lower limit, to get the token for the rest.
             request.limit = records.len() as u32;
             if request.page_token.is_empty() {
-                (request.read_ts, request.watermark) = (page.read_ts, page.watermark);
+                request.read_ts = page.read_ts;
+                request.watermark = page.watermark;
                 request.max_staleness_ms = None;
             }
             page = self.query_version(id, request).await?;

@@ -63,7 +63,8 @@ impl Connection {
             }
             if found[0].is_none() {
                 // The shard of the first key was split. Forget the other records, so that the key is read again.
-                (found, read_bytes) = (vec![None; keys.len()], 0);
+                found = vec![None; keys.len()];
+                read_bytes = 0;
             }
         }
         // Return the records before the first gap, as far as they fit.

@@ -213,7 +213,8 @@ impl WatchCache {
             cursor.next.get_or_insert(self.position + 1);
             cursor.wake.notify_one();
         }
-        (self.revisions, self.size_bytes) = (VecDeque::new(), 0);
+        self.revisions = VecDeque::new();
+        self.size_bytes = 0;
         self.position = self.position.max(revision);
         self.start = self.position;
     }

@@ -45,45 +45,46 @@ pub fn requests(
 ) -> impl Stream<Item = Result<Bytes, Status>> {
     let call = CallMemory::current();
     async_stream::try_stream! {
-        let mut buffer = RequestBuffer::default();
-        let mut needs_request = !method.is_client_streaming();
-        // The memory for the buffer, which grows by doubling.
-        let mut memory = call.reservation(Purpose::Requests);
-        let mut deadline = None;
-        let mut discarded_bytes = 0;
-        while let Some(data) = next_data(&mut body, deadline).await? {
-            if !needs_request && !method.is_client_streaming() {
-                // Unread data resets the stream, so discard the rest of the body, up to a limit.
-                discarded_bytes += data.len();
-                if discarded_bytes > max_bytes {
-                    break;
+            let mut buffer = RequestBuffer::default();
+            let mut needs_request = !method.is_client_streaming();
+            // The memory for the buffer, which grows by doubling.
+            let mut memory = call.reservation(Purpose::Requests);
+            let mut deadline = None;
+            let mut discarded_bytes = 0;
+            while let Some(data) = next_data(&mut body, deadline).await? {
+                if !needs_request && !method.is_client_streaming() {
+                    // Unread data resets the stream, so discard the rest of the body, up to a limit.
+                    discarded_bytes += data.len();
+                    if discarded_bytes > max_bytes {
+                        break;
+                    }
+                    continue;
                 }
-                continue;
-            }
-            memory.grow(2 * data.len()).or_status()?;
-            buffer.extend(&data);
-            while let Some(request) = buffer.next_object(max_bytes)? {
-                (needs_request, deadline) = (false, None);
-                let framed = request.into_frame(method.clone(), &call, &mut memory).await?;
-                if !method.is_client_streaming() {
-                    // Like etcd, ignore what follows the request.
-                    buffer = RequestBuffer::default();
+                memory.grow(2 * data.len()).or_status()?;
+                buffer.extend(&data);
+                while let Some(request) = buffer.next_object(max_bytes)? {
+                    needs_request = false;
+    deadline = None;
+                    let framed = request.into_frame(method.clone(), &call, &mut memory).await?;
+                    if !method.is_client_streaming() {
+                        // Like etcd, ignore what follows the request.
+                        buffer = RequestBuffer::default();
+                    }
+                    // The gateway reserves the memory for the frame.
+                    memory.shrink_to(2 * buffer.data.len());
+                    yield framed;
                 }
-                // The gateway reserves the memory for the frame.
                 memory.shrink_to(2 * buffer.data.len());
-                yield framed;
+                // A stream may be idle, but a part of a large message must not occupy memory forever.
+                if buffer.data.len() > MAX_IDLE_BYTES {
+                    deadline.get_or_insert_with(|| Instant::now() + REQUEST_TIMEOUT);
+                }
             }
-            memory.shrink_to(2 * buffer.data.len());
-            // A stream may be idle, but a part of a large message must not occupy memory forever.
-            if buffer.data.len() > MAX_IDLE_BYTES {
-                deadline.get_or_insert_with(|| Instant::now() + REQUEST_TIMEOUT);
+            buffer.finish()?;
+            if needs_request {
+                yield frame(&[]);
             }
         }
-        buffer.finish()?;
-        if needs_request {
-            yield frame(&[]);
-        }
-    }
 }
 
 async fn next_data(body: &mut Body, deadline: Option<Instant>) -> Result<Option<Bytes>, Status> {

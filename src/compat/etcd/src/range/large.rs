@@ -89,7 +89,8 @@ async fn measure(
             MAX_KEYS_BYTES,
             "set a limit, or use RangeStream",
         )?;
-        (limit, keys_bytes) = (limit + more_keys, size_bytes);
+        limit = limit + more_keys;
+        keys_bytes = size_bytes;
         if !reader.read_step().await? {
             break reader.finish().await?;
         }

@@ -127,14 +127,16 @@ impl TxnSnapshot {
 
     /// Forgets the keys and the work since the savepoint, and reads at `at` from now on. Their memory stays reserved.
     pub fn roll_back_and_move(&mut self, at: Timestamp) {
-        (self.at, self.scanned) = (at, Vec::new());
+        self.at = at;
+        self.scanned = Vec::new();
         if let Some(SnapshotSavepoint {
             cost,
             held_bytes,
             added_keys,
         }) = self.savepoint.take()
         {
-            (self.cost, self.held_bytes) = (cost, held_bytes);
+            self.cost = cost;
+            self.held_bytes = held_bytes;
             for key in &added_keys {
                 self.kvs.remove(key);
             }

@@ -70,8 +70,8 @@ impl WatcherGroup {
         self.notifications.remove(&id);
         self.removed += 1;
         if self.removed > self.by_id.len() {
-            (self.attached_keys, self.removed) =
-                (self.keys(self.by_id.keys(), MAX_STREAM_RANGES), 0);
+            self.attached_keys = self.keys(self.by_id.keys(), MAX_STREAM_RANGES);
+            self.removed = 0;
             self.feed
                 .cache()
                 .attach(self.stream, &self.attached_keys, i64::MAX);

@@ -765,10 +765,8 @@ fn measure(
         let mut more_bytes = 0;
         let mut is_alone = revision.is_omitted;
         for event in watcher.events(&revision) {
-            (more_bytes, is_alone) = (
-                more_bytes + event_bytes(&event),
-                is_alone || lacks_previous(&event),
-            );
+            more_bytes = more_bytes + event_bytes(&event);
+            is_alone = is_alone || lacks_previous(&event);
         }
         examined += 1 + revision.within(&watcher.range).len();
         match (

@@ -319,7 +319,8 @@ impl RunCopier {
                 }
                 if part_bytes >= PART_BYTES || part.events.len() >= PART_EVENTS {
                     self.send(&mut trial, part).await?;
-                    (part, part_bytes) = (self.empty_part(run, before), 0);
+                    part = self.empty_part(run, before);
+                    part_bytes = 0;
                 }
             }
         }

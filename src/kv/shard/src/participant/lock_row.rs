@@ -59,7 +59,9 @@ impl StagedMetadata {
             version,
         }) = self.origin
         {
-            (new.original_ts, new.create_ts, new.number) = (Some(commit_ts), create_ts, version);
+            new.original_ts = Some(commit_ts);
+            new.create_ts = create_ts;
+            new.number = version;
         }
         Version {
             lease: self.lease,

@@ -108,7 +108,8 @@ pub fn split(
     };
     state.descriptor.range = kept;
     state.descriptor.epoch = epoch;
-    (state.end_since, state.range_since) = (timestamp, timestamp);
+    state.end_since = timestamp;
+    state.range_since = timestamp;
     let child = new.descriptor.clone();
     context.shards.new_shards.push(new);
     Ok(Outcome::Split { child })

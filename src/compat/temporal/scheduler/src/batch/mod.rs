@@ -401,7 +401,8 @@ impl BatchOperationRecord {
         if self.closed_ms.is_some() {
             return Err(ApiError::completed());
         }
-        (self.closed_ms, self.has_failed) = (Some(now_ms), true);
+        self.closed_ms = Some(now_ms);
+        self.has_failed = true;
         Ok(())
     }
 
@@ -540,10 +541,12 @@ fn activity_control(
             )?);
         }
         Some(Operation::CancelActivitiesOperation(it)) => {
-            (base.action, base.reason) = (ActivityAction::Cancel, it.reason)
+            base.action = ActivityAction::Cancel;
+            base.reason = it.reason;
         }
         Some(Operation::TerminateActivitiesOperation(it)) => {
-            (base.action, base.reason) = (ActivityAction::Terminate, it.reason)
+            base.action = ActivityAction::Terminate;
+            base.reason = it.reason;
         }
         _ => return Err(ApiError::unimplemented("this type of batch operation")),
     }

@@ -146,7 +146,8 @@ impl ScheduleRecord {
         match (progress, &mut self.running) {
             (ScheduledRunProgress::Continued(run_id), Some(running)) => running.run_id = run_id,
             (ScheduledRunProgress::Completed(result), _) => {
-                (self.last_result, self.last_failure) = (result.map(Proto), None);
+                self.last_result = result.map(Proto);
+                self.last_failure = None;
             }
             (ScheduledRunProgress::Failed(failure), _) => {
                 self.last_failure = failure.map(|it| Proto(*it))

@@ -172,7 +172,8 @@ impl WorkflowEngine {
                 .collect(),
         };
         let (history, token) = self.history_page(run, cursor, MAX_PAGE_EVENTS).await?;
-        (task.history, task.next_page_token) = (Some(history), token);
+        task.history = Some(history);
+        task.next_page_token = token;
         Ok(())
     }
 
@@ -184,7 +185,8 @@ impl WorkflowEngine {
         let id = task.scheduled_event_id;
         match self.event(run, id).await?.attributes {
             Some(Attributes::ActivityTaskScheduledEventAttributes(it)) => {
-                (task.input, task.header) = (it.input, it.header)
+                task.input = it.input;
+                task.header = it.header;
             }
             _ => Err(Error::corrupt(format!(
                 "event {id} of run {} is not an activity",

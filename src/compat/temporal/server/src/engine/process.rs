@@ -128,7 +128,8 @@ impl ProcessEngine for WorkflowEngine {
                 .map_err(for_driver)?
                 .filter(|it| !Arc::ptr_eq(it, &workflow.settings))
             {
-                (workflow.limits, workflow.settings) = (namespace.limits(), namespace);
+                workflow.limits = namespace.limits();
+                workflow.settings = namespace;
             }
             Ok(())
         })

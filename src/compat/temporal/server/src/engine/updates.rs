@@ -111,7 +111,8 @@ impl WorkflowEngine {
             let (progress, run) = self
                 .update_progress(name, request, &run_id, must_send)
                 .await?;
-            (run_id, must_send) = (run.run.id.clone(), false);
+            run_id = run.run.id.clone();
+            must_send = false;
             let request_id = request
                 .request
                 .as_ref()
@@ -134,7 +135,8 @@ impl WorkflowEngine {
                     None if can_send
                         && (run.run.is_running() || self.is_continued(&run, request).await?) =>
                     {
-                        (run_id, must_send) = (String::new(), true);
+                        run_id = String::new();
+                        must_send = true;
                         continue;
                     }
                     None if can_send => return Err(aborted_by_close()),

@@ -34,7 +34,8 @@ fn series_of<S>(
 ) -> &mut S {
     let is_long = labels.queue.len().max(labels.type_name.len()) > MAX_LABEL_BYTES;
     if is_long || (all.len() >= MAX_EXACT_SERIES && !all.contains_key(&labels)) {
-        (labels.queue, labels.type_name) = (OTHER_LABEL.to_owned(), OTHER_LABEL.to_owned());
+        labels.queue = OTHER_LABEL.to_owned();
+        labels.type_name = OTHER_LABEL.to_owned();
         if all.len() >= MAX_EXACT_SERIES + MAX_NAMESPACE_SERIES && !all.contains_key(&labels) {
             OTHER_LABEL.clone_into(&mut labels.namespace);
         }

@@ -42,7 +42,8 @@ pub async fn start(
     };
     let mut scheduled =
         scheduled_event(it.activity_id.clone(), it.activity_type.clone(), options, 0)?;
-    (scheduled.input, scheduled.header) = (it.input, it.header);
+    scheduled.input = it.input;
+    scheduled.header = it.header;
     let mut run = rpc::StartWorkflowExecutionRequest {
         namespace: it.namespace,
         workflow_id: it.activity_id,

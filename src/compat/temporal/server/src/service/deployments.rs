@@ -255,8 +255,8 @@ pub async fn describe_version(
                 queue.r#type(),
             )
             .await?;
-            (entry.stats, entry.stats_by_priority_key) =
-                (Some(report.stats()), report.stats_by_priority());
+            entry.stats = Some(report.stats());
+            entry.stats_by_priority_key = report.stats_by_priority();
         }
         version_task_queues.push(entry);
     }

@@ -100,8 +100,9 @@ impl WatchedQueue {
             .filter(|(_, tasks)| tasks.backlog > 0);
         let (shard, tasks) =
             ready.min_by_key(|(shard, _)| shard.wrapping_sub(self.last_shard).wrapping_sub(1))?;
-        (tasks.backlog, tasks.calls, self.last_shard) =
-            (tasks.backlog - 1, tasks.calls + 1, *shard);
+        tasks.backlog = tasks.backlog - 1;
+        tasks.calls = tasks.calls + 1;
+        self.last_shard = *shard;
         Some(*shard)
     }
 }

@@ -107,8 +107,8 @@ pub async fn describe(
         ..Default::default()
     });
     if request.report_stats {
-        (response.stats, response.stats_by_priority_key) =
-            (Some(total.stats()), total.stats_by_priority());
+        response.stats = Some(total.stats());
+        response.stats_by_priority_key = total.stats_by_priority();
     }
     if request.report_config {
         response.config = namespace.queues.get(name, kind).cloned();

@@ -214,7 +214,8 @@ pub async fn answer_query(
     };
     if let Err(error) = checks::payloads(&request.query_result) {
         request.set_completed_type(QueryResultType::Failed);
-        (request.query_result, request.error_message) = (None, error.message);
+        request.query_result = None;
+        request.error_message = error.message;
     }
     call.send(
         &token.workflow,

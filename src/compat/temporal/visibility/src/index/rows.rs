@@ -152,11 +152,9 @@ pub fn decode_listing(row: &[u8]) -> Result<WorkflowExecutionInfo> {
         .map_err(|error| Error::corrupt(format!("the listing row of a run is damaged: {error}")))?;
     if run.close_time.is_none() {
         // The row of an open run is not updated for each event.
-        (
-            run.history_length,
-            run.history_size_bytes,
-            run.state_transition_count,
-        ) = (0, 0, 0);
+        run.history_length = 0;
+        run.history_size_bytes = 0;
+        run.state_transition_count = 0;
     }
     Ok(run)
 }

@@ -419,7 +419,8 @@ impl Deployment {
         for old in old_ramping.iter().chain([&old_current]) {
             let is_routed = old == current || Some(old.as_str()) == ramping;
             if !is_routed && let Some(version) = self.versions.get_mut(old) {
-                (version.routed_ms, version.deactivated_ms) = (Some(now_ms), Some(now_ms));
+                version.routed_ms = Some(now_ms);
+                version.deactivated_ms = Some(now_ms);
                 version.drainage = Some(Drainage {
                     is_drained: false,
                     changed_ms: now_ms,
@@ -428,13 +429,16 @@ impl Deployment {
             }
         }
         if current != old_current {
-            (self.current, self.current_changed_ms) = (current.to_owned(), Some(now_ms));
+            self.current = current.to_owned();
+            self.current_changed_ms = Some(now_ms);
         }
         if ramping != old_ramping.as_deref() {
-            (self.ramping, self.ramping_changed_ms) = (ramping.map(str::to_owned), Some(now_ms));
+            self.ramping = ramping.map(str::to_owned);
+            self.ramping_changed_ms = Some(now_ms);
         }
         if !is_same_ramp {
-            (self.ramp_percent, self.percent_changed_ms) = (percent, Some(now_ms));
+            self.ramp_percent = percent;
+            self.percent_changed_ms = Some(now_ms);
         }
         self.routing_changes += 1;
         Ok(())
@@ -457,7 +461,9 @@ impl Deployment {
             )));
         }
         let version = self.add_version(build_id, "", now_ms);
-        (version.routed_ms, version.deactivated_ms, version.drainage) = (Some(now_ms), None, None);
+        version.routed_ms = Some(now_ms);
+        version.deactivated_ms = None;
+        version.drainage = None;
         version.activated_ms.get_or_insert(now_ms);
         if is_current {
             version.last_current_ms = Some(now_ms);

@@ -124,7 +124,8 @@ impl Deployment {
         )?;
         // The imported state replaces the own one, but no counter may go back.
         let own = std::mem::replace(self, imported.clone());
-        (self.conflict_token, self.revision) = (own.conflict_token, own.revision);
+        self.conflict_token = own.conflict_token;
+        self.revision = own.revision;
         self.routing_changes = self.routing_changes.max(own.routing_changes);
         for (build_id, state) in own.versions {
             let merged = self

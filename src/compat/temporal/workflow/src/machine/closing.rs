@@ -207,8 +207,10 @@ impl WorkflowTransition<'_> {
         self.rows
             .insert(workflow.run().listing_key(&workflow.name), None);
         let run = &mut workflow.head.run;
-        (run.status, run.closed_ms, run.task, run.is_delayed) =
-            (status.into(), self.now_ms, None, false);
+        run.status = status.into();
+        run.closed_ms = self.now_ms;
+        run.task = None;
+        run.is_delayed = false;
         self.store_listing();
         self.change.has_closed_run = true;
     }
@@ -261,7 +263,8 @@ impl WorkflowTransition<'_> {
         let delay_ms = next_cron_ms(&base.cron_schedule, self.now_ms)?.saturating_sub(self.now_ms);
         match outcome {
             Ok(result) => {
-                (base.last_completion_result, base.continued_failure) = (result.clone(), None)
+                base.last_completion_result = result.clone();
+                base.continued_failure = None;
             }
             Err(failure) => base.continued_failure.clone_from(failure),
         }

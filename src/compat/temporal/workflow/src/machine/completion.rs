@@ -103,7 +103,9 @@ impl WorkflowTransition<'_> {
             self.record_completion(task, start, request)
         };
         let run = self.run_mut();
-        (run.task, run.failed_tasks, run.sticky) = (None, 0, sticky_queue(request));
+        run.task = None;
+        run.failed_tasks = 0;
+        run.sticky = sticky_queue(request);
         run.completed_tasks += 1;
         self.clear_problems();
         let eager_ids = self.apply_commands(request, task_id)?;

@@ -77,7 +77,8 @@ impl WorkflowTransition<'_> {
             && task.scheduled_id != self.run().last_event_id + 1
         {
             // New events have arrived, so this is no longer a repetition of the failed task.
-            (self.run_mut().task, self.run_mut().failed_tasks) = (None, 0);
+            self.run_mut().task = None;
+            self.run_mut().failed_tasks = 0;
             self.schedule_task();
         }
         if !is_sticky {

@@ -174,8 +174,8 @@ impl Workflow {
         } else {
             WorkflowExecutionStatus::Running
         };
-        (self.head.run.status, self.head.run.extras.pause) =
-            (status.into(), pause.map(Proto).map(Box::new));
+        self.head.run.status = status.into();
+        self.head.run.extras.pause = pause.map(Proto).map(Box::new);
         self.update_pause_attribute();
     }
 

@@ -150,7 +150,8 @@ impl WorkflowEngine {
             is_own,
             "Namespace in request does not match the namespace of the caller"
         )?;
-        (request.namespace, request.request_id) = (namespace.to_owned(), request_id.to_owned());
+        request.namespace = namespace.to_owned();
+        request.request_id = request_id.to_owned();
         request.links = vec![link.clone()];
         let (mut start, signal) = checks::signal_with_start(request)?;
         let namespace = self.router.namespace(namespace).await?;

@@ -109,8 +109,8 @@ impl WorkflowTransition<'_> {
         self.observe_start(WorkflowTaskId::Activity(scheduled_id));
         let activity = self.workflow.activities.get_mut(&scheduled_id)?;
         activity.starts += 1;
-        (activity.phase, activity.identity) =
-            (ActivityPhase::Running(self.now_ms), identity.to_owned());
+        activity.phase = ActivityPhase::Running(self.now_ms);
+        activity.identity = identity.to_owned();
         let activity = self.workflow.activities.get(&scheduled_id)?;
         let run = self.run();
         let name = &self.workflow.name;
@@ -231,7 +231,8 @@ impl WorkflowTransition<'_> {
         match report.within_limits(others_bytes) {
             ActivityReport::Heartbeat(details) => {
                 self.change_activity(id, |activity| {
-                    (activity.heartbeat_ms, activity.heartbeat_details) = (now_ms, details)
+                    activity.heartbeat_ms = now_ms;
+                    activity.heartbeat_details = details;
                 });
                 if self.workflow.is_standalone_activity() {
                     self.change_extras(id, |extras| extras.heartbeats += 1);
@@ -240,8 +241,8 @@ impl WorkflowTransition<'_> {
             ActivityReport::Completed(result) => {
                 self.change_activity(id, |activity| {
                     if activity.started_ms().is_none() {
-                        (activity.phase, activity.identity) =
-                            (ActivityPhase::Running(now_ms), identity.clone());
+                        activity.phase = ActivityPhase::Running(now_ms);
+                        activity.identity = identity.clone();
                     }
                 });
                 let completed = history::ActivityTaskCompletedEventAttributes {
@@ -255,7 +256,8 @@ impl WorkflowTransition<'_> {
             ActivityReport::Failed(failure, details) => {
                 if details.is_some() {
                     self.change_activity(id, |activity| {
-                        (activity.heartbeat_ms, activity.heartbeat_details) = (now_ms, details)
+                        activity.heartbeat_ms = now_ms;
+                        activity.heartbeat_details = details;
                     });
                 }
                 self.fail_activity(id, failure.0, identity);
@@ -379,18 +381,21 @@ impl WorkflowTransition<'_> {
             .cloned()
             .unwrap_or_default();
         self.change_extras(id, |extras| {
-            (extras.resets_heartbeat, extras.restores_options) = (false, false)
+            extras.resets_heartbeat = false;
+            extras.restores_options = false;
         });
         self.change_activity(id, |activity| {
             if extras.resets_heartbeat {
-                (activity.heartbeat_ms, activity.heartbeat_details) = (0, None);
+                activity.heartbeat_ms = 0;
+                activity.heartbeat_details = None;
             }
             if extras.restores_options
                 && let Some(options) = extras.original_options
             {
                 activity.set_options(&options);
             }
-            (activity.attempt, activity.is_reset) = (attempt, false);
+            activity.attempt = attempt;
+            activity.is_reset = false;
             activity.wait_until(ready_ms, now_ms);
         });
     }

@@ -70,7 +70,8 @@ impl WorkflowTransition<'_> {
     pub(super) fn cancel_standalone_activity(&mut self, identity: String, reason: String) {
         let details = json_payload(&*reason);
         self.change_extras(SCHEDULED_ID, |extras| {
-            (extras.cancel_identity, extras.cancel_reason) = (identity, reason)
+            extras.cancel_identity = identity;
+            extras.cancel_reason = reason;
         });
         self.record(history::ActivityTaskCancelRequestedEventAttributes {
             scheduled_event_id: SCHEDULED_ID,
@@ -109,7 +110,8 @@ impl WorkflowTransition<'_> {
         let (status, failure, retry_state) = match result {
             Event::ActivityTaskCompletedEventAttributes(it) => {
                 self.change_activity(SCHEDULED_ID, |activity| {
-                    (activity.failed_ms, activity.identity) = (now_ms, it.identity)
+                    activity.failed_ms = now_ms;
+                    activity.identity = it.identity;
                 });
                 let completed = history::WorkflowExecutionCompletedEventAttributes {
                     result: it.result,
@@ -296,7 +298,8 @@ pub fn add_to_description(description: &mut Description, event: HistoryEvent) ->
             info.user_metadata = event.user_metadata;
         }
         Some(Event::ActivityTaskScheduledEventAttributes(it)) => {
-            (description.input, info.header) = (it.input, it.header)
+            description.input = it.input;
+            info.header = it.header;
         }
         Some(Event::MarkerRecordedEventAttributes(it)) => {
             for payload in it.details.values().flat_map(|details| &details.payloads) {

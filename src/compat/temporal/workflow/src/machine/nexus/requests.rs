@@ -70,7 +70,8 @@ impl WorkflowTransition<'_> {
         self.observe_start(WorkflowTaskId::Nexus(scheduled_id));
         let operation = self.workflow.operations.get_mut(&scheduled_id)?;
         let scheduled_time = timestamp(operation.phase_ms);
-        (operation.phase, operation.phase_ms) = (NexusPhase::Running, self.now_ms);
+        operation.phase = NexusPhase::Running;
+        operation.phase_ms = self.now_ms;
         operation.dispatches += 1;
         let operation = self.workflow.operations.get(&scheduled_id)?;
         let it = &operation.scheduled;

@@ -132,7 +132,8 @@ impl WorkflowTransition<'_> {
             .next()
             .map(|(id, it)| it.info(*id))
             .unwrap_or_default();
-        (last.state, last.next_attempt_schedule_time) = (0, None);
+        last.state = 0;
+        last.next_attempt_schedule_time = None;
         self.close_standalone(status, event, last.encode_to_vec());
     }
 }
@@ -185,11 +186,13 @@ pub fn describe_operation(
         };
         match attributes {
             Event::WorkflowExecutionStartedEventAttributes(it) => {
-                (info.identity, info.user_metadata) = (it.identity, event.user_metadata);
+                info.identity = it.identity;
+                info.user_metadata = event.user_metadata;
             }
             Event::NexusOperationScheduledEventAttributes(it) => {
-                (input, info.request_id, info.nexus_header) =
-                    (it.input, it.request_id, it.nexus_header);
+                input = it.input;
+                info.request_id = it.request_id;
+                info.nexus_header = it.nexus_header;
             }
             Event::WorkflowExecutionCancelRequestedEventAttributes(it) => reason = it.cause,
             Event::MarkerRecordedEventAttributes(it) => {

@@ -61,8 +61,8 @@ impl Workflow {
                     return;
                 };
                 operation.token.clone_from(&it.operation_token);
-                (operation.started_ms, operation.phase) =
-                    (Some(unix_ms(&event.event_time)), NexusPhase::Idle);
+                operation.started_ms = Some(unix_ms(&event.event_time));
+                operation.phase = NexusPhase::Idle;
                 // The handler has chosen these links. After a reset, only they tell where its workflow runs.
                 for namespace in event.links.iter().filter_map(namespace_of) {
                     operation.allow_namespace(namespace);
@@ -144,7 +144,8 @@ impl Workflow {
 
     pub(super) fn set_phase(&mut self, id: i64, phase: NexusPhase, at_ms: u64) {
         if let Some(operation) = self.operations.get_mut(&id) {
-            (operation.phase, operation.phase_ms) = (phase, at_ms);
+            operation.phase = phase;
+            operation.phase_ms = at_ms;
         }
     }
 

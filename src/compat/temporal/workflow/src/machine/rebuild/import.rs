@@ -141,8 +141,8 @@ impl WorkflowTransition<'_> {
             None => self.replay(event),
         }
         if is_first {
-            (self.run_mut().started_ms, self.run_mut().execution_ms) =
-                (part.started_ms, part.execution_ms);
+            self.run_mut().started_ms = part.started_ms;
+            self.run_mut().execution_ms = part.execution_ms;
         }
         Ok(())
     }
@@ -348,7 +348,8 @@ fn restore_attempt(
     } else {
         ActivityPhase::Ready
     };
-    (activity.attempt, activity.is_paused) = (original.attempt.max(1), original.paused);
+    activity.attempt = original.attempt.max(1);
+    activity.is_paused = original.paused;
     activity.identity.clone_from(&original.last_worker_identity);
     activity.heartbeat_ms = unix_ms(&original.last_heartbeat_time);
     activity.heartbeat_details = original.heartbeat_details.clone().map(Proto);

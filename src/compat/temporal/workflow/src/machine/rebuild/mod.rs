@@ -40,7 +40,8 @@ impl WorkflowTransition<'_> {
                 }
             }
             Some(Event::WorkflowTaskCompletedEventAttributes(_)) => {
-                (run.task, run.completed_tasks) = (None, run.completed_tasks + 1);
+                run.task = None;
+                run.completed_tasks = run.completed_tasks + 1;
             }
             Some(
                 Event::WorkflowTaskFailedEventAttributes(_)

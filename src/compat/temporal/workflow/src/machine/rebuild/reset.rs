@@ -269,7 +269,9 @@ impl WorkflowTransition<'_> {
         let now_ms = self.now_ms;
         let run = self.run_mut();
         run.reset_request_id = request_id.to_owned();
-        (run.started_ms, run.execution_ms, run.is_delayed) = (now_ms, now_ms, false);
+        run.started_ms = now_ms;
+        run.execution_ms = now_ms;
+        run.is_delayed = false;
         run.expires_ms = run
             .expires_ms
             .map(|_| now_ms + run.execution_timeout_ms.unwrap_or(0));
