@@ -263,7 +263,7 @@ impl TxnPart {
             conditions: self
                 .conditions
                 .iter()
-                .filter(|it| range.contains(&it.key))
+                .filter(|condition| range.contains(&condition.key))
                 .cloned()
                 .collect(),
         }

@@ -241,7 +241,7 @@ impl Balancer {
             others.find(|other| {
                 self.nodes
                     .get_mut(other)
-                    .is_some_and(|it| it.take_probe(now_us, random))
+                    .is_some_and(|stats| stats.take_probe(now_us, random))
             })
         };
         Some(Selection {
@@ -354,8 +354,8 @@ impl Balancer {
         let members = |pool, is_member: &dyn Fn(&Candidate) -> bool| {
             let nodes: Vec<_> = candidates
                 .iter()
-                .filter(|it| is_member(it))
-                .map(|it| it.node)
+                .filter(|candidate| is_member(candidate))
+                .map(|candidate| candidate.node)
                 .collect();
             (!nodes.is_empty()).then_some((pool, nodes))
         };

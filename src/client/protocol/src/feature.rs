@@ -44,10 +44,10 @@ pub fn of_write(write: &TxnWrite) -> Option<&'static str> {
 pub fn is_wait(request: &Request) -> bool {
     use saga_request::What::{Poll, Wait};
     match request {
-        Request::IndexVersion(it) => {
-            matches!(it.what, Some(index_version_request::What::ReachTs(_)))
+        Request::IndexVersion(request) => {
+            matches!(request.what, Some(index_version_request::What::ReachTs(_)))
         }
-        Request::Saga(it) => matches!(it.what, Some(Poll(_) | Wait(_))),
+        Request::Saga(request) => matches!(request.what, Some(Poll(_) | Wait(_))),
         other => matches!(other, Request::Feature(_)),
     }
 }
@@ -65,22 +65,22 @@ pub fn effect(request: &Request) -> RequestEffect {
         {
             ReadsPage
         }
-        Request::IndexCatalogue(it) => match it.what {
+        Request::IndexCatalogue(request) => match request.what {
             Some(index_catalogue_request::What::Find(_)) => Reads,
             Some(index_catalogue_request::What::List(_)) => ReadsPage,
             _ => MayChange,
         },
-        Request::Lease(it) => match it.what {
+        Request::Lease(request) => match request.what {
             Some(lease_request::What::GetWithKeys(true)) => Reads,
             Some(lease_request::What::List(_)) => ReadsPage,
             _ => MayChange,
         },
-        Request::Saga(it) => match it.what {
+        Request::Saga(request) => match request.what {
             Some(Wait(_)) => Reads,
             Some(Get(_) | List(_) | History(_) | Schedules(_)) => ReadsPage,
             _ => MayChange,
         },
-        Request::SagaCatalogue(it) => match &it.what {
+        Request::SagaCatalogue(request) => match &request.what {
             Some(saga_catalogue_request::What::Find(name)) if !name.is_empty() => Reads,
             Some(
                 saga_catalogue_request::What::Find(_) | saga_catalogue_request::What::Queues(_),

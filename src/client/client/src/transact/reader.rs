@@ -158,12 +158,12 @@ impl TxnReader {
             self.client
                 .get_many_before_commit(keys)
                 .await
-                .map(|it| (it.at_ts, it.records))?
+                .map(|read| (read.at_ts, read.records))?
         } else {
             self.client
                 .get_many(keys)
                 .await
-                .map(|it| (it.at_ts, it.records))?
+                .map(|read| (read.at_ts, read.records))?
         };
         Ok((*self.start.get_or_init(|| at), Some(records)))
     }

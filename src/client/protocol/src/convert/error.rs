@@ -187,9 +187,11 @@ fn conflict_to_proto(conflict: &Conflict, duplicate: Option<&DuplicateValue>) ->
         key: conflict.key.clone().unwrap_or_default(),
         ts: conflict.ts.unwrap_or_default().0,
         is_final: conflict.is_final,
-        index: duplicate.map(|it| it.index.clone()).unwrap_or_default(),
+        index: duplicate
+            .map(|duplicate| duplicate.index.clone())
+            .unwrap_or_default(),
         value_json: duplicate
-            .and_then(|it| it.value.as_ref())
+            .and_then(|duplicate| duplicate.value.as_ref())
             .map(ToString::to_string)
             .unwrap_or_default(),
     }

@@ -39,7 +39,7 @@ async fn read_deployment(
     };
     let original: Option<rpc::DescribeWorkerDeploymentResponse> =
         ignore_not_found(source.call(request).await)?;
-    let Some(info) = original.and_then(|it| it.worker_deployment_info) else {
+    let Some(info) = original.and_then(|response| response.worker_deployment_info) else {
         return Ok(None);
     };
     let mut deployment = Deployment::import(&info)?;

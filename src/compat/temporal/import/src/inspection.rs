@@ -27,11 +27,11 @@ pub fn check_description(
         || info
             .most_recent_worker_version_stamp
             .as_ref()
-            .is_some_and(|it| it.use_versioning);
+            .is_some_and(|stamp| stamp.use_versioning);
     let skips_time = description
         .workflow_extended_info
         .as_ref()
-        .is_some_and(|it| it.time_skipping_info.is_some());
+        .is_some_and(|extended| extended.time_skipping_info.is_some());
     first_obstacle(&[
         (
             !description.pending_nexus_operations.is_empty(),
@@ -54,7 +54,7 @@ pub fn check_description(
     if description
         .pending_workflow_task
         .as_ref()
-        .is_some_and(|it| it.state() == PendingWorkflowTaskState::Started)
+        .is_some_and(|task| task.state() == PendingWorkflowTaskState::Started)
     {
         return Err(CopyError::Unsettled(
             "a worker has its workflow task, and Temporal hides new signals and results until the task ends: stop the \
@@ -142,7 +142,7 @@ impl HistoryInspection {
         let running = description
             .pending_activities
             .iter()
-            .filter(|it| unix_ms(&it.last_started_time) > 0);
+            .filter(|activity| unix_ms(&activity.last_started_time) > 0);
         warnings.extend(running.map(|activity| {
             format!(
                 "the activity {:?} is running, and kvorum won't accept its task token: complete it by its id, or let it time out",

@@ -68,7 +68,7 @@ impl<'p> NamespaceImport<'p> {
         let original: rpc::DescribeNamespaceResponse = source.call(request).await?;
         let phase_key = format!(
             "{PHASE_PREFIX}{}",
-            original.namespace_info.as_ref().map_or("", |it| &it.id)
+            original.namespace_info.as_ref().map_or("", |info| &info.id)
         );
         let mut skipped = ImportedNamespace {
             namespace: name.clone(),
@@ -146,7 +146,11 @@ impl<'p> NamespaceImport<'p> {
         let source = &self.copier.source;
         self.skipped.add_work(source).await?;
         self.skipped.add_settings(source).await?;
-        let queues = BTreeSet::from_iter(self.workflows.values().flat_map(|it| &it.queues));
+        let queues = BTreeSet::from_iter(
+            self.workflows
+                .values()
+                .flat_map(|workflow| &workflow.queues),
+        );
         for (done, queue) in queues.iter().enumerate() {
             (self.progress)(
                 &format!("{}: checking task queues", source.namespace),
@@ -325,7 +329,7 @@ impl<'p> NamespaceImport<'p> {
             .target
             .settings()
             .await?
-            .map(|it| it.deployments)
+            .map(|settings| settings.deployments)
             .unwrap_or_default();
         self.deployments =
             read_deployments(&self.copier.source, existing, &mut self.skipped).await?;
@@ -505,7 +509,7 @@ fn merged_settings(
         (
             config
                 .bad_binaries
-                .is_some_and(|it| !it.binaries.is_empty()),
+                .is_some_and(|bad| !bad.binaries.is_empty()),
             "its bad binaries are not copied",
         ),
         // These keys are settings, and one of them lets workflows write users' keys.
@@ -521,8 +525,11 @@ fn merged_settings(
         skipped.warn("namespace", &info.name, reason);
     }
     // A shorter retention period would delete runs that the cluster already has.
-    let retention_ms = duration_ms(&config.workflow_execution_retention_ttl)
-        .max(existing.as_ref().map_or(0, |it| it.retention_ms));
+    let retention_ms = duration_ms(&config.workflow_execution_retention_ttl).max(
+        existing
+            .as_ref()
+            .map_or(0, |existing| existing.retention_ms),
+    );
     let mut settings = Namespace::register(&rpc::RegisterNamespaceRequest {
         namespace: info.name,
         description: info.description,

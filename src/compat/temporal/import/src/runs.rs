@@ -105,9 +105,9 @@ impl KnownWorkflow {
         let options = description
             .pending_activities
             .iter()
-            .filter_map(|it| it.activity_options.as_ref());
+            .filter_map(|activity| activity.activity_options.as_ref());
         self.queues
-            .extend(options.filter_map(|it| Some(it.task_queue.as_ref()?.name.clone())));
+            .extend(options.filter_map(|options| Some(options.task_queue.as_ref()?.name.clone())));
         self.queues.insert(info.task_queue.clone());
     }
 }
@@ -350,13 +350,13 @@ impl RunCopier {
     /// Adds the children to which a closed run's close policy applies. Fails until Temporal has applied it.
     async fn add_orphans(&self, closed: &SourceRun, known: &mut KnownWorkflow) -> CopyResult<()> {
         let extended = closed.description.workflow_extended_info.as_ref();
-        let was_reset = extended.is_some_and(|it| !it.reset_run_id.is_empty());
+        let was_reset = extended.is_some_and(|extended| !extended.reset_run_id.is_empty());
         let mut outcome = Ok(());
         for pending in closed
             .description
             .pending_children
             .iter()
-            .filter(|it| it.parent_close_policy() != Abandon)
+            .filter(|child| child.parent_close_policy() != Abandon)
         {
             let id = &pending.workflow_id;
             let Some(SourceRun {
@@ -373,7 +373,7 @@ impl RunCopier {
             let is_canceled = pending.parent_close_policy() == RequestCancel
                 && description
                     .workflow_extended_info
-                    .is_none_or(|it| it.cancel_requested);
+                    .is_none_or(|extended| extended.cancel_requested);
             if is_affected && is_open(info.status()) && !is_canceled {
                 // If the parent stays in Temporal, so does this child.
                 known.children.push(id.clone());
@@ -391,16 +391,18 @@ impl RunCopier {
         let started_ms = unix_ms(&parent.info.start_time);
         let mut warnings = Vec::new();
         let extended = parent.description.workflow_extended_info.as_ref();
-        let was_reset = extended.is_some_and(|it| unix_ms(&it.original_start_time) < started_ms);
+        let was_reset =
+            extended.is_some_and(|extended| unix_ms(&extended.original_start_time) < started_ms);
         for pending in parent
             .description
             .pending_children
             .iter()
-            .filter(|it| was_reset && !it.run_id.is_empty())
+            .filter(|child| was_reset && !child.run_id.is_empty())
         {
             let latest = self.source.describe(&pending.workflow_id, "").await?;
-            let child = latest.filter(|it| it.info.first_run_id == pending.run_id);
-            if child.is_none_or(|it| (1..started_ms).contains(&unix_ms(&it.info.close_time))) {
+            let child = latest.filter(|run| run.info.first_run_id == pending.run_id);
+            if child.is_none_or(|child| (1..started_ms).contains(&unix_ms(&child.info.close_time)))
+            {
                 warnings.push(format!(
                     "as in Temporal, it never receives the result of the child {:?}, which closed before its reset: \
                      terminate it in kvorum, and reset it there",
@@ -443,7 +445,7 @@ fn start_request_id(run: &SourceRun) -> String {
         .description
         .workflow_extended_info
         .iter()
-        .flat_map(|it| &it.request_id_infos);
+        .flat_map(|extended| &extended.request_id_infos);
     requests
         .filter(|(_, it)| it.event_id == 1)
         .map(|(id, _)| id)
@@ -458,7 +460,7 @@ fn has_pending_callback(closed: &SourceRun) -> bool {
         .description
         .callbacks
         .iter()
-        .any(|it| matches!(it.state(), Scheduled | BackingOff | Blocked))
+        .any(|callback| matches!(callback.state(), Scheduled | BackingOff | Blocked))
 }
 
 #[cfg(test)]

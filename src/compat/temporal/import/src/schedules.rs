@@ -60,7 +60,7 @@ pub async fn visit_schedule(
     let quoted = id.replace('\\', "\\\\").replace('\'', "\\'");
     let query = format!("{SCHEDULED_BY_ID} = '{quoted}' AND StartTime > '{since}'");
     let listing = source.visit_runs(&query, |run| {
-        started.extend(run.execution.clone().map(|it| it.workflow_id));
+        started.extend(run.execution.clone().map(|execution| execution.workflow_id));
         Ok(())
     });
     listing.await?;
@@ -129,7 +129,7 @@ async fn add_hidden_workflow(
     let policy = original
         .schedule
         .as_ref()
-        .and_then(|it| Some(it.policies.as_ref()?.overlap_policy()));
+        .and_then(|schedule| Some(schedule.policies.as_ref()?.overlap_policy()));
     let info = original.info.get_or_insert_default();
     let last = info
         .recent_actions
@@ -155,12 +155,12 @@ async fn previous_closed_ms(
     let action = info
         .recent_actions
         .iter()
-        .rfind(|it| it.start_workflow_status() != Status::Running);
-    let Some(started) = action.and_then(|it| it.start_workflow_result.as_ref()) else {
+        .rfind(|action| action.start_workflow_status() != Status::Running);
+    let Some(started) = action.and_then(|action| action.start_workflow_result.as_ref()) else {
         return Ok(None);
     };
     let run = source.describe(&started.workflow_id, "").await?;
-    Ok(run.and_then(|it| optional_unix_ms(&it.info.close_time)))
+    Ok(run.and_then(|run| optional_unix_ms(&run.info.close_time)))
 }
 
 /// Adds the last result and the last failure, which the next workflow receives, and the latest run of the running workflow.

@@ -166,8 +166,8 @@ impl ImportedNamespace {
             let recent = queue
                 .pollers
                 .into_iter()
-                .filter(|it| unix_ms(&it.last_access_time) + POLL_INTERVAL_MS > now_ms);
-            workers.extend(recent.map(|it| it.identity));
+                .filter(|poller| unix_ms(&poller.last_access_time) + POLL_INTERVAL_MS > now_ms);
+            workers.extend(recent.map(|poller| poller.identity));
         }
         if let Some(worker) = workers.first() {
             let reason =

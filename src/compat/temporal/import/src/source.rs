@@ -135,7 +135,7 @@ impl TemporalSource {
             .namespace
             .parse::<AsciiMetadataValue>()
             .ok()
-            .filter(|it| !it.is_empty())
+            .filter(|value| !value.is_empty())
         {
             request
                 .metadata_mut()
@@ -165,7 +165,7 @@ impl TemporalSource {
             names.extend(
                 page.namespaces
                     .into_iter()
-                    .filter_map(|it| Some(it.namespace_info?.name)),
+                    .filter_map(|namespace| Some(namespace.namespace_info?.name)),
             );
             pages.token = page.next_page_token;
         }

@@ -109,8 +109,12 @@ impl Feature for WorkflowFeature {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let mut operations = commit.workflow_operations.iter();
-            operations.try_for_each(|it| {
-                check.named(AccessLevel::Write, GrantScope::Namespace, &it.namespace)
+            operations.try_for_each(|operation| {
+                check.named(
+                    AccessLevel::Write,
+                    GrantScope::Namespace,
+                    &operation.namespace,
+                )
             })
         })
     }

@@ -117,7 +117,7 @@ mod tests {
         let positions = source
             .iter()
             .map(|number| Bytes::from(vec![*number]))
-            .filter(|it| it > after);
+            .filter(|id| id > after);
         for (count, position) in (1..=budget).zip(positions) {
             if position[0].is_multiple_of(2) {
                 page.insert(position.clone(), position.clone());

@@ -41,11 +41,11 @@ impl Searchable for WorkerHeartbeat {
             "DeploymentName" => self
                 .deployment_version
                 .as_ref()
-                .and_then(|it| text(&it.deployment_name)),
+                .and_then(|version| text(&version.deployment_name)),
             "BuildId" => self
                 .deployment_version
                 .as_ref()
-                .and_then(|it| text(&it.build_id)),
+                .and_then(|version| text(&version.build_id)),
             "SdkName" => text(&self.sdk_name),
             "SdkVersion" => text(&self.sdk_version),
             "Status" | "WorkerStatus" => text(&format!("{:?}", self.status())),

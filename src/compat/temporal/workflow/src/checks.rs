@@ -178,7 +178,7 @@ pub fn start(request: &mut StartWorkflowExecutionRequest) -> ApiResult<()> {
     require!(
         request
             .on_conflict_options
-            .is_none_or(|it| it.attach_request_id || !it.attach_completion_callbacks),
+            .is_none_or(|options| options.attach_request_id || !options.attach_completion_callbacks),
         "attaching request ID is required for attaching completion callbacks",
     )?;
     match (

@@ -268,7 +268,7 @@ impl Namespace {
                 "Search attribute {name} is reserved by system."
             )?;
             let is_known = IndexedValueType::try_from(*value_type)
-                .is_ok_and(|it| it != IndexedValueType::Unspecified);
+                .is_ok_and(|parsed| parsed != IndexedValueType::Unspecified);
             require!(is_known, "Unknown search attribute type: {value_type}.")?;
             self.custom_attributes
                 .entry(name.clone())

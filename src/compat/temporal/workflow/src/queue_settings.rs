@@ -132,14 +132,14 @@ pub fn check_queue_update(request: &UpdateTaskQueueConfigRequest) -> ApiResult<(
     if request
         .update_fairness_key_rate_limit_default
         .as_ref()
-        .is_some_and(|it| it.rate_limit.is_some())
+        .is_some_and(|update| update.rate_limit.is_some())
     {
         return Err(ApiError::unimplemented("rate limits for fairness keys"));
     }
     if request
         .update_queue_concurrency_limit
         .as_ref()
-        .is_some_and(|it| it.concurrency_limit.is_some())
+        .is_some_and(|update| update.concurrency_limit.is_some())
     {
         return Err(ApiError::unimplemented(
             "concurrency limits for task queues",

@@ -412,34 +412,41 @@ impl BatchOperationRecord {
             return (BatchOperationType::Unspecified, "");
         };
         match operation {
-            Operation::TerminationOperation(it) => {
-                (BatchOperationType::TerminateWorkflow, &it.identity)
+            Operation::TerminationOperation(operation) => {
+                (BatchOperationType::TerminateWorkflow, &operation.identity)
             }
-            Operation::CancellationOperation(it) => {
-                (BatchOperationType::CancelWorkflow, &it.identity)
+            Operation::CancellationOperation(operation) => {
+                (BatchOperationType::CancelWorkflow, &operation.identity)
             }
-            Operation::SignalOperation(it) => (BatchOperationType::SignalWorkflow, &it.identity),
-            Operation::DeletionOperation(it) => (BatchOperationType::DeleteWorkflow, &it.identity),
-            Operation::ResetOperation(it) => (BatchOperationType::ResetWorkflow, &it.identity),
-            Operation::UnpauseActivitiesOperation(it) => {
-                (BatchOperationType::UnpauseActivity, &it.identity)
+            Operation::SignalOperation(operation) => {
+                (BatchOperationType::SignalWorkflow, &operation.identity)
             }
-            Operation::ResetActivitiesOperation(it) => {
-                (BatchOperationType::ResetActivity, &it.identity)
+            Operation::DeletionOperation(operation) => {
+                (BatchOperationType::DeleteWorkflow, &operation.identity)
             }
-            Operation::UpdateActivityOptionsOperation(it) => {
-                (BatchOperationType::UpdateActivityOptions, &it.identity)
+            Operation::ResetOperation(operation) => {
+                (BatchOperationType::ResetWorkflow, &operation.identity)
             }
-            Operation::CancelActivitiesOperation(it) => {
-                (BatchOperationType::CancelActivity, &it.identity)
+            Operation::UnpauseActivitiesOperation(operation) => {
+                (BatchOperationType::UnpauseActivity, &operation.identity)
             }
-            Operation::TerminateActivitiesOperation(it) => {
-                (BatchOperationType::TerminateActivity, &it.identity)
+            Operation::ResetActivitiesOperation(operation) => {
+                (BatchOperationType::ResetActivity, &operation.identity)
+            }
+            Operation::UpdateActivityOptionsOperation(operation) => (
+                BatchOperationType::UpdateActivityOptions,
+                &operation.identity,
+            ),
+            Operation::CancelActivitiesOperation(operation) => {
+                (BatchOperationType::CancelActivity, &operation.identity)
+            }
+            Operation::TerminateActivitiesOperation(operation) => {
+                (BatchOperationType::TerminateActivity, &operation.identity)
             }
             Operation::DeleteActivitiesOperation(_) => (BatchOperationType::DeleteActivity, ""),
-            Operation::UpdateWorkflowOptionsOperation(it) => (
+            Operation::UpdateWorkflowOptionsOperation(operation) => (
                 BatchOperationType::UpdateWorkflowExecutionOptions,
-                &it.identity,
+                &operation.identity,
             ),
             _ => (BatchOperationType::Unspecified, ""),
         }

@@ -102,10 +102,10 @@ impl ScheduleRecord {
         } else {
             0
         };
-        let times_ms = earlier.map(|it| {
-            unix_ms(&it.actual_time)
+        let times_ms = earlier.map(|action| {
+            unix_ms(&action.actual_time)
                 .min(skipped_ms)
-                .max(unix_ms(&it.schedule_time))
+                .max(unix_ms(&action.schedule_time))
         });
         let last_ms = times_ms.fold(self.created_ms, u64::max);
         let capacity = match policy {
@@ -150,7 +150,7 @@ impl ScheduleRecord {
                 self.last_failure = None;
             }
             (ScheduledRunProgress::Failed(failure), _) => {
-                self.last_failure = failure.map(|it| Proto(*it))
+                self.last_failure = failure.map(|failure| Proto(*failure))
             }
             _ => {}
         }

@@ -63,23 +63,31 @@ impl WorkflowEngine {
             }
         }
         let (mut description, mut run) = self
-            .change(name, |it| Ok(it.workflow().describe_standalone_activity()))
+            .change(name, |transition| {
+                Ok(transition.workflow().describe_standalone_activity())
+            })
             .await?;
         if !is_run(&run.run, run_id) {
-            (description, run) = (
-                Description::default(),
-                self.earlier_run(name, run_id).await?.1,
-            );
+            (_, run) = self.earlier_run(name, run_id).await?;
+            description = Description::default();
         }
         description.run_id.clone_from(&run.run.id);
         description.long_poll_token = codec::encode_message(&(&run.run.id, run.run.transitions));
         self.complete_description(&run, &mut description).await?;
-        description.input.take_if(|_| !request.include_input);
-        description.outcome.take_if(|_| !request.include_outcome);
+        // Leave out the large parts that the request doesn't ask for.
+        if !request.include_input {
+            description.input = None;
+        }
+        if !request.include_outcome {
+            description.outcome = None;
+        }
         let info = description.info.get_or_insert_default();
-        info.heartbeat_details
-            .take_if(|_| !request.include_heartbeat_details);
-        info.last_failure.take_if(|_| !request.include_last_failure);
+        if !request.include_heartbeat_details {
+            info.heartbeat_details = None;
+        }
+        if !request.include_last_failure {
+            info.last_failure = None;
+        }
         Ok(description)
     }
 

@@ -68,9 +68,9 @@ impl WorkflowEngine {
         let tasks = self.driver.poll(&key, worker, 1, &limit).await;
         self.polls.lock().remove(&poll.id);
         let mut task = tasks?.pop();
-        if let Some(unwanted) =
-            task.take_if(|_| limit.cancelled.is_cancelled() && !self.driver.stopping.is_cancelled())
-        {
+        // A task that arrives for a cancelled poll goes back to its queue.
+        let is_cancelled = limit.cancelled.is_cancelled() && !self.driver.stopping.is_cancelled();
+        if is_cancelled && let Some(unwanted) = task.take() {
             self.driver.return_task(unwanted);
         }
         Ok(PollReply {

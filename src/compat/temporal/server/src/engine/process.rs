@@ -126,7 +126,7 @@ impl ProcessEngine for WorkflowEngine {
             let found = ignore_not_found(self.routed_namespace(&workflow.name.namespace).await);
             if let Some(namespace) = found
                 .map_err(for_driver)?
-                .filter(|it| !Arc::ptr_eq(it, &workflow.settings))
+                .filter(|namespace| !Arc::ptr_eq(namespace, &workflow.settings))
             {
                 workflow.limits = namespace.limits();
                 workflow.settings = namespace;

@@ -201,7 +201,7 @@ impl WorkflowEngine {
         let cursor = HistoryCursor::decode(&request.next_page_token)?;
         let run_id = cursor
             .as_ref()
-            .map_or(run_id_in(&request.execution), |it| &it.run_id);
+            .map_or(run_id_in(&request.execution), |cursor| &cursor.run_id);
         let run = self.find_run(name, run_id).await?;
         let last_id = cursor
             .map_or(i64::MAX, |cursor| cursor.next_id)

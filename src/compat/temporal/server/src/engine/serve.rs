@@ -219,16 +219,17 @@ impl WorkflowEngine {
             WorkflowCall::Start(request, signal) => {
                 encode_proto(self.start(name, &request, signal.as_deref()).await)
             }
-            WorkflowCall::Signal(it) => encode(
-                self.change_run(name, run_id_in(&it.workflow_execution), |run| {
-                    run.signal(&it).map(|()| run.workflow().run().id.clone())
+            WorkflowCall::Signal(request) => encode(
+                self.change_run(name, run_id_in(&request.workflow_execution), |run| {
+                    run.signal(&request)
+                        .map(|()| run.workflow().run().id.clone())
                 })
                 .await,
             ),
-            WorkflowCall::Cancel(it) => {
+            WorkflowCall::Cancel(request) => {
                 match self
-                    .change_run(name, run_id_in(&it.workflow_execution), |run| {
-                        run.cancel(&it)
+                    .change_run(name, run_id_in(&request.workflow_execution), |run| {
+                        run.cancel(&request)
                     })
                     .await
                 {
@@ -236,9 +237,9 @@ impl WorkflowEngine {
                     cancelled => encode(cancelled),
                 }
             }
-            WorkflowCall::Terminate(it) => encode(
-                self.change_run(name, run_id_in(&it.workflow_execution), |run| {
-                    run.terminate(&it)
+            WorkflowCall::Terminate(request) => encode(
+                self.change_run(name, run_id_in(&request.workflow_execution), |run| {
+                    run.terminate(&request)
                 })
                 .await,
             ),
@@ -338,8 +339,8 @@ impl WorkflowEngine {
         request: &StartWorkflowExecutionRequest,
         signal: Option<&SignalWorkflowExecutionRequest>,
     ) -> ApiResult<StartWorkflowExecutionResponse> {
-        if let Some(it) = &request.versioning_override {
-            Box::pin(self.prepare_override(&name.namespace, it)).await?;
+        if let Some(overriding) = &request.versioning_override {
+            Box::pin(self.prepare_override(&name.namespace, overriding)).await?;
         }
         let (mut response, run) = self
             .change(name, |transition| transition.start(request, signal))
@@ -357,8 +358,8 @@ impl WorkflowEngine {
         rejection: Option<&CommandRejection>,
     ) -> ApiResult<RespondWorkflowTaskCompletedResponse> {
         let (completion, run) = self
-            .change(&token.workflow, |it| {
-                it.complete_task(token, request, rejection)
+            .change(&token.workflow, |transition| {
+                transition.complete_task(token, request, rejection)
             })
             .await?;
         let mut response = completion?;

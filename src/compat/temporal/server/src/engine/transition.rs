@@ -60,10 +60,10 @@ pub fn ready_task(workflow: &Workflow, task: WorkflowTaskId) -> Option<ReadyTask
         priority: u8::MAX - ready.priority_key,
         ready_ms: ready.ready_ms,
         size_bytes: 0,
-        finish_tag: workflow.fairness(task).and_then(|it| {
+        finish_tag: workflow.fairness(task).and_then(|fairness| {
             Some(FinishTag {
-                key_hash: it.key_hash,
-                number: it.finish_tag?,
+                key_hash: fairness.key_hash,
+                number: fairness.finish_tag?,
             })
         }),
     })
@@ -187,7 +187,7 @@ impl WorkflowEngine {
         let pin = transition
             .workflow()
             .unrecorded_pin(pinned.as_ref(), now_ms);
-        let unrecorded_pin = pin.filter(|it| error.is_none() && Some(it) != recorded_pin);
+        let unrecorded_pin = pin.filter(|version| error.is_none() && Some(version) != recorded_pin);
         let mut effects = TransitionEffects {
             error,
             unrecorded_pin,
@@ -247,7 +247,7 @@ impl WorkflowEngine {
         if let Some(fairness) = transition
             .workflow()
             .fairness(task)
-            .filter(|it| it.finish_tag.is_none() && !is_sticky(queue))
+            .filter(|fairness| fairness.finish_tag.is_none() && !is_sticky(queue))
             && let Some(finish_tag) =
                 self.driver
                     .queues

@@ -247,8 +247,8 @@ impl WorkflowEngine {
         mut update: UpdateWorkflowExecutionRequest,
         limit: &WaitDeadline,
     ) -> ApiResult<ExecuteMultiOperationResponse> {
-        if let Some(it) = &start.versioning_override {
-            Box::pin(self.prepare_override(&name.namespace, it)).await?;
+        if let Some(overriding) = &start.versioning_override {
+            Box::pin(self.prepare_override(&name.namespace, overriding)).await?;
         }
         let mut changes = self.waiters.subscribe(workflow_key(name), false);
         let (started, _) = (self.change(name, |transition| {
@@ -302,7 +302,11 @@ impl WorkflowEngine {
             response::Response::UpdateWorkflow(updated),
         ];
         Ok(ExecuteMultiOperationResponse {
-            responses: responses.map(|it| Response { response: Some(it) }).into(),
+            responses: responses
+                .map(|response| Response {
+                    response: Some(response),
+                })
+                .into(),
         })
     }
 }

@@ -139,7 +139,7 @@ impl TemporalPort {
             && head.header(header::HOST).is_some_and(|host| {
                 !host
                     .parse::<Authority>()
-                    .is_ok_and(|it| is_local(it.host()))
+                    .is_ok_and(|authority| is_local(authority.host()))
             })
         {
             return Err(Status::permission_denied(
@@ -210,7 +210,7 @@ impl JsonStyle {
     fn of(head: &CallHead) -> Self {
         let has = |parameter: &str, suffix: &str| {
             let mut parameters = head.http.uri.query().unwrap_or_default().split('&');
-            parameters.any(|it| it.split('=').next() == Some(parameter))
+            parameters.any(|pair| pair.split('=').next() == Some(parameter))
                 || head
                     .header(header::ACCEPT)
                     .is_some_and(|accepted| accepted.contains(suffix))

@@ -198,8 +198,8 @@ impl<'de> Visitor<'de> for ShorthandParser<'_> {
         if self.shape != SlotShape::List {
             let field = kind
                 .as_message()
-                .filter(|it| it.full_name() == PAYLOADS)
-                .and_then(|it| it.get_field(1));
+                .filter(|message| message.full_name() == PAYLOADS)
+                .and_then(|message| message.get_field(1));
             let Some(field) = field else {
                 return Err(A::Error::invalid_type(Unexpected::Seq, &self));
             };
@@ -277,8 +277,8 @@ fn long_payload(mut value: Value, original: &str) -> Value {
             json!({ "encoding": encode("json/protobuf"), "messageType": message_type })
         }
         None if original
-            .split(|it: char| !it.is_ascii_digit())
-            .any(|it| it.len() > MAX_EXACT_DIGITS) =>
+            .split(|next: char| !next.is_ascii_digit())
+            .any(|digits| digits.len() > MAX_EXACT_DIGITS) =>
         {
             return json!({ "metadata": { "encoding": encode("json/plain") }, "data": encode(original) });
         }

@@ -26,7 +26,7 @@ fn find_shorthand<'m>(message: &MessageDescriptor, encoded: &'m [u8]) -> Option<
         PAYLOAD => shorthand(encoded).map(Shorthand::Json),
         PAYLOADS
             if values_of(encoded, 1)
-                .all(|it| is_null(it.bytes) || shorthand(it.bytes).is_some()) =>
+                .all(|value| is_null(value.bytes) || shorthand(value.bytes).is_some()) =>
         {
             message.get_field(1).map(Shorthand::Field)
         }

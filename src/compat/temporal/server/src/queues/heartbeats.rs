@@ -58,7 +58,7 @@ impl WorkerRegistry {
                     .0
                     .lock()
                     .get(&namespace)
-                    .and_then(|it| it.workers.get(&key).cloned());
+                    .and_then(|known| known.workers.get(&key).cloned());
                 codec::encode_message(
                     &found
                         .ok_or_else(|| ApiError::not_found(format!("Worker {key} not found")))?
@@ -77,7 +77,7 @@ impl WorkerRegistry {
     ) -> ApiResult<()> {
         let mut all = self.0.lock();
         let mut refused = 0;
-        let total_bytes: usize = all.values().map(|it| it.size_bytes).sum();
+        let total_bytes: usize = all.values().map(|known| known.size_bytes).sum();
         let own = all.entry(namespace).or_default();
         let max_bytes = MAX_NAMESPACE_BYTES.min(MAX_TOTAL_BYTES - (total_bytes - own.size_bytes));
         for heartbeat in heartbeats {
@@ -119,7 +119,7 @@ impl WorkerRegistry {
             .0
             .lock()
             .get(namespace)
-            .map(|it| Vec::from_iter(it.workers.values().cloned()));
+            .map(|known| Vec::from_iter(known.workers.values().cloned()));
         let mut page = ListPage::new(scan.max_entries);
         let mut count = 0;
         for (encoded, _) in all.unwrap_or_default() {

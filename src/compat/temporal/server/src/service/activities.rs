@@ -21,53 +21,59 @@ const LONG_POLL: Duration = Duration::from_secs(20);
 
 pub async fn start(
     call: &TemporalCall,
-    it: rpc::StartActivityExecutionRequest,
+    request: rpc::StartActivityExecutionRequest,
 ) -> ApiResult<Encoded> {
     let name = call
-        .activity(&it.namespace, ["", "", &it.activity_id])
+        .activity(&request.namespace, ["", "", &request.activity_id])
         .await?;
     // These policies of activities have the same numbers as those of workflows.
-    let reuse = it.id_reuse_policy().into();
-    let conflict = it.id_conflict_policy().into();
-    checks::payloads(&it.input)?;
+    let reuse = request.id_reuse_policy().into();
+    let conflict = request.id_conflict_policy().into();
+    checks::payloads(&request.input)?;
     let options = ActivityOptions {
-        task_queue: it.task_queue,
-        schedule_to_close_timeout: it.schedule_to_close_timeout,
-        schedule_to_start_timeout: it.schedule_to_start_timeout,
-        start_to_close_timeout: it.start_to_close_timeout,
-        heartbeat_timeout: it.heartbeat_timeout,
-        retry_policy: it.retry_policy,
-        priority: it.priority,
-        start_delay: it.start_delay,
+        task_queue: request.task_queue,
+        schedule_to_close_timeout: request.schedule_to_close_timeout,
+        schedule_to_start_timeout: request.schedule_to_start_timeout,
+        start_to_close_timeout: request.start_to_close_timeout,
+        heartbeat_timeout: request.heartbeat_timeout,
+        retry_policy: request.retry_policy,
+        priority: request.priority,
+        start_delay: request.start_delay,
     };
-    let mut scheduled =
-        scheduled_event(it.activity_id.clone(), it.activity_type.clone(), options, 0)?;
-    scheduled.input = it.input;
-    scheduled.header = it.header;
+    let mut scheduled = scheduled_event(
+        request.activity_id.clone(),
+        request.activity_type.clone(),
+        options,
+        0,
+    )?;
+    scheduled.input = request.input;
+    scheduled.header = request.header;
     let mut run = rpc::StartWorkflowExecutionRequest {
-        namespace: it.namespace,
-        workflow_id: it.activity_id,
-        workflow_type: it
+        namespace: request.namespace,
+        workflow_id: request.activity_id,
+        workflow_type: request
             .activity_type
             .map(|kind| WorkflowType { name: kind.name }),
         task_queue: scheduled.task_queue.clone(),
-        identity: it.identity,
-        request_id: it.request_id,
+        identity: request.identity,
+        request_id: request.request_id,
         workflow_id_reuse_policy: reuse,
         workflow_id_conflict_policy: conflict,
-        search_attributes: it.search_attributes,
-        user_metadata: it.user_metadata,
-        completion_callbacks: it.completion_callbacks,
-        links: it.links,
-        on_conflict_options: it.on_conflict_options.map(|options| OnConflictOptions {
-            attach_request_id: options.attach_request_id,
-            attach_completion_callbacks: options.attach_completion_callbacks,
-            attach_links: options.attach_links,
-        }),
+        search_attributes: request.search_attributes,
+        user_metadata: request.user_metadata,
+        completion_callbacks: request.completion_callbacks,
+        links: request.links,
+        on_conflict_options: request
+            .on_conflict_options
+            .map(|options| OnConflictOptions {
+                attach_request_id: options.attach_request_id,
+                attach_completion_callbacks: options.attach_completion_callbacks,
+                attach_links: options.attach_links,
+            }),
         ..Default::default()
     };
     check_start(call, &mut run).await?;
-    let delay_ms = duration_ms(&it.start_delay);
+    let delay_ms = duration_ms(&request.start_delay);
     call.send(
         &name,
         WorkflowCall::StartActivity(Proto(run), Box::new(Proto(scheduled)), delay_ms),
@@ -77,51 +83,63 @@ pub async fn start(
 
 pub async fn describe(
     call: &TemporalCall,
-    it: rpc::DescribeActivityExecutionRequest,
+    request: rpc::DescribeActivityExecutionRequest,
 ) -> ApiResult<Encoded> {
     let name = call
-        .activity(&it.namespace, ["", &it.run_id, &it.activity_id])
+        .activity(
+            &request.namespace,
+            ["", &request.run_id, &request.activity_id],
+        )
         .await?;
     call.send(
         &name,
-        WorkflowCall::DescribeActivity(Proto(it), call.wait_ms(LONG_POLL)),
+        WorkflowCall::DescribeActivity(Proto(request), call.wait_ms(LONG_POLL)),
     )
     .await
 }
 
 pub async fn outcome(
     call: &TemporalCall,
-    it: rpc::PollActivityExecutionRequest,
+    request: rpc::PollActivityExecutionRequest,
 ) -> ApiResult<Encoded> {
     let name = call
-        .activity(&it.namespace, ["", &it.run_id, &it.activity_id])
+        .activity(
+            &request.namespace,
+            ["", &request.run_id, &request.activity_id],
+        )
         .await?;
     call.send(
         &name,
-        WorkflowCall::ActivityOutcome(it.run_id, call.wait_ms(LONG_POLL)),
+        WorkflowCall::ActivityOutcome(request.run_id, call.wait_ms(LONG_POLL)),
     )
     .await
 }
 
-pub async fn delete(call: &TemporalCall, it: rpc::DeleteActivityExecutionRequest) -> ApiResult<()> {
+pub async fn delete(
+    call: &TemporalCall,
+    request: rpc::DeleteActivityExecutionRequest,
+) -> ApiResult<()> {
     let name = call
-        .activity(&it.namespace, ["", &it.run_id, &it.activity_id])
+        .activity(
+            &request.namespace,
+            ["", &request.run_id, &request.activity_id],
+        )
         .await?;
-    call.send(&name, WorkflowCall::Delete(it.run_id)).await
+    call.send(&name, WorkflowCall::Delete(request.run_id)).await
 }
 
 pub async fn list(
     call: &TemporalCall,
-    it: rpc::ListActivityExecutionsRequest,
+    request: rpc::ListActivityExecutionsRequest,
 ) -> ApiResult<rpc::ListActivityExecutionsResponse> {
     let kind = ExecutionKind::Activity;
     let page = listing::page(
         call,
         kind,
-        &it.namespace,
-        &it.query,
-        it.next_page_token,
-        it.page_size,
+        &request.namespace,
+        &request.query,
+        request.next_page_token,
+        request.page_size,
     )
     .await?;
     let executions = page.executions.into_iter().map(listed_activity).collect();
@@ -134,9 +152,15 @@ pub async fn list(
 /// The response has the same encoding as that for workflows.
 pub async fn count(
     call: &TemporalCall,
-    it: rpc::CountActivityExecutionsRequest,
+    request: rpc::CountActivityExecutionsRequest,
 ) -> ApiResult<rpc::CountWorkflowExecutionsResponse> {
-    listing::count_kind(call, ExecutionKind::Activity, &it.namespace, &it.query).await
+    listing::count_kind(
+        call,
+        ExecutionKind::Activity,
+        &request.namespace,
+        &request.query,
+    )
+    .await
 }
 
 /// Both calls that update options have responses with this encoding.
@@ -180,64 +204,77 @@ macro_rules! control_one {
 
 pub async fn cancel(
     call: &TemporalCall,
-    it: rpc::RequestCancelActivityExecutionRequest,
+    request: rpc::RequestCancelActivityExecutionRequest,
 ) -> ApiResult<()> {
-    control_one!(call, it, "", it.reason, ActivityAction::Cancel).map(drop)
+    control_one!(call, request, "", request.reason, ActivityAction::Cancel).map(drop)
 }
 
 pub async fn terminate(
     call: &TemporalCall,
-    it: rpc::TerminateActivityExecutionRequest,
+    request: rpc::TerminateActivityExecutionRequest,
 ) -> ApiResult<()> {
-    control_one!(call, it, "", it.reason, ActivityAction::Terminate).map(drop)
+    control_one!(call, request, "", request.reason, ActivityAction::Terminate).map(drop)
 }
 
-pub async fn pause(call: &TemporalCall, it: rpc::PauseActivityExecutionRequest) -> ApiResult<()> {
-    control_one!(call, it, &it.workflow_id, it.reason, ActivityAction::Pause).map(drop)
+pub async fn pause(
+    call: &TemporalCall,
+    request: rpc::PauseActivityExecutionRequest,
+) -> ApiResult<()> {
+    control_one!(
+        call,
+        request,
+        &request.workflow_id,
+        request.reason,
+        ActivityAction::Pause
+    )
+    .map(drop)
 }
 
 pub async fn unpause(
     call: &TemporalCall,
-    it: rpc::UnpauseActivityExecutionRequest,
+    request: rpc::UnpauseActivityExecutionRequest,
 ) -> ApiResult<()> {
     let restart = ActivityRestart {
-        jitter_ms: duration_ms(&it.jitter),
+        jitter_ms: duration_ms(&request.jitter),
         ..ActivityRestart::default()
     };
     control_one!(
         call,
-        it,
-        &it.workflow_id,
-        it.reason,
+        request,
+        &request.workflow_id,
+        request.reason,
         ActivityAction::Unpause(restart)
     )
     .map(drop)
 }
 
-pub async fn reset(call: &TemporalCall, it: rpc::ResetActivityExecutionRequest) -> ApiResult<()> {
+pub async fn reset(
+    call: &TemporalCall,
+    request: rpc::ResetActivityExecutionRequest,
+) -> ApiResult<()> {
     let action = ActivityAction::Reset(ActivityRestart {
         resets_attempts: true,
-        resets_heartbeat: it.reset_heartbeat,
-        restores_options: it.restore_original_options,
-        keeps_paused: it.keep_paused,
-        jitter_ms: duration_ms(&it.jitter),
+        resets_heartbeat: request.reset_heartbeat,
+        restores_options: request.restore_original_options,
+        keeps_paused: request.keep_paused,
+        jitter_ms: duration_ms(&request.jitter),
     });
-    control_one!(call, it, &it.workflow_id, String::new(), action).map(drop)
+    control_one!(call, request, &request.workflow_id, String::new(), action).map(drop)
 }
 
 pub async fn update(
     call: &TemporalCall,
-    it: rpc::UpdateActivityExecutionOptionsRequest,
+    request: rpc::UpdateActivityExecutionOptionsRequest,
 ) -> ApiResult<NewOptions> {
     let update = OptionsUpdate::new(
-        it.activity_options,
-        it.update_mask.map(|mask| mask.paths),
-        it.restore_original,
+        request.activity_options,
+        request.update_mask.map(|mask| mask.paths),
+        request.restore_original,
     );
     control_one!(
         call,
-        it,
-        &it.workflow_id,
+        request,
+        &request.workflow_id,
         String::new(),
         ActivityAction::Update(update?)
     )
@@ -278,10 +315,13 @@ macro_rules! selector {
     };
 }
 
-pub async fn pause_selected(call: &TemporalCall, it: rpc::PauseActivityRequest) -> ApiResult<()> {
-    let request_id = it.request_id;
-    let identity = it.identity;
-    let reason = it.reason;
+pub async fn pause_selected(
+    call: &TemporalCall,
+    request: rpc::PauseActivityRequest,
+) -> ApiResult<()> {
+    let request_id = request.request_id;
+    let identity = request.identity;
+    let reason = request.reason;
     let control = ActivityControl {
         action: ActivityAction::Pause,
         request_id,
@@ -289,64 +329,88 @@ pub async fn pause_selected(call: &TemporalCall, it: rpc::PauseActivityRequest) 
         reason,
         ..Default::default()
     };
-    let selector = selector!(it, pause_activity_request);
-    control_selected(call, (&it.namespace, &it.execution), selector, control)
-        .await
-        .map(drop)
+    let selector = selector!(request, pause_activity_request);
+    control_selected(
+        call,
+        (&request.namespace, &request.execution),
+        selector,
+        control,
+    )
+    .await
+    .map(drop)
 }
 
 pub async fn unpause_selected(
     call: &TemporalCall,
-    it: rpc::UnpauseActivityRequest,
+    request: rpc::UnpauseActivityRequest,
 ) -> ApiResult<()> {
     let action = ActivityAction::Unpause(ActivityRestart {
-        resets_attempts: it.reset_attempts,
-        resets_heartbeat: it.reset_heartbeat,
-        jitter_ms: duration_ms(&it.jitter),
+        resets_attempts: request.reset_attempts,
+        resets_heartbeat: request.reset_heartbeat,
+        jitter_ms: duration_ms(&request.jitter),
         ..ActivityRestart::default()
     });
     let control = ActivityControl {
         action,
         ..Default::default()
     };
-    let selector = selector!(it, unpause_activity_request, UnpauseAll);
-    control_selected(call, (&it.namespace, &it.execution), selector, control)
-        .await
-        .map(drop)
+    let selector = selector!(request, unpause_activity_request, UnpauseAll);
+    control_selected(
+        call,
+        (&request.namespace, &request.execution),
+        selector,
+        control,
+    )
+    .await
+    .map(drop)
 }
 
-pub async fn reset_selected(call: &TemporalCall, it: rpc::ResetActivityRequest) -> ApiResult<()> {
+pub async fn reset_selected(
+    call: &TemporalCall,
+    request: rpc::ResetActivityRequest,
+) -> ApiResult<()> {
     let action = ActivityAction::Reset(ActivityRestart {
         resets_attempts: true,
-        resets_heartbeat: it.reset_heartbeat,
-        restores_options: it.restore_original_options,
-        keeps_paused: it.keep_paused,
-        jitter_ms: duration_ms(&it.jitter),
+        resets_heartbeat: request.reset_heartbeat,
+        restores_options: request.restore_original_options,
+        keeps_paused: request.keep_paused,
+        jitter_ms: duration_ms(&request.jitter),
     });
     let control = ActivityControl {
         action,
         ..Default::default()
     };
-    let selector = selector!(it, reset_activity_request, MatchAll);
-    control_selected(call, (&it.namespace, &it.execution), selector, control)
-        .await
-        .map(drop)
+    let selector = selector!(request, reset_activity_request, MatchAll);
+    control_selected(
+        call,
+        (&request.namespace, &request.execution),
+        selector,
+        control,
+    )
+    .await
+    .map(drop)
 }
 
 pub async fn update_selected(
     call: &TemporalCall,
-    it: rpc::UpdateActivityOptionsRequest,
+    request: rpc::UpdateActivityOptionsRequest,
 ) -> ApiResult<NewOptions> {
-    call.authorize(&it.namespace).await?;
+    call.authorize(&request.namespace).await?;
     let update = OptionsUpdate::new(
-        it.activity_options,
-        it.update_mask.map(|mask| mask.paths),
-        it.restore_original,
+        request.activity_options,
+        request.update_mask.map(|mask| mask.paths),
+        request.restore_original,
     )?;
     let control = ActivityControl {
         action: ActivityAction::Update(update),
         ..Default::default()
     };
-    let selector = selector!(it, update_activity_options_request, MatchAll);
-    control_selected(call, (&it.namespace, &it.execution), selector, control).await
+    let selector = selector!(request, update_activity_options_request, MatchAll);
+    control_selected(
+        call,
+        (&request.namespace, &request.execution),
+        selector,
+        control,
+    )
+    .await
 }

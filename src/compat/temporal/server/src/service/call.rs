@@ -136,9 +136,9 @@ impl TemporalCall {
     ) -> ApiResult<ObjectName> {
         self.namespace(namespace).await?;
         require!(execution.is_some(), "Execution is not set on request.")?;
-        let (id, run_id) = execution
-            .as_ref()
-            .map_or(("", ""), |it| (&it.workflow_id, &it.run_id));
+        let (id, run_id) = execution.as_ref().map_or(("", ""), |execution| {
+            (&execution.workflow_id, &execution.run_id)
+        });
         checks::id("WorkflowId", id)?;
         checks::run_id(run_id)?;
         Ok(ObjectName::new(namespace, id))

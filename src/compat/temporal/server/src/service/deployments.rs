@@ -80,7 +80,7 @@ async fn has_pollers(
     let queues = namespace
         .deployments
         .version(version)
-        .map(|it| Vec::from_iter(it.queues()))
+        .map(|state| Vec::from_iter(state.queues()))
         .unwrap_or_default();
     for (name, kind) in queues {
         let queue = versioned_queue(name, Some(version));
@@ -104,7 +104,7 @@ async fn has_unrecorded_runs(
     if namespace
         .deployments
         .version(version)
-        .is_none_or(|it| it.is_in_use() || it.is_drained())
+        .is_none_or(|state| state.is_in_use() || state.is_drained())
     {
         return Ok(false);
     }
@@ -302,11 +302,13 @@ async fn route(
         (build_id, _) => Some(WorkerVersion::new(name, build_id)?),
     };
     require!(
-        version.as_ref().is_none_or(|it| it.deployment == *name),
+        version
+            .as_ref()
+            .is_none_or(|version| version.deployment == *name),
         "the version belongs to another deployment",
     )?;
     let may_add_version = version.is_some() && request.allow_no_pollers;
-    let build_id = version.map(|it| it.build_id).unwrap_or_default();
+    let build_id = version.map(|version| version.build_id).unwrap_or_default();
     let mut lacks_queues = false;
     if !request.ignore_missing_task_queues {
         for (queue, kind) in namespace.deployments.missing_queues(name, &build_id) {
@@ -343,7 +345,7 @@ async fn route(
     let previous = namespace
         .deployments
         .get(name)
-        .map(|it| it.routing_config())
+        .map(|deployment| deployment.routing_config())
         .unwrap_or_default();
     Ok((all.get(name)?.conflict_token(), previous))
 }
@@ -410,7 +412,10 @@ pub async fn set_manager(
         for_deployment(name, request.identity, update),
     )
     .await?;
-    let previous = namespace.deployments.get(name).map(|it| it.manager.clone());
+    let previous = namespace
+        .deployments
+        .get(name)
+        .map(|deployment| deployment.manager.clone());
     Ok(rpc::SetWorkerDeploymentManagerResponse {
         conflict_token: all.get(name)?.conflict_token(),
         previous_manager_identity: previous.unwrap_or_default(),

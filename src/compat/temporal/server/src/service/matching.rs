@@ -168,8 +168,8 @@ impl PendingPoll {
         let backlog = reply
             .as_ref()
             .ok()
-            .filter(|it| it.task.is_some())
-            .map_or(0, |it| it.backlog);
+            .filter(|reply| reply.task.is_some())
+            .map_or(0, |reply| reply.backlog);
         self.matcher.end_call(&poll.queue, shard, backlog);
         Ok(reply?.task)
     }

@@ -38,7 +38,7 @@ async fn reports(
             .deployments
             .versions()
             .filter(|(_, it)| it.has_queue(name, kind))
-            .map(|it| Some(it.0)),
+            .map(|entry| Some(entry.0)),
     );
     for version in versions {
         let queue = QueueName {
@@ -139,10 +139,10 @@ async fn describe_by_version(
                 .as_ref()
                 .map(WorkerVersion::dotted)
                 .unwrap_or_default();
-            let is_selected = request.versions.as_ref().is_none_or(|it| {
-                it.all_active
-                    || it.build_ids.contains(&id)
-                    || (id.is_empty() && (it.unversioned || it.build_ids.is_empty()))
+            let is_selected = request.versions.as_ref().is_none_or(|selection| {
+                selection.all_active
+                    || selection.build_ids.contains(&id)
+                    || (id.is_empty() && (selection.unversioned || selection.build_ids.is_empty()))
             });
             if is_selected {
                 let stats = request.report_stats.then(|| report.stats());

@@ -56,9 +56,9 @@ async fn convert(
     let namespace = router.namespace(&operation.namespace).await?;
     let mut name = ObjectName::new(&operation.namespace, &operation.workflow_id);
     checks::id("WorkflowId", &name.id)?;
-    let payload = |it: v1::WorkflowPayload| Payload {
-        metadata: [("encoding".to_owned(), it.encoding.into_bytes())].into(),
-        data: it.data.into(),
+    let payload = |payload: v1::WorkflowPayload| Payload {
+        metadata: [("encoding".to_owned(), payload.encoding.into_bytes())].into(),
+        data: payload.data.into(),
         ..Payload::default()
     };
     let input = Payloads {

@@ -67,7 +67,10 @@ fn worker_version(
     deployment: &Option<WorkerDeploymentOptions>,
 ) -> ApiResult<Option<WorkerVersion>> {
     match WorkerVersion::of_worker(deployment)? {
-        None if capabilities.as_ref().is_some_and(|it| it.use_versioning) => {
+        None if capabilities
+            .as_ref()
+            .is_some_and(|capabilities| capabilities.use_versioning) =>
+        {
             Err(ApiError::older_versioning())
         }
         version => Ok(version),
@@ -116,7 +119,7 @@ pub async fn poll_activity_task(
     )?;
     let rate_per_s = request
         .task_queue_metadata
-        .and_then(|it| it.max_tasks_per_second)
+        .and_then(|metadata| metadata.max_tasks_per_second)
         .filter(|rate| rate.is_finite() && *rate >= 0.0);
     let queue = (request.namespace, QueueKind::Activity, &request.task_queue);
     match poll(call, queue, (request.identity, version), rate_per_s).await? {
@@ -166,12 +169,14 @@ pub async fn complete_task(
         .filter_map(|command| command.attributes.as_mut())
     {
         let attributes = match command {
-            Command::UpsertWorkflowSearchAttributesCommandAttributes(it) => {
-                &mut it.search_attributes
+            Command::UpsertWorkflowSearchAttributesCommandAttributes(attributes) => {
+                &mut attributes.search_attributes
             }
-            Command::StartChildWorkflowExecutionCommandAttributes(it) => &mut it.search_attributes,
-            Command::ContinueAsNewWorkflowExecutionCommandAttributes(it) => {
-                &mut it.search_attributes
+            Command::StartChildWorkflowExecutionCommandAttributes(attributes) => {
+                &mut attributes.search_attributes
+            }
+            Command::ContinueAsNewWorkflowExecutionCommandAttributes(attributes) => {
+                &mut attributes.search_attributes
             }
             _ => continue,
         };

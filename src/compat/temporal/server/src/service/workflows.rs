@@ -309,7 +309,8 @@ pub async fn update_with_start(
     request: rpc::ExecuteMultiOperationRequest,
 ) -> ApiResult<Encoded> {
     call.namespace(&request.namespace).await?;
-    let operations = <[_; 2]>::try_from(request.operations).map(|both| both.map(|it| it.operation));
+    let operations =
+        <[_; 2]>::try_from(request.operations).map(|both| both.map(|entry| entry.operation));
     let Ok(
         [
             Some(Operation::StartWorkflow(mut start)),

@@ -64,7 +64,7 @@ pub fn max_age_ms(group: u8) -> Option<u64> {
 pub fn is_indexed(name: &str) -> bool {
     ID_FIELDS.contains(&name)
         || NAME_FIELDS.contains(&name)
-        || SYSTEM_ATTRIBUTES.iter().all(|it| it.0 != name)
+        || SYSTEM_ATTRIBUTES.iter().all(|system| system.0 != name)
 }
 
 /// Most runs are their own root, and most parents are roots. So these attributes share their terms, which saves rows.

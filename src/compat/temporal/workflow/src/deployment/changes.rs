@@ -246,8 +246,9 @@ impl Deployments {
 
     /// If there is no room for a new version, returns the versions that may be deleted for it, the oldest first.
     pub fn replaceable_versions(&self, new: &WorkerVersion) -> Vec<WorkerVersion> {
-        let is_full =
-            |it: &&Deployment| it.versions.len() >= MAX_ENTRIES && self.version(new).is_none();
+        let is_full = |deployment: &&Deployment| {
+            deployment.versions.len() >= MAX_ENTRIES && self.version(new).is_none()
+        };
         let versions = self
             .by_name
             .get(&new.deployment)
@@ -336,11 +337,11 @@ impl Deployment {
     fn record_runs(&mut self, build_id: &str, has_runs: bool, at_ms: u64, now_ms: u64) {
         if !self.is_routed(build_id)
             && let Some(VersionState { drainage, .. }) = self.versions.get_mut(build_id)
-            && (has_runs || drainage.is_some_and(|it| it.due_ms() <= at_ms))
+            && (has_runs || drainage.is_some_and(|drainage| drainage.due_ms() <= at_ms))
         {
             let changed_ms = drainage
-                .filter(|it| it.is_drained != has_runs)
-                .map_or(now_ms, |it| it.changed_ms);
+                .filter(|drainage| drainage.is_drained != has_runs)
+                .map_or(now_ms, |drainage| drainage.changed_ms);
             *drainage = Some(Drainage {
                 is_drained: !has_runs,
                 changed_ms,

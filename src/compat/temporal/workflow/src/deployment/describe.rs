@@ -48,7 +48,10 @@ impl QueueRouting {
 impl Deployment {
     pub fn routing_config(&self) -> RoutingConfig {
         let current = self.named(&self.current);
-        let ramping = self.ramping.as_ref().and_then(|it| self.named(it));
+        let ramping = self
+            .ramping
+            .as_ref()
+            .and_then(|build_id| self.named(build_id));
         let info = QueueRouting {
             current,
             ramping,
@@ -125,7 +128,12 @@ impl Deployment {
 
     fn list_entry(&self) -> WorkerDeploymentSummary {
         let summaries = self.summaries();
-        let with_status = |status| summaries.iter().find(|it| it.status() == status).cloned();
+        let with_status = |status| {
+            summaries
+                .iter()
+                .find(|summary| summary.status() == status)
+                .cloned()
+        };
         WorkerDeploymentSummary {
             name: self.name.clone(),
             create_time: timestamp(self.created_ms),
@@ -139,23 +147,23 @@ impl Deployment {
 
 impl Deployments {
     pub fn describe(&self, name: &str) -> ApiResult<DescribeWorkerDeploymentResponse> {
-        let it = self.get(name)?;
-        let state = if it.revision > self.propagated_revision {
+        let deployment = self.get(name)?;
+        let state = if deployment.revision > self.propagated_revision {
             UpdateState::InProgress
         } else {
             UpdateState::Completed
         };
         let info = WorkerDeploymentInfo {
-            name: it.name.clone(),
-            version_summaries: it.summaries(),
-            create_time: timestamp(it.created_ms),
-            routing_config: Some(it.routing_config()),
-            last_modifier_identity: it.modifier.clone(),
-            manager_identity: it.manager.clone(),
+            name: deployment.name.clone(),
+            version_summaries: deployment.summaries(),
+            create_time: timestamp(deployment.created_ms),
+            routing_config: Some(deployment.routing_config()),
+            last_modifier_identity: deployment.modifier.clone(),
+            manager_identity: deployment.manager.clone(),
             routing_config_update_state: state.into(),
         };
         Ok(DescribeWorkerDeploymentResponse {
-            conflict_token: it.conflict_token(),
+            conflict_token: deployment.conflict_token(),
             worker_deployment_info: Some(info),
         })
     }
@@ -203,7 +211,7 @@ impl Deployments {
     pub fn list(&self, after: &[u8]) -> Vec<WorkerDeploymentSummary> {
         self.by_name
             .values()
-            .filter(|it| it.name.as_bytes() > after)
+            .filter(|deployment| deployment.name.as_bytes() > after)
             .map(Deployment::list_entry)
             .collect()
     }

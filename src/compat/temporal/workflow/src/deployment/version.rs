@@ -125,8 +125,8 @@ pub fn base_queue(name: &str) -> &str {
 
 /// Checks an override, and converts its older fields.
 #[expect(deprecated, reason = "older SDKs only send these fields")]
-pub fn check_override(it: &mut VersioningOverride) -> ApiResult<()> {
-    let checked = match (it.r#override.take(), it.behavior()) {
+pub fn check_override(overriding: &mut VersioningOverride) -> ApiResult<()> {
+    let checked = match (overriding.r#override.take(), overriding.behavior()) {
         (Some(Override::Pinned(pinned)), _) => {
             require!(
                 pinned.version.is_some(),
@@ -148,13 +148,13 @@ pub fn check_override(it: &mut VersioningOverride) -> ApiResult<()> {
         }
         (_, VersioningBehavior::Pinned) => Override::Pinned(PinnedOverride {
             behavior: PinnedOverrideBehavior::Pinned.into(),
-            version: Some(WorkerVersion::requested(None, &it.pinned_version)?.message()),
+            version: Some(WorkerVersion::requested(None, &overriding.pinned_version)?.message()),
         }),
         (_, VersioningBehavior::Unspecified) => {
             return Err(ApiError::invalid("override behavior is required"));
         }
     };
-    *it = VersioningOverride {
+    *overriding = VersioningOverride {
         r#override: Some(checked),
         ..Default::default()
     };
@@ -162,8 +162,8 @@ pub fn check_override(it: &mut VersioningOverride) -> ApiResult<()> {
 }
 
 /// Returns the version to which a checked override sends its run.
-pub fn override_version(it: &VersioningOverride) -> Option<WorkerVersion> {
-    match it.r#override.as_ref()? {
+pub fn override_version(overriding: &VersioningOverride) -> Option<WorkerVersion> {
+    match overriding.r#override.as_ref()? {
         Override::Pinned(pinned) => pinned.version.as_ref().map(Into::into),
         Override::OneTime(once) => once.target_deployment_version.as_ref().map(Into::into),
         Override::AutoUpgrade(_) => None,

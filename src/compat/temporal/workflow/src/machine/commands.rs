@@ -96,12 +96,12 @@ impl WorkflowTransition<'_> {
         let check_outbox =
             |cause| check_count(cause, "messages", self.workflow.outbox.len(), MAX_OUTBOX);
         match command {
-            Command::ScheduleActivityTaskCommandAttributes(it) => {
+            Command::ScheduleActivityTaskCommandAttributes(attributes) => {
                 let cause = Cause::BadScheduleActivityAttributes;
                 check_field(
                     cause,
                     "ScheduleActivityTaskCommandAttributes.Input",
-                    &it.input,
+                    &attributes.input,
                 )?;
                 let count = self.workflow.activities.len();
                 let limit = limits.pending_activities;
@@ -115,30 +115,33 @@ impl WorkflowTransition<'_> {
                     .workflow
                     .activities
                     .values()
-                    .all(|activity| activity.id != it.activity_id);
+                    .all(|activity| activity.id != attributes.activity_id);
                 require!(is_new, "an activity with this id is pending")
                     .map_err(bad(Cause::ScheduleActivityDuplicateId))?;
-                self.schedule_activity(it, task_id).map_err(bad(cause))
+                self.schedule_activity(attributes, task_id)
+                    .map_err(bad(cause))
             }
-            Command::RequestCancelActivityTaskCommandAttributes(it) => self
-                .cancel_activity(it.scheduled_event_id, task_id, identity)
+            Command::RequestCancelActivityTaskCommandAttributes(attributes) => self
+                .cancel_activity(attributes.scheduled_event_id, task_id, identity)
                 .map_err(bad(Cause::BadRequestCancelActivityAttributes)),
-            Command::StartTimerCommandAttributes(it) => self.start_timer(it, task_id),
-            Command::CancelTimerCommandAttributes(it) => self
-                .cancel_timer(it.timer_id, task_id, identity)
+            Command::StartTimerCommandAttributes(attributes) => {
+                self.start_timer(attributes, task_id)
+            }
+            Command::CancelTimerCommandAttributes(attributes) => self
+                .cancel_timer(attributes.timer_id, task_id, identity)
                 .map_err(bad(Cause::BadCancelTimerAttributes)),
-            Command::RecordMarkerCommandAttributes(it) => marker(it, task_id),
-            Command::StartChildWorkflowExecutionCommandAttributes(it) => {
+            Command::RecordMarkerCommandAttributes(attributes) => marker(attributes, task_id),
+            Command::StartChildWorkflowExecutionCommandAttributes(attributes) => {
                 let cause = Cause::BadStartChildExecutionAttributes;
                 check_field(
                     cause,
                     "StartChildWorkflowExecutionCommandAttributes.Input",
-                    &it.input,
+                    &attributes.input,
                 )?;
                 check_field(
                     cause,
                     "StartChildWorkflowExecutionCommandAttributes.Memo",
-                    &it.memo,
+                    &attributes.memo,
                 )?;
                 let count = self.workflow.children.len();
                 let limit = limits.pending_children;
@@ -149,44 +152,45 @@ impl WorkflowTransition<'_> {
                     count,
                     limit,
                 )?;
-                self.start_child(it, task_id).map_err(bad(cause))
+                self.start_child(attributes, task_id).map_err(bad(cause))
             }
-            Command::SignalExternalWorkflowExecutionCommandAttributes(it) => {
+            Command::SignalExternalWorkflowExecutionCommandAttributes(attributes) => {
                 let cause = Cause::BadSignalWorkflowExecutionAttributes;
                 check_field(
                     cause,
                     "SignalExternalWorkflowExecutionCommandAttributes.Input",
-                    &it.input,
+                    &attributes.input,
                 )?;
                 check_outbox(Cause::PendingSignalsLimitExceeded)?;
-                self.signal_external(it, task_id).map_err(bad(cause))
+                self.signal_external(attributes, task_id)
+                    .map_err(bad(cause))
             }
-            Command::RequestCancelExternalWorkflowExecutionCommandAttributes(it) => {
+            Command::RequestCancelExternalWorkflowExecutionCommandAttributes(attributes) => {
                 check_outbox(Cause::PendingRequestCancelLimitExceeded)?;
-                self.cancel_external(it, task_id).map_err(bad(
+                self.cancel_external(attributes, task_id).map_err(bad(
                     Cause::BadRequestCancelExternalWorkflowExecutionAttributes,
                 ))
             }
-            Command::UpsertWorkflowSearchAttributesCommandAttributes(it) => {
+            Command::UpsertWorkflowSearchAttributesCommandAttributes(attributes) => {
                 Ok(history::UpsertWorkflowSearchAttributesEventAttributes {
                     workflow_task_completed_event_id: task_id,
-                    search_attributes: it.search_attributes,
+                    search_attributes: attributes.search_attributes,
                 }
                 .into())
             }
-            Command::ModifyWorkflowPropertiesCommandAttributes(it) => {
+            Command::ModifyWorkflowPropertiesCommandAttributes(attributes) => {
                 Ok(history::WorkflowPropertiesModifiedEventAttributes {
                     workflow_task_completed_event_id: task_id,
-                    upserted_memo: it.upserted_memo,
+                    upserted_memo: attributes.upserted_memo,
                 }
                 .into())
             }
-            Command::ScheduleNexusOperationCommandAttributes(it) => {
+            Command::ScheduleNexusOperationCommandAttributes(attributes) => {
                 let cause = Cause::BadScheduleNexusOperationAttributes;
                 check_field(
                     cause,
                     "ScheduleNexusOperationCommandAttributes.Input",
-                    &it.input,
+                    &attributes.input,
                 )?;
                 let count = self.workflow.operations.len();
                 let limit = limits.pending_nexus_operations;
@@ -196,10 +200,11 @@ impl WorkflowTransition<'_> {
                     count,
                     limit,
                 )?;
-                self.schedule_operation(it, task_id).map_err(bad(cause))
+                self.schedule_operation(attributes, task_id)
+                    .map_err(bad(cause))
             }
-            Command::RequestCancelNexusOperationCommandAttributes(it) => self
-                .cancel_operation(it.scheduled_event_id, task_id)
+            Command::RequestCancelNexusOperationCommandAttributes(attributes) => self
+                .cancel_operation(attributes.scheduled_event_id, task_id)
                 .map_err(bad(Cause::BadRequestCancelNexusOperationAttributes)),
             _ => Err(bad(Cause::FeatureDisabled)(ApiError::unimplemented(
                 "this command",
@@ -244,26 +249,26 @@ impl WorkflowTransition<'_> {
 
     fn schedule_activity(
         &self,
-        it: command::ScheduleActivityTaskCommandAttributes,
+        attributes: command::ScheduleActivityTaskCommandAttributes,
         task_id: i64,
     ) -> ApiResult<Event> {
         let options = ActivityOptions {
-            task_queue: self.queue_of_command(it.task_queue)?,
-            schedule_to_close_timeout: it.schedule_to_close_timeout,
-            schedule_to_start_timeout: it.schedule_to_start_timeout,
-            start_to_close_timeout: it.start_to_close_timeout,
-            heartbeat_timeout: it.heartbeat_timeout,
-            retry_policy: it.retry_policy,
-            priority: it.priority,
+            task_queue: self.queue_of_command(attributes.task_queue)?,
+            schedule_to_close_timeout: attributes.schedule_to_close_timeout,
+            schedule_to_start_timeout: attributes.schedule_to_start_timeout,
+            start_to_close_timeout: attributes.start_to_close_timeout,
+            heartbeat_timeout: attributes.heartbeat_timeout,
+            retry_policy: attributes.retry_policy,
+            priority: attributes.priority,
             start_delay: None,
         };
         let scheduled = history::ActivityTaskScheduledEventAttributes {
-            header: it.header,
-            input: it.input,
+            header: attributes.header,
+            input: attributes.input,
             workflow_task_completed_event_id: task_id,
             ..scheduled_event(
-                it.activity_id,
-                it.activity_type,
+                attributes.activity_id,
+                attributes.activity_type,
                 options,
                 self.run().run_timeout_ms.unwrap_or(0),
             )?
@@ -312,23 +317,23 @@ impl WorkflowTransition<'_> {
 
     fn start_timer(
         &self,
-        it: command::StartTimerCommandAttributes,
+        attributes: command::StartTimerCommandAttributes,
         task_id: i64,
     ) -> CommandCheck<Event> {
         let cause = Cause::BadStartTimerAttributes;
         let timers = &self.workflow.timers;
-        checks::id("TimerId", &it.timer_id).map_err(bad(cause))?;
-        checks::not_negative("StartToFireTimeout", &it.start_to_fire_timeout)
+        checks::id("TimerId", &attributes.timer_id).map_err(bad(cause))?;
+        checks::not_negative("StartToFireTimeout", &attributes.start_to_fire_timeout)
             .map_err(bad(cause))?;
         check_count(cause, "timers", timers.len(), MAX_PENDING_TIMERS)?;
         require!(
-            !timers.contains_key(&it.timer_id),
+            !timers.contains_key(&attributes.timer_id),
             "a timer with this id is pending"
         )
         .map_err(bad(Cause::StartTimerDuplicateId))?;
         Ok(history::TimerStartedEventAttributes {
-            timer_id: it.timer_id,
-            start_to_fire_timeout: it.start_to_fire_timeout.or(duration(0)),
+            timer_id: attributes.timer_id,
+            start_to_fire_timeout: attributes.start_to_fire_timeout.or(duration(0)),
             workflow_task_completed_event_id: task_id,
         }
         .into())
@@ -372,23 +377,25 @@ impl WorkflowTransition<'_> {
     #[expect(deprecated, reason = "SDKs still send `namespace` and `control`")]
     fn start_child(
         &self,
-        mut it: command::StartChildWorkflowExecutionCommandAttributes,
+        mut attributes: command::StartChildWorkflowExecutionCommandAttributes,
         task_id: i64,
     ) -> ApiResult<Event> {
-        checks::id("WorkflowId", &it.workflow_id)?;
-        checks::workflow_type(&it.workflow_type)?;
-        checks::priority(&it.priority)?;
-        it.retry_policy
+        checks::id("WorkflowId", &attributes.workflow_id)?;
+        checks::workflow_type(&attributes.workflow_type)?;
+        checks::priority(&attributes.priority)?;
+        attributes
+            .retry_policy
             .iter_mut()
             .try_for_each(checks::retry_policy)?;
-        check_cron(&it.cron_schedule)?;
-        it.versioning_override
+        check_cron(&attributes.cron_schedule)?;
+        attributes
+            .versioning_override
             .iter_mut()
             .try_for_each(check_override)?;
         let timeouts = [
-            it.workflow_execution_timeout,
-            it.workflow_run_timeout,
-            it.workflow_task_timeout,
+            attributes.workflow_execution_timeout,
+            attributes.workflow_run_timeout,
+            attributes.workflow_task_timeout,
         ];
         timeouts
             .iter()
@@ -396,32 +403,32 @@ impl WorkflowTransition<'_> {
         let [execution_ms, run_ms, task_ms] = timeouts.map(|timeout| duration_ms(&timeout));
         let (workflow_run_timeout, workflow_task_timeout) =
             run_timeouts(execution_ms, run_ms, task_ms);
-        let (namespace, namespace_id) = self.own_namespace(&it.namespace)?;
+        let (namespace, namespace_id) = self.own_namespace(&attributes.namespace)?;
         let initiated = history::StartChildWorkflowExecutionInitiatedEventAttributes {
             namespace,
             namespace_id,
-            workflow_id: it.workflow_id,
-            workflow_type: it.workflow_type,
-            task_queue: self.queue_of_command(it.task_queue)?,
-            input: it.input,
-            workflow_execution_timeout: it.workflow_execution_timeout,
+            workflow_id: attributes.workflow_id,
+            workflow_type: attributes.workflow_type,
+            task_queue: self.queue_of_command(attributes.task_queue)?,
+            input: attributes.input,
+            workflow_execution_timeout: attributes.workflow_execution_timeout,
             workflow_run_timeout,
             workflow_task_timeout,
-            parent_close_policy: it
+            parent_close_policy: attributes
                 .parent_close_policy
                 .max(ParentClosePolicy::Terminate.into()),
-            control: it.control,
+            control: attributes.control,
             workflow_task_completed_event_id: task_id,
-            workflow_id_reuse_policy: it
+            workflow_id_reuse_policy: attributes
                 .workflow_id_reuse_policy
                 .max(WorkflowIdReusePolicy::AllowDuplicate.into()),
-            versioning_override: it.versioning_override,
-            retry_policy: it.retry_policy,
-            cron_schedule: it.cron_schedule,
-            header: it.header,
-            memo: it.memo,
-            search_attributes: it.search_attributes,
-            priority: it.priority,
+            versioning_override: attributes.versioning_override,
+            retry_policy: attributes.retry_policy,
+            cron_schedule: attributes.cron_schedule,
+            header: attributes.header,
+            memo: attributes.memo,
+            search_attributes: attributes.search_attributes,
+            priority: attributes.priority,
             ..Default::default()
         };
         Ok(initiated.into())
@@ -430,24 +437,24 @@ impl WorkflowTransition<'_> {
     #[expect(deprecated, reason = "SDKs still send `namespace` and `control`")]
     fn signal_external(
         &self,
-        it: command::SignalExternalWorkflowExecutionCommandAttributes,
+        attributes: command::SignalExternalWorkflowExecutionCommandAttributes,
         task_id: i64,
     ) -> ApiResult<Event> {
-        let target = it.execution.unwrap_or_default();
+        let target = attributes.execution.unwrap_or_default();
         checks::id("WorkflowId", &target.workflow_id)?;
         checks::run_id(&target.run_id)?;
-        checks::id("SignalName", &it.signal_name)?;
-        let (namespace, namespace_id) = self.own_namespace(&it.namespace)?;
+        checks::id("SignalName", &attributes.signal_name)?;
+        let (namespace, namespace_id) = self.own_namespace(&attributes.namespace)?;
         let initiated = history::SignalExternalWorkflowExecutionInitiatedEventAttributes {
             workflow_task_completed_event_id: task_id,
             namespace,
             namespace_id,
             workflow_execution: Some(target),
-            signal_name: it.signal_name,
-            input: it.input,
-            control: it.control,
-            child_workflow_only: it.child_workflow_only,
-            header: it.header,
+            signal_name: attributes.signal_name,
+            input: attributes.input,
+            control: attributes.control,
+            child_workflow_only: attributes.child_workflow_only,
+            header: attributes.header,
         };
         Ok(initiated.into())
     }
@@ -455,20 +462,20 @@ impl WorkflowTransition<'_> {
     #[expect(deprecated, reason = "SDKs still send `namespace` and `control`")]
     fn cancel_external(
         &self,
-        it: command::RequestCancelExternalWorkflowExecutionCommandAttributes,
+        attributes: command::RequestCancelExternalWorkflowExecutionCommandAttributes,
         task_id: i64,
     ) -> ApiResult<Event> {
-        checks::id("WorkflowId", &it.workflow_id)?;
-        checks::run_id(&it.run_id)?;
-        let (namespace, namespace_id) = self.own_namespace(&it.namespace)?;
+        checks::id("WorkflowId", &attributes.workflow_id)?;
+        checks::run_id(&attributes.run_id)?;
+        let (namespace, namespace_id) = self.own_namespace(&attributes.namespace)?;
         let initiated = history::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes {
             workflow_task_completed_event_id: task_id,
             namespace,
             namespace_id,
-            workflow_execution: execution(&it.workflow_id, &it.run_id),
-            control: it.control,
-            child_workflow_only: it.child_workflow_only,
-            reason: it.reason,
+            workflow_execution: execution(&attributes.workflow_id, &attributes.run_id),
+            control: attributes.control,
+            child_workflow_only: attributes.child_workflow_only,
+            reason: attributes.reason,
         };
         Ok(initiated.into())
     }
@@ -476,50 +483,51 @@ impl WorkflowTransition<'_> {
     /// Executes a command for which [`closes_run`] is true.
     pub(super) fn close_by_command(&mut self, command: Command, task_id: i64) -> CommandCheck<()> {
         match command {
-            Command::CompleteWorkflowExecutionCommandAttributes(it) => {
+            Command::CompleteWorkflowExecutionCommandAttributes(attributes) => {
                 // Temporal reports this cause too, although no activity is involved.
                 let cause = Cause::BadScheduleActivityAttributes;
                 check_field(
                     cause,
                     "CompleteWorkflowExecutionCommandAttributes.Result",
-                    &it.result,
+                    &attributes.result,
                 )?;
-                self.complete_run(it.result, task_id);
+                self.complete_run(attributes.result, task_id);
             }
-            Command::FailWorkflowExecutionCommandAttributes(it) => {
+            Command::FailWorkflowExecutionCommandAttributes(attributes) => {
                 let cause = Cause::BadFailWorkflowExecutionAttributes;
                 require!(
-                    it.failure.is_some(),
+                    attributes.failure.is_some(),
                     "Failure is not set on FailWorkflowExecutionCommand."
                 )
                 .map_err(bad(cause))?;
                 check_field(
                     cause,
                     "FailWorkflowExecutionCommandAttributes.Failure",
-                    &it.failure,
+                    &attributes.failure,
                 )?;
-                self.fail_run(it.failure, task_id);
+                self.fail_run(attributes.failure, task_id);
             }
-            Command::CancelWorkflowExecutionCommandAttributes(it) => {
+            Command::CancelWorkflowExecutionCommandAttributes(attributes) => {
                 let canceled = history::WorkflowExecutionCanceledEventAttributes {
                     workflow_task_completed_event_id: task_id,
-                    details: it.details,
+                    details: attributes.details,
                 };
                 self.close(Status::Canceled, self.event(canceled), None);
             }
-            Command::ContinueAsNewWorkflowExecutionCommandAttributes(it) => {
+            Command::ContinueAsNewWorkflowExecutionCommandAttributes(attributes) => {
                 let cause = Cause::BadContinueAsNewAttributes;
                 check_field(
                     cause,
                     "ContinueAsNewWorkflowExecutionCommandAttributes.Input",
-                    &it.input,
+                    &attributes.input,
                 )?;
                 check_field(
                     cause,
                     "ContinueAsNewWorkflowExecutionCommandAttributes.Memo",
-                    &it.memo,
+                    &attributes.memo,
                 )?;
-                self.continue_as_new(it, task_id).map_err(bad(cause))?;
+                self.continue_as_new(attributes, task_id)
+                    .map_err(bad(cause))?;
             }
             _ => {}
         }
@@ -528,12 +536,12 @@ impl WorkflowTransition<'_> {
 
     fn continue_as_new(
         &mut self,
-        mut it: command::ContinueAsNewWorkflowExecutionCommandAttributes,
+        mut attributes: command::ContinueAsNewWorkflowExecutionCommandAttributes,
         task_id: i64,
     ) -> ApiResult<()> {
         let run = self.run();
-        let upgrade = it.initial_versioning_behavior();
-        let workflow_type = it
+        let upgrade = attributes.initial_versioning_behavior();
+        let workflow_type = attributes
             .workflow_type
             .filter(|kind| !kind.name.is_empty())
             .or_else(|| run.workflow_type());
@@ -541,33 +549,34 @@ impl WorkflowTransition<'_> {
             "WorkflowType",
             workflow_type.as_ref().map_or("", |kind| &kind.name),
         )?;
-        it.retry_policy
+        attributes
+            .retry_policy
             .iter_mut()
             .try_for_each(checks::retry_policy)?;
-        check_cron(&it.cron_schedule)?;
+        check_cron(&attributes.cron_schedule)?;
         let (workflow_run_timeout, workflow_task_timeout) = run_timeouts(
             run.execution_timeout_ms.unwrap_or(0),
-            optional_ms(&it.workflow_run_timeout)
+            optional_ms(&attributes.workflow_run_timeout)
                 .or(run.run_timeout_ms)
                 .unwrap_or(0),
-            optional_ms(&it.workflow_task_timeout).unwrap_or(run.task_timeout_ms),
+            optional_ms(&attributes.workflow_task_timeout).unwrap_or(run.task_timeout_ms),
         );
-        let delay_ms = duration_ms(&it.backoff_start_interval)
+        let delay_ms = duration_ms(&attributes.backoff_start_interval)
             .max((run.started_ms + MIN_RUN_MS).saturating_sub(self.now_ms));
         let base = history::WorkflowExecutionStartedEventAttributes {
             workflow_type,
-            task_queue: self.queue_of_command(it.task_queue)?,
-            input: it.input,
-            header: it.header,
+            task_queue: self.queue_of_command(attributes.task_queue)?,
+            input: attributes.input,
+            header: attributes.header,
             workflow_run_timeout,
             workflow_task_timeout,
             attempt: 1,
-            retry_policy: it.retry_policy,
-            cron_schedule: it.cron_schedule,
-            continued_failure: it.failure,
-            last_completion_result: it.last_completion_result,
-            memo: it.memo,
-            search_attributes: it.search_attributes,
+            retry_policy: attributes.retry_policy,
+            cron_schedule: attributes.cron_schedule,
+            continued_failure: attributes.failure,
+            last_completion_result: attributes.last_completion_result,
+            memo: attributes.memo,
+            search_attributes: attributes.search_attributes,
             ..Default::default()
         };
         let next = self.successor(ContinueAsNewInitiator::Workflow, upgrade, delay_ms, base);
@@ -579,8 +588,8 @@ impl WorkflowTransition<'_> {
             workflow_run_timeout,
             workflow_task_timeout,
             workflow_task_completed_event_id: task_id,
-            backoff_start_interval: it.backoff_start_interval,
-            initiator: it.initiator,
+            backoff_start_interval: attributes.backoff_start_interval,
+            initiator: attributes.initiator,
             initial_versioning_behavior: upgrade.into(),
             last_completion_result: next.last_completion_result.clone(),
             header: next.header.clone(),
@@ -593,21 +602,21 @@ impl WorkflowTransition<'_> {
     }
 }
 
-fn marker(it: command::RecordMarkerCommandAttributes, task_id: i64) -> CommandCheck<Event> {
+fn marker(attributes: command::RecordMarkerCommandAttributes, task_id: i64) -> CommandCheck<Event> {
     let cause = Cause::BadRecordMarkerAttributes;
-    checks::id("MarkerName", &it.marker_name).map_err(bad(cause))?;
-    let details_bytes = it.details.values().map(Message::encoded_len).sum();
+    checks::id("MarkerName", &attributes.marker_name).map_err(bad(cause))?;
+    let details_bytes = attributes.details.values().map(Message::encoded_len).sum();
     check_size(
         cause,
         "RecordMarkerCommandAttributes.Details",
         details_bytes,
     )?;
     Ok(history::MarkerRecordedEventAttributes {
-        marker_name: it.marker_name,
-        details: it.details,
+        marker_name: attributes.marker_name,
+        details: attributes.details,
         workflow_task_completed_event_id: task_id,
-        header: it.header,
-        failure: it.failure,
+        header: attributes.header,
+        failure: attributes.failure,
     }
     .into())
 }

@@ -153,7 +153,7 @@ impl WorkflowTransition<'_> {
         // Older SDKs can't receive the events between the previous task and this one a second time.
         let can_repeat_events = request
             .capabilities
-            .is_some_and(|it| it.discard_speculative_workflow_task_with_events);
+            .is_some_and(|capabilities| capabilities.discard_speculative_workflow_task_with_events);
         task.kind == WorkflowTaskKind::Speculative
             && request.commands.is_empty()
             && !request.force_create_new_workflow_task
@@ -185,7 +185,7 @@ impl WorkflowTransition<'_> {
                 .map_or(0, |_| request.versioning_behavior().into()),
             deployment_version: version.as_ref().map(WorkerVersion::message),
             worker_deployment_name: options
-                .map(|it| it.deployment_name.clone())
+                .map(|options| options.deployment_name.clone())
                 .unwrap_or_default(),
             scheduled_event_id: task.scheduled_id,
             started_event_id: start.event_id,

@@ -53,7 +53,7 @@ impl RunExtras {
             .chain(marker_details.into_iter().flatten());
         for external in lists
             .flat_map(|list| &list.payloads)
-            .flat_map(|it| &it.external_payloads)
+            .flat_map(|payload| &payload.external_payloads)
         {
             self.external_payloads += 1;
             self.external_bytes = self.external_bytes.saturating_add(external.size_bytes);

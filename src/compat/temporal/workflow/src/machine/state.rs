@@ -552,7 +552,7 @@ impl Workflow {
             || self
                 .operations
                 .values()
-                .any(|it| matches!(it.phase, NexusPhase::Ready | NexusPhase::Running))
+                .any(|operation| matches!(operation.phase, NexusPhase::Ready | NexusPhase::Running))
             || self
                 .activities
                 .values()
@@ -568,7 +568,7 @@ impl Workflow {
             || self
                 .operations
                 .values()
-                .any(|it| it.phase == NexusPhase::Running)
+                .any(|operation| operation.phase == NexusPhase::Running)
             || self
                 .activities
                 .values()

@@ -57,9 +57,9 @@ impl Workflow {
             Event::WorkflowExecutionCancelRequestedEventAttributes(_) => {
                 self.head.run.is_cancel_requested = true
             }
-            Event::WorkflowExecutionPausedEventAttributes(it) => {
-                let identity = it.identity.clone();
-                let reason = it.reason.clone();
+            Event::WorkflowExecutionPausedEventAttributes(paused) => {
+                let identity = paused.identity.clone();
+                let reason = paused.reason.clone();
                 self.track_pause(Some(WorkflowExecutionPauseInfo {
                     identity,
                     reason,
@@ -96,7 +96,7 @@ impl Workflow {
                 self.details.change((), |details| {
                     merge(
                         &mut details.memo.fields,
-                        upsert.upserted_memo.iter().flat_map(|it| &it.fields),
+                        upsert.upserted_memo.iter().flat_map(|memo| &memo.fields),
                     );
                 })
             }
@@ -138,10 +138,10 @@ impl Workflow {
         run.is_delayed = run.execution_ms > run.started_ms;
         run.execution_timeout_ms = started
             .workflow_execution_timeout
-            .map(|it| duration_ms(&Some(it)));
+            .map(|timeout| duration_ms(&Some(timeout)));
         run.run_timeout_ms = started
             .workflow_run_timeout
-            .map(|it| duration_ms(&Some(it)));
+            .map(|timeout| duration_ms(&Some(timeout)));
         run.task_timeout_ms = duration_ms(&started.workflow_task_timeout);
         run.expires_ms = started
             .workflow_execution_expiration_time
@@ -193,8 +193,8 @@ impl Workflow {
         let types = BTreeSet::from_iter(
             self.activities
                 .values()
-                .filter(|it| it.is_paused)
-                .map(|it| &it.type_name),
+                .filter(|activity| activity.is_paused)
+                .map(|activity| &activity.type_name),
         );
         entries.extend(
             types
@@ -422,7 +422,9 @@ impl RunDetails {
     fn upsert_attributes(&mut self, upsert: &Option<SearchAttributes>) {
         merge(
             &mut self.search_attributes.indexed_fields,
-            upsert.iter().flat_map(|it| &it.indexed_fields),
+            upsert
+                .iter()
+                .flat_map(|attributes| &attributes.indexed_fields),
         );
     }
 }

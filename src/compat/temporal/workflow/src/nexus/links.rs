@@ -93,7 +93,7 @@ pub fn namespace_of(link: &Link) -> Option<&str> {
 /// Returns the link with which a handler refers to its caller.
 pub fn caller_url(caller: &ObjectName, run_id: &str, scheduled_id: i64) -> nexus::Link {
     let [namespace, id] =
-        [&*caller.namespace, caller.public_id()].map(|it| utf8_percent_encode(it, ESCAPED));
+        [&*caller.namespace, caller.public_id()].map(|part| utf8_percent_encode(part, ESCAPED));
     let (kind, path) = if caller.kind() == ExecutionKind::Workflow {
         let query = "eventType=NexusOperationScheduled&referenceType=EventReference";
         (

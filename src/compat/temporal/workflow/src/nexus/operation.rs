@@ -136,23 +136,23 @@ impl PendingOperation {
 
     /// Returns the earliest timeout. The timeout of the whole operation wins a tie.
     pub fn timeout(&self) -> Option<(u64, TimeoutType)> {
-        let it = &self.scheduled;
+        let scheduled = &self.scheduled;
         let of_step = match self.started_ms {
             Some(started_ms) => (
                 started_ms,
-                it.start_to_close_timeout,
+                scheduled.start_to_close_timeout,
                 TimeoutType::StartToClose,
             ),
             None => (
                 self.scheduled_ms,
-                it.schedule_to_start_timeout,
+                scheduled.schedule_to_start_timeout,
                 TimeoutType::ScheduleToStart,
             ),
         };
         [
             (
                 self.scheduled_ms,
-                it.schedule_to_close_timeout,
+                scheduled.schedule_to_close_timeout,
                 TimeoutType::ScheduleToClose,
             ),
             of_step,
@@ -196,7 +196,7 @@ impl PendingOperation {
 
     #[expect(deprecated, reason = "older clients read `operation_id`")]
     pub fn info(&self, scheduled_event_id: i64) -> PendingNexusOperationInfo {
-        let it = &self.scheduled;
+        let scheduled = &self.scheduled;
         let attempts = &self.start_attempts;
         let (state, retry_ms) = match (self.started_ms, self.retry_ms()) {
             (Some(_), _) => (PendingNexusOperationState::Started, None),
@@ -204,14 +204,14 @@ impl PendingOperation {
             (None, retry_ms) => (PendingNexusOperationState::BackingOff, retry_ms),
         };
         PendingNexusOperationInfo {
-            endpoint: it.endpoint.clone(),
-            service: it.service.clone(),
-            operation: it.operation.clone(),
+            endpoint: scheduled.endpoint.clone(),
+            service: scheduled.service.clone(),
+            operation: scheduled.operation.clone(),
             operation_id: self.token.clone(),
             operation_token: self.token.clone(),
-            schedule_to_close_timeout: it.schedule_to_close_timeout,
-            schedule_to_start_timeout: it.schedule_to_start_timeout,
-            start_to_close_timeout: it.start_to_close_timeout,
+            schedule_to_close_timeout: scheduled.schedule_to_close_timeout,
+            schedule_to_start_timeout: scheduled.schedule_to_start_timeout,
+            start_to_close_timeout: scheduled.start_to_close_timeout,
             scheduled_event_id,
             scheduled_time: timestamp(self.scheduled_ms),
             state: state.into(),

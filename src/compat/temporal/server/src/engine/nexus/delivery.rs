@@ -33,8 +33,10 @@ impl WorkflowEngine {
         match message {
             NexusMessage::FindEndpoint { id, name } => {
                 let target = self.find_target(sender, id, name).await?;
-                self.advance(sender, |it| it.confirm_endpoint(key, target.as_ref()))
-                    .await
+                self.advance(sender, |transition| {
+                    transition.confirm_endpoint(key, target.as_ref())
+                })
+                .await
             }
             NexusMessage::SignalWithStart {
                 request_id,
@@ -50,8 +52,8 @@ impl WorkflowEngine {
                     }
                     answer => answer?,
                 };
-                self.advance(sender, |it| {
-                    it.confirm_system_operation(key, answer.clone())
+                self.advance(sender, |transition| {
+                    transition.confirm_system_operation(key, answer.clone())
                 })
                 .await
             }
@@ -69,8 +71,10 @@ impl WorkflowEngine {
                         receipt => receipts.push((receiver.number, receipt)),
                     }
                 }
-                self.advance(sender, |it| it.confirm_callbacks(key, &receipts))
-                    .await
+                self.advance(sender, |transition| {
+                    transition.confirm_callbacks(key, &receipts)
+                })
+                .await
             }
         }
     }
@@ -84,7 +88,7 @@ impl WorkflowEngine {
         let endpoint = self.router.find_endpoint(id, name).await?;
         let Some((name, worker)) = endpoint
             .as_ref()
-            .and_then(|it| Some((name_of(it), target_of(it)?)))
+            .and_then(|endpoint| Some((name_of(endpoint), target_of(endpoint)?)))
         else {
             return Ok(Err(handler_failure("NOT_FOUND", "endpoint not registered")));
         };

@@ -25,40 +25,42 @@ impl WorkflowEngine {
         match call {
             NexusCall::Complete(token, namespace, response) => {
                 let answer = NexusAnswer::of_response(response.0)?;
-                self.change(&token.workflow, |it| {
-                    it.answer_nexus_task(&token, &namespace, answer.clone())
+                self.change(&token.workflow, |transition| {
+                    transition.answer_nexus_task(&token, &namespace, answer.clone())
                 })
                 .await?;
             }
             NexusCall::Fail(token, request) => {
                 let namespace = request.namespace.clone();
                 let answer = NexusAnswer::of_failure(request.0)?;
-                self.change(&token.workflow, |it| {
-                    it.answer_nexus_task(&token, &namespace, answer.clone())
+                self.change(&token.workflow, |transition| {
+                    transition.answer_nexus_task(&token, &namespace, answer.clone())
                 })
                 .await?;
             }
             NexusCall::Callback(namespace, receiver, outcome) => {
-                self.change(name, |it| {
-                    it.receive_callback(&namespace, &receiver, outcome.clone())
+                self.change(name, |transition| {
+                    transition.receive_callback(&namespace, &receiver, outcome.clone())
                 })
                 .await?;
             }
             NexusCall::Start(request) => {
                 let (response, _) = self
-                    .change(name, |it| it.start_standalone_operation(request.0.clone()))
+                    .change(name, |transition| {
+                        transition.start_standalone_operation(request.0.clone())
+                    })
                     .await?;
                 return Ok(encode(&Proto(response)));
             }
             NexusCall::Cancel(request) => {
-                self.change_run(name, &request.run_id, |it| {
-                    it.cancel_standalone_operation(&request)
+                self.change_run(name, &request.run_id, |transition| {
+                    transition.cancel_standalone_operation(&request)
                 })
                 .await?;
             }
             NexusCall::Terminate(request) => {
-                self.change_run(name, &request.run_id, |it| {
-                    it.terminate_standalone_operation(&request)
+                self.change_run(name, &request.run_id, |transition| {
+                    transition.terminate_standalone_operation(&request)
                 })
                 .await?;
             }
@@ -108,7 +110,9 @@ impl WorkflowEngine {
         // Subscribe before the first read, so that no change is missed.
         let mut changes = self.waiters.subscribe(workflow_key(name), false);
         let (description, run) = loop {
-            let (description, run) = self.change(name, |it| Ok(it.workflow().describe())).await?;
+            let (description, run) = self
+                .change(name, |transition| Ok(transition.workflow().describe()))
+                .await?;
             if !is_run(&run.run, &run_id) {
                 let (closed, run) = self.earlier_run(name, &run_id).await?;
                 break (closed.describe(name), run);

@@ -169,17 +169,17 @@ impl WorkflowEngine {
             .router
             .list::<ScheduleListEntry>(scan(ListKind::Schedules))
             .await?;
-        let schedules = schedules
-            .iter()
-            .map(|it| ShardCall::Schedule(name(&it.schedule_id), Box::new(ScheduleCall::Delete)));
+        let schedules = schedules.iter().map(|schedule| {
+            ShardCall::Schedule(name(&schedule.schedule_id), Box::new(ScheduleCall::Delete))
+        });
         let mut count = self.send_deletions(schedules.collect()).await?;
         let (batches, _) = self
             .router
             .list::<BatchOperationInfo>(scan(ListKind::Batches))
             .await?;
-        let batches = batches
-            .iter()
-            .map(|it| ShardCall::Batch(name(&it.job_id), Box::new(BatchOperationCall::Delete)));
+        let batches = batches.iter().map(|batch| {
+            ShardCall::Batch(name(&batch.job_id), Box::new(BatchOperationCall::Delete))
+        });
         count += self.send_deletions(batches.collect()).await?;
         for kind in [
             ExecutionKind::Workflow,
@@ -191,10 +191,10 @@ impl WorkflowEngine {
                 .list::<WorkflowExecutionInfo>(scan(ListKind::of(kind)))
                 .await?;
             let runs = runs.into_iter().filter_map(|run| run.execution);
-            let runs = runs.map(|it| {
+            let runs = runs.map(|run| {
                 ShardCall::Workflow(
-                    name(&it.workflow_id),
-                    Box::new(WorkflowCall::Delete(it.run_id)),
+                    name(&run.workflow_id),
+                    Box::new(WorkflowCall::Delete(run.run_id)),
                 )
             });
             // A page can be empty although more runs follow.

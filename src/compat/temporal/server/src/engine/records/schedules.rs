@@ -136,7 +136,7 @@ impl WorkflowEngine {
         loaded: &mut LoadedSchedule,
     ) -> ApiResult<()> {
         let began = Instant::now();
-        let Some(schedule) = loaded.value.as_mut().filter(|it| !it.is_held()) else {
+        let Some(schedule) = loaded.value.as_mut().filter(|schedule| !schedule.is_held()) else {
             return Ok(());
         };
         // The overlap policy needs the current state of the workflow, even if it has continued as new.

@@ -59,7 +59,7 @@ impl WorkflowEngine {
         if let Some(mut it) = request
             .workflow_execution_options
             .as_ref()
-            .and_then(|it| it.versioning_override.clone())
+            .and_then(|options| options.versioning_override.clone())
             && check_override(&mut it).is_ok()
         {
             self.prepare_override(&name.namespace, &it).await?;
@@ -79,9 +79,9 @@ impl WorkflowEngine {
     pub(in crate::engine) async fn prepare_override(
         &self,
         namespace: &str,
-        it: &VersioningOverride,
+        overriding: &VersioningOverride,
     ) -> ApiResult<()> {
-        if override_version(it).is_some() {
+        if override_version(overriding).is_some() {
             self.read_routing(namespace).await?;
         }
         Ok(())

@@ -34,7 +34,7 @@ impl WorkflowEngine {
             .routings
             .lock()
             .get(name)
-            .map(|it| it.namespace.registration_id);
+            .map(|routing| routing.namespace.registration_id);
         if known_id == Some(cached.registration_id) {
             return Ok(self.follow(cached));
         }
@@ -70,7 +70,7 @@ impl WorkflowEngine {
             .routings
             .lock()
             .get(name)
-            .is_some_and(|it| it.applied_revision >= revision))
+            .is_some_and(|routing| routing.applied_revision >= revision))
     }
 
     /// Returns the settings with the newest routing that this engine has seen.

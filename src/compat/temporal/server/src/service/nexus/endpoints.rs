@@ -104,7 +104,7 @@ pub async fn get(
         .router
         .find_endpoint(&request.id, "")
         .await?
-        .filter(|it| is_visible(call, it))
+        .filter(|endpoint| is_visible(call, endpoint))
     {
         None => Err(ApiError::not_found(format!(
             "Nexus endpoint with ID `{}` not found",
@@ -165,8 +165,9 @@ pub async fn check_not_target(call: &TemporalCall, namespace: &str) -> ApiResult
     let mut token = Vec::new();
     loop {
         let found = page(call, token, MAX_PAGE_ENTRIES).await?;
-        let is_target =
-            |it: &&Endpoint| target_of(it).is_some_and(|target| target.namespace == namespace);
+        let is_target = |endpoint: &&Endpoint| {
+            target_of(endpoint).is_some_and(|target| target.namespace == namespace)
+        };
         if let Some(name) = found.endpoints.iter().find(is_target).map(name_of) {
             let problem = "cannot delete a namespace that is a target of a Nexus endpoint";
             return Err(ApiError::precondition(format!("{problem} {name}")));

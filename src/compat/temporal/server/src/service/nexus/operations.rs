@@ -42,17 +42,19 @@ async fn operation(
 async fn send<R: DeserializeOwned>(
     call: &TemporalCall,
     name: &ObjectName,
-    it: WorkflowCall,
+    workflow_call: WorkflowCall,
 ) -> ApiResult<R> {
-    call.send(name, it).await.map_err(|error| match error.code {
-        _ if error == ApiError::completed() => {
-            ApiError::precondition("operation already completed")
-        }
-        ApiCode::NotFound => {
-            ApiError::not_found(format!("operation not found for ID: {}", name.public_id()))
-        }
-        _ => error,
-    })
+    call.send(name, workflow_call)
+        .await
+        .map_err(|error| match error.code {
+            _ if error == ApiError::completed() => {
+                ApiError::precondition("operation already completed")
+            }
+            ApiCode::NotFound => {
+                ApiError::not_found(format!("operation not found for ID: {}", name.public_id()))
+            }
+            _ => error,
+        })
 }
 
 pub async fn start(
@@ -141,7 +143,7 @@ pub async fn describe(
     let token = found
         .info
         .as_ref()
-        .map(|it| it.state_transition_count.to_be_bytes().to_vec());
+        .map(|info| info.state_transition_count.to_be_bytes().to_vec());
     Ok(rpc::DescribeNexusOperationExecutionResponse {
         long_poll_token: token.unwrap_or_default(),
         ..found

@@ -100,18 +100,18 @@ fn copy_field(to: &mut ActivityOptions, from: &ActivityOptions, path: &str) -> A
 
 /// Checks options, and fills in their defaults. Each timeout is capped by its enclosing timeout.
 fn checked(
-    mut it: ActivityOptions,
+    mut options: ActivityOptions,
     id: &str,
     type_name: &str,
     run_timeout_ms: u64,
 ) -> ApiResult<ActivityOptions> {
-    checks::priority(&it.priority)?;
-    checks::not_negative("StartDelay", &it.start_delay)?;
+    checks::priority(&options.priority)?;
+    checks::not_negative("StartDelay", &options.start_delay)?;
     let timeouts = [
-        it.schedule_to_close_timeout,
-        it.schedule_to_start_timeout,
-        it.start_to_close_timeout,
-        it.heartbeat_timeout,
+        options.schedule_to_close_timeout,
+        options.schedule_to_start_timeout,
+        options.start_to_close_timeout,
+        options.heartbeat_timeout,
     ];
     timeouts
         .iter()
@@ -125,14 +125,14 @@ fn checked(
     )?;
     let total_ms = capped(total_ms, run_timeout_ms);
     let running_ms = capped(running_ms, total_ms);
-    checks::retry_policy(it.retry_policy.get_or_insert_default())?;
+    checks::retry_policy(options.retry_policy.get_or_insert_default())?;
     Ok(ActivityOptions {
-        task_queue: normal_queue(checks::queue(&it.task_queue)?),
+        task_queue: normal_queue(checks::queue(&options.task_queue)?),
         schedule_to_close_timeout: duration(total_ms),
         schedule_to_start_timeout: duration(capped(waiting_ms, total_ms)),
         start_to_close_timeout: duration(running_ms),
         heartbeat_timeout: duration(heartbeat_ms.min(running_ms)),
-        ..it
+        ..options
     })
 }
 
@@ -210,7 +210,7 @@ impl Workflow {
             let original = self
                 .activity_extras
                 .get(&id)
-                .and_then(|it| unwrapped(&it.original_options));
+                .and_then(|extras| unwrapped(&extras.original_options));
             return Ok(original.unwrap_or(options));
         };
         paths

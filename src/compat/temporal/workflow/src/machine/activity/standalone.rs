@@ -108,25 +108,25 @@ impl WorkflowTransition<'_> {
     pub(super) fn close_standalone_activity(&mut self, result: Event) {
         let now_ms = self.now_ms;
         let (status, failure, retry_state) = match result {
-            Event::ActivityTaskCompletedEventAttributes(it) => {
+            Event::ActivityTaskCompletedEventAttributes(attributes) => {
                 self.change_activity(SCHEDULED_ID, |activity| {
                     activity.failed_ms = now_ms;
-                    activity.identity = it.identity;
+                    activity.identity = attributes.identity;
                 });
                 let completed = history::WorkflowExecutionCompletedEventAttributes {
-                    result: it.result,
+                    result: attributes.result,
                     ..Default::default()
                 };
                 return self.close_with_description(Status::Completed, self.event(completed), None);
             }
-            Event::ActivityTaskCanceledEventAttributes(it) => {
-                return self.close_as_canceled(it.details);
+            Event::ActivityTaskCanceledEventAttributes(attributes) => {
+                return self.close_as_canceled(attributes.details);
             }
-            Event::ActivityTaskFailedEventAttributes(it) => {
-                (Status::Failed, it.failure, it.retry_state)
+            Event::ActivityTaskFailedEventAttributes(attributes) => {
+                (Status::Failed, attributes.failure, attributes.retry_state)
             }
-            Event::ActivityTaskTimedOutEventAttributes(it) => {
-                (Status::TimedOut, it.failure, it.retry_state)
+            Event::ActivityTaskTimedOutEventAttributes(attributes) => {
+                (Status::TimedOut, attributes.failure, attributes.retry_state)
             }
             _ => return,
         };
@@ -213,21 +213,21 @@ impl Workflow {
         let callbacks = self
             .callbacks
             .values()
-            .map(|it| it.info.0.clone())
-            .map(|it| activity::CallbackInfo {
+            .map(|attached| attached.info.0.clone())
+            .map(|info| activity::CallbackInfo {
                 trigger: Some(Trigger {
                     variant: Some(Variant::ActivityClosed(ActivityClosed {})),
                 }),
                 info: Some(callback::CallbackInfo {
-                    callback: it.callback,
-                    registration_time: it.registration_time,
-                    state: it.state,
-                    attempt: it.attempt,
-                    last_attempt_complete_time: it.last_attempt_complete_time,
-                    last_attempt_failure: it.last_attempt_failure,
-                    next_attempt_schedule_time: it.next_attempt_schedule_time,
-                    blocked_reason: it.blocked_reason,
-                    request_id: it.request_id,
+                    callback: info.callback,
+                    registration_time: info.registration_time,
+                    state: info.state,
+                    attempt: info.attempt,
+                    last_attempt_complete_time: info.last_attempt_complete_time,
+                    last_attempt_failure: info.last_attempt_failure,
+                    next_attempt_schedule_time: info.next_attempt_schedule_time,
+                    blocked_reason: info.blocked_reason,
+                    request_id: info.request_id,
                 }),
             });
         Description {

@@ -114,7 +114,7 @@ impl WorkflowTransition<'_> {
         self.workflow
             .callbacks
             .values()
-            .filter(|it| is_waiting(it))
+            .filter(|attached| is_waiting(attached))
             .cloned()
             .collect()
     }
@@ -124,8 +124,10 @@ impl WorkflowTransition<'_> {
         let of_run = self
             .waiting_callbacks()
             .into_iter()
-            .filter(|it| it.update_id.is_empty());
-        of_run.filter_map(|it| it.info.0.callback).collect()
+            .filter(|attached| attached.update_id.is_empty());
+        of_run
+            .filter_map(|attached| attached.info.0.callback)
+            .collect()
     }
 
     /// Gives the run that a reset has created the waiting callbacks of the run that it replaces.
@@ -168,7 +170,7 @@ impl WorkflowTransition<'_> {
                 Some(UpdateProgress::Completed(_)) => self
                     .workflow
                     .callbacks
-                    .retain(|it| it.update_id != update_id),
+                    .retain(|attached| attached.update_id != update_id),
                 progress if is_lost(progress) => {
                     self.end_update_callbacks(&update_id, || {
                         NexusOutcome::failed(abandoned_update())
@@ -192,7 +194,7 @@ impl WorkflowTransition<'_> {
         {
             self.workflow
                 .callbacks
-                .retain(|it| it.update_id != id || !is_waiting(it));
+                .retain(|attached| attached.update_id != id || !is_waiting(attached));
         } else {
             self.send_callbacks(id, outcome);
         }
@@ -235,8 +237,10 @@ impl WorkflowTransition<'_> {
     /// Removes receivers from the message `key`. `receipts` contains the number of each callback, and its final result.
     pub fn confirm_callbacks(&mut self, key: MessageKey, receipts: &[(u64, ApiResult<()>)]) {
         let workflow = &mut *self.workflow;
-        let Some(MessageBody::Nexus(message)) =
-            workflow.outbox.get_mut(&key).map(|it| &mut it.body)
+        let Some(MessageBody::Nexus(message)) = workflow
+            .outbox
+            .get_mut(&key)
+            .map(|message| &mut message.body)
         else {
             return;
         };

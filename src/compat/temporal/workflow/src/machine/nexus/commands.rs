@@ -22,18 +22,18 @@ const SYSTEM_OPERATION: (&str, &str) = (
 impl WorkflowTransition<'_> {
     pub(crate) fn schedule_operation(
         &mut self,
-        mut it: ScheduleNexusOperationCommandAttributes,
+        mut attributes: ScheduleNexusOperationCommandAttributes,
         task_id: i64,
     ) -> ApiResult<Event> {
-        checks::length("Endpoint", &it.endpoint)?;
-        checks::length("Service", &it.service)?;
-        checks::length("Operation", &it.operation)?;
-        let endpoint_id = it
+        checks::length("Endpoint", &attributes.endpoint)?;
+        checks::length("Service", &attributes.service)?;
+        checks::length("Operation", &attributes.operation)?;
+        let endpoint_id = attributes
             .nexus_header
             .remove(ENDPOINT_ID_HEADER)
             .unwrap_or_default();
-        if it.endpoint == SYSTEM_ENDPOINT {
-            let is_known = (&*it.service, &*it.operation) == SYSTEM_OPERATION;
+        if attributes.endpoint == SYSTEM_ENDPOINT {
+            let is_known = (&*attributes.service, &*attributes.operation) == SYSTEM_OPERATION;
             require!(
                 is_known,
                 "the system endpoint only has the operation SignalWithStartWorkflowExecution"
@@ -41,10 +41,10 @@ impl WorkflowTransition<'_> {
         } else if endpoint_id.is_empty() {
             return Err(ApiError::invalid(format!(
                 "endpoint {:?} not found",
-                it.endpoint
+                attributes.endpoint
             )));
         }
-        let nexus_header = lowercase(it.nexus_header);
+        let nexus_header = lowercase(attributes.nexus_header);
         let header_bytes: usize = nexus_header
             .iter()
             .map(|(name, value)| name.len() + value.len())
@@ -58,20 +58,20 @@ impl WorkflowTransition<'_> {
             "NexusHeader contains a disallowed header key: \"request-timeout\"",
         )?;
         for timeout in [
-            it.schedule_to_close_timeout,
-            it.schedule_to_start_timeout,
-            it.start_to_close_timeout,
+            attributes.schedule_to_close_timeout,
+            attributes.schedule_to_start_timeout,
+            attributes.start_to_close_timeout,
         ] {
             checks::not_negative("operation timeout", &timeout)?;
         }
         let total_ms = capped(
-            duration_ms(&it.schedule_to_close_timeout),
+            duration_ms(&attributes.schedule_to_close_timeout),
             self.run().run_timeout_ms.unwrap_or(0),
         );
         let total = if total_ms > 0 {
             duration(total_ms)
         } else {
-            it.schedule_to_close_timeout
+            attributes.schedule_to_close_timeout
         };
         let within_total = |timeout: Option<Duration>| {
             if total_ms > 0 && duration_ms(&timeout) > total_ms {
@@ -81,15 +81,15 @@ impl WorkflowTransition<'_> {
             }
         };
         let scheduled = history::NexusOperationScheduledEventAttributes {
-            endpoint: it.endpoint,
+            endpoint: attributes.endpoint,
             endpoint_id,
-            service: it.service,
-            operation: it.operation,
-            input: it.input,
+            service: attributes.service,
+            operation: attributes.operation,
+            input: attributes.input,
             nexus_header,
             schedule_to_close_timeout: total,
-            schedule_to_start_timeout: within_total(it.schedule_to_start_timeout),
-            start_to_close_timeout: within_total(it.start_to_close_timeout),
+            schedule_to_start_timeout: within_total(attributes.schedule_to_start_timeout),
+            start_to_close_timeout: within_total(attributes.start_to_close_timeout),
             workflow_task_completed_event_id: task_id,
             request_id: self.new_uuid(),
         };

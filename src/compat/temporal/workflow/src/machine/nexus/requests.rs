@@ -74,7 +74,7 @@ impl WorkflowTransition<'_> {
         operation.phase_ms = self.now_ms;
         operation.dispatches += 1;
         let operation = self.workflow.operations.get(&scheduled_id)?;
-        let it = &operation.scheduled;
+        let scheduled = &operation.scheduled;
         // The headers tell the handler how much time this request has left, and how much the whole operation has.
         let mut header = operation.scheduled.nexus_header.clone();
         let left_ms = |due_ms: u64| due_ms.saturating_sub(self.now_ms).max(1);
@@ -83,11 +83,11 @@ impl WorkflowTransition<'_> {
             .map_or(u64::MAX, |(due_ms, _)| left_ms(due_ms));
         let request_ms = request_ms.min(REQUEST_TIMEOUT_MS - ANSWER_MARGIN_MS);
         header.insert("request-timeout".to_owned(), format!("{request_ms}ms"));
-        let total_ms = optional_ms(&it.schedule_to_close_timeout)
+        let total_ms = optional_ms(&scheduled.schedule_to_close_timeout)
             .map(|ms| left_ms(operation.scheduled_ms + ms));
         let operation_ms = total_ms
             .into_iter()
-            .chain(optional_ms(&it.start_to_close_timeout))
+            .chain(optional_ms(&scheduled.start_to_close_timeout))
             .min();
         if operation.started_ms.is_none()
             && let Some(ms) = operation_ms
@@ -102,7 +102,7 @@ impl WorkflowTransition<'_> {
             capabilities: Some(request::Capabilities {
                 temporal_failure_responses: true,
             }),
-            endpoint: it.endpoint.clone(),
+            endpoint: scheduled.endpoint.clone(),
             variant: Some(self.request_of(scheduled_id, operation)),
         };
         let task_token = self.token(TokenTask::Nexus {
@@ -151,11 +151,13 @@ impl WorkflowTransition<'_> {
             scheduled_id,
             dispatch,
         } = token.task
-            && let Some(it) = self.workflow.operations.get(&scheduled_id)
-            && (it.phase, it.dispatches, &token.run_id)
+            && let Some(operation) = self.workflow.operations.get(&scheduled_id)
+            && (operation.phase, operation.dispatches, &token.run_id)
                 == (NexusPhase::Running, dispatch, &self.run().id)
-            && namespace.is_none_or(|namespace| namespace == it.target.namespace)
-            && it.timeout().is_none_or(|(due_ms, _)| self.now_ms < due_ms)
+            && namespace.is_none_or(|namespace| namespace == operation.target.namespace)
+            && operation
+                .timeout()
+                .is_none_or(|(due_ms, _)| self.now_ms < due_ms)
         {
             return Ok(scheduled_id);
         }
@@ -232,7 +234,8 @@ impl WorkflowTransition<'_> {
         };
         attempts.count = attempts.count.saturating_add(1);
         attempts.last_ms = Some(self.now_ms);
-        attempts.last_failure = failure.map(|it| Proto(limited(it, MAX_LAST_FAILURE_BYTES)));
+        attempts.last_failure =
+            failure.map(|failure| Proto(limited(failure, MAX_LAST_FAILURE_BYTES)));
     }
 
     fn fail_request(&mut self, id: i64, mut failure: Failure) {
@@ -265,7 +268,7 @@ impl WorkflowTransition<'_> {
             .workflow
             .operations
             .get(&id)
-            .filter(|it| it.started_ms.is_none())
+            .filter(|operation| operation.started_ms.is_none())
         else {
             return;
         };
@@ -379,15 +382,15 @@ fn close_event(
     operation: &PendingOperation,
     outcome: NexusOutcome,
 ) -> (Status, Event) {
-    let it = &operation.scheduled;
+    let scheduled = &operation.scheduled;
     let request_id = operation.scheduled.request_id.clone();
     let wrap = |mut cause: Failure| {
         cut_causes(&mut cause);
         let info = FailureInfo::NexusOperationExecutionFailureInfo(NexusOperationFailureInfo {
             scheduled_event_id,
-            endpoint: it.endpoint.clone(),
-            service: it.service.clone(),
-            operation: it.operation.clone(),
+            endpoint: scheduled.endpoint.clone(),
+            service: scheduled.service.clone(),
+            operation: scheduled.operation.clone(),
             operation_id: operation.token.clone(),
             operation_token: operation.token.clone(),
         });
@@ -414,7 +417,7 @@ fn close_event(
             closed!(
                 Completed,
                 NexusOperationCompletedEventAttributes {
-                    result: result.map(|it| it.0)
+                    result: result.map(|payload| payload.0)
                 }
             )
         }

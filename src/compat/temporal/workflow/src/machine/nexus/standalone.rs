@@ -185,33 +185,41 @@ pub fn describe_operation(
             continue;
         };
         match attributes {
-            Event::WorkflowExecutionStartedEventAttributes(it) => {
-                info.identity = it.identity;
+            Event::WorkflowExecutionStartedEventAttributes(attributes) => {
+                info.identity = attributes.identity;
                 info.user_metadata = event.user_metadata;
             }
-            Event::NexusOperationScheduledEventAttributes(it) => {
-                input = it.input;
-                info.request_id = it.request_id;
-                info.nexus_header = it.nexus_header;
+            Event::NexusOperationScheduledEventAttributes(attributes) => {
+                input = attributes.input;
+                info.request_id = attributes.request_id;
+                info.nexus_header = attributes.nexus_header;
             }
-            Event::WorkflowExecutionCancelRequestedEventAttributes(it) => reason = it.cause,
-            Event::MarkerRecordedEventAttributes(it) => {
-                let payload = it
+            Event::WorkflowExecutionCancelRequestedEventAttributes(attributes) => {
+                reason = attributes.cause
+            }
+            Event::MarkerRecordedEventAttributes(attributes) => {
+                let payload = attributes
                     .details
                     .get("")
                     .and_then(|details| details.payloads.first());
                 pending = payload.and_then(|payload| Message::decode(&payload.data[..]).ok());
             }
-            Event::NexusOperationCompletedEventAttributes(it) => {
-                outcome = Some(Outcome::Result(it.result.unwrap_or_default()));
+            Event::NexusOperationCompletedEventAttributes(attributes) => {
+                outcome = Some(Outcome::Result(attributes.result.unwrap_or_default()));
             }
-            Event::NexusOperationFailedEventAttributes(it) => outcome = cause(it.failure),
-            Event::NexusOperationCanceledEventAttributes(it) => outcome = cause(it.failure),
-            Event::NexusOperationTimedOutEventAttributes(it) => outcome = cause(it.failure),
-            Event::WorkflowExecutionTerminatedEventAttributes(it) => {
+            Event::NexusOperationFailedEventAttributes(attributes) => {
+                outcome = cause(attributes.failure)
+            }
+            Event::NexusOperationCanceledEventAttributes(attributes) => {
+                outcome = cause(attributes.failure)
+            }
+            Event::NexusOperationTimedOutEventAttributes(attributes) => {
+                outcome = cause(attributes.failure)
+            }
+            Event::WorkflowExecutionTerminatedEventAttributes(attributes) => {
                 outcome = Some(Outcome::Failure(terminated_failure(
-                    &it.reason,
-                    it.identity,
+                    &attributes.reason,
+                    attributes.identity,
                 )));
             }
             _ => {}
@@ -275,18 +283,18 @@ fn complete(
         last_attempt_complete_time: pending.last_attempt_complete_time,
         last_attempt_failure: pending.last_attempt_failure,
         next_attempt_schedule_time: pending.next_attempt_schedule_time,
-        cancellation_info: pending.cancellation_info.map(|it| {
+        cancellation_info: pending.cancellation_info.map(|cancellation| {
             NexusOperationExecutionCancellationInfo {
-                requested_time: it.requested_time,
-                state: it.state,
+                requested_time: cancellation.requested_time,
+                state: cancellation.state,
                 attempt: current_attempt(
-                    it.attempt,
-                    it.state == NexusOperationCancellationState::Scheduled as i32,
+                    cancellation.attempt,
+                    cancellation.state == NexusOperationCancellationState::Scheduled as i32,
                 ),
-                last_attempt_complete_time: it.last_attempt_complete_time,
-                last_attempt_failure: it.last_attempt_failure,
-                next_attempt_schedule_time: it.next_attempt_schedule_time,
-                blocked_reason: it.blocked_reason,
+                last_attempt_complete_time: cancellation.last_attempt_complete_time,
+                last_attempt_failure: cancellation.last_attempt_failure,
+                next_attempt_schedule_time: cancellation.next_attempt_schedule_time,
+                blocked_reason: cancellation.blocked_reason,
                 reason,
             }
         }),

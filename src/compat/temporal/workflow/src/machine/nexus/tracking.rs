@@ -53,14 +53,15 @@ impl Workflow {
 
     fn track_operations(&mut self, event: &HistoryEvent, attributes: &Event) {
         match attributes {
-            Event::NexusOperationScheduledEventAttributes(it) => {
-                self.track_scheduled(event, it.clone())
+            Event::NexusOperationScheduledEventAttributes(attributes) => {
+                self.track_scheduled(event, attributes.clone())
             }
-            Event::NexusOperationStartedEventAttributes(it) => {
-                let Some(operation) = self.operations.get_mut(&it.scheduled_event_id) else {
+            Event::NexusOperationStartedEventAttributes(attributes) => {
+                let Some(operation) = self.operations.get_mut(&attributes.scheduled_event_id)
+                else {
                     return;
                 };
-                operation.token.clone_from(&it.operation_token);
+                operation.token.clone_from(&attributes.operation_token);
                 operation.started_ms = Some(unix_ms(&event.event_time));
                 operation.phase = NexusPhase::Idle;
                 // The handler has chosen these links. After a reset, only they tell where its workflow runs.
@@ -68,28 +69,29 @@ impl Workflow {
                     operation.allow_namespace(namespace);
                 }
                 if operation.cancel_event.is_some() {
-                    self.find_endpoint(it.scheduled_event_id);
+                    self.find_endpoint(attributes.scheduled_event_id);
                 }
             }
-            Event::NexusOperationCancelRequestedEventAttributes(it) => {
-                let Some(operation) = self.operations.get_mut(&it.scheduled_event_id) else {
+            Event::NexusOperationCancelRequestedEventAttributes(attributes) => {
+                let Some(operation) = self.operations.get_mut(&attributes.scheduled_event_id)
+                else {
                     return;
                 };
                 operation.cancel_event = Some((event.event_id, unix_ms(&event.event_time)));
                 if operation.started_ms.is_some() {
-                    self.find_endpoint(it.scheduled_event_id);
+                    self.find_endpoint(attributes.scheduled_event_id);
                 }
             }
-            Event::NexusOperationCancelRequestCompletedEventAttributes(it) => {
+            Event::NexusOperationCancelRequestCompletedEventAttributes(attributes) => {
                 self.set_phase(
-                    it.scheduled_event_id,
+                    attributes.scheduled_event_id,
                     NexusPhase::Idle,
                     unix_ms(&event.event_time),
                 );
             }
-            Event::NexusOperationCancelRequestFailedEventAttributes(it) => {
+            Event::NexusOperationCancelRequestFailedEventAttributes(attributes) => {
                 self.set_phase(
-                    it.scheduled_event_id,
+                    attributes.scheduled_event_id,
                     NexusPhase::Idle,
                     unix_ms(&event.event_time),
                 );
@@ -106,17 +108,17 @@ impl Workflow {
     fn track_scheduled(
         &mut self,
         event: &HistoryEvent,
-        mut it: NexusOperationScheduledEventAttributes,
+        mut attributes: NexusOperationScheduledEventAttributes,
     ) {
         let id = event.event_id;
-        let input = it.input.take();
-        let request_id = it.request_id.clone();
-        let is_system = it.endpoint == SYSTEM_ENDPOINT;
+        let input = attributes.input.take();
+        let request_id = attributes.request_id.clone();
+        let is_system = attributes.endpoint == SYSTEM_ENDPOINT;
         let scheduled_ms = unix_ms(&event.event_time);
         self.operations.insert(
             id,
             PendingOperation {
-                scheduled: Proto(it),
+                scheduled: Proto(attributes),
                 scheduled_ms,
                 ..Default::default()
             },
@@ -182,11 +184,16 @@ impl Workflow {
                     time,
                 );
             }
-            Event::WorkflowExecutionOptionsUpdatedEventAttributes(it) => {
+            Event::WorkflowExecutionOptionsUpdatedEventAttributes(attributes) => {
                 let kind = EventType::WorkflowExecutionOptionsUpdated;
-                let link = request_link(&self.name, &self.run().id, &it.attached_request_id, kind);
-                self.add_callbacks(&it.attached_completion_callbacks, "", &link, time);
-                for update in &it.workflow_update_options {
+                let link = request_link(
+                    &self.name,
+                    &self.run().id,
+                    &attributes.attached_request_id,
+                    kind,
+                );
+                self.add_callbacks(&attributes.attached_completion_callbacks, "", &link, time);
+                for update in &attributes.workflow_update_options {
                     let link = request_link(
                         &self.name,
                         &self.run().id,
@@ -201,11 +208,11 @@ impl Workflow {
                     );
                 }
             }
-            Event::WorkflowExecutionUpdateAdmittedEventAttributes(it) => {
-                self.add_update_callbacks(it.request.as_ref(), time);
+            Event::WorkflowExecutionUpdateAdmittedEventAttributes(attributes) => {
+                self.add_update_callbacks(attributes.request.as_ref(), time);
             }
-            Event::WorkflowExecutionUpdateAcceptedEventAttributes(it) => {
-                self.add_update_callbacks(it.accepted_request.as_ref(), time);
+            Event::WorkflowExecutionUpdateAcceptedEventAttributes(attributes) => {
+                self.add_update_callbacks(attributes.accepted_request.as_ref(), time);
             }
             _ => {}
         }
@@ -230,9 +237,9 @@ impl Workflow {
     }
 
     pub(super) fn has_callback(&self, callback: Option<&Callback>, update_id: &str) -> bool {
-        self.callbacks
-            .values()
-            .any(|it| it.update_id == update_id && it.info.callback.as_ref() == callback)
+        self.callbacks.values().any(|attached| {
+            attached.update_id == update_id && attached.info.callback.as_ref() == callback
+        })
     }
 
     fn add_callbacks(
@@ -284,7 +291,7 @@ impl Workflow {
                 let of_update = it
                     .workflow_update_options
                     .first()
-                    .map(|it| &it.attached_request_id);
+                    .map(|update| &update.attached_request_id);
                 of_update.or(Some(&it.attached_request_id))
             }
             _ if event.links.is_empty() => None,

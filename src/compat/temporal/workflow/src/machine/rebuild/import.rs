@@ -169,7 +169,8 @@ impl WorkflowTransition<'_> {
         }
         self.workflow.update_pause_attribute();
         let extended = original.workflow_extended_info.as_ref();
-        let expires_ms = extended.and_then(|it| optional_unix_ms(&it.execution_expiration_time));
+        let expires_ms =
+            extended.and_then(|extended| optional_unix_ms(&extended.execution_expiration_time));
         let run = self.run_mut();
         run.expires_ms = expires_ms.or(run.expires_ms);
         run.failed_tasks = 0;
@@ -177,7 +178,7 @@ impl WorkflowTransition<'_> {
         run.versions.revision_number = info
             .versioning_info
             .as_ref()
-            .map_or(0, |it| it.revision_number);
+            .map_or(0, |versioning| versioning.revision_number);
         if let (Some(task), false) = (&original.pending_workflow_task, run.has_task()) {
             run.failed_tasks = task.attempt.max(1) - 1;
             self.schedule_task_of_kind(WorkflowTaskKind::Speculative);
@@ -240,11 +241,11 @@ impl WorkflowTransition<'_> {
             run.history_bytes
         )?;
         let versioning = |info: &WorkflowExecutionInfo| {
-            let it = info.versioning_info.clone().unwrap_or_default();
+            let versioning = info.versioning_info.clone().unwrap_or_default();
             (
-                it.behavior,
-                it.deployment_version,
-                it.versioning_override.is_some(),
+                versioning.behavior,
+                versioning.deployment_version,
+                versioning.versioning_override.is_some(),
             )
         };
         let rebuilt = workflow

@@ -276,7 +276,9 @@ impl WorkflowTransition<'_> {
             .expires_ms
             .map(|_| now_ms + run.execution_timeout_ms.unwrap_or(0));
         for id in Vec::from_iter(self.workflow.activities.keys().copied()) {
-            self.change_activity(id, |it| (it.scheduled_ms, it.ready_ms) = (now_ms, now_ms));
+            self.change_activity(id, |activity| {
+                (activity.scheduled_ms, activity.ready_ms) = (now_ms, now_ms)
+            });
         }
     }
 }
@@ -284,10 +286,10 @@ impl WorkflowTransition<'_> {
 /// Returns whether signals are reapplied, and whether updates are.
 fn reapplied_kinds(request: &ResetWorkflowExecutionRequest) -> (bool, bool) {
     let kind = request.reset_reapply_type();
-    let is_allowed = |it| {
+    let is_allowed = |category| {
         request
             .reset_reapply_exclude_types()
-            .all(|other| other != it)
+            .all(|other| other != category)
     };
     let has_signals = kind != ResetReapplyType::None && is_allowed(Exclude::Signal);
     let has_updates = !matches!(kind, ResetReapplyType::None | ResetReapplyType::Signal)

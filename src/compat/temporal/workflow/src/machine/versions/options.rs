@@ -64,10 +64,10 @@ impl WorkflowTransition<'_> {
     /// Checks that the version of an override has workers for a queue.
     pub(crate) fn check_overriding_version(
         &self,
-        it: &Option<VersioningOverride>,
+        overriding: &Option<VersioningOverride>,
         queue: &str,
     ) -> ApiResult<()> {
-        let Some(version) = it.as_ref().and_then(override_version) else {
+        let Some(version) = overriding.as_ref().and_then(override_version) else {
             return Ok(());
         };
         require!(
@@ -87,7 +87,11 @@ impl WorkflowTransition<'_> {
     ) -> ApiResult<WorkflowExecutionOptions> {
         self.check_running(run_id_in(&request.workflow_execution), "")?;
         let run = self.run();
-        let versioning_override = run.versions.overridden.as_ref().map(|it| it.0.clone());
+        let versioning_override = run
+            .versions
+            .overridden
+            .as_ref()
+            .map(|overridden| overridden.0.clone());
         let old = WorkflowExecutionOptions {
             versioning_override,
             priority: unwrapped(&run.priority),
