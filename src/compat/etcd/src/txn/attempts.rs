@@ -42,7 +42,8 @@ struct EvaluatedEtcdTxn {
 /// Returns the response and its revision. `accessed` contains the stored keys of all branches.
 pub async fn run(
     call: &EtcdCall,
-    (request, operations): (&Arc<TxnRequest>, usize),
+    request: &Arc<TxnRequest>,
+    operations: usize,
     accessed: Vec<KeyRange>,
 ) -> Result<(TxnResponse, Timestamp), Status> {
     let unique = rand::random();
@@ -53,22 +54,14 @@ pub async fn run(
         // Without reads, any recent start timestamp will do. This saves a round trip to the oracle.
         let reuses_timestamp = locks.is_none() && only_overwrites(request);
         let start = if reuses_timestamp {
-            call.client
-                .connection()
-                .shared
-                .new_id(until)
-                .await
-                .or_status()?
-                .seen_ts
+            let recent_id = call.client.connection().shared.new_id(until).await;
+            recent_id.or_status()?.seen_ts
         } else {
             call.now().await?
         };
-        let (evaluated, commit) = evaluate(
-            call,
-            request.clone(),
-            TxnSnapshot::new(call, operations, start),
-        )
-        .await?;
+        // A branch that only reads needs no commit.
+        let snapshot = TxnSnapshot::new(call, operations, start);
+        let (evaluated, commit) = evaluate(call, request.clone(), snapshot).await?;
         if commit.writes.is_empty() {
             drop(locks);
             return evaluated.respond(call, start).await;
@@ -78,12 +71,9 @@ pub async fn run(
             seen_ts: start,
             unique,
         };
-        let conflict = match call
-            .client
-            .connection()
-            .forward(Request::Commit(commit), Some(id))
-            .await
-        {
+        let connection = call.client.connection();
+        let result = connection.forward(Request::Commit(commit), Some(id)).await;
+        let conflict = match result {
             Ok(Reply::Commit(reply)) => {
                 drop(locks);
                 let response = evaluated.respond(call, Timestamp(reply.commit_ts)).await;
@@ -102,6 +92,8 @@ pub async fn run(
             Err(error) => return Err(to_status(error)),
         };
         drop(evaluated);
+
+        // Lock the keys for the next attempt. If this takes too long, the client gets the conflict.
         let mut held = match locks.take() {
             None => call.api.node.txn_locks(unique, &accessed).or_status()?,
             // The conflict was with a write that had begun before the keys were locked.
@@ -134,7 +126,8 @@ fn only_overwrites(txn: &TxnRequest) -> bool {
 /// Like [`run`], for a transaction that only has serializable reads.
 pub async fn run_serializable(
     call: &EtcdCall,
-    (request, operations): (&Arc<TxnRequest>, usize),
+    request: &Arc<TxnRequest>,
+    operations: usize,
     accessed: &[KeyRange],
 ) -> Result<(TxnResponse, Timestamp), Status> {
     let read = |times: Option<RangeTimes>| async move {
@@ -142,12 +135,8 @@ pub async fn run_serializable(
             Some((at, _)) => at,
             None => call.now().await?,
         };
-        let (evaluated, _) = evaluate(
-            call,
-            request.clone(),
-            TxnSnapshot::new(call, operations, at),
-        )
-        .await?;
+        let snapshot = TxnSnapshot::new(call, operations, at);
+        let (evaluated, _) = evaluate(call, request.clone(), snapshot).await?;
         evaluated.respond(call, at).await
     };
     read_serializable(call, accessed, 0, read).await
@@ -159,6 +148,7 @@ async fn evaluate(
     request: Arc<TxnRequest>,
     mut snapshot: TxnSnapshot,
 ) -> Result<(EvaluatedEtcdTxn, v1::CommitRequest), Status> {
+    // The comparisons choose a branch.
     snapshot
         .read(call, semantics::compared_ranges(&request))
         .await?;
@@ -171,12 +161,14 @@ async fn evaluate(
         ))
     };
     let (mut snapshot, (needed, scans, branch)) = snapshot.work(call, choose).await?;
+    // Read the keys of this branch. The scans come after the savepoint, because they may be repeated for the response.
     snapshot.read(call, needed).await?;
     for read in branch.historical_reads() {
         snapshot.read_historical(call, read).await?;
     }
     snapshot.set_savepoint();
     snapshot.read_scans(call, &scans).await?;
+    // Execute the branch to find its writes, and the size of its response.
     let chosen = branch.clone();
     let own_call = call.clone();
     let execute = move |snapshot: &mut TxnSnapshot| {
@@ -207,6 +199,7 @@ impl EvaluatedEtcdTxn {
             mut snapshot,
             scans,
         } = self;
+        // The ranges that the commit has not validated may have changed before it.
         let is_validated =
             snapshot.large_deletions.is_empty() && scans.iter().all(|scan| scan.deletes);
         if at != snapshot.at && !is_validated {
@@ -214,7 +207,7 @@ impl EvaluatedEtcdTxn {
                 snapshot.roll_back_and_move(at.prev());
                 Ok(())
             };
-            snapshot = snapshot.work(call, roll_back).await?.0;
+            (snapshot, ()) = snapshot.work(call, roll_back).await?;
             snapshot.read_scans(call, &scans).await?;
         }
         snapshot.count_omitted(call).await?;

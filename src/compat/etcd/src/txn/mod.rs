@@ -154,13 +154,11 @@ async fn execute(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, St
         .await?
     } else if is_serializable(&request) {
         Box::pin(attempts::run_serializable(
-            call,
-            (&request, operations),
-            &accessed,
+            call, &request, operations, &accessed,
         ))
         .await?
     } else {
-        Box::pin(attempts::run(call, (&request, operations), accessed)).await?
+        Box::pin(attempts::run(call, &request, operations, accessed)).await?
     };
     Ok(TxnResponse {
         header: call.header(at),

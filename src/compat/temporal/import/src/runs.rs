@@ -59,7 +59,19 @@ struct KnownRun {
     is_finished: bool,
 }
 
+/// The place of a run in the order of copying. Runs are compared field by field, and `false` comes first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CopyOrder {
+    /// The source's latest run comes last.
+    is_latest: bool,
+    /// The run that the target has begun comes first.
+    is_new_to_target: bool,
+    started_ms: u64,
+    run_id: String,
+}
+
 impl KnownWorkflow {
+    /// Adds a run that a list or a description has shown.
     pub fn add(&mut self, info: &WorkflowExecutionInfo) {
         let run = self
             .runs
@@ -87,28 +99,34 @@ impl KnownWorkflow {
         self.obstacle.is_none() && self.copied.is_some()
     }
 
+    /// Records whether the copy of a run is closed. Only an open one needs more work.
+    fn record_copy(&mut self, run_id: &str, is_closed: bool) {
+        if let Some(run) = self.runs.get_mut(run_id) {
+            run.is_closed = is_closed;
+            run.is_finished = is_closed;
+        }
+    }
+
+    /// Remembers the children and the queues of the latest run, if it is open.
     fn record_latest(&mut self, run: Option<&SourceRun>) {
-        (self.children, self.queues) = Default::default();
-        let open = run.filter(|run| is_open(run.info.status()));
-        let Some(SourceRun {
-            info, description, ..
-        }) = open
-        else {
+        self.children.clear();
+        self.queues.clear();
+        let Some(run) = run else { return };
+        if !is_open(run.info.status()) {
             return;
-        };
-        self.children.extend(
-            description
-                .pending_children
-                .iter()
-                .map(|child| child.workflow_id.clone()),
-        );
-        let options = description
-            .pending_activities
-            .iter()
-            .filter_map(|activity| activity.activity_options.as_ref());
-        self.queues
-            .extend(options.filter_map(|options| Some(options.task_queue.as_ref()?.name.clone())));
-        self.queues.insert(info.task_queue.clone());
+        }
+
+        for child in &run.description.pending_children {
+            self.children.push(child.workflow_id.clone());
+        }
+        for activity in &run.description.pending_activities {
+            if let Some(options) = &activity.activity_options
+                && let Some(queue) = &options.task_queue
+            {
+                self.queues.insert(queue.name.clone());
+            }
+        }
+        self.queues.insert(run.info.task_queue.clone());
     }
 }
 
@@ -133,9 +151,8 @@ impl RunCopier {
                 Ok(()) => return Ok(()),
                 Err(CopyError::Unsettled(_)) if Instant::now() < until => backoff.wait().await,
                 Err(error) => {
-                    return error
-                        .into_reason()
-                        .map(|reason| known.obstacle = Some(reason));
+                    known.obstacle = Some(error.into_reason()?);
+                    return Ok(());
                 }
             }
         }
@@ -143,6 +160,7 @@ impl RunCopier {
 
     async fn attempt(&self, id: &str, known: &mut KnownWorkflow) -> CopyResult<()> {
         checks::id("WorkflowId", id)?;
+        // A trial only checks open runs, so it needs no description of a closed workflow.
         let is_closed = !known.runs.is_empty() && known.count_runs(false) == 0;
         let latest = if self.is_trial && is_closed {
             None
@@ -177,11 +195,12 @@ impl RunCopier {
             };
             known.add(&run.info);
             earlier = match first.and_then(|event| event.attributes) {
-                Some(Event::WorkflowExecutionStartedEventAttributes(it))
-                    if !it.continued_execution_run_id.is_empty() =>
+                Some(Event::WorkflowExecutionStartedEventAttributes(started))
+                    if !started.continued_execution_run_id.is_empty() =>
                 {
+                    let previous_id = &started.continued_execution_run_id;
                     self.source
-                        .describe(&latest.workflow_id, &it.continued_execution_run_id)
+                        .describe(&latest.workflow_id, previous_id)
                         .await?
                 }
                 _ => None,
@@ -212,6 +231,7 @@ impl RunCopier {
         )))
     }
 
+    /// Copies all unfinished runs of a workflow id. `latest` is the source's latest run, and `progress` is the target's state.
     async fn copy_runs(
         &self,
         id: &str,
@@ -223,26 +243,28 @@ impl RunCopier {
             .as_ref()
             .map(|run| run.run_id.clone())
             .unwrap_or_default();
-        // The run that the target has begun comes first, and the source's latest run last.
-        let unfinished = known.runs.iter().filter(|(_, run)| !run.is_finished);
-        let order = unfinished.map(|(id, run)| {
-            (
-                *id == latest_id,
-                *id != progress.run_id,
-                run.started_ms,
-                id.clone(),
-            )
-        });
+        let mut order = BTreeSet::new();
+        for (run_id, run) in known.runs.iter().filter(|(_, run)| !run.is_finished) {
+            order.insert(CopyOrder {
+                is_latest: *run_id == latest_id,
+                is_new_to_target: *run_id != progress.run_id,
+                started_ms: run.started_ms,
+                run_id: run_id.clone(),
+            });
+        }
+
         let copied = known.copied.take();
-        for (is_latest, _, _, run_id) in BTreeSet::from_iter(order) {
+        for CopyOrder {
+            is_latest, run_id, ..
+        } in order
+        {
+            // An earlier command may have finished this run.
             let is_begun = run_id == progress.run_id && progress.is_held;
             if !is_begun && self.target.has_run(id, &run_id).await? {
-                known
-                    .runs
-                    .entry(run_id)
-                    .and_modify(|run| (run.is_closed, run.is_finished) = (true, true));
+                known.record_copy(&run_id, true);
                 continue;
             }
+
             let run = if is_latest {
                 latest.take()
             } else {
@@ -253,9 +275,8 @@ impl RunCopier {
                 known.runs.remove(&run_id);
                 continue;
             };
-            if !is_begun
-                && (progress.is_held || (!latest_id.is_empty() && progress.run_id == latest_id))
-            {
+            let has_latest = !latest_id.is_empty() && progress.run_id == latest_id;
+            if !is_begun && (progress.is_held || has_latest) {
                 // The target's latest run has been deleted from the source, or must be copied again after this run.
                 self.target
                     .workflow::<()>(id, WorkflowCall::Delete(progress.run_id.clone()))
@@ -266,6 +287,7 @@ impl RunCopier {
                     .and_modify(|run| run.is_finished = false);
                 return Box::pin(self.attempt(id, known)).await;
             }
+            // An open run is copied again only if it has changed since its last copy.
             let state = Some((run_id.clone(), run.info.state_transition_count));
             if !is_begun || state != copied {
                 progress = self.copy_run(&run, known, &progress).await?;
@@ -276,11 +298,7 @@ impl RunCopier {
                     "its runs have changed during the copy".to_owned(),
                 ));
             }
-            let is_closed = !progress.is_held;
-            known
-                .runs
-                .entry(run_id)
-                .and_modify(|run| (run.is_closed, run.is_finished) = (is_closed, is_closed));
+            known.record_copy(&run_id, !progress.is_held);
         }
         Ok(())
     }
@@ -305,6 +323,7 @@ impl RunCopier {
         } else {
             0
         };
+        // Inspect all events, but send only the new ones, in parts of a limited size.
         let mut part = self.empty_part(run, before);
         let mut part_bytes = 0;
         let mut pages = SourcePages::default();
@@ -331,11 +350,11 @@ impl RunCopier {
         };
         if is_open {
             known.warnings.extend(self.lost_results(run).await?);
-        }
-        if !is_open && has_pending_callback(run) {
+        } else if has_pending_callback(run) {
             let warning = "Temporal is still delivering a completion callback, and kvorum won't";
             known.closed_warnings.insert(warning.to_owned());
         }
+        // The target holds an open run until it is released. So its answer shows whether the history has ended as expected.
         part.description = is_open.then(|| Box::new(Proto(run.description.clone())));
         let progress = self.send(&mut trial, part).await?;
         if progress.is_held != is_open {
@@ -393,16 +412,24 @@ impl RunCopier {
         let extended = parent.description.workflow_extended_info.as_ref();
         let was_reset =
             extended.is_some_and(|extended| unix_ms(&extended.original_start_time) < started_ms);
-        for pending in parent
-            .description
-            .pending_children
-            .iter()
-            .filter(|child| was_reset && !child.run_id.is_empty())
-        {
-            let latest = self.source.describe(&pending.workflow_id, "").await?;
-            let child = latest.filter(|run| run.info.first_run_id == pending.run_id);
-            if child.is_none_or(|child| (1..started_ms).contains(&unix_ms(&child.info.close_time)))
-            {
+        if !was_reset {
+            return Ok(warnings);
+        }
+
+        for pending in &parent.description.pending_children {
+            let has_started = !pending.run_id.is_empty();
+            if !has_started {
+                continue;
+            }
+            let is_lost = match self.source.describe(&pending.workflow_id, "").await? {
+                // The close time of an open run is 0.
+                Some(child) if child.info.first_run_id == pending.run_id => {
+                    (1..started_ms).contains(&unix_ms(&child.info.close_time))
+                }
+                // The child has been deleted, or another workflow has its id.
+                _ => true,
+            };
+            if is_lost {
                 warnings.push(format!(
                     "as in Temporal, it never receives the result of the child {:?}, which closed before its reset: \
                      terminate it in kvorum, and reset it there",
@@ -425,6 +452,7 @@ impl RunCopier {
         }
     }
 
+    /// Sends a part to the target, or applies it to `trial` if this is only a trial.
     async fn send(&self, trial: &mut Workflow, part: RunImport) -> CopyResult<ImportProgress> {
         if !self.is_trial {
             return Ok(self
@@ -441,17 +469,14 @@ impl RunCopier {
 
 /// Returns the id of the request that has started a run. If there are several, returns the smallest.
 fn start_request_id(run: &SourceRun) -> String {
-    let requests = run
-        .description
-        .workflow_extended_info
+    let Some(extended) = &run.description.workflow_extended_info else {
+        return String::new();
+    };
+    let starts = extended
+        .request_id_infos
         .iter()
-        .flat_map(|extended| &extended.request_id_infos);
-    requests
-        .filter(|(_, it)| it.event_id == 1)
-        .map(|(id, _)| id)
-        .min()
-        .cloned()
-        .unwrap_or_default()
+        .filter(|(_, info)| info.event_id == 1);
+    starts.map(|(id, _)| id.clone()).min().unwrap_or_default()
 }
 
 fn has_pending_callback(closed: &SourceRun) -> bool {

@@ -33,11 +33,9 @@ pub async fn schedule_ids(source: &TemporalSource) -> ApiResult<BTreeSet<String>
     let mut ids = BTreeSet::new();
     let mut pages = SourcePages::default();
     while let Some(next_page_token) = pages.advance() {
-        let namespace = source.namespace.clone();
-        let maximum_page_size = PAGE_ENTRIES;
         let request = rpc::ListSchedulesRequest {
-            namespace,
-            maximum_page_size,
+            namespace: source.namespace.clone(),
+            maximum_page_size: PAGE_ENTRIES,
             next_page_token,
             ..Default::default()
         };
@@ -55,6 +53,7 @@ pub async fn visit_schedule(
     workflows: &mut BTreeMap<String, KnownWorkflow>,
 ) -> CopyResult<Option<i64>> {
     let RunCopier { source, target, .. } = copier;
+    // Find the workflows that the schedule has started since the import began.
     let mut started = BTreeSet::new();
     let since = format_second(copier.began_ms.saturating_sub(START_MARGIN_MS));
     let quoted = id.replace('\\', "\\\\").replace('\'', "\\'");
@@ -65,6 +64,7 @@ pub async fn visit_schedule(
     });
     listing.await?;
 
+    // Build the copy from the current description.
     let request = rpc::DescribeScheduleRequest {
         namespace: source.namespace.clone(),
         schedule_id: id.to_owned(),
@@ -85,6 +85,7 @@ pub async fn visit_schedule(
         ));
     }
 
+    // Copy the workflows before the schedule. Only a running one is essential.
     let recent = info
         .recent_actions
         .iter()

@@ -28,19 +28,14 @@ fn type_number(kind: TaskQueueType) -> i32 {
 }
 
 fn rate_in(config: &TaskQueueConfig) -> Option<f64> {
-    Some(
-        config
-            .queue_rate_limit
-            .as_ref()?
-            .rate_limit?
-            .requests_per_second
-            .into(),
-    )
+    let limit = config.queue_rate_limit.as_ref()?.rate_limit?;
+    Some(limit.requests_per_second.into())
 }
 
 impl QueueSettings {
     pub fn get(&self, queue: &str, kind: TaskQueueType) -> Option<&TaskQueueConfig> {
-        Some(&self.0.get(queue)?.get(&type_number(kind))?.0)
+        let Proto(config) = self.0.get(queue)?.get(&type_number(kind))?;
+        Some(config)
     }
 
     pub fn rate_per_s(&self, queue: &str, kind: TaskQueueType) -> Option<f64> {
@@ -77,7 +72,7 @@ impl QueueSettings {
         weights.extend(request.set_fairness_weight_overrides.clone());
         check_weight_count(weights.len())?;
         if self.size_bytes() > MAX_SETTINGS_BYTES {
-            // These entries only record who has removed a limit.
+            // Make room by removing the entries that only record who has removed a limit.
             self.0.retain(|_, types| {
                 types.retain(|_, config| {
                     rate_in(config).is_some() || !config.fairness_weight_overrides.is_empty()
@@ -94,13 +89,13 @@ impl QueueSettings {
     }
 
     fn size_bytes(&self) -> usize {
-        let entries = self
-            .0
-            .iter()
-            .flat_map(|(name, types)| types.values().map(move |config| (name, config)));
-        entries
-            .map(|(name, config)| name.len() + config.encoded_len() + ENTRY_OVERHEAD_BYTES)
-            .sum()
+        let mut size_bytes = 0;
+        for (name, types) in &self.0 {
+            for config in types.values() {
+                size_bytes += name.len() + config.encoded_len() + ENTRY_OVERHEAD_BYTES;
+            }
+        }
+        size_bytes
     }
 }
 

@@ -51,11 +51,15 @@ impl ScheduleRecord {
     pub fn expires_ms(&self) -> Option<u64> {
         let is_busy =
             self.wake_ms().is_some() || !self.waiting.is_empty() || self.running.is_some();
-        let last_event_ms = self
-            .last_action_ms()
-            .max(self.updated_ms.unwrap_or(self.created_ms));
-        let last_event_ms = last_event_ms.max(self.handled_until_ms);
-        (!is_busy && !self.definition.state.paused).then_some(last_event_ms + FINISHED_RETENTION_MS)
+        if is_busy || self.definition.state.paused {
+            return None;
+        }
+
+        let changed_ms = self.updated_ms.unwrap_or(self.created_ms);
+        let last_event_ms = changed_ms
+            .max(self.last_action_ms())
+            .max(self.handled_until_ms);
+        Some(last_event_ms + FINISHED_RETENTION_MS)
     }
 
     /// Returns the time at which the driver must next process the schedule.
@@ -107,12 +111,14 @@ impl ScheduleRecord {
         let mut past = compiled_spec
             .after(from_ms)
             .take_while(|time| time.nominal_ms <= now_ms);
-        let delayed = past.find(|time| time.due_ms > now_ms);
-        self.handled_until_ms = self
-            .handled_until_ms
-            .max(delayed.map_or(now_ms, |time| time.nominal_ms - 1));
+        let skipped_ms = match past.find(|time| time.due_ms > now_ms) {
+            Some(delayed) => delayed.nominal_ms - 1,
+            None => now_ms,
+        };
+        self.handled_until_ms = self.handled_until_ms.max(skipped_ms);
     }
 
+    /// Adds an action for each time of the specification that is due. Times before the catch-up window count as missed.
     pub(super) fn enqueue_due_times(&mut self, now_ms: u64) {
         if !self.is_active() {
             return;
@@ -138,14 +144,15 @@ impl ScheduleRecord {
                 enqueued += 1;
             }
         }
-        if let Some(searched_ms) = times
-            .interrupted_at_ms()
-            .filter(|searched_ms| *searched_ms <= now_ms)
+        // A long search without a result continues here in the next call.
+        if let Some(searched_ms) = times.interrupted_at_ms()
+            && searched_ms <= now_ms
         {
             self.handled_until_ms = searched_ms;
         }
     }
 
+    /// Adds the actions of the first backfill, as far as there is room. A finished backfill is removed.
     fn enqueue_backfill(&mut self) {
         let Some(mut backfill) = self.backfills.pop_front() else {
             return;
@@ -168,6 +175,7 @@ impl ScheduleRecord {
         self.backfills.push_front(backfill);
     }
 
+    /// Decides for each waiting action whether it starts now, keeps waiting, or is skipped.
     fn apply_overlap_policy(&mut self) {
         // The action that becomes the running workflow.
         let mut successor = None;
@@ -205,6 +213,7 @@ impl ScheduleRecord {
         }
     }
 
+    /// Turns an action into a start with fixed ids, so that repeating the start has no further effect.
     fn plan(&mut self, action: WaitingAction, is_tracked: bool) {
         let state = &mut self.definition.state;
         if !action.is_manual && state.limited_actions {

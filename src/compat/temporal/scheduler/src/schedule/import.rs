@@ -34,6 +34,7 @@ impl ScheduleRecord {
             ..Default::default()
         };
         let mut record = Self::create(request, namespace, now_ms)?;
+        // The revision 0 marks the schedule as held.
         record.revision = 0;
         record.created_ms = unix_ms(&info.create_time);
         record.updated_ms = info.update_time.map(|time| unix_ms(&Some(time)));
@@ -87,27 +88,27 @@ impl ScheduleRecord {
         )?;
         let policy = self.definition.policies.overlap_policy();
         let running = self.tracked_run();
-        // Actions after that of the running workflow have bypassed the buffer.
-        let position = self
-            .recent_actions
-            .iter()
-            .position(|action| action.start_workflow_result == running);
-        let earlier = self
-            .recent_actions
-            .iter()
-            .take(position.map_or(usize::MAX, |index| index + 1));
         // `BufferOne` has skipped the times that were due while an action waited for the previous workflow.
         let skipped_ms = if policy == BufferOne {
             previous_closed_ms.unwrap_or(u64::MAX)
         } else {
             0
         };
-        let times_ms = earlier.map(|action| {
-            unix_ms(&action.actual_time)
-                .min(skipped_ms)
-                .max(unix_ms(&action.schedule_time))
-        });
-        let last_ms = times_ms.fold(self.created_ms, u64::max);
+
+        // Find the last time that was handled before the buffered starts.
+        let mut last_ms = self.created_ms;
+        for action in &self.recent_actions {
+            let waited_until_ms = unix_ms(&action.actual_time).min(skipped_ms);
+            last_ms = last_ms
+                .max(waited_until_ms)
+                .max(unix_ms(&action.schedule_time));
+            // Actions after that of the running workflow have bypassed the buffer.
+            if action.start_workflow_result == running {
+                break;
+            }
+        }
+
+        // The policy limits how many of the following times can be in the buffer.
         let capacity = match policy {
             Skip | AllowAll => 0,
             BufferOne => 1,

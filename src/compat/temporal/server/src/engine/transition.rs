@@ -30,7 +30,12 @@ const MAX_RECORDED_PINS: u32 = 8;
 /// An operation may be called several times, and must have no other effects.
 type WorkflowOperation<'o> = dyn FnMut(&mut WorkflowTransition<'_>) -> ApiResult<()> + Send + 'o;
 
-type SyncMatch = (ReadyTask, DispatchedTask, TaskOffer<DispatchedTask>);
+/// A task that was started for a waiting worker, without passing through its queue.
+struct SyncMatch {
+    ready: ReadyTask,
+    task: DispatchedTask,
+    offer: TaskOffer<DispatchedTask>,
+}
 
 /// What remains to be done after the commit of a transition.
 #[derive(Default)]
@@ -44,6 +49,7 @@ struct TransitionEffects {
     unrecorded_pin: Option<WorkerVersion>,
 }
 
+/// Returns the place of a task in its queue, or `None` if no worker may take it now.
 pub fn ready_task(workflow: &Workflow, task: WorkflowTaskId) -> Option<ReadyTask> {
     let ready = workflow.ready(task)?;
     let namespace = ready.namespace;
@@ -77,17 +83,21 @@ pub fn start(
 ) -> Option<(ReadyTask, DispatchedTask)> {
     // The task may have moved to another queue since it was matched with this worker.
     let ready = ready_task(transition.workflow(), task)?;
-    ready.queues().find(|queue| *queue == offer.queue())?;
+    if !ready.queues().any(|queue| queue == offer.queue()) {
+        return None;
+    }
     let started = match task {
         WorkflowTaskId::Workflow => {
             let task = transition.start_task(offer.worker(), is_sticky(offer.queue()))?;
             DispatchedTask::Workflow(Box::new(Proto(task)))
         }
-        WorkflowTaskId::Activity(id) => DispatchedTask::Activity(Box::new(Proto(
-            transition.start_activity(id, offer.worker())?,
-        ))),
+        WorkflowTaskId::Activity(id) => {
+            let task = transition.start_activity(id, offer.worker())?;
+            DispatchedTask::Activity(Box::new(Proto(task)))
+        }
         WorkflowTaskId::Nexus(id) => {
-            DispatchedTask::Nexus(Box::new(Proto(transition.start_nexus_task(id)?)))
+            let task = transition.start_nexus_task(id)?;
+            DispatchedTask::Nexus(Box::new(Proto(task)))
         }
         WorkflowTaskId::Query(_) => return None,
     };
@@ -105,7 +115,8 @@ impl WorkflowEngine {
         let mut result = None;
         let run = self
             .apply(name, &mut |transition| {
-                operation(transition).map(|value| result = Some(value))
+                result = Some(operation(transition)?);
+                Ok(())
             })
             .await?;
         Ok((result.expect("the operation has succeeded"), run))
@@ -132,6 +143,7 @@ impl WorkflowEngine {
     ) -> BoxFuture<'a, ApiResult<RunSnapshot>> {
         Box::pin(async move {
             let key = workflow_key(name);
+            // Commit the transition. If it pins the run to a version, the deployment may have to record that first.
             let mut recorded = None::<WorkerVersion>;
             let mut pins = 0;
             let (effects, mut process) = loop {
@@ -155,12 +167,13 @@ impl WorkflowEngine {
                 Box::pin(self.record_pin(&name.namespace, &version)).await?;
                 recorded = Some(version);
             };
+            // Only now may callers and workers see its effects.
             self.recheck_routes(&process.state.workflow);
             let run = match effects.change {
                 Some(change) => self.publish(&mut process, change),
                 None => snapshot(&process),
             };
-            for (ready, task, offer) in effects.sync_matches {
+            for SyncMatch { ready, task, offer } in effects.sync_matches {
                 self.driver.queues.record_event(
                     &ready,
                     QueueEvent::SyncMatched,
@@ -168,10 +181,14 @@ impl WorkflowEngine {
                 );
                 self.send_task(&run, task, offer).await;
             }
-            effects.error.map_or(Ok(run), Err)
+            match effects.error {
+                Some(error) => Err(error),
+                None => Ok(run),
+            }
         })
     }
 
+    /// Applies an operation in memory. Returns the writes for the driver to commit, and what must follow the commit.
     fn compute(
         &self,
         cached: &mut CachedWorkflow,
@@ -181,27 +198,27 @@ impl WorkflowEngine {
         let pinned = cached.workflow.pinned_version();
         let now_ms = self.clock.now_ms();
         let mut transition = cached.workflow.begin(now_ms, rand::random());
-        let error = operation(&mut transition)
-            .and_then(|()| transition.check_hold())
-            .err();
-        let pin = transition
-            .workflow()
-            .unrecorded_pin(pinned.as_ref(), now_ms);
-        let unrecorded_pin = pin.filter(|version| error.is_none() && Some(version) != recorded_pin);
-        let mut effects = TransitionEffects {
-            error,
-            unrecorded_pin,
-            ..Default::default()
+        let mut effects = TransitionEffects::default();
+
+        // After an error, or if a pin must be recorded first, the transition is dropped, which undoes it.
+        let unchanged = || ProcessChange {
+            tasks: Some(Vec::new()),
+            ..ProcessChange::default()
         };
-        if effects.error.is_some() || effects.unrecorded_pin.is_some() {
-            return (
-                ProcessChange {
-                    tasks: Some(Vec::new()),
-                    ..ProcessChange::default()
-                },
-                effects,
-            );
+        if let Err(error) = operation(&mut transition).and_then(|()| transition.check_hold()) {
+            effects.error = Some(error);
+            return (unchanged(), effects);
         }
+        if let Some(version) = transition
+            .workflow()
+            .unrecorded_pin(pinned.as_ref(), now_ms)
+            && recorded_pin != Some(&version)
+        {
+            effects.unrecorded_pin = Some(version);
+            return (unchanged(), effects);
+        }
+
+        // Exceeding a limit is an error for the caller, but its consequences are committed.
         effects.error = transition.enforce_limits();
         transition.route_tasks();
         for task in transition.changed_tasks() {
@@ -211,14 +228,15 @@ impl WorkflowEngine {
         }
         let mut change = transition.finish();
         let writes = std::mem::take(&mut change.writes);
+        // Account for the memory of the rows that the cached workflow holds.
         let parts = cached.workflow.parts_range();
-        for write in writes
-            .iter()
-            .filter(|write| WORKFLOW_ROWS.is_head(write.key()) || parts.contains(write.key()))
-        {
-            cached
-                .memory
-                .set_row(write.key(), write.value().map(|value| &value[..]));
+        for write in &writes {
+            let key = write.key();
+            if WORKFLOW_ROWS.is_head(key) || parts.contains(key) {
+                cached
+                    .memory
+                    .set_row(key, write.value().map(|value| &value[..]));
+            }
         }
         let tasks = Some(change.tasks.iter().copied().map(task_number).collect());
         effects.change = (!writes.is_empty()).then_some(change);
@@ -242,12 +260,12 @@ impl WorkflowEngine {
         let ready = ready_task(transition.workflow(), task)?;
         let queue = self.driver.queue_of(&ready);
         if let Some(offer) = self.driver.queues.waiting_offer(queue, 0) {
-            return start(transition, task, &offer).map(|(ready, task)| (ready, task, offer));
+            let (ready, task) = start(transition, task, &offer)?;
+            return Some(SyncMatch { ready, task, offer });
         }
-        if let Some(fairness) = transition
-            .workflow()
-            .fairness(task)
-            .filter(|fairness| fairness.finish_tag.is_none() && !is_sticky(queue))
+        if let Some(fairness) = transition.workflow().fairness(task)
+            && fairness.finish_tag.is_none()
+            && !is_sticky(queue)
             && let Some(finish_tag) =
                 self.driver
                     .queues
@@ -264,6 +282,7 @@ impl WorkflowEngine {
         process: &mut CachedProcess<CachedWorkflow>,
         change: WorkflowChange,
     ) -> RunSnapshot {
+        // The first event of a new run replaces the events of the previous one.
         if change
             .events
             .first()
@@ -342,6 +361,7 @@ fn snapshot(process: &CachedProcess<CachedWorkflow>) -> RunSnapshot {
     }
 }
 
+/// Keeps only as many of the latest events as the limits allow.
 fn trim(recent: &mut Vec<Arc<HistoryEvent>>) {
     const MAX_RECENT_EVENTS: usize = 32;
     let mut size_bytes = 0;

@@ -69,6 +69,15 @@ impl WorkerRegistry {
         Ok(reply.into())
     }
 
+    /// Returns the last heartbeat of a worker, encoded.
+    fn describe(&self, namespace: &RegisteredName, key: &str) -> ApiResult<Bytes> {
+        let all = self.0.lock();
+        match all.get(namespace).and_then(|own| own.workers.get(key)) {
+            Some((heartbeat, _)) => Ok(heartbeat.clone()),
+            None => Err(ApiError::not_found(format!("Worker {key} not found"))),
+        }
+    }
+
     /// Records all heartbeats for which there is room.
     fn record(
         &self,
@@ -79,14 +88,15 @@ impl WorkerRegistry {
         let mut refused = 0;
         let total_bytes: usize = all.values().map(|known| known.size_bytes).sum();
         let own = all.entry(namespace).or_default();
-        let max_bytes = MAX_NAMESPACE_BYTES.min(MAX_TOTAL_BYTES - (total_bytes - own.size_bytes));
+        let others_bytes = total_bytes - own.size_bytes;
+        let max_bytes = MAX_NAMESPACE_BYTES.min(MAX_TOTAL_BYTES - others_bytes);
         for heartbeat in heartbeats {
             let key = &heartbeat.worker_instance_key;
             let encoded = heartbeat.encode_to_vec();
-            own.size_bytes -= own
-                .workers
-                .remove(key)
-                .map_or(0, |(old, _)| entry_bytes(key, &old));
+            // The previous heartbeat is removed even if the new one is not kept.
+            if let Some((old, _)) = own.workers.remove(key) {
+                own.size_bytes -= entry_bytes(key, &old);
+            }
             if heartbeat.status() == WorkerStatus::Shutdown {
                 continue;
             }
@@ -126,9 +136,9 @@ impl WorkerRegistry {
             tokio::task::coop::consume_budget().await;
             let worker = WorkerHeartbeat::decode(&encoded[..])
                 .map_err(|error| Error::corrupt(error.to_string()))?;
-            if (scan.includes_system || !worker.task_queue.starts_with(SYSTEM_QUEUE_PREFIX))
-                && query.matches(&worker)
-            {
+            let is_hidden =
+                !scan.includes_system && worker.task_queue.starts_with(SYSTEM_QUEUE_PREFIX);
+            if !is_hidden && query.matches(&worker) {
                 count += 1;
                 // A key may be empty, but a page token must not be.
                 let position = Bytes::from(format!("/{}", worker.worker_instance_key));

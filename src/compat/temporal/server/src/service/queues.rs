@@ -31,26 +31,27 @@ async fn reports(
         .task_queue
         .as_ref()
         .is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
+    let queue_kind = if is_sticky {
+        QueueKind::Sticky
+    } else {
+        kind.into()
+    };
+    let has_stats = request.report_stats || request.include_task_queue_status;
+
     let mut versions = vec![None];
+    for (version, state) in namespace.deployments.versions() {
+        if state.has_queue(name, kind) {
+            versions.push(Some(version));
+        }
+    }
+
     let mut reports = Vec::new();
-    versions.extend(
-        namespace
-            .deployments
-            .versions()
-            .filter(|(_, it)| it.has_queue(name, kind))
-            .map(|entry| Some(entry.0)),
-    );
     for version in versions {
         let queue = QueueName {
             namespace: namespace.name.clone(),
-            kind: if is_sticky {
-                QueueKind::Sticky
-            } else {
-                kind.into()
-            },
+            kind: queue_kind,
             name: versioned_queue(name, version.as_ref()),
         };
-        let has_stats = request.report_stats || request.include_task_queue_status;
         reports.push((version, call.router.describe_queue(queue, has_stats).await?));
     }
     Ok(reports)
@@ -80,6 +81,7 @@ pub async fn describe(
     if request.api_mode != 0 {
         return describe_by_version(call, &namespace, &request).await;
     }
+    // An unspecified type stands for workflow tasks. The response sums up all versions.
     let kind = request.task_queue_type().max(TaskQueueType::Workflow);
     let mut response = rpc::DescribeTaskQueueResponse::default();
     let mut total = QueueReport::default();

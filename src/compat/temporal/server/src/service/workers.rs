@@ -26,26 +26,41 @@ use kvorum_temporal_workflow::{ApiError, ApiResult, Proto, checks, require};
 const LONG_POLL: Duration = Duration::from_secs(60);
 const MIN_POLL: Duration = Duration::from_secs(2);
 
-async fn poll(
-    call: &TemporalCall,
-    (namespace, kind, queue): (String, QueueKind, &Option<TaskQueue>),
-    (identity, version): (String, Option<WorkerVersion>),
+/// The fields that the polls for all kinds of tasks have in common.
+struct PollRequest {
+    namespace: String,
+    kind: QueueKind,
+    queue: Option<TaskQueue>,
+    identity: String,
+    /// `None` for a worker without versioning.
+    version: Option<WorkerVersion>,
+    /// The limit that the worker sets for the whole queue.
     rate_per_s: Option<f64>,
-) -> ApiResult<Option<DispatchedTask>> {
+}
+
+/// Waits for a task. Returns `None` at the time limit.
+async fn poll(call: &TemporalCall, request: PollRequest) -> ApiResult<Option<DispatchedTask>> {
+    let PollRequest {
+        namespace,
+        kind,
+        queue,
+        identity,
+        version,
+        rate_per_s,
+    } = request;
     call.namespace(&namespace).await?;
-    if call
-        .admitted
-        .head
-        .deadline
-        .is_some_and(|deadline| deadline < Instant::now() + MIN_POLL)
+    if let Some(deadline) = call.admitted.head.deadline
+        && deadline < Instant::now() + MIN_POLL
     {
         return Err(ApiError::precondition("Context timeout is too short."));
     }
     checks::length("Identity", &identity)?;
+
+    // A worker with a version polls the internal queue of this version.
     let mut queue = QueueName {
         namespace,
         kind,
-        name: checks::queue(queue)?.to_owned(),
+        name: checks::queue(&queue)?.to_owned(),
     };
     if let Some(version) = &version {
         Box::pin(join_version(call, &mut queue, version, &identity)).await?;
@@ -66,15 +81,14 @@ fn worker_version(
     capabilities: &Option<WorkerVersionCapabilities>,
     deployment: &Option<WorkerDeploymentOptions>,
 ) -> ApiResult<Option<WorkerVersion>> {
-    match WorkerVersion::of_worker(deployment)? {
-        None if capabilities
-            .as_ref()
-            .is_some_and(|capabilities| capabilities.use_versioning) =>
-        {
-            Err(ApiError::older_versioning())
-        }
-        version => Ok(version),
+    let version = WorkerVersion::of_worker(deployment)?;
+    let uses_older_versioning = capabilities
+        .as_ref()
+        .is_some_and(|capabilities| capabilities.use_versioning);
+    if version.is_none() && uses_older_versioning {
+        return Err(ApiError::older_versioning());
     }
+    Ok(version)
 }
 
 #[expect(
@@ -98,8 +112,15 @@ pub async fn poll_workflow_task(
     } else {
         QueueKind::Workflow
     };
-    let queue = (request.namespace, kind, &request.task_queue);
-    match poll(call, queue, (request.identity, version), None).await? {
+    let request = PollRequest {
+        namespace: request.namespace,
+        kind,
+        queue: request.task_queue,
+        identity: request.identity,
+        version,
+        rate_per_s: None,
+    };
+    match poll(call, request).await? {
         Some(DispatchedTask::Workflow(task)) => Ok(task.0),
         _ => Ok(Default::default()),
     }
@@ -121,8 +142,15 @@ pub async fn poll_activity_task(
         .task_queue_metadata
         .and_then(|metadata| metadata.max_tasks_per_second)
         .filter(|rate| rate.is_finite() && *rate >= 0.0);
-    let queue = (request.namespace, QueueKind::Activity, &request.task_queue);
-    match poll(call, queue, (request.identity, version), rate_per_s).await? {
+    let request = PollRequest {
+        namespace: request.namespace,
+        kind: QueueKind::Activity,
+        queue: request.task_queue,
+        identity: request.identity,
+        version,
+        rate_per_s,
+    };
+    match poll(call, request).await? {
         Some(DispatchedTask::Activity(task)) => Ok(task.0),
         _ => Ok(Default::default()),
     }
@@ -142,8 +170,15 @@ pub async fn poll_nexus_task(
         &request.worker_version_capabilities,
         &request.deployment_options,
     )?;
-    let queue = (request.namespace, QueueKind::Nexus, &request.task_queue);
-    match poll(call, queue, (request.identity, version), None).await? {
+    let request = PollRequest {
+        namespace: request.namespace,
+        kind: QueueKind::Nexus,
+        queue: request.task_queue,
+        identity: request.identity,
+        version,
+        rate_per_s: None,
+    };
+    match poll(call, request).await? {
         Some(DispatchedTask::Nexus(task)) => Ok(task.0),
         _ => Ok(Default::default()),
     }
@@ -162,6 +197,7 @@ pub async fn complete_task(
         ));
     }
     resolve_endpoints(call, &mut request.commands).await?;
+    // An invalid search attribute doesn't fail this call. The workflow's shard records it as a failure of the task.
     let mut rejection = None;
     for command in request
         .commands
@@ -217,6 +253,7 @@ pub async fn answer_query(
     let TokenTask::Query(id) = token.task else {
         return Err(token::malformed());
     };
+    // A result that is too large makes the query fail, so that its caller doesn't keep waiting.
     if let Err(error) = checks::payloads(&request.query_result) {
         request.set_completed_type(QueryResultType::Failed);
         request.query_result = None;
@@ -229,6 +266,7 @@ pub async fn answer_query(
     .await
 }
 
+/// Sends a worker's report about an activity to the shard of its workflow.
 async fn report(
     call: &TemporalCall,
     token: WorkerToken,

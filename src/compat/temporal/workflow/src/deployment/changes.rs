@@ -154,22 +154,18 @@ impl Deployments {
             modifier: request.identity.clone(),
             ..Deployment::default()
         };
-        let mut deployment = match (self.get(name).cloned(), &request.change) {
-            (Ok(deployment), _) => deployment,
-            (_, Change::Create { request_id }) => new(request_id),
-            (
-                _,
-                Change::AddQueue { .. }
-                | Change::Route(RoutingChange {
-                    allows_no_pollers: true,
-                    ..
-                }),
-            ) => new(""),
-            (_, Change::Import(_)) => new(""),
-            (_, Change::Delete | Change::DeleteVersion { .. } | Change::RecordRuns { .. }) => {
-                return Ok(self);
-            }
-            (Err(error), _) => return Err(error),
+        // Some changes create a missing deployment, and for others nothing remains to be done.
+        let mut deployment = match self.get(name) {
+            Ok(deployment) => deployment.clone(),
+            Err(not_found) => match &request.change {
+                Change::Create { request_id } => new(request_id),
+                Change::AddQueue { .. } | Change::Import(_) => new(""),
+                Change::Route(routing) if routing.allows_no_pollers => new(""),
+                Change::Delete | Change::DeleteVersion { .. } | Change::RecordRuns { .. } => {
+                    return Ok(self);
+                }
+                _ => return Err(not_found),
+            },
         };
         deployment.apply(request, now_ms)?;
         match request.change {
@@ -190,19 +186,21 @@ impl Deployments {
                     "waiting tasks are still moving between versions. Nothing was changed: retry";
                 return Err(ApiError::new(ApiCode::Unavailable, message));
             }
+            // These changes can affect the routing.
             Change::AddQueue { .. } | Change::Route(_) | Change::Import(_) => {
                 self.revision += 1;
                 deployment.revision = self.revision;
             }
             _ => {}
         }
-        let has_grown = matches!(
+        let adds_data = matches!(
             request.change,
             Change::AddQueue { .. } | Change::SetMetadata { .. } | Change::Import(_)
-        ) || self
-            .by_name
-            .get(name)
-            .is_none_or(|old| old.versions.len() < deployment.versions.len());
+        );
+        let has_grown = match self.by_name.get(name) {
+            Some(old) => adds_data || old.versions.len() < deployment.versions.len(),
+            None => true,
+        };
         check_limit(
             "number of the deployment's versions",
             deployment.versions.len(),
@@ -246,16 +244,17 @@ impl Deployments {
 
     /// If there is no room for a new version, returns the versions that may be deleted for it, the oldest first.
     pub fn replaceable_versions(&self, new: &WorkerVersion) -> Vec<WorkerVersion> {
-        let is_full = |deployment: &&Deployment| {
-            deployment.versions.len() >= MAX_ENTRIES && self.version(new).is_none()
+        let Some(deployment) = self.by_name.get(&new.deployment) else {
+            return Vec::new();
         };
-        let versions = self
-            .by_name
-            .get(&new.deployment)
-            .filter(is_full)
-            .into_iter()
-            .flat_map(Deployment::versions);
-        let mut unused = Vec::from_iter(versions.filter(|(_, state)| !state.is_in_use()));
+        if deployment.versions.len() < MAX_ENTRIES || self.version(new).is_some() {
+            return Vec::new();
+        }
+
+        let mut unused: Vec<_> = deployment
+            .versions()
+            .filter(|(_, state)| !state.is_in_use())
+            .collect();
         unused.sort_by_key(|(_, state)| state.created_ms);
         unused.into_iter().map(|(version, _)| version).collect()
     }
@@ -334,22 +333,36 @@ impl Deployment {
         Ok(())
     }
 
+    /// Updates the drainage of a version that is neither current nor ramping: see [`DeploymentChange::RecordRuns`].
     fn record_runs(&mut self, build_id: &str, has_runs: bool, at_ms: u64, now_ms: u64) {
-        if !self.is_routed(build_id)
-            && let Some(VersionState { drainage, .. }) = self.versions.get_mut(build_id)
-            && (has_runs || drainage.is_some_and(|drainage| drainage.due_ms() <= at_ms))
-        {
-            let changed_ms = drainage
-                .filter(|drainage| drainage.is_drained != has_runs)
-                .map_or(now_ms, |drainage| drainage.changed_ms);
-            *drainage = Some(Drainage {
-                is_drained: !has_runs,
-                changed_ms,
-                checked_ms: now_ms,
-            });
+        if self.is_routed(build_id) {
+            return;
         }
+        let Some(version) = self.versions.get_mut(build_id) else {
+            return;
+        };
+
+        // A count that has begun too early may have missed a run, so it can't drain the version.
+        let was_due = version
+            .drainage
+            .is_some_and(|drainage| drainage.due_ms() <= at_ms);
+        if !has_runs && !was_due {
+            return;
+        }
+
+        let is_drained = !has_runs;
+        let changed_ms = match version.drainage {
+            Some(old) if old.is_drained == is_drained => old.changed_ms,
+            _ => now_ms,
+        };
+        version.drainage = Some(Drainage {
+            is_drained,
+            changed_ms,
+            checked_ms: now_ms,
+        });
     }
 
+    /// Returns a version, after creating it if necessary.
     fn add_version(
         &mut self,
         build_id: &str,
@@ -364,6 +377,7 @@ impl Deployment {
         self.versions.entry(build_id.to_owned()).or_insert(new)
     }
 
+    /// Checks the conflict token of a request, if it has one, and invalidates it for later requests.
     fn use_token(&mut self, token: &[u8], identity: &str) -> ApiResult<()> {
         let is_current = token.is_empty() || token == self.conflict_token();
         require!(is_current, precondition, "conflict token mismatch")?;
@@ -382,6 +396,7 @@ impl Deployment {
         )
     }
 
+    /// Makes a version current, or sets the ramp.
     fn route(
         &mut self,
         request: &DeploymentRequest,
@@ -392,16 +407,28 @@ impl Deployment {
         let identity = &*request.identity;
         let old_current = self.current.clone();
         let old_ramping = self.ramping.clone();
-        let (current, ramping, percent) = match change.ramp_percent {
-            None if self.is_ramping(build_id) => (build_id, None, 0.0),
-            None => (build_id, old_ramping.as_deref(), self.ramp_percent),
-            Some(percent) => (
-                &*old_current,
-                (!build_id.is_empty() || percent > 0.0).then_some(build_id),
-                percent,
-            ),
-        };
-        let is_same_ramp = (ramping, percent) == (old_ramping.as_deref(), self.ramp_percent);
+        // Compute the new routing.
+        let mut current = old_current.as_str();
+        let mut ramping = old_ramping.as_deref();
+        let mut percent = self.ramp_percent;
+        match change.ramp_percent {
+            None => {
+                current = build_id;
+                // A ramp ends when its version becomes current.
+                if self.is_ramping(build_id) {
+                    ramping = None;
+                    percent = 0.0;
+                }
+            }
+            Some(new_percent) => {
+                let removes_ramp = build_id.is_empty() && new_percent <= 0.0;
+                ramping = if removes_ramp { None } else { Some(build_id) };
+                percent = new_percent;
+            }
+        }
+
+        // A repeated request succeeds, although its token is outdated.
+        let is_same_ramp = ramping == old_ramping.as_deref() && percent == self.ramp_percent;
         if current == old_current && is_same_ramp {
             return Ok(());
         }
@@ -417,6 +444,7 @@ impl Deployment {
         if !build_id.is_empty() {
             self.activate(build_id, change, now_ms)?;
         }
+        // The versions that have lost their role begin to drain.
         for old in old_ramping.iter().chain([&old_current]) {
             let is_routed = old == current || Some(old.as_str()) == ramping;
             if !is_routed && let Some(version) = self.versions.get_mut(old) {
@@ -445,6 +473,7 @@ impl Deployment {
         Ok(())
     }
 
+    /// Checks that a version may become current or ramping, and ends its drainage.
     fn activate(&mut self, build_id: &str, change: &RoutingChange, now_ms: u64) -> ApiResult<()> {
         let name = &self.name;
         let is_current = change.ramp_percent.is_none();

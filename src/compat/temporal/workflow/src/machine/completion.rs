@@ -26,6 +26,8 @@ use crate::token::WorkerToken;
 
 /// The maximum number of activities that a worker receives in the response.
 const MAX_EAGER_ACTIVITIES: usize = 16;
+/// The maximum number of events that a worker receives again because its speculative task was dropped.
+const MAX_REPEATED_EVENTS: i64 = 10;
 const DEFAULT_STICKY_TIMEOUT_MS: u64 = 5_000;
 
 /// The reason why a search attribute in a command is invalid. The caller checks them, because it knows the namespace.
@@ -60,32 +62,36 @@ impl WorkflowTransition<'_> {
             }
             None => self.apply_result(&task, &start, request),
         };
-        Ok(completed.map_err(
-            |BadCommand {
-                 cause,
-                 message,
-                 is_fatal,
-             }| {
-                self.undo();
-                let message = if message.is_empty() {
-                    format!("{cause:?}")
-                } else {
-                    format!("{cause:?}: {message}")
-                };
-                self.fail_task(
-                    cause.into(),
-                    &request.identity,
-                    Some(server_failure(&message, false)),
-                );
-                if is_fatal {
-                    self.force_terminate(&message);
-                }
-                self.schedule_task();
-                ApiError::invalid(message)
-            },
-        ))
+        Ok(completed.map_err(|bad| self.reject_result(bad, &request.identity)))
     }
 
+    /// Undoes the commands of a task, and records that it has failed. Returns the error for the worker.
+    fn reject_result(&mut self, bad: BadCommand, identity: &str) -> ApiError {
+        let BadCommand {
+            cause,
+            message,
+            is_fatal,
+        } = bad;
+        let message = if message.is_empty() {
+            format!("{cause:?}")
+        } else {
+            format!("{cause:?}: {message}")
+        };
+
+        self.undo();
+        self.fail_task(
+            cause.into(),
+            identity,
+            Some(server_failure(&message, false)),
+        );
+        if is_fatal {
+            self.force_terminate(&message);
+        }
+        self.schedule_task();
+        ApiError::invalid(message)
+    }
+
+    /// Ends the task, applies its commands, and starts the tasks that the worker can take at once.
     fn apply_result(
         &mut self,
         task: &PendingWorkflowTask,
@@ -94,6 +100,7 @@ impl WorkflowTransition<'_> {
     ) -> Result<RespondWorkflowTaskCompletedResponse, BadCommand> {
         let mut response = RespondWorkflowTaskCompletedResponse::default();
         let run_number = self.workflow.head.runs;
+        // A dropped task leaves no events. The worker must then forget that it has seen the task.
         let task_id = if self.can_drop(task, request) {
             response.reset_history_event_id = self.run().previous_started_id;
             // A first task is only speculative during the start delay, which now continues.
@@ -108,13 +115,15 @@ impl WorkflowTransition<'_> {
         run.sticky = sticky_queue(request);
         run.completed_tasks += 1;
         self.clear_problems();
-        let eager_ids = self.apply_commands(request, task_id)?;
-        if self.workflow.head.runs != run_number || !self.run().is_running() {
+        let mut eager_ids = self.apply_commands(request, task_id)?;
+        let has_next_run = self.workflow.head.runs != run_number;
+        if has_next_run || !self.run().is_running() {
             return Ok(response);
         }
         if !request.force_create_new_workflow_task {
             self.reject_ignored_updates(&start.update_ids);
         }
+        // The events that have arrived during the task need another one.
         let needs_task =
             self.workflow.has_buffered_events() || request.force_create_new_workflow_task;
         self.flush_buffered();
@@ -123,16 +132,14 @@ impl WorkflowTransition<'_> {
         } else if self.has_waiting_updates() {
             self.schedule_task_of_kind(WorkflowTaskKind::Speculative);
         }
-        let eager_ids = Vec::from_iter(
-            eager_ids
-                .into_iter()
-                .take(MAX_EAGER_ACTIVITIES)
-                .filter(|id| self.workflow.may_run_eagerly(*id)),
-        );
-        response.activity_tasks = eager_ids
-            .into_iter()
-            .filter_map(|id| self.start_activity(id, &request.identity))
-            .collect();
+        // The response carries the next tasks, which saves the worker its polls.
+        eager_ids.truncate(MAX_EAGER_ACTIVITIES);
+        eager_ids.retain(|id| self.workflow.may_run_eagerly(*id));
+        for id in eager_ids {
+            response
+                .activity_tasks
+                .extend(self.start_activity(id, &request.identity));
+        }
         if request.return_new_workflow_task
             && self
                 .workflow
@@ -149,23 +156,37 @@ impl WorkflowTransition<'_> {
         task: &PendingWorkflowTask,
         request: &RespondWorkflowTaskCompletedRequest,
     ) -> bool {
+        if task.kind != WorkflowTaskKind::Speculative {
+            return false;
+        }
+
         let is_rejection = |body| unpack::<update::Rejection>(body).is_some();
+        let only_rejects = request
+            .messages
+            .iter()
+            .all(|message| message.body.as_ref().is_some_and(is_rejection));
+        let has_effect = !only_rejects || !request.commands.is_empty();
+        let needs_task =
+            request.force_create_new_workflow_task || self.workflow.has_buffered_events();
+        if has_effect || needs_task {
+            return false;
+        }
+
         // Older SDKs can't receive the events between the previous task and this one a second time.
         let can_repeat_events = request
             .capabilities
             .is_some_and(|capabilities| capabilities.discard_speculative_workflow_task_with_events);
-        task.kind == WorkflowTaskKind::Speculative
-            && request.commands.is_empty()
-            && !request.force_create_new_workflow_task
-            && !self.workflow.has_buffered_events()
-            && request
-                .messages
-                .iter()
-                .all(|message| message.body.as_ref().is_some_and(is_rejection))
-            && task.scheduled_id - self.run().previous_started_id - 2
-                <= if can_repeat_events { 10 } else { 0 }
+        let max_repeated = if can_repeat_events {
+            MAX_REPEATED_EVENTS
+        } else {
+            0
+        };
+        let previous_completed_id = self.run().previous_started_id + 1;
+        let events_between = task.scheduled_id - previous_completed_id - 1;
+        events_between <= max_repeated
     }
 
+    /// Appends the events of a completed task, and returns the id of the last one.
     #[expect(
         deprecated,
         reason = "SDKs read the build id of a task from these fields"
@@ -226,14 +247,15 @@ impl WorkflowTransition<'_> {
                         "a command has no attributes",
                     ));
                 }
-                Some(Command::ProtocolMessageCommandAttributes(it)) => {
+                // This command gives a message its place among the other commands.
+                Some(Command::ProtocolMessageCommandAttributes(reference)) => {
                     let Some(position) = messages
                         .iter()
-                        .position(|message| message.id == it.message_id)
+                        .position(|message| message.id == reference.message_id)
                     else {
                         let message = format!(
                             "ProtocolMessageCommand referenced absent message ID {}",
-                            it.message_id
+                            reference.message_id
                         );
                         return Err(bad_message(ApiError::invalid(message)));
                     };
@@ -242,7 +264,12 @@ impl WorkflowTransition<'_> {
                 }
                 Some(attributes) if closes_run(&attributes) => closing = Some(attributes),
                 Some(attributes) => {
-                    let is_eager = matches!(&attributes, Command::ScheduleActivityTaskCommandAttributes(it) if it.request_eager_execution);
+                    let is_eager = match &attributes {
+                        Command::ScheduleActivityTaskCommandAttributes(activity) => {
+                            activity.request_eager_execution
+                        }
+                        _ => false,
+                    };
                     let event = self.event_of_command(attributes, task_id, &request.identity)?;
                     let user_metadata = command.user_metadata.clone();
                     let event_group_markers = command.event_group_markers.clone();
@@ -251,7 +278,9 @@ impl WorkflowTransition<'_> {
                         event_group_markers,
                         ..self.event(event)
                     });
-                    eager_ids.extend(is_eager.then_some(id));
+                    if is_eager {
+                        eager_ids.push(id);
+                    }
                 }
             }
         }
@@ -259,6 +288,7 @@ impl WorkflowTransition<'_> {
             self.apply_update_message(message).map_err(&bad_message)?;
         }
         self.check_details()?;
+        // A run must not close before its code has seen all events.
         match closing {
             Some(_) if has_unseen_events => Err(BadCommand::new(Cause::UnhandledCommand, "")),
             Some(command) => self.close_by_command(command, task_id).map(|()| Vec::new()),

@@ -82,6 +82,7 @@ fn apply_call(
 }
 
 impl WorkflowEngine {
+    /// Applies a call to a stored schedule under its lock, and returns the encoded reply.
     pub(in crate::engine) async fn serve_schedule(
         &self,
         name: &ObjectName,
@@ -123,13 +124,11 @@ impl WorkflowEngine {
 
     /// The caller must hold the schedule's lock.
     pub(in crate::engine) async fn tick_schedule(&self, name: &ObjectName) -> ApiResult<()> {
-        self.drive_schedule(
-            name,
-            &mut self.driver.load_record(name.key(WORKFLOW_SCHEDULE)).await?,
-        )
-        .await
+        let mut loaded = self.driver.load_record(name.key(WORKFLOW_SCHEDULE)).await?;
+        self.drive_schedule(name, &mut loaded).await
     }
 
+    /// Does the work that is due, for about [`TIME_SLICE`] at most, and sets a timer for the next work.
     async fn drive_schedule(
         &self,
         name: &ObjectName,
@@ -146,21 +145,18 @@ impl WorkflowEngine {
                 return Ok(self.driver.save_record(loaded).await?);
             }
         }
+        // Plan the starts that are due. They are stored before any of them is made.
         let now_ms = self.clock.now_ms();
         let advance = || {
             schedule.advance(now_ms);
             schedule.expires_ms()
         };
-        if self
-            .limits
-            .action_searches
-            .run(advance)
-            .await
-            .is_some_and(|expires_ms| expires_ms <= now_ms)
-        {
+        let expires_ms = self.limits.action_searches.run(advance).await;
+        if expires_ms.is_some_and(|expires_ms| expires_ms <= now_ms) {
             loaded.value = None;
         }
         self.driver.save_record(loaded).await?;
+        // Start and stop workflows, and store the result of each step.
         while let Some(schedule) = &mut loaded.value
             && let Some(effect) = schedule.next_effect()
         {
@@ -170,12 +166,8 @@ impl WorkflowEngine {
                 break;
             }
         }
-        if let Some(due_ms) = self
-            .limits
-            .action_searches
-            .run(|| loaded.value.as_ref()?.due_ms(now_ms))
-            .await
-        {
+        let find_due_ms = || loaded.value.as_ref()?.due_ms(now_ms);
+        if let Some(due_ms) = self.limits.action_searches.run(find_due_ms).await {
             self.driver
                 .wake_record(&name.key(WORKFLOW_SCHEDULE), due_ms);
         }
@@ -200,11 +192,10 @@ impl WorkflowEngine {
             .call_briefly(&name, WorkflowCall::History(Proto(request), 0))
             .await
         {
-            Ok(Proto(rpc::GetWorkflowExecutionHistoryResponse { history, .. })) => Ok(history
-                .unwrap_or_default()
-                .events
-                .pop()
-                .and_then(ScheduledRunProgress::from_event)),
+            Ok(Proto(rpc::GetWorkflowExecutionHistoryResponse { history, .. })) => {
+                let close_event = history.unwrap_or_default().events.pop();
+                Ok(close_event.and_then(ScheduledRunProgress::from_event))
+            }
             Err(error) if error.code == ApiCode::NotFound => {
                 Ok(Some(ScheduledRunProgress::Deleted))
             }
