@@ -43,16 +43,8 @@ pub async fn member_list(
             .collect(),
         is_learner: false,
     };
-    let members = call
-        .client
-        .connection()
-        .map()
-        .await
-        .or_status()?
-        .nodes
-        .into_iter()
-        .map(member)
-        .collect();
+    let map = call.client.connection().map().await.or_status()?;
+    let members = map.nodes.into_iter().map(member).collect();
     Ok(pb::MemberListResponse {
         header: call.header(now),
         members,
@@ -62,15 +54,8 @@ pub async fn member_list(
 /// Returns a new timestamp, or `None` if the node is cut off from the cluster.
 async fn check_health(call: &EtcdCall) -> Option<Timestamp> {
     // The caller of a health check is anonymous, and may not request a timestamp.
-    call.admitted
-        .node
-        .client()
-        .await
-        .ok()?
-        .with_deadline(HEALTH_TIMEOUT)
-        .timestamp()
-        .await
-        .ok()
+    let client = call.admitted.node.client().await.ok()?;
+    client.with_deadline(HEALTH_TIMEOUT).timestamp().await.ok()
 }
 
 /// Returns the status of the node. The Raft statistics are those of the system shard.
@@ -78,15 +63,15 @@ pub async fn status(call: &EtcdCall, _: pb::StatusRequest) -> Result<pb::StatusR
     let now = check_health(call).await;
     let status = call.admitted.node.status();
     let alarms = alarms::active(call, &status).await;
-    let mut errors = Vec::from_iter(
-        now.is_none()
-            .then(|| errors::no_leader().message().to_owned()),
-    );
-    errors.extend(
-        alarms
-            .iter()
-            .map(|(member, kind)| format!("memberID:{member} alarm:{} ", alarms::name(*kind))),
-    );
+    let mut errors = Vec::new();
+    if now.is_none() {
+        errors.push(errors::no_leader().message().to_owned());
+    }
+    for (member, kind) in &alarms {
+        errors.push(format!("memberID:{member} alarm:{} ", alarms::name(*kind)));
+    }
+
+    // A node without a replica of the system shard finds its leader in the map.
     let is_system = |shard: &Option<kvorum_protocol::v1::Shard>| {
         shard
             .as_ref()
@@ -147,26 +132,20 @@ pub async fn hash_kv(
 ) -> Result<pb::HashKvResponse, Status> {
     call.check_read(&all_keys()).await?;
     let (at, now) = range::resolve(call, request.revision).await?;
+
     let stored = call.prefix().stored_range(&all_keys());
     let mut rows = call.client.scan(ScanOptions::within(stored).at(at));
     let mut hash = Xxh3::new();
     while let Some(row) = rows.next().await.transpose().or_status()? {
-        hash.update(&prost::Message::encode_length_delimited_to_vec(
-            &call.prefix().key_value(&row.key, row.record),
-        ));
+        let kv = call.prefix().key_value(&row.key, row.record);
+        hash.update(&prost::Message::encode_length_delimited_to_vec(&kv));
     }
+
+    let (record, _) = call.api.node.record().await.or_status()?;
     Ok(pb::HashKvResponse {
         header: call.header(now),
         hash: hash.digest() as u32,
-        compact_revision: call
-            .api
-            .node
-            .record()
-            .await
-            .or_status()?
-            .0
-            .compacted
-            .unwrap_or(-1),
+        compact_revision: record.compacted.unwrap_or(-1),
         hash_revision: at.0.cast_signed(),
     })
 }

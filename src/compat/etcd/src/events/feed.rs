@@ -15,7 +15,18 @@ pub const LIVE_TIME: Duration = Duration::from_secs(3);
 
 pub type FeedId = u64;
 /// The stored keys of adjacent shards, and the number of these shards.
-pub type FeedShards = (KeyRange, usize);
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub struct FeedShards {
+    pub keys: KeyRange,
+    pub count: usize,
+}
+
+impl FeedShards {
+    /// Returns whether the feed reads several shards.
+    pub fn is_wide(&self) -> bool {
+        self.count > 1
+    }
+}
 
 pub struct ShardFeed {
     pub id: FeedId,

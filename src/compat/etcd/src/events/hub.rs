@@ -93,7 +93,8 @@ impl WatchHub {
 
     /// Returns the newest revision that this node has received from the oracle.
     pub fn newest_seen(&self) -> i64 {
-        self.etcd.identity().2.0.cast_signed()
+        let (_, _, newest) = self.etcd.identity();
+        newest.0.cast_signed()
     }
 
     /// Returns the feed for a watcher. A new feed begins after `now`. `client` must be the node's own client.
@@ -105,10 +106,10 @@ impl WatchHub {
     ) -> Arc<ShardFeed> {
         let mut shards = self.shards_of(client, &self.prefix.stored_range(range));
         let mut feeds = self.feeds.lock();
-        let is_wide = |shards: &&FeedShards| shards.1 > 1;
-        if shards.1 > 1
+        // If there are too many feeds with several shards, use the one for all keys.
+        if shards.is_wide()
             && !feeds.contains_key(&shards)
-            && feeds.keys().filter(is_wide).count() >= MAX_WIDE_FEEDS
+            && feeds.keys().filter(|other| other.is_wide()).count() >= MAX_WIDE_FEEDS
         {
             shards = self.shards_of(client, &self.prefix.stored_range(&all_keys()));
         }
@@ -125,9 +126,13 @@ impl WatchHub {
     fn shards_of(&self, client: &Client, stored: &KeyRange) -> FeedShards {
         let (keys, count) = client.connection().covering_shards(stored);
         let all = self.prefix.stored_range(&all_keys());
-        (keys.intersect(&all).unwrap_or(all), count)
+        FeedShards {
+            keys: keys.intersect(&all).unwrap_or(all),
+            count,
+        }
     }
 
+    /// Tells the feeds about each list that a client reads, because the client may then wait for its watch to get there.
     fn listen_for_lists(self: &Arc<Self>) {
         let hub = Arc::downgrade(self);
         self.etcd
@@ -138,13 +143,14 @@ impl WatchHub {
                     .feeds
                     .lock()
                     .values()
-                    .filter(|feed| feed.shards.0.contains(&stored))
+                    .filter(|feed| feed.shards.keys.contains(&stored))
                 {
                     feed.cache().announce_list(prefix, revision);
                 }
             }));
     }
 
+    /// Fills a feed from the changelog until it is no longer needed.
     async fn run(self: Arc<Self>, client: Client, feed: Arc<ShardFeed>) {
         let follow = async {
             loop {
@@ -168,9 +174,11 @@ impl WatchHub {
         self.update(&feed, |cache| cache.restart_at(0));
     }
 
+    /// Returns when a feed has had no streams for [`LINGER`], or when its shards were split or merged.
     async fn wait_until_obsolete(&self, client: &Client, feed: &ShardFeed) {
         let mut used_at = Instant::now();
-        while used_at.elapsed() < LINGER && self.shards_of(client, &feed.shards.0) == feed.shards {
+        while used_at.elapsed() < LINGER && self.shards_of(client, &feed.shards.keys) == feed.shards
+        {
             sleep(CHECK_INTERVAL).await;
             if feed.cache().has_streams() {
                 used_at = Instant::now();
@@ -181,7 +189,7 @@ impl WatchHub {
     /// Follows the changelog. While a shard is unavailable, the subscription retries by itself.
     async fn subscribe(&self, client: &Client, feed: &ShardFeed) -> Result<Infallible> {
         let after = feed.cache().position;
-        let mut changes = self.changes(client, vec![feed.shards.0.clone()], after)?;
+        let mut changes = self.changes(client, vec![feed.shards.keys.clone()], after)?;
         let mut target = feed.target.subscribe();
         target.mark_changed();
         loop {
@@ -217,6 +225,7 @@ impl WatchHub {
 
     fn publish(&self, feed: &ShardFeed, new: RevisionEvents) {
         self.update(feed, |cache| cache.publish(new));
+        // All caches share one limit. The largest gives up its oldest revisions.
         while self.memory.lock().size_bytes() > self.max_cache_bytes {
             let largest = self
                 .feeds
@@ -280,7 +289,9 @@ impl WatchHub {
         &self,
         caller: &CallMemory,
         feed: &ShardFeed,
-        (keys, after, max_revisions): (&RangeSet, i64, usize),
+        keys: &RangeSet,
+        after: i64,
+        max_revisions: usize,
     ) -> Result<(CaughtUp, FairPermit)> {
         let permit = self.catch_ups.acquire(caller).await;
         if !feed.is_live() {
@@ -294,6 +305,7 @@ impl WatchHub {
             .collect();
         let mut changes = self.changes(&client, ranges, after)?;
         changes.request_progress(timestamp(target));
+        // Read until the batch is full, or has reached the feed. In any case, wait for some progress.
         let mut revisions = Vec::new();
         let mut size_bytes = 0;
         let mut through = after;
@@ -322,16 +334,15 @@ impl WatchHub {
                 ChangeEvent::Row(_) => {}
             }
         }
-        (through != after)
-            .then_some((
-                CaughtUp {
-                    revisions,
-                    size_bytes,
-                    through,
-                },
-                permit,
-            ))
-            .ok_or_else(no_progress)
+        if through == after {
+            return Err(no_progress());
+        }
+        let found = CaughtUp {
+            revisions,
+            size_bytes,
+            through,
+        };
+        Ok((found, permit))
     }
 }
 

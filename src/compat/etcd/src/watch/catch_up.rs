@@ -32,7 +32,7 @@ pub async fn step(
         let read = call
             .api
             .hub
-            .catch_up(&call.memory, &feed, (&keys, after, max_revisions))
+            .catch_up(&call.memory, &feed, &keys, after, max_revisions)
             .await;
         if read
             .as_ref()

@@ -65,6 +65,7 @@ impl<'a> EventChunks<'a> {
         }
     }
 
+    /// Reads the first part of a range into `unsent`.
     async fn read(&mut self, range: KeyRange) -> Result<(), Status> {
         let mut memory = self.call.memory.reservation(Purpose::Responses);
         loop {
@@ -91,6 +92,7 @@ impl<'a> EventChunks<'a> {
                 self.rest = rest;
                 return Ok(());
             }
+            // There is no memory for this part. Wait for it, and read the part again.
             drop((part, permit));
             memory.shrink_to(0);
             memory
@@ -139,7 +141,8 @@ fn cancellation(head: WatchResponse, revision: i64, max_bytes: usize) -> WatchOu
 /// Returns the events of a watcher in a revision, or a response that cancels the watcher.
 pub fn send(
     call: EtcdCall,
-    (watch_id, watcher): (i64, EtcdWatcher),
+    watch_id: i64,
+    watcher: EtcdWatcher,
     revision: i64,
     allows_pieces: bool,
 ) -> MessageStream<WatchOutput> {
@@ -152,10 +155,13 @@ pub fn send(
         let mut chunks = EventChunks::new(&call, &watcher, revision);
         let mut events = chunks.next().await?;
         let has_events = !events.is_empty();
+
+        // With `fragment`, each chunk is a response of its own.
         while !chunks.is_done() && watcher.request.fragment {
             yield WatchOutput::Response(WatchResponse { events, fragment: true, ..head.clone() });
             events = chunks.next().await?;
         }
+        // Without pieces, the whole response must be in memory.
         let max_bytes = call.api.max_response_bytes;
         while !chunks.is_done() && !allows_pieces && events.iter().map(event_bytes).sum::<usize>() <= max_bytes {
             events.extend(chunks.next().await?);
@@ -165,6 +171,7 @@ pub fn send(
                 yield WatchOutput::Response(WatchResponse { events, ..head });
             }
         } else if allows_pieces {
+            // The message begins with its length. So measure the events, and then read them again.
             let first_bytes = only_events(events).encoded_len();
             drop(call.take_response_memory());
             let events_bytes = first_bytes + chunks.measure().await?;

@@ -1,4 +1,7 @@
 //! The state of a watch stream.
+//!
+//! A stream alternates between emptying its outbox and refilling it. New events come from the caches of the hub's feeds.
+//! Watchers that are behind these caches catch up in steps, which read the changelog in a separate task.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -219,6 +222,7 @@ impl WatchStream {
         self.outbox.shrink_to(self.watchers.count() + 2);
         self.watchers.regroup();
         self.run_timers()?;
+        // While a progress request holds the events back, take only those up to its revision.
         let hold = self
             .requested_progress
             .filter(|progress| progress.holds_events(&self.watchers));
@@ -268,6 +272,7 @@ impl WatchStream {
         if request.key.is_empty() {
             request.key = Bytes::from_static(&[0]);
         }
+        // There are two kinds of filters. Drop duplicates and unknown values.
         request.filters = (0..2)
             .filter(|filter| request.filters.contains(filter))
             .collect();
@@ -283,6 +288,7 @@ impl WatchStream {
                 (record.compacted.unwrap_or_default(), now.0.cast_signed())
             }
         };
+        // A watcher that can't be created is reported as created and cancelled.
         let mut created = self.response(NO_WATCHER, now);
         created.created = true;
         let problem = match memory.grow(WATCHER_BYTES + 2 * key.len() + end.len()) {
@@ -377,9 +383,9 @@ impl WatchStream {
             return;
         }
         // The client may use the id again before the step has finished.
-        self.step
-            .iter_mut()
-            .for_each(|step| _ = step.watchers.remove(&id));
+        if let Some(step) = &mut self.step {
+            step.watchers.remove(&id);
+        }
         self.respond(WatchResponse {
             watch_id: id,
             canceled: true,
@@ -417,12 +423,18 @@ impl WatchStream {
             self.cancel_because(id, cancel_reason);
             return Ok(());
         }
-        let due =
-            &revisions[revisions.partition_point(|(revision, _)| *revision <= watcher.after)..];
-        let (count, size_bytes, examined) = measure(watcher, due);
-        if examined * size_of::<crate::pb::Event>() > LIGHT_WORK_BYTES {
+        // Decide how many of the revisions that the watcher lacks go into this response.
+        let seen = revisions.partition_point(|(revision, _)| *revision <= watcher.after);
+        let due = &revisions[seen..];
+        let ResponseSize {
+            revisions: count,
+            size_bytes,
+            examined_events,
+        } = measure(watcher, due);
+        if examined_events * size_of::<crate::pb::Event>() > LIGHT_WORK_BYTES {
             tokio::task::yield_now().await;
         }
+        // Get the memory for the response. A step of catching up may have reserved more than it needs.
         if let Some(PendingResponse::EndOfStep(.., step)) = self.outbox.back_mut() {
             let spare_bytes = step
                 .memory
@@ -433,11 +445,12 @@ impl WatchStream {
         }
         self.call.wait_for_response_memory(size_bytes).await?;
         let memory = self.call.take_response_memory();
-        let Some(found) = due[..count]
+        // The cache may have dropped the revisions during the wait.
+        let found: Option<Vec<_>> = due[..count]
             .iter()
-            .map(|(_, one)| one.upgrade())
-            .collect::<Option<Vec<_>>>()
-        else {
+            .map(|(_, events)| events.upgrade())
+            .collect();
+        let Some(found) = found else {
             self.watchers.fall_behind(id);
             return Ok(());
         };
@@ -457,6 +470,7 @@ impl WatchStream {
             .back()
             .and_then(|event| event.kv.as_ref())
             .map(|kv| kv.mod_revision);
+        // These are added at the front, so they are sent in the reverse order.
         if count < due.len() {
             self.outbox
                 .push_front(PendingResponse::Events(id, revisions.clone()));
@@ -513,7 +527,8 @@ impl WatchStream {
         };
         let outputs = large::send(
             self.call.clone(),
-            (id, watcher.clone()),
+            id,
+            watcher.clone(),
             revision,
             self.allows_pieces,
         );
@@ -528,12 +543,9 @@ impl WatchStream {
         for group in self.watchers.groups.values_mut() {
             match group.take(requested, through) {
                 WatchCacheRead::UpToDate(position) => {
-                    notifications.extend(
-                        group
-                            .take_notifications(position)
-                            .into_iter()
-                            .map(|id| (id, position)),
-                    );
+                    for id in group.take_notifications(position) {
+                        notifications.push((id, position));
+                    }
                     reached = reached.min(position);
                     continue;
                 }
@@ -542,12 +554,13 @@ impl WatchStream {
                 }
                 WatchCacheRead::Behind(_) => {}
             }
+            // This group has more events to deliver.
             reached = 0;
             self.watchers.wake.notify_one();
         }
-        if let Some(progress) = self
-            .requested_progress
-            .filter(|one| one.is_reached(reached, &self.watchers))
+        // Answer a progress request once all groups have reached its revision.
+        if let Some(progress) = self.requested_progress
+            && progress.is_reached(reached, &self.watchers)
         {
             let position = if self.watchers.groups.is_empty() {
                 progress.newest
@@ -580,21 +593,15 @@ impl WatchStream {
         self.requested_progress = self
             .requested_progress
             .map(|progress| progress.retried(&self.watchers));
-        match self
-            .watchers
-            .feeds()
-            .map(ShardFeed::silence)
-            .min()
-            .unwrap_or_default()
-        {
-            silence if silence >= STALL_TIMEOUT && self.call.requires_leader() => {
-                Err(errors::no_leader())
-            }
-            silence if silence >= MAX_SILENCE => {
-                Err(interrupted("the node can't read the changelog"))
-            }
-            _ => Ok(()),
+        let silences = self.watchers.feeds().map(ShardFeed::silence);
+        let silence = silences.min().unwrap_or_default();
+        if silence >= STALL_TIMEOUT && self.call.requires_leader() {
+            return Err(errors::no_leader());
         }
+        if silence >= MAX_SILENCE {
+            return Err(interrupted("the node can't read the changelog"));
+        }
+        Ok(())
     }
 
     /// Lets the group catch up that is furthest behind, unless its shards are unavailable.
@@ -630,6 +637,7 @@ impl WatchStream {
         });
     }
 
+    /// Puts the events that a step of catching up has found into the outbox, or handles its error.
     fn finish_step(
         &mut self,
         result: kvorum_types::Result<ReservedRevisions>,
@@ -680,9 +688,9 @@ impl WatchStream {
                     "kvorum: can't read the events after revision {}: {}",
                     step.after, error.message
                 );
-                step.watchers
-                    .into_iter()
-                    .for_each(|id| self.cancel_because(id, reason.clone()));
+                for id in step.watchers {
+                    self.cancel_because(id, reason.clone());
+                }
             }
             Err(error) if failing_since.elapsed() >= MAX_SILENCE => {
                 return Err(interrupted(&error.message));
@@ -750,35 +758,47 @@ fn distribute(
         .collect()
 }
 
-/// Returns how many of the revisions go into a watcher's next response, the size of its events in them, and the number
-/// of events that were examined. A large revision, or one with previous values of unknown size, has its own response.
-fn measure(
-    watcher: &EtcdWatcher,
-    revisions: &[(i64, Weak<RevisionEvents>)],
-) -> (usize, usize, usize) {
-    let mut size_bytes = 0;
-    let mut examined = 0;
-    for (nth, (_, revision)) in revisions.iter().enumerate() {
+/// The extent of a watcher's next response.
+#[derive(Default)]
+struct ResponseSize {
+    /// The number of revisions in the response.
+    revisions: usize,
+    /// The size of the watcher's events in these revisions.
+    size_bytes: usize,
+    /// The number of events that were examined to find this out.
+    examined_events: usize,
+}
+
+/// Determines how many of the revisions go into a watcher's next response. A large revision, or one with previous values of
+/// unknown size, has its own response.
+fn measure(watcher: &EtcdWatcher, revisions: &[(i64, Weak<RevisionEvents>)]) -> ResponseSize {
+    let mut response = ResponseSize::default();
+    for (_, revision) in revisions {
+        // If the first revision has left the cache, include it, so that the caller notices.
         let Some(revision) = revision.upgrade() else {
-            return (nth.max(1), size_bytes, examined);
+            response.revisions = response.revisions.max(1);
+            break;
         };
-        let mut more_bytes = 0;
+
+        let mut revision_bytes = 0;
         let mut is_alone = revision.is_omitted;
         for event in watcher.events(&revision) {
-            more_bytes = more_bytes + event_bytes(&event);
-            is_alone = is_alone || lacks_previous(&event);
+            revision_bytes += event_bytes(&event);
+            is_alone |= lacks_previous(&event);
         }
-        examined += 1 + revision.within(&watcher.range).len();
-        match (
-            is_alone || size_bytes + more_bytes > FRAGMENT_BYTES,
-            size_bytes,
-        ) {
-            (true, 0) => return (nth + 1, more_bytes, examined),
-            (true, _) => return (nth, size_bytes, examined),
-            (false, _) => size_bytes += more_bytes,
+        response.examined_events += 1 + revision.within(&watcher.range).len();
+
+        // A revision that can't be combined waits for the next response, unless this one is still empty.
+        let can_combine = !is_alone && response.size_bytes + revision_bytes <= FRAGMENT_BYTES;
+        if can_combine || response.size_bytes == 0 {
+            response.revisions += 1;
+            response.size_bytes += revision_bytes;
+        }
+        if !can_combine {
+            break;
         }
     }
-    (revisions.len(), size_bytes, examined)
+    response
 }
 
 /// Returns etcd's reason for cancelling a watcher, if the caller may not read the range.

@@ -27,6 +27,7 @@ impl WorkflowEngine {
             Err(error)
                 if error.code == ApiCode::NotFound && name.kind() == ExecutionKind::Activity =>
             {
+                // A standalone activity that has closed is refused because of its state.
                 let run = self.find_run(name, &control.run_id).await?.run;
                 if run.is_running() {
                     return Err(error);
@@ -91,6 +92,7 @@ impl WorkflowEngine {
         Ok(description)
     }
 
+    /// Adds the parts of a description that only the history has.
     async fn complete_description(
         &self,
         run: &RunSnapshot,
@@ -127,8 +129,8 @@ impl WorkflowEngine {
         };
         add_to_description(&mut description, event)?;
         if description.outcome.is_none() {
-            self.complete_description(&self.find_run(name, &run_id).await?, &mut description)
-                .await?;
+            let run = self.find_run(name, &run_id).await?;
+            self.complete_description(&run, &mut description).await?;
         }
         Ok(PollActivityExecutionResponse {
             run_id,

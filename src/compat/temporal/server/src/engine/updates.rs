@@ -55,14 +55,14 @@ fn update_response(
     }
 }
 
+/// Returns the failure with which a worker has rejected an update. Only notifications contain it: it is not stored.
 fn rejection(notices: impl IntoIterator<Item = ChangeNotification>, id: &str) -> Option<Failure> {
-    notices.into_iter().find_map(|notice| {
-        notice
-            .rejections
-            .iter()
-            .find(|(other, _)| other == id)
-            .map(|(_, it)| it.clone())
-    })
+    for notice in notices {
+        if let Some((_, failure)) = notice.rejections.iter().find(|(other, _)| other == id) {
+            return Some(failure.clone());
+        }
+    }
+    None
 }
 
 /// Returns the error of an update with start. `failed_index` is 0 for the start, and 1 for the update.
@@ -72,17 +72,11 @@ pub fn multi_operation_error(failed_index: usize, error: ApiError) -> ApiError {
         .with_detail(&MultiOperationExecutionAborted {});
     let mut errors = [error, aborted];
     errors.rotate_left(failed_index);
-    let statuses = errors.map(
-        |ApiError {
-             code,
-             message,
-             detail,
-         }| OperationStatus {
-            code: code as i32,
-            message,
-            details: detail.into_iter().map(|detail| detail.0).collect(),
-        },
-    );
+    let statuses = errors.map(|error| OperationStatus {
+        code: error.code as i32,
+        message: error.message,
+        details: error.detail.into_iter().map(|detail| detail.0).collect(),
+    });
     ApiError::new(code, "Update-with-Start could not be executed.").with_detail(
         &MultiOperationExecutionFailure {
             statuses: statuses.into(),
@@ -91,7 +85,8 @@ pub fn multi_operation_error(failed_index: usize, error: ApiError) -> ApiError {
 }
 
 impl WorkflowEngine {
-    /// Also sends the update, unless the request has no input.
+    /// Waits until an update has reached the requested stage, or until the time limit. Also sends the update, unless the
+    /// request has no input.
     pub(super) async fn update(
         &self,
         name: &ObjectName,
@@ -127,6 +122,7 @@ impl WorkflowEngine {
                     EventType::WorkflowExecutionUpdateAccepted,
                 )),
             };
+            // An update that the run doesn't know was rejected, or has never arrived.
             let (stage, outcome) = match progress {
                 Some(progress) => self.update_stage(&run, &progress).await?,
                 None => match rejection(notices.drain(..).chain(changes.take()), id) {
@@ -143,11 +139,10 @@ impl WorkflowEngine {
                     None => return Err(ApiError::not_found(format!("update {id:?} not found"))),
                 },
             };
-            if (stage as i32)
-                < request
-                    .wait_policy
-                    .map_or(0, |policy| policy.lifecycle_stage)
-            {
+            let wanted_stage = request
+                .wait_policy
+                .map_or(0, |policy| policy.lifecycle_stage);
+            if i32::from(stage) < wanted_stage {
                 notices = changes.next(limit).await?;
                 if !notices.is_empty() {
                     continue;
@@ -158,6 +153,7 @@ impl WorkflowEngine {
         }
     }
 
+    /// Returns whether an open run continues `run`, and may receive the update in its place.
     async fn is_continued(
         &self,
         run: &RunSnapshot,
@@ -169,6 +165,7 @@ impl WorkflowEngine {
             && latest.first_id == run.run.first_id)
     }
 
+    /// Returns the progress of an update in a run, and this run. With `must_send`, first admits the update.
     async fn update_progress(
         &self,
         name: &ObjectName,
@@ -177,13 +174,13 @@ impl WorkflowEngine {
         must_send: bool,
     ) -> ApiResult<(Option<UpdateProgress>, RunSnapshot)> {
         let id = update_id(request);
-        let (progress, latest) = (self.change(name, |transition| {
+        let read_latest = self.change(name, |transition| {
             if must_send && is_run(transition.workflow().run(), run_id) {
                 transition.admit_update(request)?;
             }
             Ok(transition.workflow().update(id).cloned())
-        }))
-        .await?;
+        });
+        let (progress, latest) = read_latest.await?;
         if is_run(&latest.run, run_id) {
             return Ok((progress, latest));
         }
@@ -192,13 +189,16 @@ impl WorkflowEngine {
         let mut progress = None;
         self.visit_events(&run, &mut |event| {
             match event.attributes {
-                Some(Attributes::WorkflowExecutionUpdateAcceptedEventAttributes(it))
-                    if it.protocol_instance_id == id =>
+                Some(Attributes::WorkflowExecutionUpdateAcceptedEventAttributes(accepted))
+                    if accepted.protocol_instance_id == id =>
                 {
                     progress = Some(UpdateProgress::Accepted(event.event_id));
                 }
-                Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(it))
-                    if it.meta.as_ref().is_some_and(|meta| meta.update_id == id) =>
+                Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(completed))
+                    if completed
+                        .meta
+                        .as_ref()
+                        .is_some_and(|meta| meta.update_id == id) =>
                 {
                     progress = Some(UpdateProgress::Completed(event.event_id));
                 }
@@ -225,9 +225,9 @@ impl WorkflowEngine {
             UpdateProgress::Accepted(_) => (Stage::Completed, failed(abandoned_update())),
             UpdateProgress::Completed(event_id) => {
                 match self.event(run, *event_id).await?.attributes {
-                    Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(it)) => {
-                        (Stage::Completed, it.outcome)
-                    }
+                    Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(
+                        completed,
+                    )) => (Stage::Completed, completed.outcome),
                     _ => {
                         return Err(Error::corrupt(format!(
                             "event {event_id} doesn't complete an update"
@@ -251,17 +251,16 @@ impl WorkflowEngine {
             Box::pin(self.prepare_override(&name.namespace, overriding)).await?;
         }
         let mut changes = self.waiters.subscribe(workflow_key(name), false);
-        let (started, _) = (self.change(name, |transition| {
+        let start_and_admit = self.change(name, |transition| {
             let workflow = transition.workflow();
             let is_known = match workflow.update(update_id(&update)) {
                 Some(UpdateProgress::Completed(_)) => true,
                 other => other.is_some() && workflow.run().is_running(),
             };
-            if is_known
-                && (start.workflow_id_conflict_policy()
-                    != WorkflowIdConflictPolicy::TerminateExisting
-                    || !workflow.run().is_running())
-            {
+            let replaces_run = workflow.run().is_running()
+                && start.workflow_id_conflict_policy()
+                    == WorkflowIdConflictPolicy::TerminateExisting;
+            if is_known && !replaces_run {
                 // This only attaches the callbacks.
                 transition
                     .admit_update(&update)
@@ -275,19 +274,20 @@ impl WorkflowEngine {
                 .admit_update(&update)
                 .map_err(|error| multi_operation_error(1, error))?;
             Ok(started)
-        }))
-        .await?;
+        });
+        let (started, _) = start_and_admit.await?;
         update.workflow_execution = execution(&name.id, &started.run_id);
         // Without its input, the update isn't sent a second time if a worker has already rejected it.
-        update
-            .request
-            .iter_mut()
-            .for_each(|request| request.input = None);
+        if let Some(request) = &mut update.request {
+            request.input = None;
+        }
         let updated = match self.update(name, &update, limit).await {
             Err(error) if error.code == ApiCode::NotFound => {
-                let aborted = || multi_operation_error(1, aborted_by_close());
-                let outcome =
-                    failed(rejection(changes.take(), update_id(&update)).ok_or_else(aborted)?);
+                // A worker has rejected the update before this wait began, or the run has closed.
+                let Some(failure) = rejection(changes.take(), update_id(&update)) else {
+                    return Err(multi_operation_error(1, aborted_by_close()));
+                };
+                let outcome = failed(failure);
                 let run = update.workflow_execution.take();
                 let response = update_response(run, update_id(&update), Stage::Completed, outcome);
                 UpdateWorkflowExecutionResponse {

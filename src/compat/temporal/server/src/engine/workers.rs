@@ -25,7 +25,7 @@ const MAX_WORKERS_PER_QUEUE: usize = 1_000;
 const MAX_RECENT_BYTES: usize = 8 * 1024 * 1024;
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
-/// Returns the key that identifies a queue in the engine's `TaskQueues`.
+/// Returns the key that identifies a queue in the engine's `TaskQueues`. It begins with one digit for the kind.
 pub fn queue_key(namespace: &str, kind: QueueKind, name: &str) -> String {
     format!("{}{namespace}\0{name}", kind as u8)
 }
@@ -68,6 +68,7 @@ pub struct RecentWorkers {
 }
 
 impl RecentWorkers {
+    /// Remembers a poll of the queue `key`, as far as there is room.
     pub fn record(&self, key: &str, poll: &TaskPoll) {
         let now = Instant::now();
         let mut queues = self.queues.lock();
@@ -83,12 +84,13 @@ impl RecentWorkers {
         queue.active_until = queue
             .active_until
             .max(now + Duration::from_millis(poll.wait_ms) + GRACE);
-        queue.rate_per_s = poll.rate_per_s.map(|rate| (rate, now)).or(queue.rate_per_s);
+        if let Some(rate_per_s) = poll.rate_per_s {
+            queue.rate_per_s = Some((rate_per_s, now));
+        }
         for identity in &poll.identities {
-            if queue.workers.contains_key(identity)
-                || (queue.workers.len() < MAX_WORKERS_PER_QUEUE
-                    && self.add_entry(identity, MAX_RECENT_BYTES / 2))
-            {
+            let is_known = queue.workers.contains_key(identity);
+            let has_room = queue.workers.len() < MAX_WORKERS_PER_QUEUE;
+            if is_known || (has_room && self.add_entry(identity, MAX_RECENT_BYTES / 2)) {
                 queue.workers.insert(identity.clone(), now);
             }
         }

@@ -51,9 +51,9 @@ impl JsonRoute {
                 && pairs.all(|(own, given)| own.starts_with('{') || *own == given)
         };
         let mut routes = ROUTES.iter().filter(fits).peekable();
-        routes
-            .peek()
-            .ok_or_else(|| Status::not_found("Not Found"))?;
+        if routes.peek().is_none() {
+            return Err(Status::not_found("Not Found"));
+        }
         routes
             .find(|route| route.verb == verb)
             .ok_or_else(|| Status::unimplemented("Method Not Allowed"))
@@ -65,12 +65,10 @@ impl JsonRoute {
         let mut parameters: UrlParameters = form_urlencoded::parse(query.as_bytes())
             .into_owned()
             .collect();
-        for (name, value) in self
-            .segments
-            .iter()
-            .zip(path.split('/'))
-            .filter(|(own, _)| own.starts_with('{'))
-        {
+        for (name, value) in self.segments.iter().zip(path.split('/')) {
+            if !name.starts_with('{') {
+                continue;
+            }
             let value = percent_decode_str(value).decode_utf8();
             let value = value.map_err(|_| {
                 Status::invalid_argument(format!("{name} in the path is not valid UTF-8"))

@@ -54,16 +54,7 @@ impl WorkerRegistry {
                 codec::encode_message(&self.list(&namespace, &scan).await?)
             }
             HeartbeatCall::Describe(key) => {
-                let found = self
-                    .0
-                    .lock()
-                    .get(&namespace)
-                    .and_then(|known| known.workers.get(&key).cloned());
-                codec::encode_message(
-                    &found
-                        .ok_or_else(|| ApiError::not_found(format!("Worker {key} not found")))?
-                        .0,
-                )
+                codec::encode_message(&self.describe(&namespace, &key)?)
             }
         };
         Ok(reply.into())

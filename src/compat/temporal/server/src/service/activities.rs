@@ -88,7 +88,9 @@ pub async fn describe(
     let name = call
         .activity(
             &request.namespace,
-            ["", &request.run_id, &request.activity_id],
+            "",
+            &request.run_id,
+            &request.activity_id,
         )
         .await?;
     call.send(
@@ -105,7 +107,9 @@ pub async fn outcome(
     let name = call
         .activity(
             &request.namespace,
-            ["", &request.run_id, &request.activity_id],
+            "",
+            &request.run_id,
+            &request.activity_id,
         )
         .await?;
     call.send(
@@ -122,7 +126,9 @@ pub async fn delete(
     let name = call
         .activity(
             &request.namespace,
-            ["", &request.run_id, &request.activity_id],
+            "",
+            &request.run_id,
+            &request.activity_id,
         )
         .await?;
     call.send(&name, WorkflowCall::Delete(request.run_id)).await
@@ -183,19 +189,21 @@ async fn send(
 
 /// Applies an action to the activity that a request identifies. The requests have these fields in common.
 macro_rules! control_one {
-    ($call:ident, $it:ident, $workflow_id:expr, $reason:expr, $action:expr) => {{
+    ($call:ident, $request:ident, $workflow_id:expr, $reason:expr, $action:expr) => {{
         let name = $call
             .activity(
-                &$it.namespace,
-                [$workflow_id, &$it.run_id, &$it.activity_id],
+                &$request.namespace,
+                $workflow_id,
+                &$request.run_id,
+                &$request.activity_id,
             )
             .await?;
         let control = ActivityControl {
-            run_id: $it.run_id,
-            selector: ActivitySelector::Id($it.activity_id),
+            run_id: $request.run_id,
+            selector: ActivitySelector::Id($request.activity_id),
             action: $action,
-            request_id: $it.request_id,
-            identity: $it.identity,
+            request_id: $request.request_id,
+            identity: $request.identity,
             reason: $reason,
         };
         send($call, &name, control).await
@@ -283,7 +291,8 @@ pub async fn update(
 /// Serves the older calls, which can select several activities of a workflow.
 async fn control_selected(
     call: &TemporalCall,
-    (namespace, execution): (&str, &Option<WorkflowExecution>),
+    namespace: &str,
+    execution: &Option<WorkflowExecution>,
     selector: Option<ActivitySelector>,
     control: ActivityControl,
 ) -> ApiResult<NewOptions> {
@@ -305,8 +314,8 @@ async fn control_selected(
 
 /// Converts the field `activity`, which has a different type in each request.
 macro_rules! selector {
-    ($it:ident, $module:ident $(, $all:ident)?) => {
-        match $it.activity {
+    ($request:ident, $module:ident $(, $all:ident)?) => {
+        match $request.activity {
             Some(rpc::$module::Activity::Id(id)) => Some(ActivitySelector::Id(id)),
             Some(rpc::$module::Activity::Type(name)) => Some(ActivitySelector::Type(name)),
             $(Some(rpc::$module::Activity::$all(all)) => all.then_some(ActivitySelector::All),)?
@@ -332,7 +341,8 @@ pub async fn pause_selected(
     let selector = selector!(request, pause_activity_request);
     control_selected(
         call,
-        (&request.namespace, &request.execution),
+        &request.namespace,
+        &request.execution,
         selector,
         control,
     )
@@ -357,7 +367,8 @@ pub async fn unpause_selected(
     let selector = selector!(request, unpause_activity_request, UnpauseAll);
     control_selected(
         call,
-        (&request.namespace, &request.execution),
+        &request.namespace,
+        &request.execution,
         selector,
         control,
     )
@@ -383,7 +394,8 @@ pub async fn reset_selected(
     let selector = selector!(request, reset_activity_request, MatchAll);
     control_selected(
         call,
-        (&request.namespace, &request.execution),
+        &request.namespace,
+        &request.execution,
         selector,
         control,
     )
@@ -408,7 +420,8 @@ pub async fn update_selected(
     let selector = selector!(request, update_activity_options_request, MatchAll);
     control_selected(
         call,
-        (&request.namespace, &request.execution),
+        &request.namespace,
+        &request.execution,
         selector,
         control,
     )

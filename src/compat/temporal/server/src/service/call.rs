@@ -148,7 +148,9 @@ impl TemporalCall {
     pub async fn activity(
         &self,
         namespace: &str,
-        [workflow_id, run_id, activity_id]: [&str; 3],
+        workflow_id: &str,
+        run_id: &str,
+        activity_id: &str,
     ) -> ApiResult<ObjectName> {
         self.namespace(namespace).await?;
         checks::id("ActivityId", activity_id)?;

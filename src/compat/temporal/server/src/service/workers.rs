@@ -314,7 +314,7 @@ macro_rules! activity_handlers {
         pub async fn $by_id(call: &TemporalCall, $request: rpc::$id_request) -> ApiResult<rpc::$id_response> {
             let run_id = $request.run_id;
             let id = $request.activity_id;
-            let workflow = call.activity(&$request.namespace, [&$request.workflow_id, &run_id, &id]).await?;
+            let workflow = call.activity(&$request.namespace, &$request.workflow_id, &run_id, &id).await?;
             let token = WorkerToken { workflow, run_id, task: TokenTask::ActivityId(id) };
             let _status = report(call, token, $request.identity, $report).await?;
             Ok(rpc::$id_response { $($field: _status.$flag,)* ..Default::default() })

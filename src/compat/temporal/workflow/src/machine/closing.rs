@@ -56,12 +56,19 @@ pub fn capped(timeout_ms: u64, limit_ms: u64) -> u64 {
 impl WorkflowTransition<'_> {
     /// Sets the fields of a run's first event that name its parent.
     pub(super) fn set_parent(&self, started: &mut StartedAttributes, parent: Option<&ParentRun>) {
-        let namespace = parent.map(|_| self.workflow.name.namespace.clone());
-        started.parent_workflow_namespace_id =
-            namespace.as_deref().map(namespace_id).unwrap_or_default();
-        started.parent_workflow_namespace = namespace.unwrap_or_default();
-        started.parent_workflow_execution = parent.and_then(ParentRun::execution);
-        started.parent_initiated_event_id = parent.map_or(0, |parent| parent.initiated_id);
+        let Some(parent) = parent else {
+            // The event may have been copied from another run.
+            started.parent_workflow_namespace_id.clear();
+            started.parent_workflow_namespace.clear();
+            started.parent_workflow_execution = None;
+            started.parent_initiated_event_id = 0;
+            return;
+        };
+        let namespace = &self.workflow.name.namespace;
+        started.parent_workflow_namespace_id = namespace_id(namespace);
+        started.parent_workflow_namespace = namespace.clone();
+        started.parent_workflow_execution = parent.execution();
+        started.parent_initiated_event_id = parent.initiated_id;
     }
 
     pub(super) fn terminated_event(&self, reason: &str, identity: &str) -> HistoryEvent {
@@ -111,7 +118,10 @@ impl WorkflowTransition<'_> {
         event: HistoryEvent,
         successor: Option<StartedAttributes>,
     ) {
-        if let (Some(parent), None) = (self.run().parent.clone(), &successor) {
+        // The parent learns only of the end of the whole chain.
+        if successor.is_none()
+            && let Some(parent) = self.run().parent.clone()
+        {
             let first_run_id = self.run().first_id.clone();
             let event = Box::new(Proto(event.clone()));
             let closed = MessageBody::ChildClosed {
@@ -156,15 +166,11 @@ impl WorkflowTransition<'_> {
         event: HistoryEvent,
         description: Vec<u8>,
     ) {
-        let details = [(
-            String::new(),
-            Payload {
-                data: description,
-                ..Payload::default()
-            }
-            .into(),
-        )]
-        .into();
+        let payload = Payload {
+            data: description,
+            ..Payload::default()
+        };
+        let details = [(String::new(), payload.into())].into();
         self.record(history::MarkerRecordedEventAttributes {
             details,
             ..Default::default()
@@ -177,6 +183,7 @@ impl WorkflowTransition<'_> {
     pub(super) fn end_run(&mut self, status: Status, event: HistoryEvent, kept_runs: &[&str]) {
         let close_id = self.append(event);
         let workflow = &mut *self.workflow;
+        // The messages to the children get the positions after the last event.
         let children = workflow
             .children
             .iter()
@@ -192,6 +199,7 @@ impl WorkflowTransition<'_> {
                 workflow.send(position, child.workflow_id, initiated_id, closed);
             }
         }
+        // Drop all pending work.
         workflow.activities.clear();
         workflow.routes.clear();
         workflow.operations.clear();
@@ -204,6 +212,7 @@ impl WorkflowTransition<'_> {
         workflow
             .updates
             .retain(|update| !matches!(update, UpdateProgress::Admitted { .. }));
+        // The listing row moves, because its key depends on the status.
         self.rows
             .insert(workflow.run().listing_key(&workflow.name), None);
         let run = &mut workflow.head.run;
@@ -253,13 +262,12 @@ impl WorkflowTransition<'_> {
         &mut self,
         outcome: Result<&Option<Payloads>, &Option<Failure>>,
     ) -> Option<StartedAttributes> {
-        let mut base = self
-            .workflow
-            .restart
-            .get(&())
-            .filter(|start| !start.cron_schedule.is_empty())?
-            .0
-            .clone();
+        let Proto(start) = self.workflow.restart.get(&())?;
+        if start.cron_schedule.is_empty() {
+            return None;
+        }
+
+        let mut base = start.clone();
         let delay_ms = next_cron_ms(&base.cron_schedule, self.now_ms)?.saturating_sub(self.now_ms);
         match outcome {
             Ok(result) => {
@@ -375,12 +383,16 @@ impl WorkflowTransition<'_> {
     ///
     /// If this terminates the run, the result is the error for the caller of the request.
     pub fn enforce_limits(&mut self) -> Option<ApiError> {
-        let run = Some(self.run()).filter(|run| run.is_running() && !self.workflow.is_held())?;
+        let run = self.run();
+        if !run.is_running() || self.workflow.is_held() {
+            return None;
+        }
         let reason = if run.last_event_id > self.workflow.limits.events as i64 {
             "Workflow history count exceeds limit."
         } else if run.history_bytes > self.workflow.limits.history_bytes as u64 {
             "Workflow history size exceeds limit."
         } else {
+            // Ending the running task moves the buffered events into the history.
             if run.buffered_bytes > MAX_BUFFERED_BYTES
                 || self.workflow.buffered.len() > MAX_BUFFERED_EVENTS
             {

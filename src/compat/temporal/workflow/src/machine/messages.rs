@@ -89,6 +89,7 @@ impl OutboxMessage {
 }
 
 impl WorkflowTransition<'_> {
+    /// Applies a message from another workflow. A repeated message has no further effect.
     pub fn receive(&mut self, message: &OutboxMessage) -> MessageReceipt {
         let from = &message.from;
         match &message.body {
@@ -133,12 +134,10 @@ impl WorkflowTransition<'_> {
                 let run = self.run();
                 let is_child = run.is_running()
                     && (run.parent.as_ref() == Some(from) || run.first_id == *first_run_id);
-                match (is_child, terminates) {
-                    (true, true) => self.force_terminate("by parent close policy"),
-                    (true, false) => {
-                        self.add_cancel_request("", "", self.cancel_event(from, ""))?
-                    }
-                    (false, _) => {}
+                if is_child && *terminates {
+                    self.force_terminate("by parent close policy");
+                } else if is_child {
+                    self.add_cancel_request("", "", self.cancel_event(from, ""))?;
                 }
             }
             MessageBody::ChildClosed {
@@ -203,6 +202,7 @@ impl WorkflowTransition<'_> {
         );
     }
 
+    /// Records that a child has closed with `event`, unless the run doesn't wait for this child.
     fn close_child(
         &mut self,
         from: &ParentRun,
@@ -283,11 +283,11 @@ impl WorkflowTransition<'_> {
         if message.from.run_id != self.run().id || !self.run().is_running() {
             return;
         }
-        if let (
-            MessageBody::StartChild { .. } | MessageBody::StartVersionedChild { .. },
-            Ok(run_id),
-        ) = (&message.body, receipt)
-        {
+        let starts_child = matches!(
+            message.body,
+            MessageBody::StartChild { .. } | MessageBody::StartVersionedChild { .. }
+        );
+        if starts_child && let Ok(run_id) = receipt {
             self.record_child_start(message.from.initiated_id, run_id, message.child_header());
             self.schedule_task();
         } else if let Some(outcome) = outcome(

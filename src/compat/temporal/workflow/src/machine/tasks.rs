@@ -41,6 +41,7 @@ impl WorkflowTransition<'_> {
         if run.task.is_some() || !run.is_running() || run.is_paused() || !has_code {
             return;
         }
+        // The task begins without an event. A retry gets none, so that repeated failures don't fill the history.
         run.is_delayed = false;
         let is_retry = run.failed_tasks > 0;
         run.task = Some(PendingWorkflowTask {
@@ -68,11 +69,10 @@ impl WorkflowTransition<'_> {
         identity: &str,
         is_sticky: bool,
     ) -> Option<PollWorkflowTaskQueueResponse> {
-        let task = self
-            .run()
-            .task
-            .as_ref()
-            .filter(|task| task.started.is_none())?;
+        let task = self.run().task.as_ref()?;
+        if task.started.is_some() {
+            return None;
+        }
         if task.kind == WorkflowTaskKind::Transient
             && task.scheduled_id != self.run().last_event_id + 1
         {
@@ -85,6 +85,7 @@ impl WorkflowTransition<'_> {
             self.run_mut().sticky = None;
         }
         self.observe_start(WorkflowTaskId::Workflow);
+        // The event that starts an unrecorded task follows the one that would schedule it.
         let mut task = self.run_mut().task.take()?;
         let is_recorded = task.kind == WorkflowTaskKind::Recorded;
         let event_id = self.run().last_event_id + if is_recorded { 1 } else { 2 };
@@ -130,31 +131,33 @@ impl WorkflowTransition<'_> {
         })
     }
 
+    /// Records the reasons why the run should continue as new. The event that starts the task tells them to the worker.
     fn suggest_continuation(&mut self, event_id: i64) {
         let limits = self.workflow.limits;
         let run = self.run_mut();
-        let reasons = [
-            (run.history_bytes >= limits.suggested_history_bytes as u64)
-                .then_some(Reason::HistorySizeTooLarge),
-            (event_id >= limits.suggested_events as i64).then_some(Reason::TooManyHistoryEvents),
-        ];
-        run.continuation_reasons = reasons.into_iter().flatten().map(i32::from).collect();
+        run.continuation_reasons.clear();
+        if run.history_bytes >= limits.suggested_history_bytes as u64 {
+            run.continuation_reasons
+                .push(Reason::HistorySizeTooLarge.into());
+        }
+        if event_id >= limits.suggested_events as i64 {
+            run.continuation_reasons
+                .push(Reason::TooManyHistoryEvents.into());
+        }
     }
 
     /// Returns a message for each update that waits for a worker. The worker handles them after the event `after_id`.
     fn update_messages(&self, after_id: i64) -> Vec<Message> {
-        let waiting = self
-            .workflow
-            .updates
-            .iter()
-            .filter_map(|(id, progress)| match progress {
-                UpdateProgress::Admitted {
-                    order,
-                    request: Some(request),
-                } => Some((*order, id, request)),
-                _ => None,
-            });
-        let mut waiting: Vec<_> = waiting.collect();
+        let mut waiting = Vec::new();
+        for (id, progress) in self.workflow.updates.iter() {
+            if let UpdateProgress::Admitted {
+                order,
+                request: Some(request),
+            } = progress
+            {
+                waiting.push((*order, id, request));
+            }
+        }
         waiting.sort_by_key(|(order, ..)| *order);
         let messages = waiting.into_iter().map(|(_, id, request)| Message {
             id: format!("{id}/request"),
@@ -231,13 +234,12 @@ impl WorkflowTransition<'_> {
             TimeoutType::StartToClose
         } else {
             TimeoutType::ScheduleToStart
-        }
-        .into();
+        };
         self.abort_task(|scheduled_event_id, started_event_id| {
             WorkflowTaskTimedOutEventAttributes {
                 scheduled_event_id,
                 started_event_id,
-                timeout_type,
+                timeout_type: timeout_type.into(),
             }
             .into()
         });
@@ -266,6 +268,8 @@ impl WorkflowTransition<'_> {
         self.workflow.set_keywords(REPORTED_PROBLEMS, Vec::new());
     }
 
+    /// Removes the pending task. `event` creates the event for this, from the ids of the events that have scheduled and
+    /// started the task.
     fn abort_task(&mut self, event: impl FnOnce(i64, i64) -> Event) {
         if self
             .run()

@@ -58,6 +58,7 @@ impl WorkflowEngine {
                 .await
             }
             NexusMessage::Callbacks { outcome, receivers } => {
+                // After a temporary error, store the results so far. The other receivers stay in the message.
                 let mut receipts = Vec::new();
                 for receiver in receivers.iter().take(BATCH_CALLBACKS) {
                     match self
@@ -79,6 +80,7 @@ impl WorkflowEngine {
         }
     }
 
+    /// Returns the queue that serves an endpoint, or the failure that the caller's workflow receives.
     async fn find_target(
         &self,
         caller: &ObjectName,
@@ -109,10 +111,10 @@ impl WorkflowEngine {
             );
             return Ok(Err(handler_failure("UNAUTHORIZED", &message)));
         }
-        let version = namespace
+        let routing = namespace
             .deployments
-            .routing(&worker.task_queue, TaskQueueType::Nexus)
-            .target(&caller.id);
+            .routing(&worker.task_queue, TaskQueueType::Nexus);
+        let version = routing.target(&caller.id);
         Ok(Ok(NexusTarget {
             namespace: worker.namespace.clone(),
             queue: versioned_queue(&worker.task_queue, version.as_ref()),

@@ -52,6 +52,7 @@ impl WorkflowEngine {
         Ok(encode(&()))
     }
 
+    /// Takes the next step of a batch operation: handles a page, or deletes the record at the end of its retention.
     pub(in crate::engine) async fn tick_batch(&self, name: &ObjectName) -> ApiResult<()> {
         // Waiting here would take a place from the timers of workflows.
         let Ok(_permit) = self.limits.batch_pages.try_acquire() else {
@@ -102,13 +103,11 @@ impl WorkflowEngine {
         let (runs, next_token) = match batch.query() {
             None => (batch.listed_page(), Vec::new()),
             Some(query) if batch.total.is_none() => {
-                batch.total = Some(
-                    self.router
-                        .count(batch.target_kind(), namespace, &query)
-                        .await?
-                        .total()
-                        .cast_unsigned(),
-                );
+                let counts = self
+                    .router
+                    .count(batch.target_kind(), namespace, &query)
+                    .await?;
+                batch.total = Some(counts.total().cast_unsigned());
                 return Ok(());
             }
             Some(query) => {
@@ -119,24 +118,24 @@ impl WorkflowEngine {
                 (runs.filter_map(|run| run.execution).collect(), next_token)
             }
         };
-        let concurrent =
-            (CONCURRENT_BYTES / encode(&*batch).len().max(1)).clamp(1, CONCURRENT_WORKFLOWS);
+        let request_bytes = encode(&*batch).len().max(1);
+        let concurrent = (CONCURRENT_BYTES / request_bytes).clamp(1, CONCURRENT_WORKFLOWS);
         let requests = stream::iter(runs).map(|run| self.perform_for_batch(batch, run));
         let results: Vec<_> = requests.buffer_unordered(concurrent).collect().await;
         // A damaged workflow counts as a failure. After other temporary errors, the page is repeated.
-        let must_repeat =
-            |error: &&ApiError| error.is_temporary() && error.code != ApiCode::Internal;
-        if let Some(error) = results
-            .iter()
-            .filter_map(|result| result.as_ref().err())
-            .find(must_repeat)
-        {
-            return Err(error.clone());
+        for result in &results {
+            if let Err(error) = result
+                && error.is_temporary()
+                && error.code != ApiCode::Internal
+            {
+                return Err(error.clone());
+            }
         }
         batch.finish_page(&results, next_token, began_ms..self.clock.now_ms());
         Ok(())
     }
 
+    /// Applies the batch's operation to one run.
     async fn perform_for_batch(
         &self,
         batch: &BatchOperationRecord,
@@ -180,6 +179,7 @@ impl WorkflowEngine {
             .map(drop)
     }
 
+    /// Searches a run's history for the event to which it must be reset.
     async fn find_reset_point(
         &self,
         name: &ObjectName,
@@ -201,9 +201,9 @@ impl WorkflowEngine {
                 .workflow(name, WorkflowCall::History(Proto(request.clone()), 0))
                 .await?;
             event_id = find_reset_event(&point, event_id, &history.unwrap_or_default().events);
-            if next_page_token.is_empty()
-                || (event_id.is_some() && point != Target::LastWorkflowTask(()))
-            {
+            // The last task is only known at the end of the history.
+            let is_found = event_id.is_some() && point != Target::LastWorkflowTask(());
+            if is_found || next_page_token.is_empty() {
                 return event_id.ok_or_else(|| {
                     ApiError::precondition("the run has not completed a workflow task")
                 });

@@ -27,10 +27,12 @@ use kvorum_types::{KeyRange, codec};
 const DELETION_DELAY_MS: u64 = 3_000;
 const CONCURRENT_DELETIONS: usize = 16;
 
+/// The default namespace exists even if it has never been stored.
 fn or_implicit(stored: Option<Namespace>, name: &str) -> Option<Namespace> {
     stored.or_else(|| (name == DEFAULT_NAMESPACE).then(Namespace::default_namespace))
 }
 
+/// Returns an existing namespace after a change.
 fn changed(mut namespace: Namespace, change: NamespaceChange, now_ms: u64) -> ApiResult<Namespace> {
     let name = &namespace.name;
     let deleted_ms = namespace.deleted_ms;
@@ -141,13 +143,10 @@ impl WorkflowEngine {
             drop(loaded);
             return self.tick_deployments(&namespace).await;
         }
-        let Some(
-            namespace @ Namespace {
-                deleted_ms: Some(deleted_ms),
-                ..
-            },
-        ) = &loaded.value
-        else {
+        let Some(namespace) = &loaded.value else {
+            return Ok(());
+        };
+        let Some(deleted_ms) = namespace.deleted_ms else {
             return Ok(());
         };
         let due_ms = deleted_ms + DELETION_DELAY_MS;
@@ -190,15 +189,17 @@ impl WorkflowEngine {
                 .router
                 .list::<WorkflowExecutionInfo>(scan(ListKind::of(kind)))
                 .await?;
-            let runs = runs.into_iter().filter_map(|run| run.execution);
-            let runs = runs.map(|run| {
-                ShardCall::Workflow(
-                    name(&run.workflow_id),
-                    Box::new(WorkflowCall::Delete(run.run_id)),
-                )
-            });
+            let mut deletions = Vec::new();
+            for run in runs.into_iter().filter_map(|run| run.execution) {
+                let delete = Box::new(WorkflowCall::Delete(run.run_id));
+                deletions.push(ShardCall::Workflow(name(&run.workflow_id), delete));
+            }
+            count += self.send_deletions(deletions).await?;
+
             // A page can be empty although more runs follow.
-            count += self.send_deletions(runs.collect()).await? + usize::from(!token.is_empty());
+            if !token.is_empty() {
+                count += 1;
+            }
         }
         Ok(count)
     }
@@ -207,12 +208,9 @@ impl WorkflowEngine {
     async fn send_deletions(&self, calls: Vec<ShardCall>) -> ApiResult<usize> {
         let count = calls.len();
         let send = |call: ShardCall| async move {
-            ignore_not_found(
-                self.router
-                    .call::<()>(call.partition().unwrap_or(0), &call)
-                    .await,
-            )
-            .map(drop)
+            let partition = call.partition().unwrap_or(0);
+            let deleted = self.router.call::<()>(partition, &call).await;
+            ignore_not_found(deleted).map(drop)
         };
         stream::iter(calls)
             .map(Ok)

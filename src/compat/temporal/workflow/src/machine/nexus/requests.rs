@@ -30,7 +30,8 @@ const ANSWER_MARGIN_MS: u64 = 1_000;
 impl WorkflowTransition<'_> {
     /// Removes an operation's message from the outbox. Returns whether the operation belongs to the latest run.
     fn take_message(&mut self, key: MessageKey) -> bool {
-        self.workflow.outbox.remove(&key).is_some() && key.0 == self.workflow.head.runs
+        let (run_number, _) = key;
+        self.workflow.outbox.remove(&key).is_some() && run_number == self.workflow.head.runs
     }
 
     /// Applies the result of the message `FindEndpoint`. It is a failure if the endpoint is missing or refuses the caller.
@@ -38,27 +39,30 @@ impl WorkflowTransition<'_> {
         if !self.take_message(key) {
             return;
         }
-        let Some(operation) = self.workflow.operations.get_mut(&key.1) else {
+        let (_, id) = key;
+        let Some(operation) = self.workflow.operations.get_mut(&id) else {
             return;
         };
         if let Ok(target) = target {
             operation.allow_namespace(&target.namespace);
         }
+        if operation.phase != NexusPhase::Resolving {
+            return;
+        }
         match target {
-            _ if operation.phase != NexusPhase::Resolving => {}
             Ok(target) => {
                 operation.target.clone_from(target);
-                self.workflow
-                    .set_phase(key.1, NexusPhase::Ready, self.now_ms);
+                self.workflow.set_phase(id, NexusPhase::Ready, self.now_ms);
             }
-            Err(failure) => self.fail_request(key.1, failure.clone()),
+            Err(failure) => self.fail_request(id, failure.clone()),
         }
     }
 
     /// Applies the result of the message `SignalWithStart`.
     pub fn confirm_system_operation(&mut self, key: MessageKey, answer: NexusAnswer) {
+        let (_, id) = key;
         if self.take_message(key) {
-            self.apply_answer(key.1, answer);
+            self.apply_answer(id, answer);
         }
     }
 
@@ -116,6 +120,7 @@ impl WorkflowTransition<'_> {
         })
     }
 
+    /// Returns the request that starts an operation, or cancels it if it has started.
     #[expect(deprecated, reason = "older SDKs read `operation_id`")]
     fn request_of(&self, scheduled_id: i64, pending: &PendingOperation) -> request::Variant {
         let service = pending.scheduled.service.clone();
@@ -152,8 +157,9 @@ impl WorkflowTransition<'_> {
             dispatch,
         } = token.task
             && let Some(operation) = self.workflow.operations.get(&scheduled_id)
-            && (operation.phase, operation.dispatches, &token.run_id)
-                == (NexusPhase::Running, dispatch, &self.run().id)
+            && token.run_id == self.run().id
+            && operation.phase == NexusPhase::Running
+            && operation.dispatches == dispatch
             && namespace.is_none_or(|namespace| namespace == operation.target.namespace)
             && operation
                 .timeout()
@@ -188,7 +194,10 @@ impl WorkflowTransition<'_> {
     /// If the current request of an operation cancels it, returns the id of the event that has asked for this.
     fn cancel_event_id(&self, id: i64) -> Option<i64> {
         let operation = self.workflow.operations.get(&id)?;
-        Some(operation.started_ms.and(operation.cancel_event)?.0)
+        match operation.cancel_event {
+            Some((event_id, _)) if operation.started_ms.is_some() => Some(event_id),
+            _ => None,
+        }
     }
 
     fn apply_answer(&mut self, id: i64, answer: NexusAnswer) {
@@ -238,6 +247,7 @@ impl WorkflowTransition<'_> {
             failure.map(|failure| Proto(limited(failure, MAX_LAST_FAILURE_BYTES)));
     }
 
+    /// Ends an attempt with a failure. Retries if possible. Otherwise, the cancellation or the operation fails.
     fn fail_request(&mut self, id: i64, mut failure: Failure) {
         self.observe(WorkflowTaskId::Nexus(id), MetricEvent::TaskFailed);
         cut_causes(&mut failure);
@@ -294,10 +304,10 @@ impl WorkflowTransition<'_> {
             .workflow
             .operations
             .iter()
-            .find(|(_, it)| Some(&it.scheduled.request_id) == request_id);
+            .find(|(_, operation)| Some(&operation.scheduled.request_id) == request_id);
         match found {
-            Some((&id, it))
-                if it
+            Some((&id, operation))
+                if operation
                     .handler_namespaces
                     .iter()
                     .any(|allowed| allowed == namespace) =>
@@ -347,30 +357,26 @@ impl WorkflowTransition<'_> {
         let Some(operation) = self.workflow.operations.get(&id) else {
             return;
         };
+        if let Some((due_ms, kind)) = operation.timeout()
+            && due_ms <= self.now_ms
+        {
+            let cause = Failure {
+                source: String::new(),
+                ..timeout_failure("operation timed out", kind, None)
+            };
+            let outcome = NexusOutcome::TimedOut(Box::new(Proto(cause)));
+            return self.close_operation(id, outcome, Vec::new());
+        }
+
         let unanswered = handler_failure("UPSTREAM_TIMEOUT", "upstream timeout");
-        match (
-            operation
-                .timeout()
-                .filter(|(due_ms, _)| *due_ms <= self.now_ms),
-            operation.phase,
-        ) {
-            (Some((_, kind)), _) => {
-                let cause = Failure {
-                    source: String::new(),
-                    ..timeout_failure("operation timed out", kind, None)
-                };
-                self.close_operation(
-                    id,
-                    NexusOutcome::TimedOut(Box::new(Proto(cause))),
-                    Vec::new(),
-                );
-            }
-            (None, NexusPhase::Running) => self.fail_request(id, unanswered),
-            (None, NexusPhase::Ready) => {
+        match operation.phase {
+            NexusPhase::Running => self.fail_request(id, unanswered),
+            // No worker has taken the request. The endpoint may have changed meanwhile.
+            NexusPhase::Ready => {
                 self.end_nexus_attempt(id, Some(&unanswered));
                 self.workflow.find_endpoint(id);
             }
-            (None, _) => self.workflow.find_endpoint(id),
+            _ => self.workflow.find_endpoint(id),
         }
     }
 }
@@ -399,51 +405,38 @@ fn close_event(
             ..failure("nexus operation completed unsuccessfully", info)
         })
     };
-    macro_rules! closed {
-        ($status:ident, $kind:ident { $field:ident: $value:expr }) => {
-            (
-                Status::$status,
-                history::$kind {
-                    scheduled_event_id,
-                    request_id,
-                    $field: $value,
-                }
-                .into(),
-            )
-        };
-    }
     match outcome {
         NexusOutcome::Completed(result) => {
-            closed!(
-                Completed,
-                NexusOperationCompletedEventAttributes {
-                    result: result.map(|payload| payload.0)
-                }
-            )
+            let event = history::NexusOperationCompletedEventAttributes {
+                scheduled_event_id,
+                request_id,
+                result: result.map(|payload| payload.0),
+            };
+            (Status::Completed, event.into())
         }
         NexusOutcome::Failed(cause) => {
-            closed!(
-                Failed,
-                NexusOperationFailedEventAttributes {
-                    failure: wrap(cause.0)
-                }
-            )
+            let event = history::NexusOperationFailedEventAttributes {
+                scheduled_event_id,
+                request_id,
+                failure: wrap(cause.0),
+            };
+            (Status::Failed, event.into())
         }
         NexusOutcome::Canceled(cause) => {
-            closed!(
-                Canceled,
-                NexusOperationCanceledEventAttributes {
-                    failure: wrap(cause.0)
-                }
-            )
+            let event = history::NexusOperationCanceledEventAttributes {
+                scheduled_event_id,
+                request_id,
+                failure: wrap(cause.0),
+            };
+            (Status::Canceled, event.into())
         }
         NexusOutcome::TimedOut(cause) => {
-            closed!(
-                TimedOut,
-                NexusOperationTimedOutEventAttributes {
-                    failure: wrap(cause.0)
-                }
-            )
+            let event = history::NexusOperationTimedOutEventAttributes {
+                scheduled_event_id,
+                request_id,
+                failure: wrap(cause.0),
+            };
+            (Status::TimedOut, event.into())
         }
     }
 }
