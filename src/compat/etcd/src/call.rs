@@ -103,11 +103,11 @@ impl EtcdCall {
     }
 
     pub fn header(&self, revision: Timestamp) -> Option<ResponseHeader> {
-        let (cluster_id, member_id, _) = self.api.node.identity();
+        let identity = self.api.node.identity();
         // Each shard has its own Raft term.
         Some(ResponseHeader {
-            cluster_id,
-            member_id,
+            cluster_id: identity.cluster_id,
+            member_id: identity.member_id,
             revision: revision.0.cast_signed(),
             raft_term: 1,
         })
@@ -115,7 +115,7 @@ impl EtcdCall {
 
     /// Returns a header for calls that don't depend on keys. Its revision may be outdated.
     pub fn recent_header(&self) -> Option<ResponseHeader> {
-        self.header(self.api.node.identity().2)
+        self.header(self.api.node.identity().newest_seen)
     }
 
     /// Returns a new timestamp.

@@ -50,4 +50,4 @@ mod http;
 
 pub use http::EtcdPort;
 pub use methods::{EtcdMethod, METHODS};
-pub use node::{EtcdNode, EtcdRecord, EtcdTxnLocks, ListListener, MemberAlarm};
+pub use node::{EtcdNode, EtcdRecord, EtcdTxnLocks, ListListener, MemberAlarm, MemberIdentity};

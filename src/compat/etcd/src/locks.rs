@@ -35,7 +35,9 @@ const DEFAULT_TTL_S: i64 = 60;
 
 /// Returns the request for all contenders of `name`.
 fn contenders(name: &[u8]) -> RangeRequest {
-    let [key, range_end] = [b"/", b"0"].map(|last| Bytes::from([name, last].concat()));
+    // `0` is the byte after `/`.
+    let key = Bytes::from([name, b"/"].concat());
+    let range_end = Bytes::from([name, b"0"].concat());
     RangeRequest {
         key,
         range_end,
@@ -162,7 +164,7 @@ async fn acquire(
 async fn enqueue(
     call: &EtcdCall,
     name: Bytes,
-    lease: i64,
+    mut lease: i64,
     value: Option<Bytes>,
 ) -> Result<(LeaderKey, bool), Status> {
     let request = contenders(&name);
@@ -170,58 +172,43 @@ async fn enqueue(
     kvorum_protocol::validate::non_empty_range(&keys).or_status()?;
     let keys = [keys];
     call.check_keys(&keys, &keys).await?;
-    let lease = match lease {
-        0 => {
-            lease::grant(
-                call,
-                pb::LeaseGrantRequest {
-                    ttl: DEFAULT_TTL_S,
-                    id: 0,
-                },
-            )
-            .await?
-            .id
-        }
-        lease => lease,
-    };
-    let suffix = format!(
-        "{}{:x}",
-        if lease < 0 { "-" } else { "" },
-        lease.unsigned_abs()
-    );
+    if lease == 0 {
+        let grant = pb::LeaseGrantRequest {
+            ttl: DEFAULT_TTL_S,
+            id: 0,
+        };
+        lease = lease::grant(call, grant).await?.id;
+    }
+
+    // The key ends with the id of the lease, as a signed hexadecimal number.
+    let sign = if lease < 0 { "-" } else { "" };
+    let suffix = format!("{sign}{:x}", lease.unsigned_abs());
     let mut own = LeaderKey {
         key: [&request.key[..], suffix.as_bytes()].concat().into(),
         name,
         rev: 0,
         lease,
     };
-    let create = if_created(&own, put(&own, value.clone().unwrap_or_default()));
-    let response = txn::txn(
-        call,
-        TxnRequest {
-            failure: vec![get(&own.key).into()],
-            ..create
-        },
-    )
-    .await?;
+    // A key that doesn't exist has the revision 0. If it exists, read it instead.
+    let mut create = if_created(&own, put(&own, value.clone().unwrap_or_default()));
+    create.failure.push(get(&own.key).into());
+    let response = txn::txn(call, create).await?;
+
     own.rev = revision(response.header);
     let is_new = response.succeeded;
     if let Some(existing) = first_key(response) {
         own.rev = existing.create_revision;
-        if let Some(value) = value.filter(|value| *value != existing.value) {
-            proclaim(
-                call,
-                pb::ProclaimRequest {
-                    leader: Some(own.clone()),
-                    value,
-                },
-            )
-            .await?;
+        if let Some(value) = value
+            && value != existing.value
+        {
+            let leader = Some(own.clone());
+            proclaim(call, pb::ProclaimRequest { leader, value }).await?;
         }
     }
     Ok((own, is_new))
 }
 
+/// Returns when no contender is older than `own`. Fails if `own` has been deleted.
 async fn wait_for_predecessors(
     call: &EtcdCall,
     own: &LeaderKey,
@@ -240,17 +227,14 @@ async fn wait_for_predecessors(
             keys_only: true,
             ..RangeRequest::default()
         };
-        if range::range(call, own_key)
-            .await?
-            .kvs
-            .pop()
-            .is_none_or(|kv| kv.create_revision != own.rev)
-        {
+        let stored = range::range(call, own_key).await?.kvs.pop();
+        if stored.is_none_or(|kv| kv.create_revision != own.rev) {
             return Err(Status::unknown("mutex: session is expired"));
         }
         let Some(before) = kvs.pop() else {
             return Ok(header);
         };
+        // Wait for the deletion of the previous key or of the caller's own, and then look again.
         let start_revision = revision(header) + 1;
         let filters = vec![FilterType::Noput.into()];
         let deletion = |key| WatchCreateRequest {
@@ -276,11 +260,8 @@ async fn release(call: &EtcdCall, own: &LeaderKey) -> Result<Option<ResponseHead
         key: own.key.clone(),
         ..Default::default()
     };
-    Ok(
-        txn::txn(call, if_created(own, Request::RequestDeleteRange(delete)))
-            .await?
-            .header,
-    )
+    let request = if_created(own, Request::RequestDeleteRange(delete));
+    Ok(txn::txn(call, request).await?.header)
 }
 
 pub async fn lock(call: &EtcdCall, request: pb::LockRequest) -> Result<pb::LockResponse, Status> {
@@ -324,15 +305,14 @@ pub async fn proclaim(
     request: pb::ProclaimRequest,
 ) -> Result<pb::ProclaimResponse, Status> {
     let leader = required(request.leader)?;
-    match txn::txn(call, if_created(&leader, put(&leader, request.value)))
-        .await
-        .map_err(unknown)?
-    {
-        response if response.succeeded => Ok(pb::ProclaimResponse {
-            header: response.header,
-        }),
-        _ => Err(Status::unknown("election: not leader")),
+    let update = if_created(&leader, put(&leader, request.value));
+    let response = txn::txn(call, update).await.map_err(unknown)?;
+    if !response.succeeded {
+        return Err(Status::unknown("election: not leader"));
     }
+    Ok(pb::ProclaimResponse {
+        header: response.header,
+    })
 }
 
 pub async fn resign(

@@ -64,8 +64,8 @@ pub trait EtcdNode: Send + Sync + 'static {
     /// Raises the compacted revision.
     fn compact(&self, revision: i64) -> BoxFuture<'_, Result<()>>;
 
-    /// Returns a number for the cluster, the id of this node, and the newest timestamp that this node has received.
-    fn identity(&self) -> (u64, u64, Timestamp);
+    /// Returns the values for the headers of responses.
+    fn identity(&self) -> MemberIdentity;
 
     /// The interval of progress notifications for idle watchers.
     fn progress_interval(&self) -> Duration;
@@ -129,7 +129,7 @@ impl AlarmCache {
 /// Reads the stored alarms, and adds `NOSPACE` if this node exceeds its quota.
 async fn read_alarms(node: &dyn EtcdNode) -> Result<BTreeSet<MemberAlarm>> {
     let mut alarms = node.record().await?.0.alarms;
-    let own = (node.identity().1, AlarmType::Nospace.into());
+    let own = (node.identity().member_id, AlarmType::Nospace.into());
     if node.exceeds_quota() && alarms.insert(own) {
         node.set_alarm(own, true).await?;
     }

@@ -36,10 +36,10 @@ pub struct ClockReading {
 /// goes back.
 #[derive(Clone, Debug)]
 pub struct PhysicalClock {
-    /// The physical time and the monotonic time at the start.
-    start: (u64, u64),
-    /// The physical time and the monotonic time of the last reading.
-    last: (u64, u64),
+    start: Moment,
+    /// The last reading.
+    last: Moment,
+    /// Whether the last reading has ignored the wall clock.
     ignoring: bool,
 }
 
@@ -47,7 +47,10 @@ impl PhysicalClock {
     /// Starts a clock. The first wall clock time is always accepted, since there is nothing to compare it
     /// with.
     pub fn new(wall_unix_ms: u64, monotonic_ms: u64) -> Self {
-        let start = (PhysicalMs::from_unix_ms(wall_unix_ms).0, monotonic_ms);
+        let start = Moment {
+            physical_ms: PhysicalMs::from_unix_ms(wall_unix_ms).0,
+            monotonic_ms,
+        };
         Self {
             start,
             last: start,
@@ -57,10 +60,10 @@ impl PhysicalClock {
 
     pub fn read(&mut self, wall_unix_ms: u64, monotonic_ms: u64) -> ClockReading {
         let wall = PhysicalMs::from_unix_ms(wall_unix_ms).0;
-        let since_start = time_at(self.start, monotonic_ms);
+        let since_start = self.start.physical_ms_at(monotonic_ms);
         // Jumps are measured from the last reading, not from the start. Otherwise, many short jumps would add
         // up and exceed the limit, for example if a machine sleeps every night and its monotonic clock stops.
-        let expected = time_at(self.last, monotonic_ms).max(since_start);
+        let expected = self.last.physical_ms_at(monotonic_ms).max(since_start);
         let jump = wall.saturating_sub(expected);
         let ignored = jump > MAX_JUMP_MS;
         let now = if ignored {
@@ -70,7 +73,10 @@ impl PhysicalClock {
         };
         let ignored_jump_ms = (ignored && !self.ignoring).then_some(jump);
         self.ignoring = ignored;
-        self.last = (now, monotonic_ms.max(self.last.1));
+        self.last = Moment {
+            physical_ms: now,
+            monotonic_ms: monotonic_ms.max(self.last.monotonic_ms),
+        };
         ClockReading {
             now: PhysicalMs(now),
             ignored_jump_ms,
@@ -83,24 +89,37 @@ impl PhysicalClock {
 /// If the wall clocks are behind, it therefore keeps running, and locks and leases still expire.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OracleClock {
-    /// The physical time and the monotonic time when the clock was last advanced.
-    base: (u64, u64),
+    /// When the clock was last advanced.
+    base: Moment,
 }
 
 impl OracleClock {
     /// Advances the clock to `time`, unless the clock is already ahead of it.
     pub fn advance_to(&mut self, time: PhysicalMs, monotonic_ms: u64) {
         if time > self.now(monotonic_ms) {
-            self.base = (time.0, monotonic_ms);
+            self.base = Moment {
+                physical_ms: time.0,
+                monotonic_ms,
+            };
         }
     }
 
     pub fn now(&self, monotonic_ms: u64) -> PhysicalMs {
-        PhysicalMs(time_at(self.base, monotonic_ms))
+        PhysicalMs(self.base.physical_ms_at(monotonic_ms))
     }
 }
 
-/// Returns the time at `monotonic_ms`, given an earlier time and the monotonic time at that moment.
-fn time_at((time, monotonic_then): (u64, u64), monotonic_ms: u64) -> u64 {
-    time.saturating_add(monotonic_ms.saturating_sub(monotonic_then))
+/// The physical time and the monotonic time of the same moment.
+#[derive(Clone, Copy, Debug, Default)]
+struct Moment {
+    physical_ms: u64,
+    monotonic_ms: u64,
+}
+
+impl Moment {
+    /// Returns the physical time at a later monotonic time.
+    fn physical_ms_at(self, monotonic_ms: u64) -> u64 {
+        let elapsed_ms = monotonic_ms.saturating_sub(self.monotonic_ms);
+        self.physical_ms.saturating_add(elapsed_ms)
+    }
 }

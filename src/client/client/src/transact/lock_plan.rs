@@ -62,43 +62,44 @@ impl LockPlan {
             ranges,
             ..
         } = std::mem::take(&mut *txn.inner.reader.hints.lock());
-        let conflict = error
+        let reason = error.conflict.as_ref().map(|conflict| conflict.reason);
+        let conflict_key = error
             .conflict
             .as_ref()
-            .map(|conflict| (conflict.reason, conflict.key.as_ref()));
-        let mut suspects = match conflict {
-            _ if !self.is_automatic => Vec::new(),
-            Some((_, Some(key))) if reads.contains(key) || writes.contains(key) => {
-                vec![key.clone()]
-            }
-            // The commit may have waited too long in the queue of any of its keys.
-            Some((ConflictReason::RolledBack, _))
-                if writes.len() + reads.len() <= limits::MAX_TXN_LOCKS =>
+            .and_then(|conflict| conflict.key.as_ref());
+        let was_rolled_back = reason == Some(ConflictReason::RolledBack);
+
+        // Find the keys that may have caused the conflict. At first, only those that are known to be contended count.
+        let mut suspects = Vec::new();
+        if self.is_automatic {
+            if let Some(key) = conflict_key
+                && (reads.contains(key) || writes.contains(key))
             {
-                [writes, reads].concat()
+                suspects.push(key.clone());
+            } else if was_rolled_back && writes.len() + reads.len() <= limits::MAX_TXN_LOCKS {
+                // The commit may have waited too long in the queue of any of its keys.
+                suspects = [writes, reads].concat();
             }
-            _ => Vec::new(),
-        };
-        suspects.retain(|key| {
-            attempts >= OPTIMISTIC_ATTEMPTS || self.client.connection.shared.contended.contains(key)
-        });
+        }
+        if attempts < OPTIMISTIC_ATTEMPTS {
+            suspects.retain(|key| self.client.connection.shared.contended.contains(key));
+        }
         let mut has_grown = false;
         if self.is_automatic && attempts >= OPTIMISTIC_ATTEMPTS {
-            let is_suspect = |range: &KeyRange| match conflict {
-                Some((_, Some(key))) => range.contains(key),
-                Some((reason, None)) => reason == ConflictReason::RolledBack,
-                None => false,
+            let is_suspect = |range: &KeyRange| match conflict_key {
+                Some(key) => range.contains(key),
+                None => was_rolled_back,
             };
             has_grown = self.add_ranges(ranges.into_iter().filter(is_suspect));
         }
         for key in locked.into_iter().chain(suspects) {
-            has_grown |= self.keys.len() < limits::MAX_TXN_LOCKS && self.keys.insert(key);
+            if self.keys.len() < limits::MAX_TXN_LOCKS {
+                has_grown |= self.keys.insert(key);
+            }
         }
         // The locks can be kept only if no commit was sent, because their owner is part of its id.
-        if !(has_grown
-            && restart.is_some()
-            && matches!(conflict, Some((ConflictReason::Changed, _))))
-        {
+        let keeps_locks = has_grown && restart.is_some() && reason == Some(ConflictReason::Changed);
+        if !keeps_locks {
             let next =
                 HeldLocks::with_ranges(self.client.connection.clone(), self.range_parts.clone());
             std::mem::replace(&mut self.locks, next).close();

@@ -52,6 +52,7 @@ impl Txn {
     }
 
     async fn lookup_in(&self, index: ActiveIndex, lookup: v1::UniqueLookup) -> Result<Option<Row>> {
+        // Compute the rows that the transaction has written under the index's prefix.
         let writes = self
             .inner
             .buffer
@@ -64,11 +65,14 @@ impl Txn {
             } else {
                 apply_write(key, Some(write), None)?
             };
-            own.extend(record.map(|record| Row {
-                key: key.clone(),
-                record,
-            }));
+            if let Some(record) = record {
+                own.push(Row {
+                    key: key.clone(),
+                    record,
+                });
+            }
         }
+        // One of these rows takes precedence over the stored one.
         let (mut found, hashes) = self.send_with_rows(index.id, lookup, &own).await?;
         let value = found
             .value
@@ -83,6 +87,7 @@ impl Txn {
         if let Some(position) = hashes.iter().position(has_value) {
             return Ok(Some(own.swap_remove(position)));
         }
+        // The commit must check that the row is unchanged, or that the value is still free.
         let mut buffer = self.inner.buffer.lock();
         if !found.key.is_empty() {
             buffer.record_reads(std::slice::from_ref(&found.key))?;
@@ -90,7 +95,9 @@ impl Txn {
         if found.record.is_none() {
             buffer.record_absent_value(value)?;
         }
-        Ok(stored_row(found).filter(|row| writes.iter().all(|(key, _)| *key != row.key)))
+        // If the transaction has written the stored row, this row no longer has the value.
+        let is_written = |row: &Row| writes.iter().any(|(key, _)| *key == row.key);
+        Ok(stored_row(found).filter(|row| !is_written(row)))
     }
 
     /// Executes a lookup, and also returns the hashes of each row. Repeats it if the new rows don't fit into one request.
@@ -151,11 +158,10 @@ impl Txn {
 fn next_rows(rows: &[Row], hashes: &[Option<Bytes>]) -> Vec<(usize, v1::StoredRow)> {
     let mut next = Vec::new();
     let mut size_bytes = 0;
-    for (position, row) in rows
-        .iter()
-        .enumerate()
-        .filter(|(position, _)| hashes[*position].is_none())
-    {
+    for (position, row) in rows.iter().enumerate() {
+        if hashes[position].is_some() {
+            continue;
+        }
         size_bytes += row.key.len() + row.record.value.len();
         if size_bytes > MAX_LOOKUP_ROWS_BYTES && !next.is_empty() {
             break;

@@ -96,20 +96,20 @@ impl TxnReader {
         planned: BTreeSet<Bytes>,
         is_automatic: bool,
     ) -> Self {
-        let (start, refreshable, hints) = Default::default();
         Self {
             client,
             locks,
             planned,
             is_automatic,
-            start,
-            refreshable,
-            hints,
+            start: OnceLock::new(),
+            refreshable: Default::default(),
+            hints: Default::default(),
         }
     }
 
     pub(super) async fn start_ts(&self) -> Result<Timestamp> {
-        Ok(self.begin(&[], false).await?.0)
+        let (start, _) = self.begin(&[], false).await?;
+        Ok(start)
     }
 
     /// Reads keys at the start timestamp.
@@ -137,16 +137,16 @@ impl TxnReader {
         if let Some(at) = self.confirm(&mut refreshable).await? {
             return Ok((*self.start.get_or_init(|| at), None));
         }
+        // Before the first read, lock the keys for which a conflict is likely.
         let mut planned = self.planned.clone();
         if may_write && self.is_automatic {
-            planned.extend(
-                keys.iter()
-                    .filter(|key| self.client.connection.shared.contended.contains(key))
-                    .cloned(),
-            );
+            let contended = &self.client.connection.shared.contended;
+            planned.extend(keys.iter().filter(|key| contended.contains(key)).cloned());
         }
         let planned = Vec::from_iter(planned);
         let locked = self.try_lock_all(&planned).await;
+
+        // The last call for locks may already have read the keys.
         let (at, records) = if let Some(locked) = locked
             && let Some(at) = locked.read.at
             && let Some(records) = locked.records_of(keys)
@@ -154,16 +154,13 @@ impl TxnReader {
             (at, records)
         } else if keys.is_empty() {
             (self.client.timestamp().await?, Vec::new())
-        } else if may_write {
-            self.client
-                .get_many_before_commit(keys)
-                .await
-                .map(|read| (read.at_ts, read.records))?
         } else {
-            self.client
-                .get_many(keys)
-                .await
-                .map(|read| (read.at_ts, read.records))?
+            let read = if may_write {
+                self.client.get_many_before_commit(keys).await?
+            } else {
+                self.client.get_many(keys).await?
+            };
+            (read.at_ts, read.records)
         };
         Ok((*self.start.get_or_init(|| at), Some(records)))
     }
@@ -203,6 +200,7 @@ impl TxnReader {
         last
     }
 
+    /// Locks keys that the closure needs. After a deadlock, releases all locks, and makes the attempt fail.
     async fn lock(&self, keys: &[Bytes], options: LockedReadOptions) -> Result<LockedRead> {
         if let Some(error) = self.hints.lock().restart.clone() {
             return Err(error);
@@ -246,6 +244,7 @@ impl TxnReader {
         mut keys: &[Bytes],
     ) -> Result<()> {
         let is_first = self.confirm(refreshable).await?.is_none();
+        // The planned keys are locked before the first read, unless this call locks all of them anyway.
         if is_first && self.planned.iter().any(|planned| !keys.contains(planned)) {
             for planned in &self.planned {
                 match self
@@ -276,7 +275,10 @@ impl TxnReader {
             } else if let (Some(key), Some(at)) = (&read.changed_key, read.at)
                 && !bugs::on(Bug::FurtherLockKeepsTimestamp)
             {
-                self.check(key, self.start.get().is_none())?;
+                // A key has changed since the earlier reads. Move the timestamp forward, unless it is fixed.
+                if self.start.get().is_some() {
+                    return Err(self.restart_for(key));
+                }
                 self.refresh(refreshable, at).await?;
                 refreshable.at = Some(at);
             }
@@ -353,7 +355,9 @@ impl TxnReader {
         if let Some(start) = self.start.get() {
             return Ok(Some(*start));
         }
-        if let (None, Some((key, value))) = (refreshable.at, refreshable.values.first_key_value()) {
+        if refreshable.at.is_none()
+            && let Some((key, value)) = refreshable.values.first_key_value()
+        {
             let mut read = self
                 .lock(std::slice::from_ref(key), LockedReadOptions::default())
                 .await?;
@@ -365,8 +369,14 @@ impl TxnReader {
 
     fn check(&self, key: &Bytes, is_unchanged: bool) -> Result<()> {
         if is_unchanged {
-            return Ok(());
+            Ok(())
+        } else {
+            Err(self.restart_for(key))
         }
+    }
+
+    /// Records that the closure must run again because a key has changed, and returns the conflict.
+    fn restart_for(&self, key: &Bytes) -> Error {
         let message = format!(
             "key {} has changed since the transaction's first read: nothing was written; retry with a new transaction",
             convert::printable(key)
@@ -377,12 +387,9 @@ impl TxnReader {
             ts: None,
             is_final: true,
         };
-        Err(self
-            .hints
-            .lock()
-            .restart
-            .insert(Error::conflict(message, conflict))
-            .clone())
+        let error = Error::conflict(message, conflict);
+        self.hints.lock().restart = Some(error.clone());
+        error
     }
 
     /// Returns the timestamp of the reads, if there is one. Fails if the closure may have seen a wrong value.
@@ -397,10 +404,11 @@ impl TxnReader {
         if let Some(error) = self.hints.lock().restart.clone() {
             return Err(error);
         }
-        if self.start.get().is_some()
-            || self.planned.is_empty() && self.hints.lock().lock_count() == 0
-        {
-            return Ok(self.start.get().copied());
+        if let Some(start) = self.start.get() {
+            return Ok(Some(*start));
+        }
+        if self.planned.is_empty() && self.hints.lock().lock_count() == 0 {
+            return Ok(None);
         }
         let refreshable = tokio::time::timeout_at(
             self.client.connection.deadline.until()?,
@@ -411,6 +419,7 @@ impl TxnReader {
             Error::unavailable("a read has outlived the transaction's closure; nothing was written")
         })?;
         match (commit, refreshable.values.first_key_value()) {
+            // The attempt only writes, so no read has locked the planned keys yet.
             (Some(_), None) => {
                 let planned = Vec::from_iter(self.planned.iter().cloned());
                 Ok(self

@@ -127,10 +127,14 @@ impl HeldLocks {
         }
 
         let key_at = |position: Option<u32>| {
-            position
-                .map(|position| keys.get(position as usize).ok_or_else(unexpected_reply))
-                .transpose()
+            let Some(position) = position else {
+                return Ok(None);
+            };
+            keys.get(position as usize)
+                .map(Some)
+                .ok_or_else(unexpected_reply)
         };
+        // Ask again for as long as the node says to wait. A release removes the keys, which ends the loop.
         while self.state.lock().keys.contains(&keys[0]) {
             let reply = send(&self.connection, &request).await?;
             let blocked_key = key_at(reply.last_blocked)?;
@@ -170,7 +174,8 @@ impl HeldLocks {
         let shard = router.shard_of(&keys[0]);
         let can_join =
             |key: &&Bytes| router.shard_of(key) == shard && !self.ranges.contains_key(*key);
-        &keys[..1 + keys[1..].iter().take_while(can_join).count()]
+        let others = keys[1..].iter().take_while(can_join).count();
+        &keys[..1 + others]
     }
 
     /// Records the keys that a scan has locked, and renews them from now on.
@@ -245,7 +250,9 @@ impl HeldLocks {
             ..
         } = std::mem::replace(&mut *state, next);
         drop(state);
-        renewal.iter().for_each(AbortHandle::abort);
+        if let Some(renewal) = renewal {
+            renewal.abort();
+        }
         if !keys.is_empty()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
@@ -254,6 +261,7 @@ impl HeldLocks {
         }
     }
 
+    /// Renews or releases locks, with one request for each key. Errors are only logged, because locks expire.
     async fn notify(&self, keys: &BTreeSet<Bytes>, action: Action, releases: u32) {
         let connection = &self.connection.with_deadline(RENEWAL_INTERVAL);
         let mut calls = Vec::new();

@@ -63,6 +63,7 @@ impl Connection {
             return Ok(page);
         }
 
+        // The index has rows with an expiry. Unless an old result is acceptable, wait until the expired ones are deleted.
         let allows_stale = may_be_old || matches!(freshness, Freshness::Stale);
         let must_be_current = !allows_stale || self.active_index(name).await?.is_unique;
         let expired_by = if must_be_current {
@@ -123,7 +124,10 @@ impl Connection {
                     } else {
                         at_least
                     };
-                    (page.watermark >= needed.0).then_some(page).ok_or(error)?
+                    if page.watermark < needed.0 {
+                        return Err(error);
+                    }
+                    page
                 }
                 Err(error) => return Err(error),
             };

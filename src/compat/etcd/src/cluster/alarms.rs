@@ -29,7 +29,7 @@ pub async fn active(call: &EtcdCall, status: &GetStatusReply) -> BTreeSet<Member
         .iter()
         .any(|problem| problem.kind == ProblemKind::CorruptData.name())
     {
-        alarms.insert((node.identity().1, AlarmType::Corrupt.into()));
+        alarms.insert((node.identity().member_id, AlarmType::Corrupt.into()));
     }
     alarms
 }

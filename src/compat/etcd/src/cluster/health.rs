@@ -120,7 +120,7 @@ fn verdict(uri: &Uri, mut checks: Vec<(&str, bool)>) -> TextPage {
 /// Returns kvorum's metrics, and those of etcd that have an equivalent.
 pub async fn metrics(call: &EtcdCall) -> Result<TextPage, Status> {
     let status = status(call, StatusRequest {}).await?;
-    let id = call.api.node.identity().1;
+    let id = call.api.node.identity().member_id;
     let version = format!("{{server_version=\"{VERSION}\"}}");
     let server = format!("{{server_id=\"{id:x}\"}}");
     let mut text = call.api.node.metrics();

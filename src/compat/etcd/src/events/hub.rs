@@ -93,8 +93,7 @@ impl WatchHub {
 
     /// Returns the newest revision that this node has received from the oracle.
     pub fn newest_seen(&self) -> i64 {
-        let (_, _, newest) = self.etcd.identity();
-        newest.0.cast_signed()
+        self.etcd.identity().newest_seen.0.cast_signed()
     }
 
     /// Returns the feed for a watcher. A new feed begins after `now`. `client` must be the node's own client.
@@ -132,7 +131,7 @@ impl WatchHub {
         }
     }
 
-    /// Tells the feeds about each list that a client reads, because the client may then wait for its watch to get there.
+    /// Passes the messages of [`EtcdNode::announce_list`] to the feeds that contain the listed prefix.
     fn listen_for_lists(self: &Arc<Self>) {
         let hub = Arc::downgrade(self);
         self.etcd

@@ -186,6 +186,7 @@ impl TxnSnapshot {
             .extend(needed.iter().map(|one| one.range.clone()));
         let (single, mut ranges): (Vec<_>, Vec<_>) =
             needed.into_iter().partition(|one| is_single(&one.range));
+        // Skip the single keys that were already read, unless their value is needed now.
         let mut wanted = BTreeMap::new();
         for NeededRange {
             range, with_values, ..
@@ -198,6 +199,7 @@ impl TxnSnapshot {
                 .get(key)
                 .is_none_or(|had_value| *with_value && !had_value)
         });
+        // Get the keys in chunks, or leave them to the scans: see `MAX_UNNEEDED_BYTES`.
         let mut chunk = Vec::new();
         for (key, with_value) in wanted {
             self.single_keys.insert(key.clone(), with_value);
@@ -221,15 +223,11 @@ impl TxnSnapshot {
         for keys_only in [false, true] {
             let wanted = ranges.iter().filter(|one| one.with_values != keys_only);
             for range in KeyRange::merge(wanted.map(|one| one.range.clone()).collect()) {
-                self.scan(
-                    call,
-                    &range,
-                    &RangeRequest {
-                        keys_only,
-                        ..RangeRequest::default()
-                    },
-                )
-                .await?;
+                let selection = RangeRequest {
+                    keys_only,
+                    ..RangeRequest::default()
+                };
+                self.scan(call, &range, &selection).await?;
             }
         }
         Ok(())
@@ -279,25 +277,23 @@ impl TxnSnapshot {
             self.cost
                 .examine(1, row.key.len() + row.record.value.len())?;
             collector.add(&call.prefix().key_value(&row.key, row.record), keep);
-            collector
-                .take_ready()
-                .into_iter()
-                .try_for_each(|kv| self.add(kv, true))?;
+            for kv in collector.take_ready() {
+                self.add(kv, true)?;
+            }
             self.reserve(collector.size_bytes())?;
         }
         let is_complete = collector.needs_more();
         let found = collector.finish(0);
-        found
-            .kvs
-            .into_iter()
-            .try_for_each(|kv| self.add(kv, true))?;
+        for kv in found.kvs {
+            self.add(kv, true)?;
+        }
         Ok(is_complete.then_some(found.count.cast_unsigned()))
     }
 
     /// Adds the keys that the response may contain, and decides how the ranges are deleted. At least one key of each
     /// deleted range is added, unless it is empty.
     pub async fn read_scans(&mut self, call: &EtcdCall, scans: &[RangeScan]) -> Result<(), Status> {
-        let mut unlisted = MAX_LISTED_DELETIONS;
+        let mut listable_keys = MAX_LISTED_DELETIONS;
         for RangeScan {
             range,
             operation,
@@ -306,30 +302,31 @@ impl TxnSnapshot {
         } in scans
         {
             let limit = if *deletes && selection.keys_only {
-                unlisted.max(1).cast_signed()
+                listable_keys.max(1).cast_signed()
             } else {
                 selection.limit
             };
-            let count = self
-                .scan(
-                    call,
-                    range,
-                    &RangeRequest {
-                        limit,
-                        ..selection.clone()
-                    },
-                )
-                .await?;
-            self.cost
-                .examine(if count.is_none() { COUNT_COST_KEYS } else { 0 }, 0)?;
+            let selection = RangeRequest {
+                limit,
+                ..selection.clone()
+            };
+            let count = self.scan(call, range, &selection).await?;
+
+            // The keys of a scan that has ended early are counted later.
+            let count_cost = if count.is_none() { COUNT_COST_KEYS } else { 0 };
+            self.cost.examine(count_cost, 0)?;
             self.scanned.push((*operation, range.clone(), count));
-            match count.and_then(|count| unlisted.checked_sub(count)) {
-                _ if !deletes => {}
-                Some(left) => {
-                    unlisted = left;
+            if !deletes {
+                continue;
+            }
+
+            // A few keys are deleted one by one, which is correct only if their range doesn't change.
+            match count {
+                Some(count) if count <= listable_keys => {
+                    listable_keys -= count;
                     self.validated.push(range.clone());
                 }
-                None => self.large_deletions.push(range.clone()),
+                _ => self.large_deletions.push(range.clone()),
             }
         }
         Ok(())

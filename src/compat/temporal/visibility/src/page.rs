@@ -39,10 +39,11 @@ impl ListPage {
             return;
         }
         self.size_bytes += entry.len();
-        self.size_bytes -= self
-            .entries
-            .insert(position, entry)
-            .map_or(0, |replaced| replaced.len());
+        if let Some(replaced) = self.entries.insert(position, entry) {
+            self.size_bytes -= replaced.len();
+        }
+
+        // Drop the last entry until the page fits, but always keep one.
         while self.is_overfull()
             && let Some(position) = self.entries.keys().nth_back(1)
         {
@@ -70,14 +71,12 @@ impl ListPage {
 
     /// Adds the page of another source, which begins at the same position.
     pub fn merge(&mut self, other: Self) {
-        other
-            .last
-            .into_iter()
-            .for_each(|position| self.end_at(position));
-        other
-            .entries
-            .into_iter()
-            .for_each(|(position, entry)| self.insert(position, entry));
+        if let Some(last) = other.last {
+            self.end_at(last);
+        }
+        for (position, entry) in other.entries {
+            self.insert(position, entry);
+        }
     }
 
     /// Adds the page that follows this one.

@@ -48,10 +48,12 @@ pub struct RangeCopy {
 
 /// Divides all keys into sorted ranges. Returns each with the position of its newest copy, or `None` if it has no copy.
 pub fn newest_copies(copies: &[RangeCopy]) -> Vec<(KeyRange, Option<usize>)> {
-    let bounds = copies
-        .iter()
-        .flat_map(|copy| copy.range.end.iter().chain([&copy.range.start]));
-    let starts: BTreeSet<Bytes> = bounds.cloned().chain([Bytes::new()]).collect();
+    // Between two neighbouring bounds, all keys have the same copies.
+    let mut starts = BTreeSet::from([Bytes::new()]);
+    for copy in copies {
+        starts.insert(copy.range.start.clone());
+        starts.extend(copy.range.end.clone());
+    }
     let mut ranges: Vec<(KeyRange, Option<usize>)> = Vec::new();
     for start in starts {
         let newest = newest_copy(copies, &start);
@@ -65,6 +67,7 @@ pub fn newest_copies(copies: &[RangeCopy]) -> Vec<(KeyRange, Option<usize>)> {
     ranges
 }
 
+/// Finds the shard that has owned a key last, and returns the position of its copy with the newest log.
 fn newest_copy(copies: &[RangeCopy], key: &[u8]) -> Option<usize> {
     let with_key = || {
         copies
@@ -99,24 +102,25 @@ type RangeViews<'r, 'v> = [(&'r KeyRange, &'v dyn View)];
 /// Errors of the engine, and `Corrupt` if a row is malformed.
 pub fn end_open_txns(ranges: &RangeViews<'_, '_>) -> Result<SalvagedTxns> {
     let mut primaries = BTreeMap::new();
-    for held in ranges
-        .iter()
-        .flat_map(|(range, view)| lock::scan(*view, range, Direction::Forward))
-    {
-        let held = held?;
-        if held.is_write() {
-            primaries.insert(held.txn, held.primary);
+    for (range, view) in ranges {
+        for held in lock::scan(*view, range, Direction::Forward) {
+            let held = held?;
+            if held.is_write() {
+                primaries.insert(held.txn, held.primary);
+            }
         }
     }
     for (range, view) in ranges {
         let deletions = lock::deletions_from(*view, &Bytes::new(), range)?;
         primaries.extend(deletions.into_iter().map(|held| (held.txn, held.primary)));
     }
+
+    // Ask the transaction records first, and search the versions only for the remaining transactions.
     let mut committed = HashMap::new();
     for (txn, primary) in &primaries {
-        committed.extend(
-            commit_ts_at_primary(ranges, primary, *txn)?.map(|commit_ts| (*txn, commit_ts)),
-        );
+        if let Some(commit_ts) = commit_ts_at_primary(ranges, primary, *txn)? {
+            committed.insert(*txn, commit_ts);
+        }
     }
     for (range, view) in ranges {
         if committed.len() == primaries.len() {
@@ -140,8 +144,11 @@ pub fn end_open_txns(ranges: &RangeViews<'_, '_>) -> Result<SalvagedTxns> {
             .scan(Family::Current, range, Direction::Forward)
             .chain(history)
         {
-            let Version { id, commit_ts, .. } = VersionRow::decode(row?.1)?.version;
-            committed.extend(primaries.contains_key(&id).then_some((id, commit_ts)));
+            let (_, raw) = row?;
+            let Version { id, commit_ts, .. } = VersionRow::decode(raw)?.version;
+            if primaries.contains_key(&id) {
+                committed.insert(id, commit_ts);
+            }
         }
     }
     let rows = ranges
@@ -175,11 +182,12 @@ fn commit_ts_at_primary(
         Some(TxnRow::Staging { listed }) => {
             let mut commit_ts = None;
             for key in &listed {
-                let held = view_of(key)
-                    .map(|view| lock::own_lock(view, key, txn))
-                    .transpose()?
-                    .flatten();
-                let Some(held) = held else { return Ok(None) };
+                let Some(view) = view_of(key) else {
+                    return Ok(None);
+                };
+                let Some(held) = lock::own_lock(view, key, txn)? else {
+                    return Ok(None);
+                };
                 commit_ts = commit_ts.max(Some(held.prepare_ts));
             }
             Ok(commit_ts)
@@ -188,6 +196,7 @@ fn commit_ts_at_primary(
     }
 }
 
+/// Returns the versions that the committed transactions write in a range, including those of deleted ranges.
 fn write_committed(
     view: &dyn View,
     range: &KeyRange,
@@ -213,10 +222,13 @@ fn write_committed(
         mvcc::write(&mut overlay, ShardId::SYSTEM, &key, None, &version)?;
     }
     for held in lock::deletions_from(view, &Bytes::new(), range)? {
-        let commit_ts = committed
-            .get(&held.txn)
-            .filter(|commit_ts| held.deletes_at(**commit_ts));
-        let (Some(&commit_ts), Some(deleted)) = (commit_ts, held.range().intersect(range)) else {
+        let Some(&commit_ts) = committed.get(&held.txn) else {
+            continue;
+        };
+        if !held.deletes_at(commit_ts) {
+            continue;
+        }
+        let Some(deleted) = held.range().intersect(range) else {
             continue;
         };
         let tombstone = Version::tombstone(commit_ts, held.txn);

@@ -212,15 +212,15 @@ impl EtcdNode for EtcdHost {
         replicas::stale_timestamp(self.core.member().ok()?.replicas(), stored)
     }
 
-    fn identity(&self) -> (u64, u64, Timestamp) {
+    fn identity(&self) -> kvorum_etcd::MemberIdentity {
         let Ok(member) = self.core.member() else {
             return Default::default();
         };
-        (
-            member.cluster.0 as u64,
-            member.record.id.0,
-            member.timestamps.newest_seen(),
-        )
+        kvorum_etcd::MemberIdentity {
+            cluster_id: member.cluster.0 as u64,
+            member_id: member.record.id.0,
+            newest_seen: member.timestamps.newest_seen(),
+        }
     }
 
     fn compact(&self, revision: i64) -> BoxFuture<'_, Result<()>> {

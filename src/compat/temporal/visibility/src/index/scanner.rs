@@ -158,21 +158,28 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         if !plan.query.includes(partition) {
             return Ok(RunCounts::default());
         }
+        // One read returns the totals of the partition, and its first marks.
         let (mut marks, rest) = self
             .snapshot
             .page(KeyRange::prefix(part.head()), FIRST_MARKS)
             .await?;
         let has_totals = marks.first().is_some_and(|(key, _)| *key == part.head());
         let totals = if has_totals {
-            decode_index_row(&marks.remove(0).1)?
+            let (_, row) = marks.remove(0);
+            decode_index_row(&row)?
         } else {
             ListTotals::default()
         };
-        self.marked.extend((!marks.is_empty()).then_some(partition));
-        if self.is_count
-            && after.is_empty()
+        if !marks.is_empty() {
+            self.marked.insert(partition);
+        }
+
+        // The totals can answer a count that depends only on the status, if all marks are known.
+        let counts_all_runs = self.is_count && after.is_empty();
+        let depends_only_on_status = plan.statuses.values().all(|matches| *matches);
+        if counts_all_runs
+            && depends_only_on_status
             && rest.is_none()
-            && plan.statuses.values().all(|matches| *matches)
             && let Some(counts) = self.count_by_status(part, &totals, &marks).await?
         {
             return Ok(counts);
@@ -208,6 +215,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         for status in self.plan.statuses.keys() {
             add(*status, totals.of(status_group(*status)));
         }
+        // The totals are outdated for the marked buckets. Replace their indexed runs with the listed ones.
         let buckets = BTreeSet::from_iter(
             marks
                 .iter()
@@ -249,35 +257,45 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
             .max()
             .unwrap_or(0);
         // A count prefers the terms of attributes, because it then needs no listing rows.
-        let (mut statuses, mut rest) = self
-            .plan
-            .rare_statuses(totals, if self.is_count { i64::MAX } else { VERY_RARE });
+        let rarity = if self.is_count { i64::MAX } else { VERY_RARE };
+        let (mut statuses, mut rest) = self.plan.rare_statuses(totals, rarity);
         if self.uses_lookups && !rest.is_empty() {
             self.uses_lookups = self
                 .add_lookups(part, &self.spans(&rest, oldest_ms))
                 .await?;
         }
-        let groups = if self.uses_lookups {
-            Some(Vec::from_iter(
-                Some(UNINDEXED_RUNS).filter(|group| totals.of(*group) > 0),
-            ))
-        } else {
+
+        // The terms of attributes miss the runs whose attributes are not indexed. Without these terms, a less rare status
+        // is useful too.
+        let groups = if !self.uses_lookups {
             (statuses, rest) = self.plan.rare_statuses(totals, self.plan.useful_rarity());
             self.plan.groups(totals)
+        } else if totals.of(UNINDEXED_RUNS) > 0 {
+            Some(vec![UNINDEXED_RUNS])
+        } else {
+            Some(Vec::new())
         };
-        for (groups, within) in [
-            (statuses, &ALL_SORT_KEYS),
-            (groups.clone().unwrap_or_default(), &rest),
-        ] {
-            for group in groups {
-                let spans = self.spans(within, max_age_ms(group).unwrap_or(oldest_ms));
-                self.add_term(part, &group_term(group), &spans, None);
-            }
-        }
-        if groups.is_none() {
-            self.add_listing(part.partition, rest);
+
+        self.add_groups(part, &statuses, &ALL_SORT_KEYS, oldest_ms);
+        match groups {
+            Some(groups) => self.add_groups(part, &groups, &rest, oldest_ms),
+            None => self.add_listing(part.partition, rest),
         }
         Ok(())
+    }
+
+    /// Adds the steps for the postings of groups. `oldest_ms` is the largest age of a run in the partition.
+    fn add_groups(
+        &mut self,
+        part: ListPartition<'_>,
+        groups: &[u8],
+        within: &Range<SortKey>,
+        oldest_ms: u64,
+    ) {
+        for &group in groups {
+            let spans = self.spans(within, max_age_ms(group).unwrap_or(oldest_ms));
+            self.add_term(part, &group_term(group), &spans, None);
+        }
     }
 
     /// Returns false, and adds nothing, if the ranges of values have too many runs.
@@ -301,9 +319,8 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
             }
             let (rows, rest) = self.snapshot.page(keys, MAX_RANGE_POSTINGS).await?;
             found.extend(decode_postings(&rows)?);
-            if rest.is_some()
-                || found.iter().map(|(_, runs)| runs.0.len()).sum::<usize>() > MAX_RANGE_RUNS
-            {
+            let runs: usize = found.iter().map(|(_, posting)| posting.0.len()).sum();
+            if rest.is_some() || runs > MAX_RANGE_RUNS {
                 return Ok(false);
             }
         }
@@ -318,6 +335,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         Ok(true)
     }
 
+    /// Adds the steps that read the postings of a term. `holds` is true for all of its runs.
     fn add_term(
         &mut self,
         part: ListPartition<'_>,
@@ -344,6 +362,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         }
     }
 
+    /// Adds a visit for each run of the postings that lies in `span` and may match.
     fn add_visits(
         &mut self,
         partition: u8,
@@ -356,22 +375,24 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
             .flat_map(|(bucket, runs)| runs.0.iter().map(move |run| (bucket, run)))
         {
             let sort_key = bucket + SortKey::from(run.offset_ms);
-            let matches = if span.contains(&sort_key) {
-                self.plan.evaluate(sort_key, run, holds)
-            } else {
-                Some(false)
-            };
+            if !span.contains(&sort_key) {
+                continue;
+            }
+            let matches = self.plan.evaluate(sort_key, run, holds);
             if matches == Some(false) {
                 continue;
             }
             let step = self.steps.entry((sort_key, StepOrder::Visit, partition));
             if let ScanStep::Visit(runs) = step.or_insert(ScanStep::Visit(BTreeMap::new())) {
                 let status = runs.entry(run.ordinal).or_default();
-                *status = status.or(matches.map(|_| run.status));
+                if matches == Some(true) {
+                    status.get_or_insert(run.status);
+                }
             }
         }
     }
 
+    /// Adds the steps that read the marked buckets, and one for the `rest` of the marks.
     fn add_marks(&mut self, part: ListPartition<'_>, marks: &ListRows, rest: Option<KeyRange>) {
         let prefix = part.head();
         let spans = self.spans(&ALL_SORT_KEYS, u64::MAX);
@@ -444,11 +465,12 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
             }
             ScanStep::Visit(runs) => {
                 let scanned = self.partitions.entry(partition).or_default();
+                // A count needs no listing rows for runs that are known to match, unless a read has already returned them.
                 let is_known = self.is_count && runs.values().all(Option::is_some);
                 if is_known && scanned.next_key <= key_at(&part.listing(), sort_key) {
-                    runs.into_values()
-                        .flatten()
-                        .for_each(|status| found.counted.add(status, 1));
+                    for status in runs.into_values().flatten() {
+                        found.counted.add(status, 1);
+                    }
                 } else {
                     scanned.visits += usize::from(!is_known);
                     let limit = if scanned.visits > MANY_VISITS {

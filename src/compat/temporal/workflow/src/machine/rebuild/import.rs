@@ -80,6 +80,8 @@ impl WorkflowTransition<'_> {
         } else if !self.workflow.is_held() || !(has_new_events || part.description.is_some()) {
             return Ok(self.workflow.import_progress());
         }
+        // The hold stores the last event that a description has confirmed. New events invalidate that, and any task that
+        // only the description has shown.
         self.workflow.hold.insert((), 0);
         self.run_mut()
             .task
@@ -100,7 +102,8 @@ impl WorkflowTransition<'_> {
 
     fn begin_import(&mut self, part: &RunImport) -> ApiResult<()> {
         checks::id("WorkflowId", &self.workflow.name.id)?;
-        checks::id("RunId", &part.run_id).and(checks::run_id(&part.run_id))?;
+        checks::id("RunId", &part.run_id)?;
+        checks::run_id(&part.run_id)?;
         require!(
             part.events.first().is_some_and(|event| event.event_id == 1),
             "its first event is missing"
@@ -179,7 +182,10 @@ impl WorkflowTransition<'_> {
             .versioning_info
             .as_ref()
             .map_or(0, |versioning| versioning.revision_number);
-        if let (Some(task), false) = (&original.pending_workflow_task, run.has_task()) {
+        // A task that has no event yet is only in the description.
+        if let Some(task) = &original.pending_workflow_task
+            && !run.has_task()
+        {
             run.failed_tasks = task.attempt.max(1) - 1;
             self.schedule_task_of_kind(WorkflowTaskKind::Speculative);
         }
@@ -194,7 +200,7 @@ impl WorkflowTransition<'_> {
             .workflow
             .activities
             .iter()
-            .find(|(_, it)| it.id == original.activity_id);
+            .find(|(_, activity)| activity.id == original.activity_id);
         let (&id, scheduled) = found.ok_or_else(|| disagreement("pending activities"))?;
         let mut activity = scheduled.clone();
         if let Some(options) = &original.activity_options {
@@ -266,10 +272,12 @@ impl WorkflowTransition<'_> {
             ),
             ("worker version", versioning(&rebuilt) == versioning(info)),
         ];
-        agreements
-            .into_iter()
-            .find(|(_, agrees)| !agrees)
-            .map_or(Ok(()), |(what, _)| Err(disagreement(what)))
+        for (what, agrees) in agreements {
+            if !agrees {
+                return Err(disagreement(what));
+            }
+        }
+        Ok(())
     }
 
     /// Lets a held run continue. Does nothing for other runs.
@@ -329,6 +337,7 @@ fn status_after(event: &Event) -> Option<Status> {
     })
 }
 
+/// Copies the state of an activity's current attempt, which has no events, from its description.
 fn restore_attempt(
     activity: &mut PendingActivity,
     original: &PendingActivityInfo,

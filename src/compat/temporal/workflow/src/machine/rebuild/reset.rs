@@ -70,19 +70,20 @@ impl ResetSource {
         event: HistoryEvent,
     ) -> ApiResult<()> {
         self.last_event_id = event.event_id;
-        if let Some(Event::WorkflowExecutionContinuedAsNewEventAttributes(it)) = &event.attributes {
-            self.next_run_id = Some(it.new_execution_run_id.clone());
+        if let Some(Event::WorkflowExecutionContinuedAsNewEventAttributes(continued)) =
+            &event.attributes
+        {
+            self.next_run_id = Some(continued.new_execution_run_id.clone());
         }
         let is_kept =
             self.run_id == self.base.id && event.event_id < request.workflow_task_finish_event_id;
         if is_kept || self.needs_later(request, &event) {
             self.size_bytes += event.encoded_len();
             if is_kept {
-                &mut self.kept
+                self.kept.push(event);
             } else {
-                &mut self.later
+                self.later.push(event);
             }
-            .push(event);
         }
         require!(
             self.size_bytes <= MAX_RESET_BYTES,
@@ -95,8 +96,7 @@ impl ResetSource {
     /// Returns the id of the run whose events must be added next.
     pub fn next_run(&mut self, request: &ResetWorkflowExecutionRequest) -> Option<String> {
         let next_run_id = self.next_run_id.take()?;
-        let reapplies_nothing = reapplied_kinds(request) == (false, false);
-        if reapplies_nothing {
+        if !reapplies_signals(request) && !reapplies_updates(request) {
             return None;
         }
         self.run_id = next_run_id;
@@ -108,10 +108,7 @@ impl ResetSource {
         let mut cause_id = None;
         if let Some(attributes) = &event.attributes {
             cause_id = delivered_message(attributes).or(closed_child(attributes));
-            let excludes_operations = request
-                .reset_reapply_exclude_types()
-                .any(|kind| kind == Exclude::Nexus);
-            if cause_id.is_none() && !excludes_operations {
+            if cause_id.is_none() && !excludes(request, Exclude::Nexus) {
                 cause_id = operation_result(attributes).map(|(id, _)| id);
             }
         }
@@ -130,6 +127,7 @@ impl WorkflowTransition<'_> {
         request: &ResetWorkflowExecutionRequest,
         source: &ResetSource,
     ) -> ApiResult<Option<String>> {
+        // A repeated request finds the run that it has created.
         if self.run().reset_request_id == request.request_id {
             return Ok(Some(self.run().id.clone()));
         }
@@ -138,12 +136,15 @@ impl WorkflowTransition<'_> {
         if is_latest && self.run().last_event_id != source.last_event_id {
             return Ok(None);
         }
-        let buffered = self
-            .workflow
-            .buffered
-            .values()
-            .filter(|event| is_latest && source.needs_later(request, event));
-        let buffered = Vec::from_iter(buffered.map(|event| event.0.clone()));
+        // The buffered events of the latest run are not in its history yet, but may have to be reapplied too.
+        let mut buffered = Vec::new();
+        if is_latest {
+            for event in self.workflow.buffered.values() {
+                if source.needs_later(request, event) {
+                    buffered.push(event.0.clone());
+                }
+            }
+        }
         let later = source.later.iter().chain(&buffered);
         if self.run().is_running() {
             self.interrupt_task();
@@ -156,6 +157,7 @@ impl WorkflowTransition<'_> {
                 self.close(Status::Terminated, terminated, None)
             }
         }
+        // Rebuild the state at the reset point in a new run.
         let callbacks = self.waiting_callbacks();
         let new_run_id = reset_run_id(&self.workflow.name, request);
         if self.run().id == base.id {
@@ -167,6 +169,7 @@ impl WorkflowTransition<'_> {
         }
         self.restart_clocks(&request.request_id);
         self.fail_reset_task(request, &base.id)?;
+        // Add the later events that the new run must not miss.
         for event in later {
             self.copy_operation_result(event);
             if let Some(event) = reapplied(request, event).or_else(|| self.awaited_answer(event))
@@ -204,19 +207,16 @@ impl WorkflowTransition<'_> {
             ))
         })?;
         let scheduled_event_id = task.scheduled_id;
-        let started_event_id = task
-            .started
-            .map(|started| started.event_id)
-            .unwrap_or_else(|| {
-                let identity = SERVER_IDENTITY.to_owned();
-                let request_id = "emptyUuid".to_owned();
-                self.record(history::WorkflowTaskStartedEventAttributes {
-                    scheduled_event_id,
-                    identity,
-                    request_id,
-                    ..Default::default()
-                })
-            });
+        let started_event_id = match task.started {
+            Some(started) => started.event_id,
+            // Only a task that has started can fail.
+            None => self.record(history::WorkflowTaskStartedEventAttributes {
+                scheduled_event_id,
+                identity: SERVER_IDENTITY.to_owned(),
+                request_id: "emptyUuid".to_owned(),
+                ..Default::default()
+            }),
+        };
         let info = FailureInfo::ResetWorkflowFailureInfo(Default::default());
         self.record(history::WorkflowTaskFailedEventAttributes {
             scheduled_event_id,
@@ -243,12 +243,11 @@ impl WorkflowTransition<'_> {
                 .then_some(answer);
         }
         let (initiated_id, started_id) = start_reference(&mut answer)?;
-        *started_id = self
-            .workflow
-            .children
-            .get(&initiated_id)
-            .filter(|child| child.started_id > 0)?
-            .started_id;
+        let child = self.workflow.children.get(&initiated_id)?;
+        if child.started_id <= 0 {
+            return None;
+        }
+        *started_id = child.started_id;
         Some(answer)
     }
 
@@ -283,23 +282,26 @@ impl WorkflowTransition<'_> {
     }
 }
 
-/// Returns whether signals are reapplied, and whether updates are.
-fn reapplied_kinds(request: &ResetWorkflowExecutionRequest) -> (bool, bool) {
+fn excludes(request: &ResetWorkflowExecutionRequest, kind: Exclude) -> bool {
+    request
+        .reset_reapply_exclude_types()
+        .any(|excluded| excluded == kind)
+}
+
+fn reapplies_signals(request: &ResetWorkflowExecutionRequest) -> bool {
+    request.reset_reapply_type() != ResetReapplyType::None && !excludes(request, Exclude::Signal)
+}
+
+fn reapplies_updates(request: &ResetWorkflowExecutionRequest) -> bool {
     let kind = request.reset_reapply_type();
-    let is_allowed = |category| {
-        request
-            .reset_reapply_exclude_types()
-            .all(|other| other != category)
-    };
-    let has_signals = kind != ResetReapplyType::None && is_allowed(Exclude::Signal);
-    let has_updates = !matches!(kind, ResetReapplyType::None | ResetReapplyType::Signal)
-        && is_allowed(Exclude::Update);
-    (has_signals, has_updates)
+    !matches!(kind, ResetReapplyType::None | ResetReapplyType::Signal)
+        && !excludes(request, Exclude::Update)
 }
 
 /// Returns the event with which the new run receives a signal, an update or a change of options from after the reset point.
 fn reapplied(request: &ResetWorkflowExecutionRequest, event: &HistoryEvent) -> Option<Event> {
-    let (has_signals, has_updates) = reapplied_kinds(request);
+    let has_signals = reapplies_signals(request);
+    let has_updates = reapplies_updates(request);
     match event.attributes.as_ref()? {
         signal @ Event::WorkflowExecutionSignaledEventAttributes(_) if has_signals => {
             Some(signal.clone())
@@ -307,10 +309,10 @@ fn reapplied(request: &ResetWorkflowExecutionRequest, event: &HistoryEvent) -> O
         update @ Event::WorkflowExecutionUpdateAdmittedEventAttributes(_) if has_updates => {
             Some(update.clone())
         }
-        Event::WorkflowExecutionOptionsUpdatedEventAttributes(it)
-            if it.unset_versioning_override || it.versioning_override.is_some() =>
+        Event::WorkflowExecutionOptionsUpdatedEventAttributes(options)
+            if options.unset_versioning_override || options.versioning_override.is_some() =>
         {
-            Some(it.clone().into())
+            Some(options.clone().into())
         }
         Event::WorkflowExecutionUpdateAcceptedEventAttributes(accepted) if has_updates => {
             let request = Some(accepted.accepted_request.clone()?);
