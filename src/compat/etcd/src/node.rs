@@ -40,6 +40,17 @@ pub trait EtcdTxnLocks: Send {
 /// Receives the arguments of [`EtcdNode::announce_list`].
 pub type ListListener = Box<dyn Fn(&Bytes, i64) + Send + Sync>;
 
+/// What a node reports about itself in the header of a response.
+#[derive(Clone, Copy, Default)]
+pub struct MemberIdentity {
+    /// A number for the cluster.
+    pub cluster_id: u64,
+    /// The id of this node.
+    pub member_id: u64,
+    /// The newest timestamp that this node has received.
+    pub newest_seen: Timestamp,
+}
+
 pub trait EtcdNode: Send + Sync + 'static {
     /// Returns locks on stored keys, for the commits whose ids have this unique part.
     fn txn_locks(&self, unique: u128, ranges: &[KeyRange]) -> Result<Box<dyn EtcdTxnLocks>>;
