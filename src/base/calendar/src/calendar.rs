@@ -105,6 +105,7 @@ impl Calendar {
                 return NaiveTime::from_hms_opt(hour, minute, first_second);
             }
         }
+
         NaiveTime::from_hms_opt(
             first_from(&self.hours, hour + 1)?,
             first_minute,

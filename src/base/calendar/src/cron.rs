@@ -24,6 +24,7 @@ pub fn parse_cron(expression: &str, time_zone: &str) -> Result<(Calendar, Tz)> {
              use ranges and steps instead of lists"
         )));
     }
+
     let zone = match time_zone {
         "" => Tz::UTC,
         name => Tz::from_str(name).map_err(|_| {

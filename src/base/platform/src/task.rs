@@ -55,6 +55,7 @@ impl SharedTask {
         }
         let (sender, receiver) = mpsc::unbounded_channel();
         *running = Some(sender);
+
         // A runtime that is stopping drops the future at once, and its destructor may call this method.
         drop(running);
         spawn(run_shared(future, receiver));

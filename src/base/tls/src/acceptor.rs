@@ -68,6 +68,7 @@ impl NodeNames {
         let Some(addr) = self.addr.as_deref() else {
             return Ok(());
         };
+
         let host = addr
             .rsplit_once(':')
             .map_or(addr, |(host, _)| host)
@@ -190,6 +191,7 @@ fn listener_configs(material: &KeyMaterial, names: &NodeNames) -> Result<Listene
         .allow_unauthenticated()
         .build()
         .map_err(setup_error)?;
+
     // Nodes also use their certificates as clients of other nodes.
     verify(&*verifier, &own.chain)
         .map_err(|error| unusable(&own.path, format!("other nodes would reject it ({error})")))?;
@@ -216,6 +218,7 @@ fn listener_configs(material: &KeyMaterial, names: &NodeNames) -> Result<Listene
     let mut config = builder
         .with_single_cert(own.chain.clone(), own.key.clone_key())
         .map_err(|error| own.rejected(error))?;
+
     // A resumed session would skip the check of the certificate, which may have expired.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;

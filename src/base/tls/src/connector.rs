@@ -198,6 +198,7 @@ fn client_config(material: KeyMaterial) -> Result<ClientConfig> {
             .map_err(|error| own.rejected(error))?,
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
+
     // A resumed session would skip the check of the certificate, which may have expired.
     config.resumption = Resumption::disabled();
     Ok(config)

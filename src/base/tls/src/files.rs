@@ -94,6 +94,7 @@ impl TlsFiles {
                 .add(ca.clone())
                 .map_err(|error| unusable(&self.ca, error))?;
         }
+
         let identity = self.identity.as_ref().map(|(certificate, key)| {
             Ok::<_, Error>(TlsIdentity {
                 path: certificate.clone(),

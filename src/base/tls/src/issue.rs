@@ -147,6 +147,7 @@ impl Authority {
                 "{host:?} is not a host name or an IP address; omit any port"
             )));
         }
+
         let mut params = parameters(name, hosts.to_vec(), expires)?;
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
@@ -157,6 +158,7 @@ impl Authority {
                 .extended_key_usages
                 .push(ExtendedKeyUsagePurpose::ServerAuth);
         }
+
         let key = KeyPair::generate().map_err(issue_error)?;
         let certificate = params.signed_by(&key, &self.0).map_err(issue_error)?;
         Ok(IssuedCertificate {

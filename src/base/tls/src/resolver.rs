@@ -38,6 +38,7 @@ impl Resolver {
         if let Ok(address) = name.parse() {
             return Ok(vec![address]);
         }
+
         let (lookup, known) = {
             let mut names = self.0.lock();
             if names.len() >= MAX_NAMES {

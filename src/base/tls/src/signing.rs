@@ -36,6 +36,7 @@ impl AuthorityKey {
         {
             return Err("ca.key doesn't belong to the first certificate in ca.crt");
         }
+
         let (signer, algorithm) = [
             (
                 SignatureScheme::ECDSA_NISTP256_SHA256,

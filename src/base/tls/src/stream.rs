@@ -104,6 +104,7 @@ impl ServerStream {
         {
             return Poll::Ready(Err(self.fail(io::Error::other(reason))));
         }
+
         Poll::Ready(match &mut self.phase {
             StreamPhase::Open(open) => Ok(Pin::new(&mut *open.socket)),
             StreamPhase::Handshake(_) | StreamPhase::Failed => {

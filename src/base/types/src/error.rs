@@ -205,6 +205,7 @@ fn shortened(message: String) -> String {
     if message.len() <= 2 * KEPT_BYTES + 64 {
         return message;
     }
+
     let boundary = |at: usize| {
         (0..=at)
             .rev()

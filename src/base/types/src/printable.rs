@@ -20,6 +20,7 @@ pub fn printable(key: &[u8]) -> String {
             None => text,
         };
     }
+
     let shown = &key[..key.len().min(MAX_SHOWN_BYTES)];
     let mut text = String::from("\"");
     for chunk in shown.utf8_chunks() {
@@ -28,6 +29,7 @@ pub fn printable(key: &[u8]) -> String {
             text.push_str(&format!("\\x{byte:02x}"));
         }
     }
+
     text.push('"');
     if shown.len() < key.len() {
         text.push_str(&format!("... ({} bytes)", key.len()));

@@ -80,6 +80,7 @@ impl ClientBuilder {
                 ))
             })?;
         }
+
         if let Some(cluster) = set("KVORUM_CLUSTER_ID")? {
             builder.cluster = Some(cluster.trim().parse().map_err(|error: Error| {
                 Error::invalid(format!(
@@ -88,6 +89,7 @@ impl ClientBuilder {
                 ))
             })?);
         }
+
         builder.zone = set("KVORUM_ZONE")?.unwrap_or_default();
         let path = |name| Ok::<_, Error>(set(name)?.map(Into::into));
         builder.tls = TlsFiles::from_options(
@@ -243,6 +245,7 @@ impl ClientBuilder {
                 "no endpoints: name at least one node as host:port",
             ));
         }
+
         let deadline = Deadline::After(self.deadline);
         let dialer = match self.dialer {
             Some(dialer) => dialer,
@@ -257,6 +260,7 @@ impl ClientBuilder {
                 "the budget for hedged reads is {percent} percent, but it must be from 1 to 100"
             )));
         }
+
         let replicas = ReplicaSelector::new(self.hedge);
         let shared = ConnectionState {
             map,
@@ -291,6 +295,7 @@ fn address(endpoint: &str) -> Result<Arc<str>> {
             "the endpoint {endpoint:?} needs TLS: set the certificate of the CA, for example in KVORUM_TLS_CA"
         )));
     }
+
     let text = text
         .strip_prefix("http://")
         .unwrap_or(text)
@@ -320,6 +325,7 @@ mod tests {
         ] {
             assert_eq!(&*address(given).expect("well formed"), expected);
         }
+
         for bad in [
             "",
             "db1",

@@ -192,6 +192,7 @@ fn of_placement(placement: &v1::GetPlacementReply) -> Vec<FoundProblem> {
         let Some(v1::Node { id, .. }) = placed.node else {
             continue;
         };
+
         let state = match placed.state() {
             v1::NodeState::Draining => "drained",
             v1::NodeState::Lost => "marked as lost",
@@ -208,6 +209,7 @@ fn of_placement(placement: &v1::GetPlacementReply) -> Vec<FoundProblem> {
             NODES,
         ));
     }
+
     if placement
         .settings
         .as_ref()

@@ -138,6 +138,7 @@ impl FakeState {
         if shard.leader == node {
             return Ok(shard);
         }
+
         let leader = self.hints.then(|| LeaderHint {
             node: shard.leader,
             grpc_addr: self.addrs.get(&shard.leader).cloned().unwrap_or_default(),
@@ -187,6 +188,7 @@ impl FakeState {
             }
             _ => {}
         }
+
         if let (session_request::Request::Saga(_), Some(replies)) = (&request, &mut self.sagas) {
             return match replies.pop_front() {
                 Some(what) => {
@@ -195,6 +197,7 @@ impl FakeState {
                 None => FakeReply::None,
             };
         }
+
         let reply = self.answer(node, request);
         match fault {
             Some(NodeFault::ApplyThenDisconnect) => FakeReply::Disconnect,
@@ -476,6 +479,7 @@ impl FakeState {
             let Some(mut record) = self.read(&key, at) else {
                 continue;
             };
+
             if scan.keys_only {
                 record.value = Bytes::new();
             }
@@ -497,6 +501,7 @@ impl FakeState {
             }
             reply.rows.push(convert::row_to_proto(key, record)?);
         }
+
         reply.next = if reverse {
             (range.start > scan.range.start).then(|| strip_user(&range.start).expect("a user key"))
         } else {
@@ -692,6 +697,7 @@ impl FakeNode {
                     }
                 }
             }
+
             // Like a real node, send the replies in several messages if there are many.
             while !unsent.is_empty() {
                 let rest = unsent.split_off(unsent.len().min(8));
@@ -704,6 +710,7 @@ impl FakeNode {
                     return;
                 }
             }
+
             if disconnect {
                 // Sending fails if the client has already closed the stream. Ignore this error.
                 let _gone = replies

@@ -44,6 +44,7 @@ async fn reads_are_balanced_and_avoid_failing_replicas() {
             .expect("another replica replies at once")
             .expect("there");
     }
+
     let requests = cluster
         .state
         .lock()
@@ -74,6 +75,7 @@ async fn reads_move_on_from_a_replica_that_does_not_reply() {
             .expect("another replica replies")
             .expect("there");
     }
+
     let explained = client
         .get_explained("b", ReadAt::Latest)
         .await

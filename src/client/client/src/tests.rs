@@ -157,6 +157,7 @@ async fn hints_reveal_that_a_shard_was_split() {
     client.put("b", "2").await.expect("put");
     let values = client.get_many(["b", "e"]).await.expect("get_many");
     assert_eq!(values.records.iter().flatten().count(), 2);
+
     // The keys of this batch were in one shard before the split.
     let batch = Batch::new()
         .when("b", Expect::Value("2".into()))
@@ -172,6 +173,7 @@ async fn hints_reveal_that_a_shard_was_split() {
     );
     assert_eq!(client.get("b").await.expect("get").expect("there"), record);
     assert!(client.get("e").await.expect("get").is_none());
+
     // The results match the stored versions, even if a key is deleted and written again.
     let again = Batch::new()
         .then_delete("b")
@@ -261,6 +263,7 @@ async fn only_unknown_outcomes_are_undetermined() {
     let tries = cluster.state.lock().ids.clone();
     assert!(tries.len() > 2, "the write was retried");
     assert!(tries.iter().all(|id| *id == tries[0]));
+
     // One attempt gets no reply, and no later attempt reveals its outcome.
     cluster.inject(1, [NodeFault::ApplyThenDisconnect]);
     let error = client
@@ -268,6 +271,7 @@ async fn only_unknown_outcomes_are_undetermined() {
         .await
         .expect_err("every node is unavailable");
     assert_eq!(error.kind, ErrorKind::Undetermined, "{error}");
+
     // The outcome of a read is never undetermined, because reads have no effect.
     cluster.inject(1, [NodeFault::Disconnect]);
     let error = client
@@ -293,6 +297,7 @@ async fn unreachable_nodes_are_unavailable() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     let endpoint = cluster.addr(1);
+
     // A socket that doesn't listen refuses connections, and keeps other tests from taking its port.
     let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
     socket
@@ -375,6 +380,7 @@ async fn a_thousand_calls_share_one_stream() {
     for put in join_all(puts).await {
         put.expect("no panic").expect("put");
     }
+
     let gets = join_all((0..1000).map(|n| client.get(format!("b{n}")))).await;
     for (n, got) in gets.into_iter().enumerate() {
         assert_eq!(
@@ -383,6 +389,7 @@ async fn a_thousand_calls_share_one_stream() {
             "each caller gets its own reply"
         );
     }
+
     let state = cluster.state.lock();
     assert_eq!((state.effects, state.sessions), (1000, 1));
     assert!(
@@ -510,11 +517,13 @@ async fn limits_apply_to_the_whole_scan() {
             assert!(scan.more(), "only {rows} of 30 rows were returned");
         }
     }
+
     let mut scan = client.scan(ScanOptions::all().limit_rows(31));
     while let Some(row) = scan.next().await {
         row.expect("scan");
     }
     assert!(!scan.more());
+
     // Each row has 6 bytes: three in the key and three in the value.
     for (bytes, rows) in [
         (1, 1),
@@ -547,6 +556,7 @@ async fn a_scan_reads_at_one_timestamp() {
     for name in &names {
         client.delete(name).await.expect("delete");
     }
+
     let mut rows = vec![first];
     while let Some(row) = scan.next().await {
         rows.push(row.expect("scan"));
@@ -586,6 +596,7 @@ async fn failed_pages_are_retried() {
             ],
         );
     }
+
     let rows = client
         .scan(ScanOptions::all())
         .collect_rows()
@@ -604,6 +615,7 @@ async fn scans_fetch_only_one_page_ahead() {
     while cluster.state.lock().pages < 2 {
         tokio::task::yield_now().await;
     }
+
     // Give the scan time to request another page, which it must not do.
     for _ in 0..100 {
         client.get("b00").await.expect("get");
@@ -761,6 +773,7 @@ async fn invalid_input_is_rejected_by_the_client() {
                 .expect_err("wrong options"),
         );
     }
+
     for error in errors {
         assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
     }
@@ -803,6 +816,7 @@ async fn many_large_values_are_sent_concurrently() {
     for got in join_all((0..30).map(|n| client.get(format!("b{n}")))).await {
         assert_eq!(got.expect("get").expect("there").value, value);
     }
+
     let error = client
         .get_many((0..30).map(|n| format!("b{n}")))
         .await

@@ -55,12 +55,14 @@ fn describe(candidate: &Candidate, node: &NodeStats, now_us: u64) -> String {
     if node.avoided_until_us() > now_us {
         line += &format!(", avoided for {}", ms(node.avoided_until_us() - now_us));
     }
+
     if node.is_reported_slow(now_us) {
         line += &format!(
             ", reported as slow for another {}",
             ms(node.reported_slow_until_us - now_us)
         );
     }
+
     if let Some(Ejection {
         cause,
         since_us,
@@ -133,6 +135,7 @@ impl fmt::Display for Selection {
                 )?;
             }
         }
+
         if let Some(probe) = probe {
             write!(
                 f,

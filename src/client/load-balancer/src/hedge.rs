@@ -73,6 +73,7 @@ impl HedgeBudget {
             self.counts.iter_mut().for_each(|count| *count /= 2);
             self.total = self.counts.iter().sum();
         }
+
         // Computing the percentile is expensive, so do it only once for every `MIN_REPLIES` replies.
         if self.total.is_multiple_of(MIN_REPLIES) || self.auto_us.is_none() {
             self.auto_us = self.percentile_us();

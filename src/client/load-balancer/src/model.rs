@@ -376,6 +376,7 @@ impl ReadSimulation {
                 },
             );
         }
+
         let candidates = config
             .servers
             .iter()
@@ -399,6 +400,7 @@ impl ReadSimulation {
         if let Some((server, listed)) = &config.faulty_reporter {
             lists[*server] = SlowNodeLists::always(listed.iter().copied().map(node).collect());
         }
+
         Self {
             candidates: candidates.collect(),
             lists,
@@ -436,6 +438,7 @@ impl ReadSimulation {
                 }
             }
         }
+
         while let Some(Reverse((now_us, _, slot))) = self.events.pop() {
             while self.report.ejected.len() as u64 * SECOND + SECOND <= now_us {
                 let ejected = self.ejected();
@@ -517,6 +520,7 @@ impl ReadSimulation {
                 .values_mut()
                 .for_each(|node| node.ejected = None);
         }
+
         let selection = balancer
             .choose(
                 self.config.policy,
@@ -547,6 +551,7 @@ impl ReadSimulation {
             | BalancerVariant::NoReports
             | BalancerVariant::IgnoresEmptyReports => {}
         }
+
         balancer.sent(chosen, now_us);
         read.server = chosen.0 as usize - 1;
         read.sent_us = now_us;
@@ -578,6 +583,7 @@ impl ReadSimulation {
         if !read.is_probe {
             count(&mut self.report.arrived_without_probes);
         }
+
         let server = &mut self.config.servers[read.server];
         let failure = match server.disruption(now_us) {
             Some(DisruptionKind::Failing(kind)) => Some(kind),

@@ -165,6 +165,7 @@ mod tests {
                 let nodes: Vec<_> = changes.iter().map(|(_, slow)| slow.clone()).collect();
                 assert_eq!(nodes, [vec![node(1)], vec![]], "{seed}");
                 let [from_us, to_us] = [0, 1].map(|slot: usize| changes[slot].0);
+
                 // Server 1 is the one that is reported as slow. It detects its own pauses without delay.
                 let lag_us = if server == 1 { 0 } else { LAG_US };
                 for (time_us, begun_us) in [(from_us, 8 * SECOND), (to_us, 20 * SECOND)] {

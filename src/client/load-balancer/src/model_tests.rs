@@ -113,6 +113,7 @@ fn check_bad_replica(
         let most = shares.iter().copied().fold(0.0, f64::max);
         check(most < 60.0, || format!("second {second}: {shares:.1?}"))?;
     }
+
     // Compute the 99th percentile over the whole period. A single second has too few reads for a stable
     // value.
     let while_bad = report.percentile_us(99, disruption.start + SETTLED_S..disruption.end);
@@ -195,6 +196,7 @@ fn check_slow_replica(
     let [report, baseline] = run_with_slow_replica(variant, load, scenario);
     let disruption = disruption(load);
     check_even_shares(&baseline, 1..disruption.end)?;
+
     // Almost all reads at the slow replica must be probes. Other reads come only from clients that don't know
     // yet that the replica is slow, because they have received no reply since it was reported.
     let users = report.user_shares(disruption.start + SETTLED_S..disruption.end)[1];
@@ -338,12 +340,14 @@ fn wrong_reports_by_one_node_do_not_starve_a_healthy_one() {
                 "{load:?}, {faulty_reporter}: {shares:.1?}"
             );
         }
+
         let all = shares(BalancerVariant::Real, load, (2, vec![0, 1, 2]));
         assert!(
             all.iter().all(|share| HEALTHY_SHARE.contains(share)),
             "{load:?}: {all:.1?}"
         );
     }
+
     // If a faulty node reports all other nodes as slow, clients that make few reads send almost all reads to
     // the faulty node. Even then, it must not be overloaded.
     let config = ReadSimConfig {
@@ -487,6 +491,7 @@ fn a_distant_replica_serves_reads_only_if_the_others_are_not_faster() {
             );
         }
     }
+
     let shares = far(ReadPolicy::Balanced, 4, ReadLoad::Closed(256));
     assert!(
         shares.iter().all(|share| HEALTHY_SHARE.contains(share)),

@@ -339,6 +339,7 @@ impl NodeStats {
         if self.reply_count < INITIAL_REPLIES {
             weight = weight.max(1.0 / f64::from(self.reply_count + 1));
         }
+
         self.mean_latency_us += (latency - self.mean_latency_us) * weight;
         let rise = (since / MIN_LATENCY_WINDOW_US).min(MAX_WEIGHT);
         self.min_latency_us = if self.reply_count == 0 {
@@ -346,6 +347,7 @@ impl NodeStats {
         } else {
             latency.min(self.min_latency_us + (latency - self.min_latency_us) * rise)
         };
+
         // If several reads are in flight while the node stalls, they count as one slow reply.
         let sent_us = now_us.saturating_sub(latency_us);
         if self.bound_us().is_some_and(|bound| latency > bound) && sent_us >= self.last_slow_us {
@@ -353,6 +355,7 @@ impl NodeStats {
             self.slow_replies = decayed(self.slow_replies, age_us, SLOW_HALF_LIFE_US) + 1.0;
             self.last_slow_us = now_us;
         }
+
         if self.reply_count == 0 {
             self.readmitted_us = now_us;
         }
@@ -372,6 +375,7 @@ impl NodeStats {
         else {
             return;
         };
+
         let for_latency = ejected.is_for_latency();
         let is_good = |(latency_us, load): &(u64, u32)| {
             let bound_us = peers.map_or(f64::MAX, |peers| peers.probe_bound_us(f64::from(*load)));
@@ -386,10 +390,12 @@ impl NodeStats {
             };
             return;
         }
+
         // Good replies that arrive at almost the same time count as one probe.
         if now_us.saturating_sub(ejected.last_counted_us) < PROBE_GAP_US {
             return;
         }
+
         ejected.last_counted_us = now_us;
         ejected.good_probes += 1;
         let quick = for_latency
@@ -487,6 +493,7 @@ impl NodeStats {
             });
         }
         let waited_us = self.unanswered_us(now_us);
+
         // If no other node replies either, the problem is probably on the client's side.
         let peers_reply = now_us.saturating_sub(peers_us) < SILENT_US / 4;
         (waited_us >= SILENT_US && peers_reply).then_some(EjectionCause::Silent { waited_us })
@@ -505,6 +512,7 @@ impl NodeStats {
         {
             return false;
         }
+
         let interval_us = match ejected.cause {
             EjectionCause::Failures(ReadFailure::Overloaded)
             | EjectionCause::Slow { .. }
@@ -516,6 +524,7 @@ impl NodeStats {
         if !due || now_us < self.next_probe_us {
             return false;
         }
+
         self.probe_sent_us = Some(now_us);
         self.last_probe_us = now_us;
         self.next_probe_us = now_us + PROBE_GAP_US + random % PROBE_JITTER_US;

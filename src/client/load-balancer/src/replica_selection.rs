@@ -228,6 +228,7 @@ impl Balancer {
                 rule,
             });
         }
+
         self.eject_outliers(candidates, now_us);
         let (pool, nodes) = self.pool(policy, candidates, tried, now_us)?;
         let (node, rule) = self.draw(&nodes, now_us, random)?;
@@ -342,6 +343,7 @@ impl Balancer {
         let is_untried = |candidate: &Candidate| !tried.contains(&candidate.node);
         let is_fast = |candidate: &Candidate| !self.is_reported_slow(candidate.node, now_us);
         let is_good = |candidate: &Candidate| is_untried(candidate) && is_healthy(candidate);
+
         // If every healthy replica is reported as slow, stay in the client's zone, because the replicas in
         // other zones are slow too.
         let any_fast = candidates
@@ -388,6 +390,7 @@ impl Balancer {
         let (Some(a), Some(b)) = (self.nodes.get(&first), self.nodes.get(&second)) else {
             return Some((first, SelectionRule::Random { other: second }));
         };
+
         let slow = pool
             .iter()
             .filter(|node| self.is_reported_slow(**node, now_us))

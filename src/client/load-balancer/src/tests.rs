@@ -234,6 +234,7 @@ fn failed_nodes_are_avoided_for_a_second_and_then_for_two() {
     fail(&mut balancer, A, SECOND, ReadFailure::Unreachable);
     assert_eq!(choose(&mut balancer, 3 * SECOND - 1, random(0, 0)).node, B);
     assert_eq!(choose(&mut balancer, 3 * SECOND, random(0, 0)).node, A);
+
     // After a reply, the node is no longer avoided.
     fail(&mut balancer, B, 3 * SECOND, ReadFailure::Stale);
     answer(&mut balancer, B, 3 * SECOND, MS);
@@ -249,6 +250,7 @@ fn three_failures_in_a_row_eject_a_node_until_probes_succeed() {
             assert!(ejected(&balancer).is_empty());
             fail(&mut balancer, A, now_us, ReadFailure::NoReply);
         }
+
         // A failed probe resets the number of good probes to zero. A cancelled probe has no effect.
         let failed = ReadOutcome::Failed(ReadFailure::NoReply);
         let good = ReadOutcome::Answered {
@@ -312,6 +314,7 @@ fn a_node_with_an_overdue_reply_is_avoided() {
     let mut balancer = warmed_up();
     choose(&mut balancer, 2 * SECOND, 0);
     balancer.sent(A, 2 * SECOND);
+
     // The reply of `A` is overdue after 6 ms: four times the usual latency of 1 ms, plus 2 ms.
     assert_eq!(
         choose(&mut balancer, 2 * SECOND + 6 * MS, random(0, 0)).node,
@@ -381,6 +384,7 @@ fn clients_with_few_reads_avoid_slow_nodes_without_ejecting_them() {
         answer_all(&mut balancer, &[A, C], now_us, MS);
         answer(&mut balancer, B, now_us, 40 * MS);
     }
+
     assert!(ejected(&balancer).is_empty());
     let selection = choose(&mut balancer, now_us, random(1, 0));
     assert_eq!(
@@ -393,6 +397,7 @@ fn clients_with_few_reads_avoid_slow_nodes_without_ejecting_them() {
             }
         )
     );
+
     // The recorded latency of `B` is halved every two seconds: from 40 ms to 5 ms after six seconds, which is
     // below the limit.
     assert_eq!(
@@ -429,6 +434,7 @@ fn slow_nodes_need_more_good_probes_after_each_ejection() {
             );
             probes += 1;
         }
+
         // A node is also readmitted after three seconds without a bad probe.
         assert!(
             probes == need || probes < need && now_us - began_us >= 3 * SECOND,
@@ -436,6 +442,7 @@ fn slow_nodes_need_more_good_probes_after_each_ejection() {
         );
         assert!(now_us - began_us < 4 * SECOND);
     }
+
     // After 95 seconds without an ejection, all earlier ejections are forgotten. So the next ejection
     // requires only 12 good probes, like the first one.
     now_us = read_on(&mut balancer, now_us, 9_500, &[]);
@@ -474,6 +481,7 @@ fn a_bad_probe_cancels_eight_good_ones() {
 fn probes_are_rare_and_time_out() {
     let mut balancer = warmed_up();
     let now_us = read_on(&mut balancer, 2 * SECOND, 30, &[B]);
+
     // Make 1,000 reads within a second. Each probe ends immediately.
     let probes = (1..=1000).filter(|turn| {
         let now_us = now_us + turn * MS;
@@ -488,6 +496,7 @@ fn probes_are_rare_and_time_out() {
     let (_, at_us) = next_probe(&mut balancer, now_us + SECOND).expect("a probe");
     assert_eq!(next_probe(&mut balancer, at_us + 9 * SECOND), None);
     assert!(next_probe(&mut balancer, at_us + 10 * SECOND).is_some());
+
     // No probe is sent with a retry, or with a read for which the policy requires the leader.
     let later_us = at_us + 30 * SECOND;
     for (policy, tried) in [(ReadPolicy::Balanced, &[C][..]), (ReadPolicy::Leader, &[])] {
@@ -544,6 +553,7 @@ fn much_longer_queues_are_avoided() {
             }
         )
     );
+
     // The load that a node reports also affects the choice, but loses weight with time.
     balancer.sent(C, 0);
     balancer.read_ended(
@@ -581,6 +591,7 @@ fn the_waiting_time_of_cancelled_reads_counts_as_latency() {
     );
     balancer.read_ended(A, now_us, ReadOutcome::Cancelled { waited_us: 0 });
     assert_eq!(info(&mut balancer, now_us).in_flight, 0);
+
     // The mean latency covers only about the last second, so a wait of half a second increases it
     // considerably.
     balancer.sent(A, now_us);
@@ -602,6 +613,7 @@ fn silent_nodes_are_ejected_if_others_reply() {
     paused.sent(A, 2 * SECOND);
     let mut silent = paused.clone();
     let now_us = 3 * SECOND;
+
     // If no node replies, the client itself was probably paused. It then ejects no node.
     for turn in 0..30 {
         choose(&mut paused, now_us, turn);

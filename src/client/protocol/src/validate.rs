@@ -254,6 +254,7 @@ pub fn header(header: Option<&v1::Header>) -> Result<RequestOptions> {
     let Some(header) = header else {
         return Ok(RequestOptions::default());
     };
+
     let cluster = match header.cluster_id.as_str() {
         "" => None,
         text => Some(text.parse()?),
@@ -285,6 +286,7 @@ pub fn batch(batch: &v1::BatchRequest) -> Result<()> {
             limits::MAX_BATCH_STEPS
         )));
     }
+
     let mut bytes = 0;
     for condition in &batch.conditions {
         key(&condition.key)?;
@@ -293,6 +295,7 @@ pub fn batch(batch: &v1::BatchRequest) -> Result<()> {
     for step in batch.then.iter().chain(&batch.otherwise) {
         bytes += step_bytes(step)?;
     }
+
     if bytes > limits::MAX_BATCH_BYTES {
         return Err(Error::invalid(format!(
             "the batch has {bytes} bytes of keys and values, but the limit is {}: split it",
@@ -351,11 +354,13 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
             MAX_TXN_SAGAS
         )));
     }
+
     txn_counts(
         commit.read_keys.len() + commit.absent_values.len(),
         commit.read_ranges.len() + commit.delete_ranges.len(),
         commit.writes.len() + sagas,
     )?;
+
     // Check each part, and add up their sizes.
     let mut bytes = 0;
     let mut seen = HashSet::with_capacity(commit.read_keys.len());
@@ -364,12 +369,14 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
         check_unique(&mut seen, read, "read")?;
         bytes += read.len();
     }
+
     let mut seen = HashSet::with_capacity(commit.writes.len());
     for write in &commit.writes {
         let (of, write_bytes) = write_bytes(write)?;
         check_unique(&mut seen, of, "written")?;
         bytes += write_bytes;
     }
+
     // Each condition uses up a written key, so a second condition on this key fails too.
     for condition in &commit.conditions {
         if !seen.remove(&condition.key) {
@@ -380,6 +387,7 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
         }
         bytes += condition.key.len() + expect_bytes(&condition.key, condition.expect.as_ref())?;
     }
+
     for range in commit.read_ranges.iter().chain(&commit.delete_ranges) {
         bytes += read_range(range)?;
     }

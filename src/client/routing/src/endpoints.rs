@@ -77,6 +77,7 @@ pub async fn choose_cluster(
             },
         }
     }
+
     if replies.0.is_empty() {
         return Err(no_map_error(failures));
     }
@@ -138,6 +139,7 @@ impl EndpointReplies {
         if endpoints.len() < self.0.len() {
             tracing::warn!("{disagreement}: using the cluster of the majority");
         }
+
         Ok(ChosenCluster {
             map: map.clone(),
             endpoints,

@@ -52,6 +52,7 @@ impl ConnectionState {
             if leader.is_some_and(|leader| leader != target.node && !tried.contains(&leader)) {
                 return;
             }
+
             let is_silent = link
                 .last_received()
                 .is_none_or(|at| at.elapsed() >= FIRST_CHECK);
@@ -60,6 +61,7 @@ impl ConnectionState {
                 next_slow_refresh = Instant::now() + SLOW_REFRESH_INTERVAL;
                 self.refresh_map(Some(target));
             }
+
             sleep(if expects_election {
                 CHECK_INTERVAL
             } else {

@@ -81,6 +81,7 @@ mod tests {
                 "{whole} ms: gave up too early"
             );
         }
+
         assert_eq!(
             PollDeadline::new(began, began).next_wait(began, ms(9)),
             None

@@ -168,6 +168,7 @@ impl ConnectionState {
         let mut attempts_made = 0;
         let mut tried: Vec<NodeId> = Vec::new();
         let mut write_limit = FIRST_WRITE_ATTEMPT;
+
         // Clients that don't know the leader start their search at different nodes.
         let first_salt = rand::random::<u32>() as usize;
 
@@ -264,6 +265,7 @@ impl ConnectionState {
             write_limit = next_write_limit(write_limit, now.elapsed());
             attempts.record_duration(now.elapsed());
             let is_overload = failure.error.overloaded;
+
             // An overloaded leader is still the leader. Searching for another one would only add load.
             if !is_overload || read.is_some() {
                 self.record_failure(&target, &failure, &mut tried);
@@ -283,6 +285,7 @@ impl ConnectionState {
                 }
                 RetryDecision::Fail(error) => return Err(error),
             }
+
             if let Some(window) = attempts.retry_window() {
                 until = until.min(now + window);
             }
@@ -393,6 +396,7 @@ impl ConnectionState {
         if node_failed {
             tried.push(target.node);
         }
+
         if node_failed && !failure.names_leader {
             if let Some((shard, _)) = &target.shard {
                 self.map.forget_leader(*shard, target.node);
@@ -427,6 +431,7 @@ impl ConnectionState {
     pub async fn timestamp(self: &Arc<Self>, until: Instant) -> Result<u64> {
         let build =
             |header, _: &RequestTarget| Ok(Request::Timestamp(v1::TimestampRequest { header }));
+
         // If the cached map doesn't contain the system shard, ask any node. That node gets the timestamp from
         // the leader of the system shard.
         let is_known = self.map.pick(Destination::System, &[], 0).is_some();

@@ -469,6 +469,7 @@ mod tests {
                 matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Conflict)
             );
         }
+
         let mut attempts = RetryState::new(SendMode::Commit(ID));
         attempts.on_failure(no_reply(), 0.5);
         assert!(matches!(
@@ -480,6 +481,7 @@ mod tests {
         assert!(
             matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Conflict)
         );
+
         // After a conflict, a single-key write is retried until its deadline.
         assert!(matches!(
             RetryState::new(SendMode::Write).on_failure(conflict(false), 0.5),
@@ -514,6 +516,7 @@ mod tests {
             let decision = RetryState::new(SendMode::Write).on_failure(error_reply(kind), 0.5);
             assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == kind));
         }
+
         // If an earlier attempt got no reply, the outcome is still unknown after one of these errors.
         for kind in [ErrorKind::Invalid, ErrorKind::Denied, ErrorKind::Corrupt] {
             let mut attempts = RetryState::new(SendMode::Write);

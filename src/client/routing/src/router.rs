@@ -86,6 +86,7 @@ impl ShardRouter {
                     .insert(NodeId(node.id), node.zone.as_str().into());
             }
         }
+
         for placement in &map.shards {
             let Some(shard) = placement.shard.clone() else {
                 continue;
@@ -97,6 +98,7 @@ impl ShardRouter {
             };
             router.insert(ShardRoute { shard, leader });
         }
+
         for route in &old.routes {
             let is_outdated = |new: &ShardRoute| new.shard.epoch < route.shard.epoch;
             let overlaps =
@@ -218,6 +220,7 @@ impl ShardRouter {
                 shard,
             });
         }
+
         let mut known = route.map_or_else(|| self.nodes(), |route| route.shard.replicas.clone());
         known.retain(|node| self.nodes.contains_key(node));
         let fresh: Vec<NodeId> = known
@@ -252,6 +255,7 @@ impl ShardRouter {
                 });
             }
         }
+
         let Some(hint) = &moved.leader else {
             return false;
         };
@@ -371,6 +375,7 @@ impl ShardRouter {
                 routes.push(left);
             }
         }
+
         routes.push(new);
         routes.sort_by(|a, b| a.shard.range.start.cmp(&b.shard.range.start));
         self.routes = routes;

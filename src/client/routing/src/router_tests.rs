@@ -84,6 +84,7 @@ fn keys_and_bounds_find_their_shard() {
             "{key}"
         );
     }
+
     assert_eq!(shard(&router, Destination::Key(b"")), 1);
     assert_eq!(shard(&router, Destination::Key(&[0xff; 4])), 3);
     for (bound, id) in [
@@ -127,6 +128,7 @@ fn attempts_go_to_the_leader_first_and_then_to_the_other_replicas() {
             .pick(destination, &[NodeId(1), NodeId(2), NodeId(3)], 7)
             .is_some()
     );
+
     // If the leader is unknown, the last argument decides which replica is tried first. Clients pass a random
     // number.
     let firsts: std::collections::BTreeSet<_> = (0..3)
@@ -196,12 +198,14 @@ fn a_hint_about_a_split_shrinks_the_old_shard() {
             "{key}"
         );
     }
+
     assert_eq!(node(&router, Destination::Key(b"l")), 3);
     assert_eq!(
         node(&router, Destination::Key(b"n")),
         2,
         "the parent keeps its leader"
     );
+
     // The map now has a part of the old shard on each side of the new shard. Both parts keep the old shard's
     // id until a hint about the old shard replaces them.
     let parent = descriptor(2, "h", Some("k"), 2);
@@ -332,6 +336,7 @@ fn a_map_from_before_a_split_does_not_hide_the_new_shard() {
         ],
         [2, 9]
     );
+
     // The new shard was split again. The old entry of shard 9 does not hide the newer shards.
     let after = [
         (descriptor(2, "h", Some("k"), 2), 1),

@@ -92,6 +92,7 @@ impl MapCache {
         if let Some(link) = find(&self.links.read()) {
             return link;
         }
+
         let mut links = self.links.write();
         let to = crate::NodeAddress {
             cluster_id: self.cluster_id(),
@@ -225,6 +226,7 @@ impl ConnectionState {
         if self.map.refreshing.swap(true, Ordering::AcqRel) {
             return;
         }
+
         let shared = Arc::clone(self);
         let avoided = suspect.map(|target| Arc::clone(&target.addr));
         tokio::spawn(async move {

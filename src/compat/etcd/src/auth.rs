@@ -104,6 +104,7 @@ pub async fn authenticate(
     if !call.admitted.node.uses_tls() {
         return Err(errors::authentication_disabled());
     }
+
     let login = v1::LoginRequest {
         user: request.name,
         password: request.password,
@@ -147,6 +148,7 @@ pub async fn user_add(call: &EtcdCall, request: pb::AuthUserAddRequest) -> Chang
     {
         return Err(errors::user_exists());
     }
+
     let has_password = request.options.is_none_or(|options| !options.no_password);
     let password = if has_password {
         request.password
@@ -235,6 +237,7 @@ pub async fn role_add(call: &EtcdCall, request: pb::AuthRoleAddRequest) -> Chang
     {
         return Err(errors::role_exists());
     }
+
     let response = change(call, &request.name, What::CreateRole(true)).await?;
     if request.name == ROOT {
         let everything = v1::Grant {

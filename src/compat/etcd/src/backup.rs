@@ -82,6 +82,7 @@ async fn begin(call: &EtcdCall) -> Result<Manifest, Status> {
             "kvorum: the data is incomplete, because a restore or an import is unfinished: finish or abandon it first",
         ));
     }
+
     let cluster_id = client.connection().cluster_id();
     let cluster_version = client.connection().cluster_version().await.or_status()?;
     Ok(Manifest {

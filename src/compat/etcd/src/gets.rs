@@ -70,6 +70,7 @@ impl GetBatcher {
             });
             let reads =
                 futures::stream::iter(batches).for_each_concurrent(CONCURRENT_BATCHES, |read| read);
+
             // After a timeout, the callers notice that their senders were dropped.
             let _ = tokio::time::timeout(TIMEOUT, reads).await;
         }

@@ -91,6 +91,7 @@ async fn authorize(call: &EtcdCall, request: &TxnRequest) -> Result<Option<EtcdC
     for lease in leases {
         check_lease(call, lease).await?;
     }
+
     if call
         .admitted
         .user
@@ -101,6 +102,7 @@ async fn authorize(call: &EtcdCall, request: &TxnRequest) -> Result<Option<EtcdC
     {
         return Ok(None);
     }
+
     let semantics::ReadWriteSet { reads, writes } = semantics::accessed_keys(request);
     let [reads, writes] = [[reads, returned].concat(), writes].map(|ranges| {
         Vec::from_iter(
@@ -130,6 +132,7 @@ async fn check_lease(call: &EtcdCall, id: u64) -> Result<(), Status> {
     {
         return Ok(());
     }
+
     let keys = client
         .connection()
         .lease(id)

@@ -52,6 +52,7 @@ impl PortHandler for EtcdPort {
         convert_token(&mut head);
         let is_grpc = head.is_grpc();
         let origin = head.http.headers.get(header::ORIGIN).cloned();
+
         // By default, no web page can write to a node on the machine of its visitor.
         let is_allowed = origin.as_ref().is_none_or(|origin| {
             self.origins
@@ -68,6 +69,7 @@ impl PortHandler for EtcdPort {
         if is_grpc && checked.is_ok() {
             return self.grpc.clone().handle(head, body);
         }
+
         Box::pin(async move {
             let served = match checked {
                 Ok(()) => self.serve_http(head, body).await,
@@ -154,9 +156,11 @@ impl EtcdPort {
             let error = error_json(&Status::unimplemented("Method Not Allowed"));
             return Ok((StatusCode::METHOD_NOT_ALLOWED, Body::new(error.to_string())));
         }
+
         head.http.uri = Uri::from_static(path);
         // This makes `EtcdCall` encode the responses as JSON.
         head.http.extensions.insert(descriptor.clone());
+
         // Base64 and the names of fields make JSON larger than protobuf.
         let requests = json::requests(
             descriptor,

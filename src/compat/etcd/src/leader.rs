@@ -109,6 +109,7 @@ fn until_lost(replies: GrpcReplies, mut is_lost: watch::Receiver<bool>) -> GrpcR
     let GrpcReplies::Stream(replies) = replies else {
         return replies;
     };
+
     let ended = async move {
         is_lost
             .wait_for(|is_lost| *is_lost)

@@ -56,6 +56,7 @@ pub async fn grant(
     if request.ttl > seconds(limits::MAX_LEASE_TTL_MS) {
         return Err(errors::ttl_too_large());
     }
+
     call.check_alarms(true).await?;
     let ttl = request.ttl.max(MIN_TTL_S);
     let (lease, header) = send(
@@ -124,6 +125,7 @@ pub async fn time_to_live(
     let Some(lease) = lease else {
         return Ok(missing);
     };
+
     call.reserve_response(
         lease
             .keys

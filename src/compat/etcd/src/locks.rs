@@ -136,6 +136,7 @@ async fn acquire(
     let call = call.clone();
     let abandoned = CancellationToken::new();
     let _on_drop = abandoned.clone().drop_guard();
+
     // Run in a separate task, which can clean up after the call was cancelled.
     let contend = tokio::spawn(kvorum_memory::inherit(async move {
         let (own, is_new) = enqueue(&call, name, lease, value).await?;
@@ -189,6 +190,7 @@ async fn enqueue(
         rev: 0,
         lease,
     };
+
     // A key that doesn't exist has the revision 0. If it exists, read it instead.
     let mut create = if_created(&own, put(&own, value.clone().unwrap_or_default()));
     create.failure.push(get(&own.key).into());
@@ -221,6 +223,7 @@ async fn wait_for_predecessors(
         let pb::RangeResponse {
             header, mut kvs, ..
         } = range::range(call, before).await?;
+
         // If the caller's key still exists, it also existed at the revision of `header`.
         let own_key = RangeRequest {
             key: own.key.clone(),
@@ -234,6 +237,7 @@ async fn wait_for_predecessors(
         let Some(before) = kvs.pop() else {
             return Ok(header);
         };
+
         // Wait for the deletion of the previous key or of the caller's own, and then look again.
         let start_revision = revision(header) + 1;
         let filters = vec![FilterType::Noput.into()];
@@ -354,6 +358,7 @@ async fn leader_at(call: &EtcdCall, name: &[u8], at: i64) -> Result<pb::LeaderRe
     let Some(KeyValue { key, .. }) = oldest.kvs.pop() else {
         return Ok(pb::LeaderResponse { header, kv: None });
     };
+
     let with_value = RangeRequest {
         key,
         revision: revision(header),

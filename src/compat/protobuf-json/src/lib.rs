@@ -136,12 +136,14 @@ impl<'m> WireJson<'m> {
             }
             None => {}
         }
+
         let is_any = name == "google.protobuf.Any";
         if is_well_known(message) && !is_any {
             return DynamicMessage::decode(message.clone(), bytes)
                 .map_err(S::Error::custom)?
                 .serialize(json);
         }
+
         let mut object = json.serialize_map(None)?;
         if is_any {
             let url = String::from_utf8_lossy(value_of(bytes, 1).bytes);
@@ -175,6 +177,7 @@ impl<'m> WireJson<'m> {
             while next_field(&mut ahead).is_some_and(|next| next.0 == tag) {
                 rest = ahead;
             }
+
             if let Some(field) = message.get_field(tag) {
                 let encoded = &start[..start.len() - rest.len()];
                 let name = match self.names {

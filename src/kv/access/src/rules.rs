@@ -138,11 +138,13 @@ impl AccessRules {
                     .chain(suffix.chars())
                     .collect();
             }
+
             if free != name {
                 collisions.renamed_roles.insert(name, free.clone());
             }
             self.roles.insert(free, grants);
         }
+
         for (name, mut user) in restored.users {
             user.roles = user
                 .roles

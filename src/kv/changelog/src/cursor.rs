@@ -109,6 +109,7 @@ impl Cursor {
                 ),
             ));
         }
+
         match self.state {
             CursorState::Scanning { at, .. } if self.ranges_digest != digest(ranges) => {
                 Err(Error::invalid(format!(
@@ -140,6 +141,7 @@ impl Cursor {
                 ordered::put_bytes(&mut out, next);
             }
         }
+
         let checksum = hash(&out);
         out.put_u64(checksum);
         out.freeze()

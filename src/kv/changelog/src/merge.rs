@@ -68,6 +68,7 @@ impl ChangelogMerger {
                  start"
             )));
         }
+
         Ok(Self {
             ranges,
             watermark: after,
@@ -100,10 +101,12 @@ impl ChangelogMerger {
             }
             self.omit_if_too_large(transaction.commit_ts);
         }
+
         for index in &advancing {
             self.ranges[*index].position = page.through;
             self.ranges[*index].epoch = Some(page.epoch);
         }
+
         // The other parts of an omitted transaction are not needed, and no other transaction has its timestamp.
         if self.pending.get(&page.through).is_some_and(Vec::is_empty) {
             for progress in self
@@ -114,6 +117,7 @@ impl ChangelogMerger {
                 progress.position = page.through;
             }
         }
+
         self.merge_ranges();
         self.watermark = self
             .ranges
@@ -363,6 +367,7 @@ impl ChangelogMerger {
                 "{progress:?}"
             );
         }
+
         let outside = |change: &Change| self.find(&change.key).is_none();
         assert!(
             !self.pending.values().flatten().any(outside),

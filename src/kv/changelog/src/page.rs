@@ -68,6 +68,7 @@ impl ChangelogPage {
                 Timestamp::MAX
             )));
         }
+
         let mut previous = None;
         for transaction in &self.transactions {
             let commit_ts = transaction.commit_ts;

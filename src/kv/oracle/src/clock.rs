@@ -61,6 +61,7 @@ impl PhysicalClock {
     pub fn read(&mut self, wall_unix_ms: u64, monotonic_ms: u64) -> ClockReading {
         let wall = PhysicalMs::from_unix_ms(wall_unix_ms).0;
         let since_start = self.start.physical_ms_at(monotonic_ms);
+
         // Jumps are measured from the last reading, not from the start. Otherwise, many short jumps would add
         // up and exceed the limit, for example if a machine sleeps every night and its monotonic clock stops.
         let expected = self.last.physical_ms_at(monotonic_ms).max(since_start);

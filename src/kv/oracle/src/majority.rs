@@ -69,6 +69,7 @@ impl ClockComparison {
                 steady_ms = steady_ms.max(sample.steady_ms);
             }
         }
+
         walls_unix_ms.sort_unstable_by(|a, b| b.cmp(a));
         let nodes = nodes.max(walls_unix_ms.len());
         Self {

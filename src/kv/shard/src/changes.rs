@@ -43,6 +43,7 @@ pub(super) fn write_rows(state: &mut ShardState, overlay: &mut Overlay<'_>) -> R
     let shard = state.descriptor.id;
     let entries = overlay.batch().entries();
     let written = entries.len();
+
     // All new keys and values share one buffer.
     let sizes = entries
         .iter()
@@ -58,6 +59,7 @@ pub(super) fn write_rows(state: &mut ShardState, overlay: &mut Overlay<'_>) -> R
         state.changes.size_bytes += (key.len() + version.stored_bytes) as u64;
         shard_history::put_key(&mut buffer, shard, version.commit_ts, key);
         let row = buffer.split().freeze();
+
         // This conversion never fails, because a value is much shorter than 4 GiB.
         let value_bytes = u32::try_from(version.value_bytes).unwrap_or(u32::MAX);
         ChangelogValue {
@@ -185,6 +187,7 @@ impl ChangesPagePlan {
         if let Some(lock) = &blocked_by {
             through = lock.prepare_ts.prev();
         }
+
         // If the consumer started from a snapshot, `after` can be above a lock's prepare timestamp. No change is
         // missed: if the lock's transaction was committed at or below `after`, the snapshot contains its changes.
         // If it is committed above `after`, a later page contains them.
@@ -196,9 +199,11 @@ impl ChangesPagePlan {
             rest: None,
             blocked_by,
         };
+
         // The timestamp of the current transaction, and the position of its first row.
         let mut current_ts = request.after;
         let mut first_row = 0;
+
         // The end and the size of the page without the current transaction.
         let mut complete_ts = request.after;
         let mut complete_bytes = 0;
@@ -287,6 +292,7 @@ impl ChangesPagePlan {
             size_bytes = new_bytes;
             keys.push((key, shard));
         }
+
         let transactions = if keys.is_empty() {
             Vec::new()
         } else {
@@ -336,6 +342,7 @@ impl ChangesPagePlan {
         let mut transactions: Vec<Changes> = self.transactions.iter().map(empty).collect();
         let mut through = self.through;
         let mut before_bytes = 0;
+
         // The last change of each key so far, with its commit timestamp. Its value has not been read yet.
         let mut last_changes = HashMap::new();
         for (transaction, (commit_ts, keys)) in transactions.iter_mut().zip(&self.transactions) {
@@ -343,6 +350,7 @@ impl ChangesPagePlan {
                 through = commit_ts.prev();
                 break;
             }
+
             transaction.changes = keys.iter().map(change_without_values).collect();
             if request.before_images {
                 before_bytes +=
@@ -357,6 +365,7 @@ impl ChangesPagePlan {
                 }
             }
         }
+
         for (key, (change, commit_ts)) in last_changes {
             let version = mvcc::committed_at(view, key, commit_ts)?;
             set_value(view, change, commit_ts, version)?;
@@ -365,6 +374,7 @@ impl ChangesPagePlan {
         for (transaction, (_, keys)) in transactions.iter_mut().zip(&self.transactions) {
             explain_deletions(view, transaction, keys)?;
         }
+
         transactions.retain(|transaction| !transaction.changes.is_empty());
         Ok(ChangesPage {
             transactions,
@@ -384,6 +394,7 @@ fn explain_deletions(view: &dyn View, transaction: &mut Changes, keys: &[LoggedK
     {
         return Ok(());
     }
+
     let commit_ts = transaction.commit_ts;
     for (mut change, (key, shard)) in std::mem::take(&mut transaction.changes)
         .into_iter()
@@ -581,6 +592,7 @@ pub fn truncation_point(
     if fits(state.truncated)?.0 {
         return Ok(None);
     }
+
     // The binary search assumes that rows with higher timestamps have higher totals. This is not always true
     // after transactions that held their locks for a long time, but the result is accurate enough.
     let mut too_low = state.truncated;

@@ -28,6 +28,7 @@ pub struct RowsChecksum {
 pub fn checksum_rows(view: &dyn View, state: &ShardState) -> Result<RowsChecksum> {
     let mut hash = Xxh3::new();
     let mut rows = 0;
+
     // Each node deletes large values at its own pace. They are hashed together with their versions instead.
     for family in Family::SHARD_DATA
         .into_iter()
@@ -55,6 +56,7 @@ pub fn checksum_rows(view: &dyn View, state: &ShardState) -> Result<RowsChecksum
             rows += 1;
         }
     }
+
     Ok(RowsChecksum {
         rows,
         hash: hash.digest(),
@@ -85,6 +87,7 @@ pub fn checksum_at(
         // All remaining locks are above `at`. With the default `TxnCounts`, the scan doesn't search for them.
         let page =
             scan_page(view, TxnCounts::default(), &request, &ResolvedTxns::new())?.unlocked()?;
+
         // The timestamp ceiling is the only row that is overwritten without keeping the old version.
         let versioned = page
             .rows
@@ -98,6 +101,7 @@ pub fn checksum_at(
             hash.update(&record.version.to_le_bytes());
             rows += 1;
         }
+
         after_page();
         match page.next {
             Some(next) => request = request.rest(next),

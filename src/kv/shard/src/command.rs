@@ -48,6 +48,7 @@ pub(super) fn execute(
     if let Some(refusal) = check_admissible(context, operation) {
         return Ok(Outcome::Refused(refusal));
     }
+
     match operation {
         Operation::Put { key, value, expiry } => single::put(context, key, value, *expiry),
         Operation::Delete { key } => single::delete(context, key),
@@ -161,10 +162,12 @@ fn check_admissible(context: &CommandContext<'_, '_>, operation: &Operation) -> 
     if !in_range(context.range(), operation) {
         return Some(Refusal::OutOfRange);
     }
+
     // These operations don't look for earlier attempts, so their ids need no checks.
     if changes_shard(operation) {
         return None;
     }
+
     // To find an earlier attempt, a retry searches only the timestamps above `seen_ts`. An attempt must
     // therefore never write at or below `seen_ts`.
     if context.id.seen_ts >= context.timestamp {
@@ -172,6 +175,7 @@ fn check_admissible(context: &CommandContext<'_, '_>, operation: &Operation) -> 
             seen_ts: context.id.seen_ts,
         });
     }
+
     match operation {
         // Don't refuse these commands for their age here. Commits and prepares check their age later, after
         // they have looked for an earlier attempt. The other commands only finish or abort a transaction that
@@ -197,6 +201,7 @@ fn in_range(range: &KeyRange, operation: &Operation) -> bool {
     let (Operation::Txn(command), Some(part)) = (operation, operation.txn_part()) else {
         return true;
     };
+
     let writes = |key: &[u8]| part.writes.iter().any(|write| write.key() == key);
     let is_well_formed = match command {
         TxnCommand::Prepare {

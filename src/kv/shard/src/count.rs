@@ -86,18 +86,21 @@ impl CountedSpans {
             same.first_expiry = span.first_expiry;
             return;
         }
+
         while let Some(old) = self
             .last_overlap(&span.range)
             .and_then(|start| self.by_start.remove(&start))
         {
             self.size_bytes -= old.size_bytes();
         }
+
         // The last spans are removed first, because a split moves their keys to another shard.
         while self.size_bytes + span.size_bytes() > MAX_SPANS_BYTES
             && let Some((_, last)) = self.by_start.pop_last()
         {
             self.size_bytes -= last.size_bytes();
         }
+
         self.size_bytes += span.size_bytes();
         // A key can be a slice of a much larger buffer.
         let end = span.range.end.as_deref().map(Bytes::copy_from_slice);
@@ -219,6 +222,7 @@ impl KeyCounter<'_> {
                 spans.push(span);
             }
         }
+
         page.keys -= expired_keys;
         spans.extend(known);
         if !has_news {
@@ -268,6 +272,7 @@ impl KeyCounter<'_> {
         {
             span.at = self.at;
         }
+
         // A change costs about as much as scanning two keys.
         let max_changes = MAX_CHANGES.min(spans.iter().map(|span| span.keys).sum::<u64>() / 2);
         let changes_after = |at| count_changes_after(self.view, self.state, at);
@@ -287,12 +292,14 @@ impl KeyCounter<'_> {
                 newest = newest.max(at);
             }
         }
+
         spans.retain(|span| (oldest..=newest).contains(&span.at));
         for log in changelogs(self.state, newest).filter(|log| log.through.min(newest) > oldest) {
             let rows = shard_history::between(log.shard, oldest, log.through.min(newest));
             self.replay(Family::Changelog, &rows, &mut spans)?;
             self.replay(Family::History, &rows, &mut spans)?;
         }
+
         // A span that has grown is divided, so that the edges of ranges remain cheap.
         spans.retain(|span| span.keys <= 2 * self.span_keys as u64);
         spans.retain(|span| span.first_expiry.is_none_or(|first| first > self.at));
@@ -310,6 +317,7 @@ impl KeyCounter<'_> {
         let (Some(first), Some(last)) = (spans.first(), spans.last()) else {
             return Ok(());
         };
+
         let range = KeyRange::new(first.range.start.clone(), last.range.end.clone());
         let oldest = lock::oldest_write_lock(self.view, self.state.counts, &range)?
             .map(|lock| lock.prepare_ts);
@@ -340,6 +348,7 @@ impl KeyCounter<'_> {
             if !span.range.contains(&key) || (ts <= span.at) == (ts <= self.at) {
                 continue;
             }
+
             if is_written && changed_keys.insert(key.clone()) {
                 let expiry = of_row(mvcc::at(self.view, &key, self.at)?.as_ref());
                 span.first_expiry = Timestamp::earlier(span.first_expiry, expiry.timestamp());

@@ -236,6 +236,7 @@ fn staged_values(
     if versions.is_empty() {
         return Ok(Vec::new());
     }
+
     // Entries that are applied together share a batch, so the store may not have a lock yet.
     let mut unstored: HashMap<&[u8], &[u8]> = HashMap::new();
     if !bugs::on(Bug::StagedValueOnlyFromStore) {

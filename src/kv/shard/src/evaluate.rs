@@ -151,6 +151,7 @@ impl Evaluator {
                 engine_error: None,
             });
         };
+
         // The commands read the pending rows on top of the applied ones. The meter counts what they read.
         let layered = LayeredView {
             base: view,
@@ -183,6 +184,7 @@ impl Evaluator {
         for (position, command) in commands.into_iter().enumerate() {
             results.push(batch.run(command, &|execute| wrapper(position, execute)));
         }
+
         let BatchEvaluation {
             mut overlay,
             mut state,
@@ -220,6 +222,7 @@ impl Evaluator {
             };
             entry = Some(ShardEntry::Writes(Box::new(change), rows));
         }
+
         Ok(EvaluatedBatch {
             entry,
             results,
@@ -448,6 +451,7 @@ impl BatchEvaluation<'_> {
             validation,
             ..
         } = command;
+
         // Filling the caches doesn't count towards the command's budget.
         self.meter.start(budget.unlimited());
         let range_locks = match &mut self.caches.range_locks {
@@ -460,6 +464,7 @@ impl BatchEvaluation<'_> {
         if let Some(validation) = validation {
             self.caches.validations.register(validation);
         }
+
         // A budget applies only if the command can be repeated with a larger one, or can be refused.
         let can_interrupt = !budget.is_largest() || command::may_refuse(operation);
         if can_interrupt && excess.is_none() {
@@ -467,6 +472,7 @@ impl BatchEvaluation<'_> {
         } else {
             self.meter.start(budget.unlimited());
         }
+
         let first = self.overlay.batch().entries().len();
         let mut context = CommandContext {
             id: command.id,
@@ -486,6 +492,7 @@ impl BatchEvaluation<'_> {
         };
         let outcome = command::execute(&mut context, operation)?;
         invariants::check_command(&context, operation, &outcome)?;
+
         // The changelog rows are written later, but they count for this command.
         let mut written_bytes = context.written_bytes();
         for entry in &context.overlay.batch().entries()[first..] {
@@ -506,6 +513,7 @@ impl BatchEvaluation<'_> {
             // Another shard has or had some of the keys.
             *self.caches = LeaderCaches::default();
         }
+
         let written = &self.overlay.batch().entries()[first..];
         if let Some(range_locks) = &mut self.caches.range_locks {
             range_locks.update(written)?;

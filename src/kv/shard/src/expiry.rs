@@ -36,6 +36,7 @@ pub(super) fn delete_expired(
         context.check_written()?;
         deleted_keys += 1;
     }
+
     match blocking_lock {
         Some(lock) if deleted_keys == 0 => Ok(Outcome::Refused(Refusal::Locked(lock))),
         _ => Ok(Outcome::Expired { deleted_keys }),

@@ -139,6 +139,7 @@ pub fn read_key(
         row.as_ref().is_none_or(|row| row.version.commit_ts <= at),
         "rule R2: a snapshot has no later version"
     );
+
     // A prepared transaction may write the key, or delete a range that contains it.
     let mut held = None;
     if counts.write_locks() > 0 {
@@ -353,6 +354,7 @@ pub(super) fn scan_page_examining(
             "the page size is 0 rows: it must be at least 1",
         ));
     }
+
     let max_rows = request.max_rows.min(limits::MAX_PAGE_ROWS);
     let max_bytes = request.max_bytes.min(limits::MAX_PAGE_BYTES);
     let mut page = ScanPage::default();
@@ -360,6 +362,7 @@ pub(super) fn scan_page_examining(
     let mut rows = 0;
     let mut bytes = 0;
     let mut examined = 0;
+
     // The last key that was examined, unless it is in the page.
     let mut skipped = None;
     let hides_expired = !request.with_expired && request.at != Timestamp::MAX;
@@ -379,6 +382,7 @@ pub(super) fn scan_page_examining(
             };
             break;
         }
+
         examined += 1;
         let read = match (effect, raw) {
             (Some(effect), raw) => {
@@ -420,6 +424,7 @@ pub(super) fn scan_page_examining(
         }
         skipped = Some(key);
     }
+
     Ok(if locks.is_empty() {
         ReadAttempt::Read(page)
     } else {
@@ -444,10 +449,12 @@ fn examine<'v>(
     if counts.write_locks() == 0 || request.range.is_empty() {
         return Box::new(versions);
     }
+
     let effect_of = move |held: StoredLock| match lock_effect(held, at, resolved) {
         LockEffect::Ignored => None,
         effect => Some(Box::new(effect)),
     };
+
     // Only the locks that affect this read are merged with the versions.
     let locks = lock::scan(view, &request.range, direction)
         .filter_ok(|held| !held.is_deletion())
@@ -457,6 +464,7 @@ fn examine<'v>(
         Ok(deletions) => deletions,
         Err(error) => return Box::new(std::iter::once(Err(error))),
     };
+
     // The lock of a deleted range applies to each key in it that has a version.
     let with_deletion = move |(key, row, mut effect): ExaminedKey| {
         let started = deletions.partition_point(|held| held.key <= key);

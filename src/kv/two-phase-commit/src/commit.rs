@@ -94,6 +94,7 @@ impl TxnCommit {
                 limits::MAX_TXN_RANGES
             )));
         }
+
         for key in reads.iter().chain(writes.iter().map(TxnWrite::key)) {
             check_key(key, max.key_bytes)?;
         }
@@ -103,6 +104,7 @@ impl TxnCommit {
         for range in self.part.all_ranges() {
             check_range(range)?;
         }
+
         check_not_deleted(writes, deletions)?;
         check_size(&self.part, max.bytes)?;
         check_once("read", reads.iter())?;
@@ -226,6 +228,7 @@ fn check_range(range: &KeyRange) -> Result<()> {
             "a range that the transaction read has an empty start key: it must start with a keyspace byte",
         ));
     }
+
     if let Some(end) = range.end.as_ref().filter(|end| **end <= range.start) {
         return Err(Error::invalid(format!(
             "a range that the transaction read is {}: it begins at {} and ends before {}; remove or correct \

@@ -395,6 +395,7 @@ impl Completion {
         };
         let parts = parts_of(&self.shards, span);
         let decision = *decision;
+
         // Without any progress, repeating the call at once could cause an endless loop.
         if parts.first() == Some(span) {
             return self.calls.mark_failed(call);

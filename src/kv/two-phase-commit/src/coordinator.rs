@@ -147,6 +147,7 @@ impl Coordinator {
         if self.completion.has_started() {
             return self.completion.handle(event, actions);
         }
+
         match self.completion.calls.intercept(event, actions) {
             // The command has reached its time limit while it waited for a lock. It is sent again, and continues to wait.
             Some(TxnEvent::Outcome {
@@ -359,6 +360,7 @@ impl Coordinator {
                 self.participants.last = Some(part);
                 continue;
             }
+
             // The shard of the primary key stores all keys in the STAGING record.
             let listed = has_primary.then(|| self.commit.part.keys());
             let first_range_start = part.all_ranges().next().map(|range| &range.start);
@@ -403,6 +405,7 @@ impl Coordinator {
         if parts.len() <= 1 {
             return self.completion.calls.mark_failed(call);
         }
+
         self.completion.calls.remove(call);
         *only_call = None;
         prepared.remove(&call);

@@ -156,6 +156,7 @@ impl LockResolver {
         let ResolverStage::QueryingStatus { again } = self.stage else {
             return None;
         };
+
         match status {
             TxnStatus::Committed { commit_ts, .. } => {
                 self.finish(TxnVisibility::Committed { commit_ts }, false)

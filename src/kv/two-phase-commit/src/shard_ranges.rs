@@ -20,6 +20,7 @@ impl ShardRanges {
         let mut known: Vec<&KeyRange> = shards.iter().filter(|range| !range.is_empty()).collect();
         known.sort_unstable_by(|a, b| a.start.cmp(&b.start));
         let mut ranges = Vec::with_capacity(known.len());
+
         // The first key that is not covered yet, or `None` if all keys are covered.
         let mut next = Some(Bytes::new());
         for range in known {

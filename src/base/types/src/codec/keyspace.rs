@@ -450,6 +450,7 @@ mod tests {
         ] {
             assert!(is_split_key(key), "{key:?}");
         }
+
         for key in [
             &b""[..],
             b"\x00",
@@ -459,6 +460,7 @@ mod tests {
         ] {
             assert!(!is_split_key(key), "{key:?}");
         }
+
         assert!(saga_shard_starts(9).iter().all(|start| is_split_key(start)));
         assert_eq!(
             split_key_before(&rows.freeze()),

@@ -289,6 +289,7 @@ mod tests {
                 "cut at {cut}"
             );
         }
+
         assert!(decode_message::<(u64, String)>(&[bytes, vec![0]].concat(), "pair").is_err());
         // An encoded length of 2^63 - 1 bytes, without any data after it.
         let huge = [&[MESSAGE_VERSION, 253][..], &(u64::MAX >> 1).to_le_bytes()].concat();

@@ -48,6 +48,7 @@ fn unpacking_checks_types_sizes_and_nesting() {
     ] {
         assert!(unpack::<(String, u8)>(&other).is_err(), "{other:?}");
     }
+
     assert!(unpack::<f32>(&pack(1.0_f64)).is_err() && unpack::<u8>(&pack((1, 1))).is_err());
     assert_eq!(
         unpack::<Option<(u8, u8)>>(&pack(Some((1, 2)))),

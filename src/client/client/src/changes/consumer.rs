@@ -105,6 +105,7 @@ impl Client {
                  and to those that start over (`reset`, --restart)"
             );
         }
+
         let cursor = Cursor::decode(&record.cursor)?;
         let oldest = (!resumed && options.since == Since::Oldest).then(|| cursor.clone());
         let cursor = Arc::new(Mutex::new(cursor));

@@ -147,11 +147,13 @@ impl Subscriber {
                      {now} or an earlier timestamp"
                 )));
             }
+
             // If progress up to a timestamp was requested, read only up to this timestamp. The round then
             // doesn't wait for concurrent writes with later timestamps.
             let is_requested = target > merger.watermark() && target <= now;
             let up_to = if is_requested { target } else { now };
             let has_changes = self.fetch_up_to(merger, up_to).await?;
+
             // While several shards have changes, one round follows another.
             let requests = merger.next_requests(usize::MAX);
             let shards = self.split_by_shard(requests.into_iter()).len();
@@ -188,6 +190,7 @@ impl Subscriber {
                 WaitOutcome::ProgressRequested => return Ok(()),
                 WaitOutcome::TimedOut => self.send_progress(merger.position()).await?,
             }
+
             if merger.watermark() == before {
                 // The watermark usually advances even if there are no changes. If it has not advanced,
                 // the replicas may be cut off from their leaders. So start a round, which tries other
@@ -291,6 +294,7 @@ impl Subscriber {
                 };
                 batch.push(self.delivery(ChangeEvent::Changes(changes), position));
             }
+
             if batch.is_empty() {
                 return Ok(sent_any);
             }

@@ -38,6 +38,7 @@ impl FakeState {
             }))
             .map(Reply::Commit);
         }
+
         let ts = self.next_ts();
         let outcome = match self.abort_reason(id.seen_ts, part) {
             Some(reason) => TxnOutcome::Aborted { reason },
@@ -72,6 +73,7 @@ impl FakeState {
                 });
             }
         }
+
         part.writes.iter().find_map(|write| match write {
             TxnWrite::Add { key, .. } => {
                 let held = self.read(key, Timestamp::MAX)?;

@@ -213,6 +213,7 @@ fn substitute(text: &str, parameters: &[JsonValue]) -> Result<String> {
         is_quoted ^= character == '"' && !is_escaped;
         is_escaped = is_quoted && !is_escaped && character == '\\';
     }
+
     if placeholders != parameters.len() {
         return Err(Error::invalid(format!(
             "the filter has {placeholders} placeholders (`?`), but {} parameters",

@@ -98,6 +98,7 @@ impl Client {
             let Some(last) = rows.last() else {
                 return Ok(last_commit);
             };
+
             options.start = key_after(&last.key);
             let existed = |row: Row| (row.record.create_ts <= began).then_some(row.key);
             let keys: Vec<Bytes> = rows.into_iter().filter_map(existed).collect();
@@ -178,6 +179,7 @@ mod tests {
         for key in ["user", "user.", "user0", "a", "z"] {
             client.put(key, "kept").await.expect("put");
         }
+
         let mut progress = Vec::new();
         let deleted = client
             .delete_range(KeyRange::prefix("user/"), |deleted| progress.push(deleted))

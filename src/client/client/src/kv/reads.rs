@@ -205,6 +205,7 @@ impl Client {
             read_info: Vec::new(),
         };
         let mut left: Vec<usize> = (0..keys.len()).collect();
+
         // Repeat until all keys were read at the same timestamp. `fetch` reads keys, and returns the keys
         // that are still missing. When all keys were read, `settle_timestamp` chooses one timestamp, and
         // returns the keys that must be read again at this timestamp.
@@ -262,6 +263,7 @@ impl MultiGet<'_> {
     async fn fetch(&mut self, left: Vec<usize>) -> Result<Vec<usize>> {
         let shared = &self.client.connection.shared;
         let groups = shared.map.router().group_by_shard(self.keys, &left);
+
         // A read of the latest values in several shards needs one timestamp for all shards (rule R2 in
         // docs/architecture/rules.md).
         if groups.len() > 1 && self.at == ReadAt::Latest {
@@ -270,10 +272,12 @@ impl MultiGet<'_> {
             }
             self.at = ReadAt::Snapshot(Timestamp(shared.timestamp(self.until).await?));
         }
+
         let at = self.at;
         let keys = self.keys;
         let until = self.until;
         let reading = self.client.connection.routing();
+
         // Prefer one node for all shards. If this node has replicas of all these shards, it usually reads all
         // keys at the same timestamp, and no second round is needed.
         let one_node = match at {
@@ -289,6 +293,7 @@ impl MultiGet<'_> {
             let earlier_node = self.found[group[0]].as_ref().and_then(|found| found.by);
             reads.push((earlier_node.or(one_node), group));
         }
+
         let mut answers = stream::iter(reads)
             .map(|(prefer, group)| async move {
                 let reading = ReadRouting { prefer, ..reading };
@@ -351,12 +356,14 @@ impl MultiGet<'_> {
         if self.at == ReadAt::Latest {
             self.at = ReadAt::Snapshot(at);
         }
+
         let read_info = reply
             .read_info
             .iter()
             .filter_map(convert::read_info_from_proto);
         let before = self.read_info.len();
         self.read_info.extend(read_info);
+
         // Only a bounded read returns to the same node.
         let by = self.read_info.get(before).map(|info| info.node);
         for (index, record) in group.iter().zip(reply.records) {

@@ -363,6 +363,7 @@ impl Stream for Scan {
             if let Some(row) = self.rows.pop_front() {
                 return Poll::Ready(Some(Ok(row)));
             }
+
             match &mut self.stage {
                 ScanStage::Ready(cursor) => {
                     self.stage = ScanStage::Fetching(cursor.clone().fetch())
@@ -442,6 +443,7 @@ impl ScanCursor {
             .as_ref()
             .and_then(convert::read_info_from_proto);
         self.by = read_info.map(|info| info.node);
+
         // The timestamp is 0 if the requested range was empty.
         if at_ts > Timestamp::ZERO {
             self.at = snapshot_level(at_ts)?;
@@ -472,6 +474,7 @@ impl ScanCursor {
             }
             kept.push(row);
         }
+
         // End the scan if the size limit is used up, because nodes reject requests with a limit of 0 bytes.
         let full = self.limits.bytes_left == Some(0);
         Ok((kept, full))

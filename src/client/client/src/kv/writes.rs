@@ -318,6 +318,7 @@ impl Client {
         let Some(first) = batch_keys(&batch.request).next().cloned() else {
             return Err(Error::invalid("the batch has no keys"));
         };
+
         let build = |header, _: &RequestTarget| {
             // The shard may have been split since the last attempt.
             self.check_one_shard(batch)?;

@@ -265,6 +265,7 @@ impl<P: Projection> ProjectionBuilder<P> {
                 convert::printable(&self.checkpoint)
             )));
         }
+
         let owner = rand::random();
         let writer = ProjectionWriter {
             client: self.client.clone(),
@@ -287,6 +288,7 @@ impl<P: Projection> ProjectionBuilder<P> {
                 Err(error) => return Err(error),
             }
         }
+
         let options = DriverOptions {
             since: options.since,
             idle: self.idle,

@@ -49,6 +49,7 @@ impl Projection for Sum {
         if let Some(kind) = self.fails {
             return Err(Error::new(kind, "injected"));
         }
+
         tokio::time::sleep(self.slow).await;
         let held = txn
             .get("view/sum")
@@ -67,6 +68,7 @@ impl Projection for Sum {
         if self.writes_source_keys {
             txn.put("order/total", "x")?;
         }
+
         if let Some(client) = &self.client
             && self
                 .conflicts
@@ -75,6 +77,7 @@ impl Projection for Sum {
         {
             client.add("view/sum", 1).await?;
         }
+
         if let Some(state) = &self.state
             && self.lose_reply.swap(false, Ordering::Relaxed)
         {
@@ -195,6 +198,7 @@ async fn invalid_options_are_rejected_without_a_write() {
             "{error}"
         );
     }
+
     assert_eq!(cluster.state.lock().effects, 0);
     client.put("place", "other data").await.expect("put");
     let error = start("sum", "place").await.err().expect("refused");
@@ -202,6 +206,7 @@ async fn invalid_options_are_rejected_without_a_write() {
         error.kind == ErrorKind::Invalid && error.message.contains("\"place\""),
         "{error}"
     );
+
     // This checkpoint belongs to a subscription to other keys. A projection that continued there would miss
     // earlier changes to its own keys.
     let other = Cursor::new(
@@ -253,6 +258,7 @@ async fn events_and_their_checkpoint_are_committed_together() {
     assert_eq!(value(&client, "view/sum").await, Some(7));
     assert_eq!(checkpoint(&client).await, writer.checkpoint);
     assert_eq!(writer.checkpoint.position.watermark(), Some(Timestamp(12)));
+
     // The next run continues at the checkpoint.
     let writer = open_writer(&client, Sum::default()).await;
     assert_eq!(writer.checkpoint.position.watermark(), Some(Timestamp(12)));
@@ -281,6 +287,7 @@ async fn the_last_run_owns_the_projection() {
             ErrorKind::Denied
         );
     }
+
     assert_eq!(value(&client, "view/sum").await, Some(1));
     second.apply(&events).await.expect("written");
     assert_eq!(value(&client, "view/sum").await, Some(3));
@@ -314,6 +321,7 @@ async fn commits_with_an_unknown_outcome_take_effect_once() {
             }
             other => panic!("{other:?}"),
         }
+
         assert_eq!(writer.checkpoint, began);
         cluster.state.lock().always.clear();
         if reloads {
@@ -323,6 +331,7 @@ async fn commits_with_an_unknown_outcome_take_effect_once() {
             assert_eq!(value(&client, "view/sum").await, Some(7));
             continue;
         }
+
         // The writer doesn't know yet that the commit has succeeded. The next transaction finds the new
         // position.
         let mut run = writer;
@@ -359,6 +368,7 @@ async fn batches_over_the_limits_are_split() {
         checkpoint(&client).await.position.watermark(),
         Some(Timestamp(11))
     );
+
     // A single event can't be split. If it exceeds the limits, the projection therefore fails.
     let mut wider = open_writer(
         &client,
@@ -408,6 +418,7 @@ async fn conflicts_make_batches_smaller() {
             queue.drain(..count);
         }
     }
+
     assert_eq!(first, 4, "after five attempts with eight events");
     assert_eq!(
         value(&client, "view/sum").await,
@@ -568,6 +579,7 @@ async fn a_restart_deletes_the_read_model_and_starts_over() {
     .await;
     writer.apply(&[wrote(10, 1)]).await.expect("written");
     open(client.projection("sum", Sum::default()).restart(), LONG).await;
+
     // After a crash at this point, the next start continues with the deletion, even without `restart`.
     let mut writer = open_writer(&client, Sum::default()).await;
     assert!(matches!(

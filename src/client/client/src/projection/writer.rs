@@ -200,6 +200,7 @@ impl<P: Projection> ProjectionWriter<P> {
                 convert::printable(&key)
             ))));
         }
+
         // If the transaction exceeds a limit, `put` fails too, but not with `TooLarge`. So check the limits
         // before returning the error of `put`.
         let put = txn.put(&self.key, batch.checkpoint());

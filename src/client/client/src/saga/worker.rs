@@ -195,6 +195,7 @@ impl SagaWorker {
                 limits::MAX_SAGA_ID_BYTES
             )));
         }
+
         let running = Arc::new(RunningWorker {
             slots: Arc::new(Semaphore::new(self.concurrency)),
             slots_per_shard: AtomicUsize::new(1),
@@ -271,6 +272,7 @@ impl RunningWorker {
                 }
                 Err(error) => self.pause(&error).await,
             }
+
             if self
                 .stop
                 .run_until_cancelled(sleep(SHARD_REFRESH_INTERVAL))
@@ -280,6 +282,7 @@ impl RunningWorker {
                 break;
             }
         }
+
         // Polls in flight can still return tasks. The worker executes these tasks before it stops.
         futures::future::join_all(loops.into_values()).await;
     }
@@ -508,6 +511,7 @@ impl RunningWorker {
                     txn.set_step(v1::SagaStepDone { token, output });
                     Ok::<_, Failure>(())
                 });
+
         // The commit has already recorded the output.
         committed.await.map(|_| Bytes::new())
     }
@@ -552,6 +556,7 @@ impl RunningWorker {
             stats.completed.fetch_add(1, Ordering::Relaxed);
             return None;
         }
+
         let report = match result {
             Ok(output) => Report::Output(output),
             Err(failure) => Report::Failure(failure_to_proto(failure)),

@@ -261,6 +261,7 @@ async fn replace(
             },
         );
     }
+
     let value = &value;
     let old = &old;
     let attempt = |txn: crate::Txn| async move {

@@ -19,6 +19,7 @@ async fn scans_select_whole_elements_in_the_order_of_numbers() {
     {
         scores.put(key, &value).await.unwrap();
     }
+
     client
         .put(tuple::pack(("scores\0", "a", 1)), "6")
         .await
@@ -36,6 +37,7 @@ async fn scans_select_whole_elements_in_the_order_of_numbers() {
             expected
         );
     }
+
     assert_eq!(
         scores
             .get_many([("ab", 0), ("b", 0), ("a", 9)])
@@ -82,6 +84,7 @@ async fn a_transaction_in_a_spawned_task_sees_its_own_writes() {
     for key in [("a", 1), ("b", 1), ("c", 1)] {
         stored.put(key, &1).await.unwrap();
     }
+
     let task = tokio::spawn(async move {
         let committed = client.transact(async |txn| {
             let scores = txn.table(SCORES);

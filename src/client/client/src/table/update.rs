@@ -35,6 +35,7 @@ pub(super) fn apply<V: Serialize + DeserializeOwned>(
             value,
         });
     };
+
     let old_value: V = decode(key, old)?;
     let known = encode(key, &old_value)?;
     let value = change(Some(old_value));

@@ -81,6 +81,7 @@ impl LockPlan {
                 suspects = [writes, reads].concat();
             }
         }
+
         if attempts < OPTIMISTIC_ATTEMPTS {
             suspects.retain(|key| self.client.connection.shared.contended.contains(key));
         }
@@ -92,11 +93,13 @@ impl LockPlan {
             };
             has_grown = self.add_ranges(ranges.into_iter().filter(is_suspect));
         }
+
         for key in locked.into_iter().chain(suspects) {
             if self.keys.len() < limits::MAX_TXN_LOCKS {
                 has_grown |= self.keys.insert(key);
             }
         }
+
         // The locks can be kept only if no commit was sent, because their owner is part of its id.
         let keeps_locks = has_grown && restart.is_some() && reason == Some(ConflictReason::Changed);
         if !keeps_locks {

@@ -72,6 +72,7 @@ impl Txn {
                 });
             }
         }
+
         // One of these rows takes precedence over the stored one.
         let (mut found, hashes) = self.send_with_rows(index.id, lookup, &own).await?;
         let value = found
@@ -87,6 +88,7 @@ impl Txn {
         if let Some(position) = hashes.iter().position(has_value) {
             return Ok(Some(own.swap_remove(position)));
         }
+
         // The commit must check that the row is unchanged, or that the value is still free.
         let mut buffer = self.inner.buffer.lock();
         if !found.key.is_empty() {
@@ -95,6 +97,7 @@ impl Txn {
         if found.record.is_none() {
             buffer.record_absent_value(value)?;
         }
+
         // If the transaction has written the stored row, this row no longer has the value.
         let is_written = |row: &Row| writes.iter().any(|(key, _)| *key == row.key);
         Ok(stored_row(found).filter(|row| !is_written(row)))
@@ -141,6 +144,7 @@ impl Txn {
                     .insert(row.key.clone(), hashed);
                 hashes[position] = Some(received.clone());
             }
+
             if hashes.iter().all(Option::is_some) {
                 return Ok((found, hashes.into_iter().flatten().collect()));
             }

@@ -296,6 +296,7 @@ impl TransactionBuilder {
             let Ok(result) = timeout_at(until, body(txn.clone())).await else {
                 return Err(self.timeout_error(state.attempts).into());
             };
+
             let error = match result {
                 Ok(value) => match txn.commit(until).await {
                     Ok(commit_ts) => {
@@ -336,6 +337,7 @@ impl TransactionBuilder {
             // transaction (rule R9 in docs/architecture/rules.md).
             self.client.connection.shared.observed.observe(ts.0);
         }
+
         let left = state.until.saturating_duration_since(Instant::now());
         if !self.can_retry(&error) {
             // If the deadline has cut this attempt off, the previous conflict explains more.
@@ -345,6 +347,7 @@ impl TransactionBuilder {
                 _ => self.add_label(error),
             });
         }
+
         // A commit that is cut off by the deadline has an unknown outcome, which is worse than a conflict.
         let needed = state
             .began
@@ -353,10 +356,12 @@ impl TransactionBuilder {
         if state.attempts >= self.max_attempts || left < needed {
             return Err(self.give_up_error(error, state.attempts));
         }
+
         let wait = state
             .backoff
             .next_wait(&error, state.began.elapsed(), kvorum_pacing::jitter());
         state.last = Some(error);
+
         // Leave time for the next attempt.
         Ok(wait.min(left / 2))
     }

@@ -137,6 +137,7 @@ impl TxnReader {
         if let Some(at) = self.confirm(&mut refreshable).await? {
             return Ok((*self.start.get_or_init(|| at), None));
         }
+
         // Before the first read, lock the keys for which a conflict is likely.
         let mut planned = self.planned.clone();
         if may_write && self.is_automatic {
@@ -308,6 +309,7 @@ impl TxnReader {
             self.refresh(&refreshable, latest.at_ts).await?;
             refreshable.at = Some(latest.at_ts);
         }
+
         let mut rows = Vec::new();
         for (key, record) in keys.into_iter().zip(latest.records) {
             let Some(record) = record else { continue };
@@ -410,6 +412,7 @@ impl TxnReader {
         if self.planned.is_empty() && self.hints.lock().lock_count() == 0 {
             return Ok(None);
         }
+
         let refreshable = tokio::time::timeout_at(
             self.client.connection.deadline.until()?,
             self.refreshable.lock(),

@@ -55,10 +55,12 @@ fn begin(inner: &TxnInner, options: &ScanOptions) -> Result<Option<(KeyRange, us
              `Client::snapshot` to read at another one",
         ));
     }
+
     let range = options.key_range()?;
     let mut buffer = inner.buffer.lock();
     buffer.check_open()?;
     let Some(range) = range else { return Ok(None) };
+
     let own = buffer.writes_in(&range);
     let own = if options.reverse {
         own.into_iter().rev().collect()
@@ -142,6 +144,7 @@ impl ScanMerger {
         let Some((key, mut write)) = self.own.pop_front() else {
             return Ok(None);
         };
+
         let base = if order == Ordering::Equal {
             self.stored.take()
         } else {

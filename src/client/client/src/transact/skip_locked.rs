@@ -64,6 +64,7 @@ impl Txn {
             if keys.is_empty() {
                 continue;
             }
+
             reader.locks.add_scanned(&keys)?;
             let found = reader.read_scanned(keys).await?;
             let keys: Vec<_> = found.iter().map(|row| row.key.clone()).collect();
@@ -74,6 +75,7 @@ impl Txn {
                 rows.extend(record.map(|record| Row { key, record }));
             }
         }
+
         if options.keys_only {
             for row in &mut rows {
                 row.record.value.clear();
@@ -95,6 +97,7 @@ impl Txn {
                 "a locking scan can't have `at` or `limit_bytes`: leave them out",
             ));
         }
+
         let held = self.inner.reader.hints.lock().lock_count();
         let max = limits::MAX_TXN_LOCKS;
         match options.limit_rows {

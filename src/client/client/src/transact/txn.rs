@@ -147,6 +147,7 @@ impl Txn {
                 "a read-only transaction can't lock keys: use `get`, or `transact`",
             ));
         }
+
         let stored = self.inner.reader.read_for_update(&keys).await?;
         self.inner.buffer.lock().record_reads(&keys)?;
         let records = keys.iter().zip(own).zip(stored);
@@ -351,6 +352,7 @@ impl Txn {
         let Some(mut commit) = commit else {
             return Ok(started.unwrap_or_default());
         };
+
         let shared = &reader.client.connection.shared;
         let has_lease =
             |write: &v1::Write| matches!(write.write, Some(v1::write::Write::LeasedPut(_)));
@@ -375,6 +377,7 @@ impl Txn {
                 }
             }
         }
+
         commit.start_ts = seen_ts.0;
         commit.can_lock = reader.is_automatic
             && commit.absent_values.is_empty()
@@ -404,6 +407,7 @@ impl Txn {
             hints.writes = writes;
             hints.ranges = ranges;
         }
+
         result.map_err(|error| {
             if is_provisional {
                 after_provisional_read(error)

@@ -218,6 +218,7 @@ impl IndexDefinition {
                 field.name
             )));
         }
+
         check_lists(&spec)?;
         let partial = PartialFilter::parse(&mut spec)?;
         Ok(Self(
@@ -308,6 +309,7 @@ fn check_names(spec: &ParsedIndexSpec) -> Result<()> {
             name.chars().take(2 * MAX_NAME_BYTES).collect::<String>()
         )));
     }
+
     check_limit(
         format!("the prefix of index {name}"),
         spec.prefix.len(),
@@ -353,6 +355,7 @@ fn check_counts(spec: &ParsedIndexSpec) -> Result<()> {
             spec.on.len()
         )));
     }
+
     check_limit(
         format!("index {name}"),
         spec.covering.len(),
@@ -376,6 +379,7 @@ fn check_text_fields(spec: &ParsedIndexSpec) -> Result<()> {
             spec.kind.name()
         )));
     }
+
     let is_text = |field: &Field| {
         field.order == SortOrder::Asc && matches!(field.datum_type, None | Some(DatumType::String))
     };

@@ -110,6 +110,7 @@ impl Field {
                 self.source
             )));
         }
+
         match self.datum_type {
             Some(wanted) if wanted != DatumType::String && self.ignores_case => {
                 Err(Error::invalid(format!(

@@ -135,6 +135,7 @@ impl FilterCondition {
                 "{name} is compared with null, which has no order: use = or !="
             )));
         }
+
         let predicate = if field.ignores_case {
             self.predicate.fold_case()
         } else {
@@ -159,6 +160,7 @@ impl fmt::Display for FilterCondition {
                 write!(f, "{all}")
             };
         }
+
         let field = &self.field;
         let (operator, values) = self.predicate.parts();
         let values = values.iter().join(", ");

@@ -71,10 +71,12 @@ impl Number {
         if !is_json_number(text.as_bytes()) {
             return None;
         }
+
         let is_negative = text.starts_with('-');
         let text = text.strip_prefix('-').unwrap_or(text);
         let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
         let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+
         // Remove the leading and trailing zeros.
         let digits = || {
             integer
@@ -96,12 +98,14 @@ impl Number {
                 digits,
             });
         }
+
         // Move the decimal point before the first digit.
         let point = i64::try_from(integer.len()).ok()? - i64::try_from(zeros).ok()?;
         let exponent = exponent.parse::<i64>().ok()?.checked_add(point)?;
         if !(-MAX_EXPONENT..=MAX_EXPONENT).contains(&exponent) {
             return None;
         }
+
         let exponent = i16::try_from(exponent).ok()?;
         Some(Self {
             is_negative,
@@ -195,10 +199,12 @@ impl Number {
             let pair = (pair ^ mask).checked_sub(1).filter(|pair| *pair < 100)?;
             digits.extend([pair / 10, pair % 10]);
         }
+
         let last_pair = digits.last_chunk::<2>()?;
         if digits[0] == 0 || *last_pair == [0, 0] || i64::from(exponent) < -MAX_EXPONENT {
             return None;
         }
+
         if last_pair[1] == 0 {
             digits.pop();
         }
@@ -236,6 +242,7 @@ impl fmt::Display for Number {
             let point = if fraction.is_empty() { "" } else { "." };
             return write!(f, "{sign}{integer}{point}{}", text(&fraction));
         }
+
         let point = if length == 1 { "" } else { "." };
         write!(
             f,

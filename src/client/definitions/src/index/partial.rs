@@ -54,6 +54,7 @@ fn field(spec: &ParsedIndexSpec, name: &str) -> Result<Field> {
     {
         return Ok(field.clone());
     }
+
     let path = match name {
         _ if name.starts_with('$') => name.to_owned(),
         _ if name.contains('-') => format!("$['{name}']"),

@@ -79,11 +79,13 @@ impl FieldPath {
                 )));
             }
         }
+
         if plain.matches("..").count() > 1 {
             return Err(Error::invalid(format!(
                 "the JSON path {text:?} has `..` more than once, which is not supported"
             )));
         }
+
         let compiled = compile(text).map_err(|error| {
             Error::invalid(format!(
                 "invalid JSON path {text:?}: {error}; a valid one is $.address.country{quoted}"
@@ -342,6 +344,7 @@ impl FromStr for FieldSource {
         if text == "key" {
             return Ok(Self::Key);
         }
+
         let invalid = || {
             Error::invalid(format!(
                 "invalid source {text:?} of a field: use a JSON path ($.country), a part of the key counted \
@@ -358,6 +361,7 @@ impl FromStr for FieldSource {
         if let Some(digits) = text.strip_prefix("key-element:") {
             return position(digits).map(Self::KeyElement);
         }
+
         let rest = text.strip_prefix("key-part:").ok_or_else(invalid)?;
         let (part, separator) = match rest.split_once('(') {
             None => (rest, DEFAULT_SEPARATOR),

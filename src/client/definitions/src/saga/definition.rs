@@ -102,6 +102,7 @@ impl Definition {
                 spec.name
             )));
         }
+
         let queue = spec.queue.clone().unwrap_or_else(|| spec.name.clone());
         check_name("the queue", &queue)?;
         check_ms("timeout_ms", spec.timeout_ms, 1)?;
@@ -124,6 +125,7 @@ impl Definition {
             }
             stages.push(first..steps.len());
         }
+
         if steps.is_empty() || steps.len() > MAX_SAGA_STEPS {
             return Err(Error::invalid(format!(
                 "saga {} has {} steps, but must have 1 to {}: move steps into child sagas if there are too \
@@ -133,6 +135,7 @@ impl Definition {
                 MAX_SAGA_STEPS
             )));
         }
+
         let pivot = check_all_steps(&steps, &stages)?;
         Ok(Self {
             spec,
@@ -308,6 +311,7 @@ fn check_step(step: &Step, queue: &str, stage: usize) -> Result<StepDefinition> 
     if step.check.is_some() && (!step.pivot || step.txn.is_some()) {
         return invalid("`check` only applies to a pivot that is an `activity`: remove it");
     }
+
     let kind = if let Some(sleep_ms) = step.sleep_ms {
         check_ms(
             &format!("sleep_ms of step {}", step.name),
@@ -355,6 +359,7 @@ fn check_step(step: &Step, queue: &str, stage: usize) -> Result<StepDefinition> 
     if check.as_ref().is_some_and(|check| check.is_txn) {
         return invalid("its `check` must be an `activity`, not a `txn`");
     }
+
     Ok(StepDefinition {
         name: step.name.clone(),
         kind,
@@ -388,6 +393,7 @@ fn check_task(step: &str, task: &TaskSpec, queue: &str) -> Result<TaskDefinition
             retry.factor_percent
         )));
     }
+
     let timeouts = task.timeouts.clone().unwrap_or_default();
     check_ms(
         &of_step("start_to_close_ms"),
@@ -423,6 +429,7 @@ fn check_all_steps(steps: &[StepDefinition], stages: &[Range<usize>]) -> Result<
             )));
         }
     }
+
     let mut pivots = steps.iter().enumerate().filter(|(_, step)| step.is_pivot);
     let Some((pivot, step)) = pivots.next() else {
         return Ok(None);

@@ -30,6 +30,7 @@ fn nodes_reported_as_slow_are_avoided_until_the_reports_stop() {
         (selection.node, selection.pool, selection.rule),
         (C, CandidatePool::Healthy, rule)
     );
+
     // The balancer compares two random nodes. If the first one is `A`, the second one is never `B`, because
     // `B` is reported as slow.
     let beside_a = [0, 1, 2, 3].map(|step| choose(&mut balancer, 3 * SECOND, random(0, step)).rule);
@@ -38,12 +39,14 @@ fn nodes_reported_as_slow_are_avoided_until_the_reports_stop() {
         is_reported_slow(&balancer, B, 13 * SECOND - 1)
             && !is_reported_slow(&balancer, B, 13 * SECOND)
     );
+
     // Each reply contains a report. After a second without replies, a single report is enough to change
     // whether `B` counts as slow.
     balancer.slow_nodes_reported(&[], 4 * SECOND);
     assert_eq!(choose(&mut balancer, 4 * SECOND, random(1, 0)).node, B);
     balancer.slow_nodes_reported(&[B], 5 * SECOND);
     assert_eq!(choose(&mut balancer, 5 * SECOND, random(1, 0)).node, C);
+
     // Reports about nodes that the client doesn't use are ignored.
     balancer.slow_nodes_reported(&[NodeId(9)], 5 * SECOND);
     assert_eq!(balancer.nodes.len(), 3);
@@ -63,6 +66,7 @@ fn a_minority_of_wrong_reports_does_not_affect_clients_that_read_often() {
             }
         }
     }
+
     // B is slow, but only two of the three nodes report it. This is not enough for B to count as slow, so the
     // client relies on its own measurements.
     let mut balancer = warmed_up();
@@ -71,6 +75,7 @@ fn a_minority_of_wrong_reports_does_not_affect_clients_that_read_often() {
         now_us = report(&mut balancer, now_us, 10 * MS, &[&[B], &[B], &[]]);
         assert!(!is_reported_slow(&balancer, B, now_us));
     }
+
     // If all nodes start or stop reporting B, the client accepts this within half a second.
     let lists = [[&[B][..]; 50], [&[][..]; 50]];
     let believed = lists.map(|lists| {
@@ -97,6 +102,7 @@ fn slow_nodes_are_used_if_the_others_are_not_better() {
         [0, 1].map(|first| ask(&mut balancer, &[A], random(first, 0))),
         [Some(B), Some(C)]
     );
+
     // If most nodes are slow, the remaining node is not overloaded with reads.
     let mut busy = balancer.clone();
     (0..12).for_each(|_| busy.sent(A, 3 * SECOND));

@@ -41,6 +41,7 @@ pub fn changes_query_from_proto(request: v1::ChangesPageRequest) -> Result<Chang
             "up_to_ts {up_to} is lower than after_ts {after}: swap them"
         )));
     }
+
     Ok(ChangesQuery {
         range: user_range(&range),
         after,

@@ -236,6 +236,7 @@ pub fn error_from_proto(error: v1::Error) -> Error {
             error.message, error.kind
         ));
     };
+
     Error {
         kind,
         message: error.message,
@@ -280,6 +281,7 @@ pub fn error_to_status(error: &Error) -> Status {
         // gRPC libraries with a retry policy wait for this time.
         metadata.insert("grpc-retry-pushback-ms", error.retry_after_ms.into());
     }
+
     // The status already contains the message, so the metadata omits it.
     let mut whole = error_to_proto(error);
     whole.message = String::new();
@@ -291,6 +293,7 @@ pub fn error_to_status(error: &Error) -> Status {
             conflict.key = Bytes::new();
         }
     }
+
     let encoded = whole.encode_to_vec();
     if encoded.len() <= MAX_METADATA_BYTES {
         metadata.insert_bin(ERROR_BIN_METADATA, MetadataValue::from_bytes(&encoded));
@@ -310,6 +313,7 @@ pub fn error_from_status(status: &Status) -> Error {
         whole.message = status.message().to_owned();
         return error_from_proto(whole);
     }
+
     let named = status
         .metadata()
         .get(ERROR_METADATA)

@@ -29,6 +29,7 @@ pub fn index_spec_from_proto(spec: v1::IndexSpec) -> Result<ParsedIndexSpec> {
         missing: parse_if_set(&spec.missing)?.unwrap_or_default(),
         on_error: parse_if_set(&spec.on_error)?.unwrap_or_default(),
     };
+
     // `IndexDefinition::new` validates the definition. The two zeros are placeholders for the id and the
     // version.
     Ok(IndexDefinition::new(0, 0, spec)?.spec().clone())

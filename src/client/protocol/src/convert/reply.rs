@@ -43,6 +43,7 @@ pub fn row_to_proto(mut key: Bytes, record: Record) -> Result<v1::Row> {
             printable(&key)
         )));
     }
+
     // Unlike a slice, this doesn't allocate a reference count.
     key.advance(1);
     Ok(v1::Row {

@@ -263,6 +263,7 @@ fn page_from_proto(page: v1::ScanPageRequest) -> Result<ScanQuery> {
             "a count can't have `reverse` or a limit: leave them out",
         ));
     }
+
     let lock_owner = if page.lock_owner.is_empty() {
         None
     } else {
@@ -277,6 +278,7 @@ fn page_from_proto(page: v1::ScanPageRequest) -> Result<ScanQuery> {
             limits::MAX_TXN_LOCKS
         )));
     }
+
     Ok(ScanQuery {
         count_only: page.count_only,
         with_expired: page.with_expired,
@@ -312,6 +314,7 @@ fn lock_from_proto(lock: v1::LockRequest) -> Result<ValidatedRequest> {
             super::printable(&pair[1])
         )));
     }
+
     if lock.read_ts != 0 {
         validate::timestamp("read_ts", lock.read_ts)?;
     }
@@ -331,6 +334,7 @@ fn lock_from_proto(lock: v1::LockRequest) -> Result<ValidatedRequest> {
             super::printable(&lock.keys[0])
         )));
     }
+
     let range =
         range.map(|range| super::range_to_proto(kvorum_types::codec::keyspace::user_range(&range)));
     let keys = lock.keys.iter().map(|key| user_key(key)).collect();
@@ -403,6 +407,7 @@ pub fn expect_to_proto(expect: Expect) -> v1::Expect {
 pub fn scan_from_proto(scan: v1::ScanRequest) -> Result<ScanQuery> {
     validate::scan(&scan)?;
     let bounds = KeyRange::new(scan.start, scan.end);
+
     // The empty range, for a scan whose bounds contain no key with the prefix.
     let nothing = KeyRange::new(Bytes::new(), Some(Bytes::new()));
     let range = bounds

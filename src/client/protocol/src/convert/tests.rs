@@ -298,6 +298,7 @@ fn refusals_contain_the_user_key_and_have_the_right_kind() {
         let reply = write_reply(&empty_put(), Outcome::Refused(refusal));
         assert_eq!(reply.expect_err("refused").kind, kind);
     }
+
     let mixed = write_reply(
         &empty_put(),
         Outcome::Added {
@@ -473,6 +474,7 @@ fn commit_outcomes_are_converted_to_errors() {
         assert_eq!((found, kept), (reason, is_final));
         assert_eq!(named, key.map(Bytes::from));
     }
+
     assert_eq!(
         error_of(Outcome::Txn(TxnOutcome::AbortedLate)).kind,
         ErrorKind::Undetermined
@@ -611,6 +613,7 @@ fn the_system_keyspace_is_not_accessible() {
         expiry: Expiry::Never,
     };
     assert!(row_to_proto(Bytes::from_static(TIMESTAMP_CEILING), record).is_err());
+
     // No user key can refer to the system keyspace.
     let delete = v1::DeleteRequest {
         header: None,
@@ -676,6 +679,7 @@ fn incomplete_requests_are_rejected() {
             ErrorKind::Invalid
         );
     }
+
     assert_eq!(
         validate_request(Request::Empty(v1::EmptyRequest::default())),
         Ok(ValidatedRequest::Empty)

@@ -44,6 +44,7 @@ impl Connection {
                 truncated: false,
             });
         }
+
         let ranges = convert::subscribed_ranges(record.ranges.clone(), Vec::new())?;
         let lag_ms = Some(now.ms().saturating_sub(done.ms()));
         let (lag_entries, truncated) = match self.count_changes_after(&ranges, done).await {
@@ -102,6 +103,7 @@ impl Connection {
     pub async fn count_changes_after(&self, ranges: &[KeyRange], after: Timestamp) -> Result<u64> {
         let router = self.shared.map.router();
         let mut entries = 0;
+
         // A shard always counts all of its changes. So ask it only once, even if it contains several ranges.
         let mut counted = HashSet::new();
         for range in ranges.iter().flat_map(|range| router.split_by_shard(range)) {
@@ -159,6 +161,7 @@ fn check_same_keys(record: &v1::ConsumerRecord, open: &v1::OpenConsumer) -> Resu
     if key_ranges == requested {
         return Ok(());
     }
+
     let restart = if record.sink.is_some() {
         "`kvorum sink run --rebuild`"
     } else {
@@ -237,6 +240,7 @@ mod tests {
         for (stored, requested) in same {
             open_with(stored, requested).expect("the same keys");
         }
+
         let other: [(&[KeyRange], &[KeyRange], &str); 4] = [
             (
                 from_ref(&a),

@@ -120,6 +120,7 @@ fn next_action(record: Option<&IndexRecord>, wanted: &IndexSpec) -> Result<Ensur
     {
         return Ok(EnsureAction::Nothing);
     }
+
     match &record.building {
         Some(held) if record.is_built => Err(Error::invalid(format!(
             "index {0} has another definition, and its version {1} is waiting for a swap: first activate \
@@ -314,6 +315,7 @@ impl Connection {
             }
             _ => return Ok(false),
         };
+
         for _ in 0..WITHDRAWAL_POLLS {
             // The build is cancelled, even if the deadline passes now.
             let Ok(Some(now)) = self.find_index(&record.name).await else {
@@ -360,6 +362,7 @@ pub fn build_halted_error(name: &str, halted: &IndexProgress) -> Error {
             None,
         );
     }
+
     Error::invalid(format!(
         "building version {} of index {name} has halted at the row {}: {}; skip the row (`kvorum index \
          resume {name} --skip-row`), or correct it, cancel the build or drop the index, and build it again",
@@ -422,6 +425,7 @@ mod tests {
             program.next = Some((action, active));
             return;
         };
+
         let wanted = convert::index_spec_from_proto(wanted.clone()).expect("a definition");
         match (action, index) {
             (EnsureAction::Create, index @ None) => {
@@ -460,6 +464,7 @@ mod tests {
                     (None, None) => {}
                 }
             }
+
             prop_assert!(programs.iter().all(|program| program.is_done));
             let index = index.expect("created");
             prop_assert_eq!(index.active.map(|active| active.number), Some(if exists { 2 } else { 1 }));
@@ -471,6 +476,7 @@ mod tests {
     fn the_wait_lasts_as_long_as_the_build_makes_progress() {
         let start = Instant::now();
         let at = |second: u64| start + Duration::from_secs(second);
+
         // For each second, `reply` returns the number of rows and whether the build is failing.
         let gives_up_at = |deadline: Deadline, reply: fn(u64) -> Option<(u64, bool)>| {
             let mut watch = BuildWatch::new(start);
@@ -527,6 +533,7 @@ mod tests {
             Ok(EnsureAction::AwaitBuild(false, 1))
         );
         index.mark_built(1);
+
         // This definition is equivalent to the old one, although it doesn't specify `on_error`.
         assert_eq!(
             action_for(&index, "old=$.old asc"),

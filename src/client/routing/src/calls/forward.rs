@@ -22,6 +22,7 @@ impl Connection {
         if let Request::Commit(commit) = request {
             return self.forward_commit(commit, id).await;
         }
+
         let key: &[u8] = match &request {
             Request::Put(v1::PutRequest { key, .. })
             | Request::Get(v1::GetRequest { key, .. })

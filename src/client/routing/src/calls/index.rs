@@ -54,6 +54,7 @@ impl Connection {
         let Some(record) = self.find_index(name).await? else {
             return Ok(None);
         };
+
         let mut progress = Vec::new();
         for version in record.active.iter().chain(&record.building) {
             let mut version_progress = self.index_progress(record.id, version.number).await?;
@@ -66,6 +67,7 @@ impl Connection {
             }
             progress.push(version_progress);
         }
+
         Ok(Some(IndexStatus {
             record: Some(record),
             progress,
@@ -120,6 +122,7 @@ impl Connection {
             hold,
             after_version,
         };
+
         // A repetition would start another build if the first one has been cancelled or replaced.
         first_index(
             self.send_to_catalogue(SendMode::Unrepeatable, CatalogueRequest::Rebuild(rebuild))

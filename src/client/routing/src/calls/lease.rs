@@ -152,6 +152,7 @@ impl Connection {
             }
             _ => {}
         }
+
         let is_write = matches!(request.what, Some(What::GrantTtlMs(_) | What::Revoke(_)));
         let mode = if is_write {
             SendMode::Write

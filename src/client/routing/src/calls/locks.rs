@@ -134,6 +134,7 @@ impl HeldLocks {
                 .map(Some)
                 .ok_or_else(unexpected_reply)
         };
+
         // Ask again for as long as the node says to wait. A release removes the keys, which ends the loop.
         while self.state.lock().keys.contains(&keys[0]) {
             let reply = send(&self.connection, &request).await?;
@@ -149,6 +150,7 @@ impl HeldLocks {
             if !(1..=keys.len()).contains(&reply.records.len()) {
                 return Err(unexpected_reply());
             }
+
             let changed_key = key_at(reply.first_changed)?.cloned();
             let records = reply
                 .records
@@ -160,6 +162,7 @@ impl HeldLocks {
                 changed_key,
             });
         }
+
         Err(Error::invalid(
             "the transaction has ended while it was waiting for a lock",
         ))
@@ -253,6 +256,7 @@ impl HeldLocks {
         if let Some(renewal) = renewal {
             renewal.abort();
         }
+
         if !keys.is_empty()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {

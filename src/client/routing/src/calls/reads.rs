@@ -45,6 +45,7 @@ impl Connection {
             if left.is_empty() {
                 break;
             }
+
             // Read a page from each of the shards that have the first missing keys.
             let mut groups = self.shared.map.router().group_by_shard(keys, &left);
             groups.sort_unstable_by_key(|group| group[0]);
@@ -61,12 +62,14 @@ impl Connection {
                     found[*index] = Some(record);
                 }
             }
+
             if found[0].is_none() {
                 // The shard of the first key was split. Forget the other records, so that the key is read again.
                 found = vec![None; keys.len()];
                 read_bytes = 0;
             }
         }
+
         // Return the records before the first gap, as far as they fit.
         let mut records = Vec::new();
         let mut size_bytes = 0;

@@ -99,6 +99,7 @@ impl Connection {
         let until = self.deadline.until()?;
         let client = self.with_deadline_at(until.into_std());
         let poll_deadline = PollDeadline::new(Instant::now(), until);
+
         // Request the current state first, so that there is a state to return if the later requests fail.
         let mut saga = client.saga(id).await?;
         while saga.closed_unix_ms == 0

@@ -48,6 +48,7 @@ impl SagaList {
             let Some(key) = self.next.clone() else {
                 return Ok(None);
             };
+
             let page = v1::SagaListPage {
                 filter: Some(self.filter.clone()),
                 limit: PAGE_SAGAS,

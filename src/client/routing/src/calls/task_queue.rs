@@ -56,6 +56,7 @@ impl Connection {
                 sleep(Backoff::REQUEST.steady_delay().min(wait)).await;
             }
             let again = client.poll_ready_tasks(queue, worker, max).await;
+
             // Ignore a temporary error of a later poll if an earlier poll has succeeded.
             if again.as_ref().err().is_none_or(is_permanent) || tasks.is_err() {
                 tasks = again;
@@ -93,6 +94,7 @@ impl Connection {
                 Err(error) => failed = Some(error),
             }
         }
+
         // The poll has failed only if no shard has replied.
         match failed {
             Some(error) if !has_reply => Err(error),
@@ -111,6 +113,7 @@ impl Connection {
         if shard_keys.is_empty() {
             return Err(Error::unavailable("the cluster has no shard with sagas"));
         }
+
         let peek = v1::SagaPoll {
             peek_only: true,
             ..new_poll(queue, worker, 1, wait)
@@ -164,6 +167,7 @@ impl Connection {
             },
             report => (report, None),
         };
+
         // If the output was rejected, don't request the next task: this function then returns an error, so
         // the caller would not receive the task.
         let next = if rejected.is_some() { None } else { next };

@@ -125,6 +125,7 @@ impl TokenSource {
         {
             return Ok(token.clone());
         }
+
         let reply = AccessClient::new(channel.clone())
             .login(v1::LoginRequest {
                 user,
@@ -133,6 +134,7 @@ impl TokenSource {
             })
             .await;
         let reply = reply.map_err(|status| read_error(&status))?.into_inner();
+
         // Renew early, so that requests on the old session can finish before its token expires.
         let renew_at = sent + Duration::from_secs(reply.lifetime_s.into()) * 3 / 4;
         let token = BearerToken::new(&reply.token, Some(renew_at))?;

@@ -109,6 +109,7 @@ impl Link for SessionLink {
         if let Some(session) = current {
             return Box::pin(async move { session.call(request, limit).await });
         }
+
         let core = Arc::clone(&self.core);
         async move {
             let session = match timeout_at(limit.soft, core.session()).await {
@@ -222,6 +223,7 @@ impl SessionCore {
             let Some(core) = core.upgrade() else {
                 return;
             };
+
             let open = |channel, token| core.open(channel, token).boxed();
             let opened = timeout(
                 CONNECT_TIMEOUT,
@@ -378,6 +380,7 @@ impl GrpcSession {
             reply_sender,
             send_or_cancel,
         });
+
         // Wait beyond the soft limit for as long as the stream is transferring data.
         let mut deadline = limit.soft;
         let reply = loop {
@@ -491,6 +494,7 @@ impl SentCalls {
         if !queued.send_or_cancel.acquire() {
             return;
         }
+
         let request = v1::SessionRequest {
             call: queued.call,
             request: Some(*queued.request),
@@ -508,6 +512,7 @@ impl SentCalls {
                 .send(Ok(Reply::Error(convert::error_to_proto(&error))));
             return;
         }
+
         match self.replies_by_call.lock().as_mut() {
             Some(senders) => senders.insert(queued.call, queued.reply_sender),
             None => return,
@@ -522,6 +527,7 @@ impl SentCalls {
             .lock()
             .as_mut()
             .and_then(|senders| senders.remove(&call));
+
         // If the caller has stopped waiting for the reply, its sender was removed.
         let Some(reply_sender) = reply_sender else {
             return;

@@ -75,6 +75,7 @@ async fn queued_calls_are_sent_in_messages_of_limited_size() {
     for call in &mut large {
         assert!(poll!(call).is_pending());
     }
+
     let sizes = [outgoing.next().await, outgoing.next().await]
         .map(|message| message.expect("open").requests.len());
     assert_eq!(
@@ -104,6 +105,7 @@ async fn callers_wait_while_the_queue_is_full() {
     for call in &mut calls {
         assert!(poll!(call).is_pending());
     }
+
     let last = outgoing.next().await.expect("open").requests.len();
     assert_eq!(
         sent + last,
@@ -173,6 +175,7 @@ async fn when_the_stream_breaks_only_sent_calls_have_an_unknown_outcome() {
     let mut queued = begin(&session, 1);
     assert!(poll!(&mut queued).is_pending());
     break_stream(&session);
+
     // The second call was still in the queue when the stream broke, so it must not be sent now.
     assert!(poll!(outgoing.next()).is_pending());
     assert!(matches!(sent.await, Err(LinkError::Unknown(_))));
@@ -198,6 +201,7 @@ async fn replies_may_arrive_in_any_order() {
             .calls
             .resolve(request.call, Some(Reply::Timestamp(ts)));
     }
+
     for (call, request) in calls.into_iter().zip(sent) {
         assert_eq!(
             call.await,

@@ -30,6 +30,7 @@ pub async fn explain(addr: &str, error: Error) -> Error {
     if !is_http1(&reply) {
         return error;
     }
+
     Error::invalid(format!(
         "the port at {addr} speaks HTTP, not gRPC. It may be the node's HTTP port for health checks and \
          metrics. Connect to the gRPC port instead: it is 7400, unless the node was started with another \
@@ -55,6 +56,7 @@ pub async fn reply_to_http1(addr: &str) -> Vec<u8> {
             .read_to_end(&mut start)
             .await
     };
+
     // If the probe fails or times out, the bytes that have arrived so far are the result.
     let _ = timeout(PROBE_TIMEOUT, probe).await;
     start

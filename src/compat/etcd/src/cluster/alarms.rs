@@ -84,6 +84,7 @@ async fn change(
     if request.alarm() == AlarmType::None || !(activates || stored.contains(&alarm)) {
         return Ok(None);
     }
+
     let target = format!(
         "{} {} {}",
         request.action().as_str_name(),

@@ -101,6 +101,7 @@ fn verdict(uri: &Uri, mut checks: Vec<(&str, bool)>) -> TextPage {
     if checks.is_empty() {
         return (StatusCode::NOT_FOUND, "404 page not found\n".into());
     }
+
     checks.retain(|(name, _)| !parameter(uri, "exclude").contains(name));
     let line = |&(name, holds): &(&str, bool)| {
         if holds {
@@ -150,6 +151,7 @@ pub async fn metrics(call: &EtcdCall) -> Result<TextPage, Status> {
             "# HELP etcd_{name} {help}\n# TYPE etcd_{name} gauge\netcd_{name}{labels} {value}\n"
         );
     }
+
     call.reserve_response(text.len())?;
     call.memory.charge_reserved(call.take_response_memory());
     Ok((StatusCode::OK, text))

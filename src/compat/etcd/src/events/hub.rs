@@ -105,6 +105,7 @@ impl WatchHub {
     ) -> Arc<ShardFeed> {
         let mut shards = self.shards_of(client, &self.prefix.stored_range(range));
         let mut feeds = self.feeds.lock();
+
         // If there are too many feeds with several shards, use the one for all keys.
         if shards.is_wide()
             && !feeds.contains_key(&shards)
@@ -112,6 +113,7 @@ impl WatchHub {
         {
             shards = self.shards_of(client, &self.prefix.stored_range(&all_keys()));
         }
+
         let start = |shards: &FeedShards| {
             let id = self.next_feed.fetch_add(1, Ordering::Relaxed);
             let feed = Arc::new(ShardFeed::new(id, shards.clone(), now));
@@ -169,6 +171,7 @@ impl WatchHub {
         }
         self.feeds.lock().remove(&feed.shards);
         feed.is_retired.store(true, Ordering::Release);
+
         // This frees the revisions, and wakes the streams.
         self.update(&feed, |cache| cache.restart_at(0));
     }
@@ -296,6 +299,7 @@ impl WatchHub {
         if !feed.is_live() {
             return Err(no_progress());
         }
+
         let client = self.node.client().await?;
         let target = feed.cache().position;
         let ranges = keys
@@ -304,6 +308,7 @@ impl WatchHub {
             .collect();
         let mut changes = self.changes(&client, ranges, after)?;
         changes.request_progress(timestamp(target));
+
         // Read until the batch is full, or has reached the feed. In any case, wait for some progress.
         let mut revisions = Vec::new();
         let mut size_bytes = 0;
@@ -322,6 +327,7 @@ impl WatchHub {
                 until += CATCH_UP_STEP;
                 continue;
             };
+
             match delivery?.event {
                 ChangeEvent::Changes(changes) => {
                     let revision = self.convert(changes).await?;
@@ -333,9 +339,11 @@ impl WatchHub {
                 ChangeEvent::Row(_) => {}
             }
         }
+
         if through == after {
             return Err(no_progress());
         }
+
         let found = CaughtUp {
             revisions,
             size_bytes,

@@ -138,6 +138,7 @@ fn search<Id: Copy, T>(
     // No range in this subtree contains the items after its largest end.
     let is_before_end = |item: &T| node.max_end.as_ref().is_none_or(|end| key(item) < &end[..]);
     let items = &items[..items.partition_point(is_before_end)];
+
     // The ranges of this node and of its right subtree start at or after this node's start.
     let before_start = items.partition_point(|item| key(item) < &node.range.start[..]);
     let from_start = &items[before_start..];

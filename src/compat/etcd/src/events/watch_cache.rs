@@ -181,6 +181,7 @@ impl WatchCache {
             cursor.keys = RangeSet::default();
             return WatchCacheRead::Behind(next - 1);
         }
+
         let mut batch = Vec::new();
         let mut size_bytes = 0;
         for revision in self
@@ -197,6 +198,7 @@ impl WatchCache {
             size_bytes += revision.size_bytes;
             batch.push(revision.clone());
         }
+
         if cursor.next.is_none() {
             cursor.set_indexed(stream, &mut self.index, true);
         }
@@ -233,6 +235,7 @@ impl WatchCache {
                     .map(|(id, _)| *id),
             );
         }
+
         found.sort_unstable();
         found.dedup();
         for stream in found {
@@ -248,6 +251,7 @@ impl WatchCache {
                 cursor.set_indexed(stream, &mut self.index, false);
             }
         }
+
         self.position = self.position.max(new.revision);
         self.size_bytes += new.size_bytes;
         self.revisions.push_back(Arc::new(new));

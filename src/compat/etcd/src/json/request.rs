@@ -160,6 +160,7 @@ impl RequestBuffer {
         if position > max_bytes {
             return Err(errors::too_large());
         }
+
         let advice = "send fewer elements in one request";
         check_budget(
             "bytes for parsing JSON",
@@ -172,6 +173,7 @@ impl RequestBuffer {
             // An idle stream must not keep the memory of its largest message.
             self.data = self.data[..].into();
         }
+
         Ok(json.map(|json| RawRequest {
             json,
             parsing_bytes: structure_bytes + 3 * position,
@@ -224,6 +226,7 @@ mod tests {
                 .map(|put| put.into_protobuf(&method).expect("valid"));
             puts.extend(put.map(|put| PutRequest::decode(put).expect("a put")));
         }
+
         buffer.finish().expect("complete");
         assert_eq!(
             puts.iter()

@@ -31,6 +31,7 @@ pub fn response(
     if memory.size_bytes() > 0 {
         memory.resize(frame.len() + json_bytes).or_status()?;
     }
+
     let mut text = Vec::with_capacity(json_bytes);
     text.extend_from_slice(before.as_bytes());
     message.append_to(&mut text).map_err(failed)?;

@@ -44,6 +44,7 @@ pub async fn respond(
                 .map(GrpcReplies::Pieces);
         }
     }
+
     call.encode(reader.finish().await?)
         .await
         .map(GrpcReplies::One)

@@ -62,6 +62,7 @@ async fn get(call: &EtcdCall, request: &RangeRequest) -> Result<RangeResponse, S
         call.check_keys(&[KeyRange::single(key.clone())], &[])
             .await?;
     }
+
     let (record, at) = match call.api.gets.get(key.clone()).await {
         Some(found) => found,
         None => {
@@ -78,6 +79,7 @@ async fn get(call: &EtcdCall, request: &RangeRequest) -> Result<RangeResponse, S
             .node
             .announce_list([&request.key[..], b"/"].concat().into(), at.0.cast_signed());
     }
+
     call.reserve_response(collector.size_bytes())?;
     Ok(RangeResponse {
         header: call.header(at),
@@ -176,6 +178,7 @@ pub async fn compact(
     if request.revision < 0 || record.compacted >= Some(request.revision) {
         return Err(errors::compacted());
     }
+
     // After an error, the revision may have been stored.
     let compact = call.api.node.compact(request.revision);
     let compacted = call

@@ -78,6 +78,7 @@ impl<'a> RangeReader<'a> {
         let Some(rows) = &mut self.rows else {
             return Ok(false);
         };
+
         let until_bytes = self.collector.size_bytes() + STEP_BYTES;
         while let Some(row) = rows.next().await.transpose().or_status()? {
             self.collector.add(

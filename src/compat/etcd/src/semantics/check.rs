@@ -165,6 +165,7 @@ fn check_nested(txn: &TxnRequest, max_operations: usize) -> Result<PossibleWrite
             ));
         }
     }
+
     // Only one branch is executed, so both may write the same key.
     let mut writes = check_branch(&txn.success, left)?;
     let smaller = writes.keep_larger(check_branch(&txn.failure, left)?);
@@ -192,6 +193,7 @@ fn check_branch(operations: &[RequestOp], max_nested: usize) -> Result<PossibleW
             }
             Request::RequestTxn(nested) => own = check_nested(nested, max_nested)?,
         }
+
         let smaller = all.keep_larger(own);
         if all.overlaps(&smaller) {
             return Err(errors::duplicate_key());

@@ -84,6 +84,7 @@ fn count_in_txn(txn: &[u8], depth: usize, count: &mut usize) -> Result<(), Statu
     if depth > MAX_DEPTH {
         return Err(errors::malformed("it is nested too deeply"));
     }
+
     for_each_message(txn, |field, element| {
         *count += usize::from(field <= 3);
         let advice = "split it into several transactions";

@@ -104,6 +104,7 @@ impl<'a> RangeCollector<'a> {
         {
             return;
         }
+
         self.matching += 1;
         let value = if self.needs_values() {
             kv.value.clone()
@@ -121,6 +122,7 @@ impl<'a> RangeCollector<'a> {
             }
             return;
         }
+
         let is_descending = self.request.sort_order() == SortOrder::Descend;
         let new = SortedKey {
             kv,
@@ -136,6 +138,7 @@ impl<'a> RangeCollector<'a> {
                 .pop_last()
                 .map_or(0, |last| memory_bytes(&last.kv));
         }
+
         self.size_bytes += memory_bytes(&new.kv);
         self.sorted.insert(SortedKey {
             kv: keep(&new.kv),

@@ -121,6 +121,7 @@ fn large_responses_end_at_the_budget() {
             "{error} {cost:?}"
         );
     }
+
     let delete = Request::RequestDeleteRange(pb::DeleteRangeRequest {
         prev_kv: false,
         ..delete
@@ -200,6 +201,7 @@ fn duplicate_keys_and_accessed_keys_are_found_in_all_branches() {
             assert_eq!(check_txn(&nested(operations)).is_ok(), is_valid);
         }
     }
+
     let txn = TxnRequest {
         failure: nested((0..100).map(put)).success,
         ..nested([Request::RequestRange(read_all())])

@@ -61,6 +61,7 @@ fn selection(read: &RangeRequest, puts: i64) -> RangeRequest {
         count_only: read.count_only,
         ..RangeRequest::default()
     };
+
     // One more key shows whether the response has `more`.
     let limit = read.limit.saturating_add(1 + puts);
     match collector.max_needed() {
@@ -291,6 +292,7 @@ impl ChosenBranch {
                     });
                 }
             }
+
             if deletes {
                 deleted.insert(whole);
             }
@@ -336,6 +338,7 @@ impl ChosenBranch {
             // Without writes, all operations have the revision of the transaction.
             set_revisions(&mut response, revision);
         }
+
         Ok(TxnEffects {
             response,
             writes: executor.writes,
@@ -412,6 +415,7 @@ impl TxnExecutor<'_> {
                 response: Some(response),
             });
         }
+
         Ok(pb::TxnResponse {
             header: header_at(0),
             succeeded: branch.succeeded,
@@ -432,6 +436,7 @@ impl TxnExecutor<'_> {
                 ..response.clone()
             });
         }
+
         let mut collector = RangeCollector::new(read);
         for kv in within(&self.kvs, &selected(&read.key, &read.range_end)) {
             let compared_bytes = match read.sort_target() {
@@ -442,6 +447,7 @@ impl TxnExecutor<'_> {
             self.cost.examine(1, compared_bytes * SORT_COMPARISONS)?;
             collector.add(kv, KeyValue::clone);
         }
+
         let mut response = collector.finish(self.omitted());
         response.kvs.shrink_to_fit();
         response
@@ -502,6 +508,7 @@ impl TxnExecutor<'_> {
             self.kvs.remove(&kv.key);
             self.writes.push((kv.key.clone(), None));
         }
+
         let deleted = (found.len() as u64 + self.omitted()).cast_signed();
         let prev_kvs = if delete.prev_kv { found } else { Vec::new() };
         Ok(pb::DeleteRangeResponse {

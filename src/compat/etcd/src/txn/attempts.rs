@@ -59,6 +59,7 @@ pub async fn run(
         } else {
             call.now().await?
         };
+
         // A branch that only reads needs no commit.
         let snapshot = TxnSnapshot::new(call, operations, start);
         let (evaluated, commit) = evaluate(call, request.clone(), snapshot).await?;
@@ -66,6 +67,7 @@ pub async fn run(
             drop(locks);
             return evaluated.respond(call, start).await;
         }
+
         let leases = commit.writes.iter().filter_map(lease_of).collect();
         let id = RequestId {
             seen_ts: start,
@@ -161,6 +163,7 @@ async fn evaluate(
         ))
     };
     let (mut snapshot, (needed, scans, branch)) = snapshot.work(call, choose).await?;
+
     // Read the keys of this branch. The scans come after the savepoint, because they may be repeated for the response.
     snapshot.read(call, needed).await?;
     for read in branch.historical_reads() {
@@ -168,6 +171,7 @@ async fn evaluate(
     }
     snapshot.set_savepoint();
     snapshot.read_scans(call, &scans).await?;
+
     // Execute the branch to find its writes, and the size of its response.
     let chosen = branch.clone();
     let own_call = call.clone();
@@ -199,6 +203,7 @@ impl EvaluatedEtcdTxn {
             mut snapshot,
             scans,
         } = self;
+
         // The ranges that the commit has not validated may have changed before it.
         let is_validated =
             snapshot.large_deletions.is_empty() && scans.iter().all(|scan| scan.deletes);
@@ -210,6 +215,7 @@ impl EvaluatedEtcdTxn {
             (snapshot, ()) = snapshot.work(call, roll_back).await?;
             snapshot.read_scans(call, &scans).await?;
         }
+
         snapshot.count_omitted(call).await?;
         let execute = move |snapshot: &mut TxnSnapshot| snapshot.execute(&branch, at);
         let (_snapshot, (effects, response_bytes)) = snapshot.work(call, execute).await?;
@@ -237,6 +243,7 @@ fn commit_request(
                 .is_empty()
         });
     }
+
     let budget = "single keys that a transaction changes";
     let advice = "split it into several transactions";
     semantics::check_budget(budget, writes.len(), limits::MAX_TXN_KEYS, advice)?;

@@ -60,6 +60,7 @@ pub async fn put(call: &EtcdCall, put: pb::PutRequest) -> Result<pb::PutResponse
             prev_kv: None,
         });
     }
+
     match Box::pin(alone(call, Request::RequestPut(put))).await? {
         (header, Some(Response::ResponsePut(response))) => {
             Ok(pb::PutResponse { header, ..response })
@@ -90,6 +91,7 @@ pub async fn delete_range(
             prev_kvs: Vec::new(),
         });
     }
+
     match Box::pin(alone(call, Request::RequestDeleteRange(delete))).await? {
         (header, Some(Response::ResponseDeleteRange(response))) => {
             Ok(pb::DeleteRangeResponse { header, ..response })
@@ -137,6 +139,7 @@ async fn execute(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, St
     call.check_keys(&reads, &writes).await?;
     let mut accessed = reads;
     accessed.extend(writes);
+
     // Use the cheapest way that can execute the transaction.
     let (response, at) = if let Some(swap) = as_swap(&request) {
         run_swap(call, &request, swap).await?
@@ -224,6 +227,7 @@ fn as_batch(prefix: &KeyPrefix, request: &TxnRequest) -> Option<Batch> {
             };
             has_writes = true;
         }
+
         if reads > MAX_BATCH_READS {
             return None;
         }
@@ -275,6 +279,7 @@ fn as_swap(request: &TxnRequest) -> Option<CasOperation<'_>> {
     let ([compare], [write]) = (&request.compare[..], &request.success[..]) else {
         return None;
     };
+
     let (key, value) = match write.request.as_ref()? {
         Request::RequestPut(put) if is_plain(put) && !put.prev_kv => {
             (&put.key, Some(put.value.clone()))
@@ -312,6 +317,7 @@ async fn run_swap(
             },
         );
     }
+
     let (CasResult::Written(PutResult { commit_ts, .. })
     | CasResult::Deleted { commit_ts }
     | CasResult::Mismatch { commit_ts, .. }) = result;

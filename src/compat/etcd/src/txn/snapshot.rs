@@ -168,6 +168,7 @@ impl TxnSnapshot {
         if known.is_some_and(|known| known.value.len() >= kv.value.len()) {
             return Ok(());
         }
+
         let is_new = known.is_none();
         // The key is also copied into the writes of the commit.
         self.held_bytes += memory_bytes(&kv) + kv.key.len() + ENTRY_BYTES;
@@ -186,6 +187,7 @@ impl TxnSnapshot {
             .extend(needed.iter().map(|one| one.range.clone()));
         let (single, mut ranges): (Vec<_>, Vec<_>) =
             needed.into_iter().partition(|one| is_single(&one.range));
+
         // Skip the single keys that were already read, unless their value is needed now.
         let mut wanted = BTreeMap::new();
         for NeededRange {
@@ -194,11 +196,13 @@ impl TxnSnapshot {
         {
             *wanted.entry(range.start).or_default() |= with_values;
         }
+
         wanted.retain(|key, with_value| {
             self.single_keys
                 .get(key)
                 .is_none_or(|had_value| *with_value && !had_value)
         });
+
         // Get the keys in chunks, or leave them to the scans: see `MAX_UNNEEDED_BYTES`.
         let mut chunk = Vec::new();
         for (key, with_value) in wanted {
@@ -216,9 +220,11 @@ impl TxnSnapshot {
                 self.get(call, std::mem::take(&mut chunk)).await?;
             }
         }
+
         if !chunk.is_empty() {
             self.get(call, chunk).await?;
         }
+
         // Read each key at most twice: with its value, and without.
         for keys_only in [false, true] {
             let wanted = ranges.iter().filter(|one| one.with_values != keys_only);
@@ -262,6 +268,7 @@ impl TxnSnapshot {
         if selection.count_only {
             return Ok(None);
         }
+
         let mut collector = RangeCollector::new(selection);
         let stored = call.prefix().stored_range(range);
         let mut rows = range::scan(call, stored, &collector, self.at);
@@ -282,6 +289,7 @@ impl TxnSnapshot {
             }
             self.reserve(collector.size_bytes())?;
         }
+
         let is_complete = collector.needs_more();
         let found = collector.finish(0);
         for kv in found.kvs {

@@ -40,6 +40,7 @@ pub async fn step(
         {
             tokio::time::sleep(Backoff::REQUEST.steady_delay()).await;
         }
+
         let (found, permit) = read?;
         let needed_bytes = found.size_bytes + call.encoding_bytes(found.size_bytes);
         if memory.resize(needed_bytes).is_ok() {

@@ -111,6 +111,7 @@ impl WatcherGroup {
     pub fn take(&mut self, requested: Option<i64>, through: i64) -> WatchCacheRead {
         self.notify_lists();
         let target = self.notifications.values().copied().chain(requested).max();
+
         // Watchers that are behind wait until the feed is live.
         if target.is_some() || !self.behind.is_empty() {
             self.feed
@@ -204,6 +205,7 @@ impl WatcherGroup {
             ready.push(id);
             oldest = oldest.min(watcher.after);
         }
+
         if !ready.is_empty() && self.feed.cache().attach(self.stream, &keys, oldest) {
             self.attached_keys = keys;
             for id in ready {

@@ -80,6 +80,7 @@ impl<'a> EventChunks<'a> {
             let read = AbortOnDropHandle::new(read)
                 .await
                 .map_err(|_| errors::stopped())?;
+
             // Clients resume after this error, and then also learn of a compaction.
             let (part, rest, permit) =
                 read.map_err(|error| errors::with_details(errors::timed_out(), &error.message))?;
@@ -92,6 +93,7 @@ impl<'a> EventChunks<'a> {
                 self.rest = rest;
                 return Ok(());
             }
+
             // There is no memory for this part. Wait for it, and read the part again.
             drop((part, permit));
             memory.shrink_to(0);
@@ -125,6 +127,7 @@ fn cancellation(head: WatchResponse, revision: i64, max_bytes: usize) -> WatchOu
         "kvorum: the events of revision {revision} exceed the budget for bytes in a response: the limit is {max_bytes}. \
          None of them was sent: watch with `fragment`, or without `prev_kv`"
     );
+
     // The header must not claim that the watcher has reached the revision.
     let header = head.header.map(|header| crate::pb::ResponseHeader {
         revision: 0,
@@ -196,6 +199,7 @@ fn pieces(
         return futures::stream::iter([Ok(cancellation(head, chunks.revision, MAX_FRAME_BYTES))])
             .boxed();
     }
+
     let first = first_piece(&head, left_bytes);
     let differs = || {
         errors::with_details(

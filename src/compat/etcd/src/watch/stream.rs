@@ -92,6 +92,7 @@ fn outputs(
             yield stream.next().await?;
         }
     };
+
     // After these two errors, etcd's client for Go would give up all watchers of the stream, instead of resuming them.
     let resumable = move |status: Status| match status.message() {
         text if text == errors::no_leader().message() && !requires_leader => errors::timed_out(),
@@ -222,6 +223,7 @@ impl WatchStream {
         self.outbox.shrink_to(self.watchers.count() + 2);
         self.watchers.regroup();
         self.run_timers()?;
+
         // While a progress request holds the events back, take only those up to its revision.
         let hold = self
             .requested_progress
@@ -272,10 +274,12 @@ impl WatchStream {
         if request.key.is_empty() {
             request.key = Bytes::from_static(&[0]);
         }
+
         // There are two kinds of filters. Drop duplicates and unknown values.
         request.filters = (0..2)
             .filter(|filter| request.filters.contains(filter))
             .collect();
+
         // Copy the keys, so that they don't keep the buffer of the request in memory.
         let [key, end] = [&mut request.key, &mut request.range_end]
             .map(|key| Bytes::copy_from_slice(&std::mem::take(key)));
@@ -288,6 +292,7 @@ impl WatchStream {
                 (record.compacted.unwrap_or_default(), now.0.cast_signed())
             }
         };
+
         // A watcher that can't be created is reported as created and cancelled.
         let mut created = self.response(NO_WATCHER, now);
         created.created = true;
@@ -303,6 +308,7 @@ impl WatchStream {
             });
             return Ok(());
         }
+
         let id = if request.watch_id == 0 {
             self.new_id()
         } else {
@@ -382,6 +388,7 @@ impl WatchStream {
         if !self.watchers.remove(id) {
             return;
         }
+
         // The client may use the id again before the step has finished.
         if let Some(step) = &mut self.step {
             step.watchers.remove(&id);
@@ -423,6 +430,7 @@ impl WatchStream {
             self.cancel_because(id, cancel_reason);
             return Ok(());
         }
+
         // Decide how many of the revisions that the watcher lacks go into this response.
         let seen = revisions.partition_point(|(revision, _)| *revision <= watcher.after);
         let due = &revisions[seen..];
@@ -434,6 +442,7 @@ impl WatchStream {
         if examined_events * size_of::<crate::pb::Event>() > LIGHT_WORK_BYTES {
             tokio::task::yield_now().await;
         }
+
         // Get the memory for the response. A step of catching up may have reserved more than it needs.
         if let Some(PendingResponse::EndOfStep(.., step)) = self.outbox.back_mut() {
             let spare_bytes = step
@@ -443,8 +452,10 @@ impl WatchStream {
             self.call
                 .add_response_memory(step.memory.split_off(spare_bytes));
         }
+
         self.call.wait_for_response_memory(size_bytes).await?;
         let memory = self.call.take_response_memory();
+
         // The cache may have dropped the revisions during the wait.
         let found: Option<Vec<_>> = due[..count]
             .iter()
@@ -461,6 +472,7 @@ impl WatchStream {
             self.cancel_compacted(id, restore.revision + 1);
             return Ok(());
         }
+
         let events: VecDeque<_> = found
             .iter()
             .flat_map(|revision| watcher.events(revision))
@@ -470,6 +482,7 @@ impl WatchStream {
             .back()
             .and_then(|event| event.kv.as_ref())
             .map(|kv| kv.mod_revision);
+
         // These are added at the front, so they are sent in the reverse order.
         if count < due.len() {
             self.outbox
@@ -478,6 +491,7 @@ impl WatchStream {
         if found.last().is_some_and(|last| last.is_omitted) {
             self.send_large(id, through);
         }
+
         if let Some(revision) = revision {
             self.outbox.push_front(PendingResponse::Unsent(
                 id,
@@ -499,6 +513,7 @@ impl WatchStream {
         let Some(watcher) = self.watchers.get_mut(id) else {
             return Ok(());
         };
+
         watcher.was_active = true;
         match unsent
             .next_response(&self.call, watcher.request.fragment)
@@ -554,10 +569,12 @@ impl WatchStream {
                 }
                 WatchCacheRead::Behind(_) => {}
             }
+
             // This group has more events to deliver.
             reached = 0;
             self.watchers.wake.notify_one();
         }
+
         // Answer a progress request once all groups have reached its revision.
         if let Some(progress) = self.requested_progress
             && progress.is_reached(reached, &self.watchers)
@@ -571,6 +588,7 @@ impl WatchStream {
                 (progress.newest > position).then(|| RequestedProgress::new(progress.newest));
             notifications.push((NO_WATCHER, position));
         }
+
         for (id, position) in notifications {
             self.respond(self.response(id, position));
         }
@@ -586,9 +604,11 @@ impl WatchStream {
                 .values_mut()
                 .for_each(WatcherGroup::notify_idle);
         }
+
         if now < self.check_at {
             return Ok(());
         }
+
         self.check_at = now + CHECK_INTERVAL;
         self.requested_progress = self
             .requested_progress
@@ -609,6 +629,7 @@ impl WatchStream {
         if self.step.is_some() {
             return;
         }
+
         let behind = self
             .watchers
             .groups
@@ -618,6 +639,7 @@ impl WatchStream {
             .filter(|(_, group)| group.feed.is_live())
             .min_by_key(|(after, _)| *after);
         let Some((after, group)) = oldest else { return };
+
         let call = self.call.clone();
         let feed = group.feed.clone();
         let task = tokio::spawn(catch_up::step(
@@ -648,6 +670,7 @@ impl WatchStream {
         let Some(group) = self.watchers.groups.get_mut(&step.feed) else {
             return Ok(());
         };
+
         step.watchers.retain(|id| group.behind.contains(id));
         let failing_since = self.failing_since.take().unwrap_or_else(Instant::now);
         match result {

@@ -114,6 +114,7 @@ impl UnsentEvents {
                 return Ok(None);
             }
         }
+
         self.size_bytes -= size_bytes;
         call.add_response_memory(self.memory.split_off(call.encoding_bytes(size_bytes)));
         Ok(Some(self.events.drain(..count).collect()))

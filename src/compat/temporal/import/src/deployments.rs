@@ -42,6 +42,7 @@ async fn read_deployment(
     let Some(info) = original.and_then(|response| response.worker_deployment_info) else {
         return Ok(None);
     };
+
     let mut deployment = Deployment::import(&info)?;
     for summary in &info.version_summaries {
         let request = rpc::DescribeWorkerDeploymentVersionRequest {
@@ -54,6 +55,7 @@ async fn read_deployment(
             .import_version(summary, source.call(request).await?)
             .map_err(unmovable)?;
     }
+
     let request = DeploymentRequest::for_import(deployment);
     *trial = trial
         .clone()

@@ -97,6 +97,7 @@ impl HistoryInspection {
             }
             _ => {}
         }
+
         match event.event_type() {
             WorkflowTaskCompleted => self.has_news = false,
             WorkflowTaskScheduled

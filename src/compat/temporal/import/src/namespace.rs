@@ -102,6 +102,7 @@ impl<'p> NamespaceImport<'p> {
             ))
             .into());
         }
+
         let earlier_phase = settings.data.get(&phase_key).cloned().unwrap_or_default();
         let copier = RunCopier {
             source,
@@ -179,6 +180,7 @@ impl<'p> NamespaceImport<'p> {
         if self.is_copied() {
             return Ok(());
         }
+
         for comparison in 1.. {
             sleep(LIST_DELAY).await;
             let Some(id) = self.visit_workflows("comparing").await? else {
@@ -192,6 +194,7 @@ impl<'p> NamespaceImport<'p> {
                 .into());
             }
         }
+
         self.visit_schedules().await?;
         self.visit_orphans().await?;
         self.visit_deployments().await?;
@@ -208,12 +211,14 @@ impl<'p> NamespaceImport<'p> {
                 .change(NamespaceChange::Register(settings.clone()))
                 .await?;
         }
+
         let attributes = settings.list_search_attributes().custom_attributes;
         if !attributes.is_empty() {
             target
                 .change(NamespaceChange::AddAttributes(attributes))
                 .await?;
         }
+
         target
             .change(NamespaceChange::Update(Box::new(Proto(update_to(
                 settings,
@@ -248,6 +253,7 @@ impl<'p> NamespaceImport<'p> {
         let other_runs = self.other_runs;
         let mut listed = 0_usize;
         let label = format!("{name}: listing runs");
+
         // A list of only the open runs can miss a workflow that continues as new between two pages.
         let listing = copier.source.visit_runs("", |run| {
             workflows.entry(run.execution.clone().unwrap_or_default().workflow_id).or_default().add(run);
@@ -268,6 +274,7 @@ impl<'p> NamespaceImport<'p> {
             known.shows_use = false;
             visits.extend(known.needs_visit().then_some((id, known)));
         }
+
         let visits = visits
             .into_iter()
             .map(|(id, known)| copier.visit(id, known, until));
@@ -302,6 +309,7 @@ impl<'p> NamespaceImport<'p> {
         let workflows = &mut self.workflows;
         let label = format!("{}: comparing children", copier.settings.name);
         let until = Instant::now() + copier.source.retry_timeout;
+
         // Each round covers one generation.
         while workflows.values().any(|known| !known.orphans.is_empty()) {
             let ids = BTreeSet::from_iter(
@@ -350,6 +358,7 @@ impl<'p> NamespaceImport<'p> {
                 target.discard(&id).await?;
             }
         }
+
         for id in target.schedule_ids(settings).await? {
             if !self.schedules.get(&id).is_some_and(Result::is_ok)
                 && target.schedule::<bool>(&id, ScheduleCall::IsHeld).await? == Some(true)
@@ -364,6 +373,7 @@ impl<'p> NamespaceImport<'p> {
         if self.earlier_phase == FINISHED {
             return Ok(());
         }
+
         // Deployments can't be held, so they are written last. A released run needs them to route its tasks.
         for request in &self.deployments {
             self.copier.target.add_deployment(request.clone()).await?;
@@ -397,6 +407,7 @@ impl<'p> NamespaceImport<'p> {
                 ..Default::default()
             };
         }
+
         let mut report = self.skipped.clone();
         for (id, known) in &self.workflows {
             let warnings = known.closed_warnings.iter().chain(&known.warnings);
@@ -405,6 +416,7 @@ impl<'p> NamespaceImport<'p> {
                 None => warnings.for_each(|reason| report.warn("workflow", id, reason)),
             }
         }
+
         for (id, outcome) in &self.schedules {
             match outcome {
                 Ok(0) => {}
@@ -417,6 +429,7 @@ impl<'p> NamespaceImport<'p> {
                 Err(reason) => report.refuse("schedule", id, reason),
             }
         }
+
         let [open_runs, closed_runs] = [false, true].map(|is_closed| {
             let movable = self
                 .workflows
@@ -471,6 +484,7 @@ fn keep_families_together(workflows: &mut BTreeMap<String, KnownWorkflow>) {
                 .push((parent.clone(), "child"));
         }
     }
+
     let mut staying = Vec::from_iter(relatives.keys().cloned());
     staying.retain(|id| workflows.entry(id.clone()).or_default().obstacle.is_some());
     while let Some(id) = staying.pop() {
@@ -524,6 +538,7 @@ fn merged_settings(
     for (_, reason) in omissions.into_iter().filter(|(applies, _)| *applies) {
         skipped.warn("namespace", &info.name, reason);
     }
+
     // A shorter retention period would delete runs that the cluster already has.
     let retention_ms = duration_ms(&config.workflow_execution_retention_ttl).max(
         existing
@@ -542,6 +557,7 @@ fn merged_settings(
     if let Some(existing) = existing {
         settings = existing.updated(&update_to(&settings))?;
     }
+
     for (name, value_type) in BTreeMap::from_iter(attributes) {
         let has_same_type = settings
             .attribute_type(name)
@@ -551,6 +567,7 @@ fn merged_settings(
             "the search attribute {name} has another type in kvorum: remove it there"
         )?;
     }
+
     if attributes.is_empty() {
         Ok(settings)
     } else {
@@ -561,6 +578,7 @@ fn merged_settings(
 fn update_to(settings: &Namespace) -> rpc::UpdateNamespaceRequest {
     let description = settings.description.clone();
     let owner_email = settings.owner.clone();
+
     // An operator may have changed kvorum's own settings since they were read.
     let data = settings
         .data
@@ -604,6 +622,7 @@ mod tests {
             .get_or_insert_default()
             .name
             .clone_from(&existing.name);
+
         // Each map has its own iteration order.
         for _ in 0..64 {
             let imported = attributes(IndexedValueType::Bool);

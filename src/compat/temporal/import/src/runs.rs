@@ -171,10 +171,12 @@ impl RunCopier {
         if let Some(latest) = &latest {
             self.add_chain(latest, known).await?;
         }
+
         let progress = self.progress(id, known).await?;
         if !self.is_trial {
             return self.copy_runs(id, latest, known, progress).await;
         }
+
         if let Some(run) = latest.filter(|run| is_open(run.info.status())) {
             self.copy_run(&run, known, &ImportProgress::default())
                 .await?;
@@ -287,6 +289,7 @@ impl RunCopier {
                     .and_modify(|run| run.is_finished = false);
                 return Box::pin(self.attempt(id, known)).await;
             }
+
             // An open run is copied again only if it has changed since its last copy.
             let state = Some((run_id.clone(), run.info.state_transition_count));
             if !is_begun || state != copied {
@@ -316,6 +319,7 @@ impl RunCopier {
         } else if unix_ms(&run.info.close_time) + CLOSE_MARGIN_MS >= self.began_ms {
             self.add_orphans(run, known).await?;
         }
+
         let mut trial = Workflow::new(ObjectName::new(&self.settings.name, &run.workflow_id));
         trial.limits = self.settings.limits();
         let copied_id = if before.run_id == run.run_id {
@@ -323,6 +327,7 @@ impl RunCopier {
         } else {
             0
         };
+
         // Inspect all events, but send only the new ones, in parts of a limited size.
         let mut part = self.empty_part(run, before);
         let mut part_bytes = 0;
@@ -343,6 +348,7 @@ impl RunCopier {
                 }
             }
         }
+
         known.warnings = if is_open {
             inspection.finish(run)?
         } else {
@@ -354,6 +360,7 @@ impl RunCopier {
             let warning = "Temporal is still delivering a completion callback, and kvorum won't";
             known.closed_warnings.insert(warning.to_owned());
         }
+
         // The target holds an open run until it is released. So its answer shows whether the history has ended as expected.
         part.description = is_open.then(|| Box::new(Proto(run.description.clone())));
         let progress = self.send(&mut trial, part).await?;
@@ -384,6 +391,7 @@ impl RunCopier {
             else {
                 continue;
             };
+
             // A later run of the child isn't affected, and neither is a child that a reset has passed on.
             let is_affected = !was_reset
                 && info.parent_execution == closed.info.execution
@@ -421,6 +429,7 @@ impl RunCopier {
             if !has_started {
                 continue;
             }
+
             let is_lost = match self.source.describe(&pending.workflow_id, "").await? {
                 // The close time of an open run is 0.
                 Some(child) if child.info.first_run_id == pending.run_id => {

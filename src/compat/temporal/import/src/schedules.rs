@@ -74,6 +74,7 @@ pub async fn visit_schedule(
     let Some(mut original) = original else {
         return Ok(None);
     };
+
     add_hidden_workflow(copier, &mut original).await?;
     let info = original.info.clone().unwrap_or_default();
     let closed_ms = previous_closed_ms(source, &info).await?;
@@ -112,6 +113,7 @@ pub async fn visit_schedule(
             )));
         }
     }
+
     if !copier.is_trial {
         add_outcomes(copier, &info, &mut record).await?;
         target
@@ -180,6 +182,7 @@ async fn add_outcomes(
         ) {
             continue;
         }
+
         // The first run is preferred, because the latest one may come from a reset or from another start.
         for run_id in [started.run_id.as_str(), ""] {
             if let Some(run) = copier.source.describe(&started.workflow_id, run_id).await?
@@ -198,6 +201,7 @@ async fn add_outcomes(
             }
         }
     }
+
     if let Some(running) = record.tracked_run() {
         // The first run of a long chain may have reached the end of its retention period.
         let run_id = copier.target.progress(&running.workflow_id).await?.run_id;

@@ -163,12 +163,14 @@ impl ImportedNamespace {
                 let reason = "its rate limits and fairness weights are not copied: set them again";
                 self.warn("task queue", name, reason);
             }
+
             let recent = queue
                 .pollers
                 .into_iter()
                 .filter(|poller| unix_ms(&poller.last_access_time) + POLL_INTERVAL_MS > now_ms);
             workers.extend(recent.map(|poller| poller.identity));
         }
+
         if let Some(worker) = workers.first() {
             let reason =
                 format!("the worker {worker:?} has polled recently: make sure that it has stopped");

@@ -130,6 +130,7 @@ impl TemporalSource {
                 .metadata_mut()
                 .insert("authorization", authorization.clone());
         }
+
         // Proxies route by this header.
         if let Some(namespace) = self
             .namespace
@@ -141,6 +142,7 @@ impl TemporalSource {
                 .metadata_mut()
                 .insert("temporal-namespace", namespace);
         }
+
         let mut grpc = tonic::client::Grpc::new(self.channel.clone())
             .max_decoding_message_size(MAX_RESPONSE_BYTES);
         grpc.ready()
@@ -230,6 +232,7 @@ impl TemporalSource {
         let Some(next_page_token) = pages.advance() else {
             return Ok(None);
         };
+
         let request = rpc::GetWorkflowExecutionHistoryRequest {
             namespace: self.namespace.clone(),
             execution: run.info.execution.clone(),
@@ -242,6 +245,7 @@ impl TemporalSource {
         let page: rpc::GetWorkflowExecutionHistoryResponse = self.call(request).await?;
         pages.token = page.next_page_token;
         let mut events = page.history.unwrap_or_default().events;
+
         // Later events are newer than the description, or belong to a workflow task that Temporal hasn't stored.
         events.retain(|event| event.event_id <= run.info.history_length);
         Ok(Some(events))

@@ -74,6 +74,7 @@ fn unknown_method(path: &str) -> Status {
     if older_versioning.iter().any(|end| name.ends_with(end)) {
         return to_status(ApiError::older_versioning());
     }
+
     let feature = match () {
         () if name.ends_with("ComputeConfig") => ", because it doesn't start workers",
         () if name.contains("Deployment") => ", which worker deployments have replaced",

@@ -92,12 +92,14 @@ impl EngineRouter {
                 part.merge(found);
                 next = rest;
             }
+
             page.append(part);
             scan = scan.page(page.next_token(), page.remaining());
             if scan.after.is_empty() || scan.max_entries == 0 || began.elapsed() > MAX_SEARCH_TIME {
                 break;
             }
         }
+
         let entries = page
             .entries()
             .map(|entry| T::decode(&entry[..]))

@@ -231,6 +231,7 @@ impl TemporalApi {
         if matches!(access, Admin | Cluster) {
             return Box::pin(audited(&call, run)).await;
         }
+
         let response = run.await;
         let may_wait = access == Read || method.path.contains("/Poll");
         if may_wait

@@ -168,6 +168,7 @@ impl AttributePredicate {
         if is_supported {
             return Ok(());
         }
+
         let not = if is_negated { "NOT " } else { "" };
         let type_name = type_name(self.value_type);
         Err(format!(

@@ -82,6 +82,7 @@ impl ListQuery {
         if syntax.has_order_by {
             return unsupported("'ORDER BY' clause");
         }
+
         let is_grouped = match &syntax.group_by[..] {
             [] => false,
             [name] if name == EXECUTION_STATUS => true,

@@ -117,6 +117,7 @@ fn factor(input: &mut &str, depth: usize) -> SyntaxResult<ConditionSyntax> {
         let inner = |input: &mut &str| disjunction(input, depth + 1);
         return cut_err(terminated(inner, symbol(")"))).parse_next(input);
     }
+
     let name = name(input)?;
     let (is_negated, (operator, operands)) = cut_err(alt((
         null_test,

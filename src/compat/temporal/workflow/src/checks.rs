@@ -116,6 +116,7 @@ pub fn retry_policy(policy: &mut RetryPolicy) -> ApiResult<()> {
     if duration_ms(&policy.initial_interval) == 0 {
         policy.initial_interval = duration(1_000);
     }
+
     let initial_ms = duration_ms(&policy.initial_interval);
     if duration_ms(&policy.maximum_interval) == 0 {
         policy.maximum_interval = duration(100 * initial_ms);
@@ -126,6 +127,7 @@ pub fn retry_policy(policy: &mut RetryPolicy) -> ApiResult<()> {
     if policy.maximum_attempts == 1 {
         return Ok(());
     }
+
     require!(
         policy.backoff_coefficient >= 1.0,
         "BackoffCoefficient cannot be less than 1 on retry policy."
@@ -174,6 +176,7 @@ pub fn start(request: &mut StartWorkflowExecutionRequest) -> ApiResult<()> {
             "CronSchedule and WorkflowStartDelay may not be used together."
         )?;
     }
+
     check_callbacks(&mut request.completion_callbacks, &request.links)?;
     require!(
         request
@@ -250,6 +253,7 @@ pub fn signal_with_start(
     if start.workflow_id_conflict_policy() == Conflict::Unspecified {
         start.set_workflow_id_conflict_policy(Conflict::UseExisting);
     }
+
     let signal = SignalWorkflowExecutionRequest {
         signal_name: request.signal_name,
         input: request.signal_input,

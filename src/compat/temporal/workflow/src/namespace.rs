@@ -140,6 +140,7 @@ impl Namespace {
         {
             return Err(ApiError::unimplemented("marking binaries as bad"));
         }
+
         if config.workflow_execution_retention_ttl.is_some() {
             self.retention_ms = checked_retention_ms(&config.workflow_execution_retention_ttl)?;
         }
@@ -150,6 +151,7 @@ impl Namespace {
             NamespaceState::Deprecated => self.is_deprecated = true,
             _ => return Err(ApiError::invalid("Invalid namespace state update.")),
         }
+
         if !info.description.is_empty() {
             self.description = info.description;
         }
@@ -274,6 +276,7 @@ impl Namespace {
                 .entry(name.clone())
                 .or_insert(*value_type);
         }
+
         let has_capacity = self.custom_attributes.len() <= MAX_CUSTOM_ATTRIBUTES;
         require!(
             has_capacity,
@@ -317,12 +320,14 @@ impl Namespace {
         let Some(attributes) = attributes else {
             return Ok(());
         };
+
         let count = attributes.indexed_fields.len();
         let bytes = attributes.encoded_len();
         require!(
             count <= MAX_ATTRIBUTES,
             "number of search attributes {count} exceeds limit {MAX_ATTRIBUTES}"
         )?;
+
         // Sorted, so that the same request always gets the same error.
         for (name, payload) in attributes
             .indexed_fields
@@ -331,6 +336,7 @@ impl Namespace {
         {
             self.check_attribute(name, payload)?;
         }
+
         require!(
             bytes <= MAX_TOTAL_ATTRIBUTE_BYTES,
             "total size of search attributes {bytes} exceeds size limit {MAX_TOTAL_ATTRIBUTE_BYTES}"

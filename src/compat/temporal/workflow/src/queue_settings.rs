@@ -67,6 +67,7 @@ impl QueueSettings {
                 metadata: Some(metadata),
             });
         }
+
         let weights = &mut config.fairness_weight_overrides;
         weights.retain(|key, _| !request.unset_fairness_weight_overrides.contains(key));
         weights.extend(request.set_fairness_weight_overrides.clone());
@@ -80,6 +81,7 @@ impl QueueSettings {
                 !types.is_empty()
             });
         }
+
         let bytes = self.size_bytes();
         require!(
             bytes <= MAX_SETTINGS_BYTES,
@@ -124,6 +126,7 @@ pub fn check_queue_update(request: &UpdateTaskQueueConfigRequest) -> ApiResult<(
             )?;
         }
     }
+
     if request
         .update_fairness_key_rate_limit_default
         .as_ref()
@@ -140,9 +143,11 @@ pub fn check_queue_update(request: &UpdateTaskQueueConfigRequest) -> ApiResult<(
             "concurrency limits for task queues",
         ));
     }
+
     let set = &request.set_fairness_weight_overrides;
     let unset = &request.unset_fairness_weight_overrides;
     check_weight_count(set.len() + unset.len())?;
+
     // Sorted, so that the same request always gets the same error.
     let set = BTreeMap::from_iter(set);
     for key in set.keys().copied().chain(unset) {
@@ -152,6 +157,7 @@ pub fn check_queue_update(request: &UpdateTaskQueueConfigRequest) -> ApiResult<(
         )?;
         checks::fairness_key(key)?;
     }
+
     for (key, weight) in set {
         require!(
             *weight > 0.0,

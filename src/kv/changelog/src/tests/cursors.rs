@@ -74,6 +74,7 @@ proptest! {
     ) {
         prop_assert_eq!(Cursor::decode(&bytes).expect_err("garbage").kind, ErrorKind::Invalid);
         prop_assert_eq!(text.parse::<Cursor>().expect_err("garbage").kind, ErrorKind::Invalid);
+
         // Random bytes with a valid checksum are either rejected, or decoded to a cursor that is encoded as
         // the same bytes.
         let mut body = bytes;
@@ -129,6 +130,7 @@ fn invalid_cursors_are_rejected_with_the_reason() {
         assert_eq!(error.kind, ErrorKind::Invalid);
         assert!(error.message.contains(reason), "{error}");
     }
+
     for valid in [
         body(1, 1, 5, None),
         body(1, 2, (1 << 53) - 1, Some(&[b'k'; 4097])),
@@ -196,6 +198,7 @@ fn a_scan_continues_only_with_its_original_ranges() {
             after: Timestamp(5),
         },
     );
+
     // The scan can continue with these ranges. They are split and ordered differently, but cover the same
     // keys.
     scanning
@@ -223,6 +226,7 @@ fn a_scan_continues_only_with_its_original_ranges() {
             .check(cluster, &other)
             .expect("a timestamp means the same for any keys");
     }
+
     for cursor in [scanning, streaming] {
         let error = cursor
             .check(ClusterId(2), &made)

@@ -186,12 +186,14 @@ impl ConsumerModel {
         if writes.is_empty() {
             return;
         }
+
         let name = self.tick().to_string();
         for (key, value) in &writes {
             let prepare_ts = self.tick();
             self.store
                 .prepare(&name, prepare_ts, &[(key.clone(), value.clone())].into());
         }
+
         let commit_ts = parallel.then_some(self.clock);
         self.committed
             .extend(commit_ts.map(|ts| (ts, writes.clone())));
@@ -476,6 +478,7 @@ impl ConsumerModel {
                 "the consumer catches up: {:?}",
                 self.merger.ranges()
             );
+
             // With this low limit for buffered changes, most calls request only the ranges that are furthest
             // behind.
             let requests = self.merger.next_requests(200);
@@ -497,8 +500,10 @@ impl ConsumerModel {
             self.next(usize::MAX);
             self.check();
         }
+
         assert_eq!((self.merger.position(), self.merger.buffered()), (end, 0));
         assert_eq!(self.received.len(), self.expected(Timestamp::MAX).len());
+
         // Once all ranges have the same position, the merger combines them again.
         let after = end;
         let through = end.plus(1);
@@ -561,6 +566,7 @@ fn buffered_changes_are_limited() {
             "{max_buffered} bytes are buffered"
         );
     }
+
     model.check();
     assert_eq!(
         (model.received.len(), model.merger.position()),

@@ -273,6 +273,7 @@ impl ChangelogScript {
                 .ok_or("the shard has no lagging replica")?,
             None => self.store.shards.get(index).ok_or("no such shard")?,
         };
+
         // Prefer ranges that the shard still holds over ranges that it has lost in a split or merge.
         let mut held_ranges: Vec<&HeldRange> = shard.held_ranges.iter().collect();
         held_ranges.sort_by_key(|held| (held.through.is_some(), held.range.start.clone()));
@@ -297,6 +298,7 @@ impl ChangelogScript {
         let Some(page) = shard.page(held_range, &requested, after, most) else {
             return Ok("no changes after that\n".into());
         };
+
         if let Some(name) = args.take_key("keep") {
             self.kept.insert(name.to_owned(), page.clone());
         }

@@ -77,6 +77,7 @@ impl ModelShard {
     ) -> Option<ChangelogPage> {
         let mut held = held_range.range.clone();
         let after = after.max(held_range.from);
+
         // After a merge, a page covers the keys of both shards.
         while let Some(next) = self.held_ranges.iter().find(|next| {
             next.is_present()
@@ -86,6 +87,7 @@ impl ModelShard {
         }) {
             held.end.clone_from(&next.range.end);
         }
+
         let range = held.intersect(range)?;
         let mut through = held_range.through.unwrap_or(self.resolved());
         let mut transactions = Vec::new();
@@ -105,6 +107,7 @@ impl ModelShard {
                 });
             }
         }
+
         if transactions.len() > max_transactions {
             transactions.truncate(max_transactions);
             through = transactions.last().map_or(after, |last| last.commit_ts);
@@ -288,6 +291,7 @@ impl ModelStore {
             let Some(range) = held.range.intersect(&moved) else {
                 continue;
             };
+
             // `r` is the old shard's resolved timestamp. If the old shard got the range in a merge, it has
             // the changes of the range only after `held.from`, which may be later than `r`.
             let from = r.max(held.from);
@@ -298,6 +302,7 @@ impl ModelStore {
                     through: Some(from),
                 });
             }
+
             child.take_over(old, &range, from);
             child.held_ranges.push(HeldRange {
                 range,
@@ -305,6 +310,7 @@ impl ModelStore {
                 through: None,
             });
         }
+
         old.held_ranges = held_ranges;
         self.shards.push(child);
         (self.shards.len() - 1, r)
@@ -333,6 +339,7 @@ impl ModelStore {
                 through: Some(through),
             });
         }
+
         ended.held_ranges = formers;
         self.shards[other] = ended;
         r

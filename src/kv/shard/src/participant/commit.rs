@@ -29,6 +29,7 @@ pub fn commit(
     if let Some(known) = record::find_result(context, first_written, [primary])? {
         return Ok(Outcome::Txn(known));
     }
+
     // A key that the transaction has read in another shard may have expired since its prepare (rule R18).
     let validated = match others.and_then(|others| others.expires_at) {
         Some(at) if at <= context.timestamp => {
@@ -55,6 +56,7 @@ pub fn commit(
         let value = write.value.as_ref();
         resolve::write_version(context, &write.key, value, write.metadata, commit_ts)?;
     }
+
     let committed = Outcome::Txn(TxnOutcome::Committed { commit_ts });
     if let Some(PreparedShards { spans, .. }) = others {
         // There is no COMMITTED record yet. Otherwise, `find_result` would have returned its

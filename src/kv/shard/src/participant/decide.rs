@@ -60,12 +60,14 @@ pub fn abort(
         return Ok(Outcome::Txn(known));
     }
     let held = release_own(context, primary, spans, Decision::Aborted)?;
+
     // Don't write an ABORTED record for an old transaction that has no locks here. The record could be wrong:
     // the transaction may have been committed so long ago that its version and record have been removed. The
     // record is also unnecessary, because a late prepare is refused for its age (rule R7).
     if !held && context.too_old().is_some() {
         return Ok(Outcome::Txn(TxnOutcome::AbortedLate));
     }
+
     let reason = AbortReason::RolledBack;
     let aborted = TxnRow::Aborted {
         reason: reason.clone(),
@@ -96,6 +98,7 @@ fn release_own(
     let has_primary = spans.iter().any(|span| span.contains(primary));
     let primary_span = (!has_primary).then(|| KeyRange::single(primary.clone()));
     let mut has_released = false;
+
     // Release the locks in `spans` before the lock on the primary key. That lock may contain a list of the
     // transaction's other locks in this shard. Without the list, `spans` would have to be searched for them.
     for span in spans.iter().chain(&primary_span) {

@@ -47,6 +47,7 @@ pub(super) fn prepare(
     if let Some(refusal) = context.too_old() {
         return Ok(Outcome::Refused(refusal));
     }
+
     let mut missing = Vec::new();
     for range in ranges {
         let reason = match context.excess {
@@ -62,12 +63,14 @@ pub(super) fn prepare(
             record::put_aborted(context, &range.start, reason.clone())?;
             return Ok(Outcome::Txn(TxnOutcome::Aborted { reason }));
         }
+
         let locked: Vec<_> = own_locks(context, range)?
             .iter()
             .map(StoredLock::range)
             .collect();
         missing.extend(range.without(&locked));
     }
+
     let txn = context.id;
     let prepare_ts = context.timestamp;
     for KeyRange { start: key, end } in missing {
@@ -86,6 +89,7 @@ pub(super) fn prepare(
             },
         );
     }
+
     Ok(Outcome::Txn(TxnOutcome::Prepared(CommitWindow::since(
         prepare_ts,
     ))))
@@ -121,6 +125,7 @@ pub(super) fn release(
         if has_deleted {
             return Ok(Some(released.start));
         }
+
         let rest = match decision {
             Decision::Committed { commit_ts } if held.deletes_at(commit_ts) => {
                 has_deleted = true;
@@ -166,6 +171,7 @@ fn delete_first_keys(
             existing.push((key, row));
         }
     }
+
     let tombstone = Version::tombstone(commit_ts, context.id);
     for (key, row) in existing {
         context.write(&key, Some(row), &tombstone)?;

@@ -136,6 +136,7 @@ pub fn deletions_from(view: &dyn View, first: &Bytes, range: &KeyRange) -> Resul
             break;
         }
     }
+
     found.retain(|held| held.range().intersect(range).is_some());
     found.reverse();
     Ok(found)
@@ -151,6 +152,7 @@ pub fn oldest_write_lock(
     if counts.write_locks() == 0 {
         return Ok(None);
     }
+
     let mut oldest = deletions(view, counts, range)?
         .into_iter()
         .map(StoredLock::into_lock)
@@ -227,6 +229,7 @@ pub fn own_locks_in(view: &dyn View, span: &KeyRange, id: TxnId) -> Result<Vec<S
         // command, when their keys were still in another shard.
         rest = end_of(&held).and_then(|end| span.intersect(&KeyRange::new(end, None)));
     }
+
     for other in rest
         .iter()
         .flat_map(|rest| scan(view, rest, Direction::Forward))
@@ -265,6 +268,7 @@ pub fn find_conflict(context: &CommandContext<'_, '_>, access: Access<'_>) -> Re
     let counts = context.state.counts;
     let ranges = context.range_locks;
     let blocks = |held: &StoredLock| context.ignore_locks_of != Some(held.txn);
+
     // A transaction may read the keys that it deletes.
     let is_foreign = |held: &StoredLock| held.txn != context.id;
     let is_foreign_deletion = |held: &&StoredLock| held.is_deletion() && is_foreign(held);
@@ -328,6 +332,7 @@ pub fn acquire_all(context: &mut CommandContext<'_, '_>, mut part: Vec<StoredLoc
     {
         first.others = Some(others);
     }
+
     for held in part {
         // Each lock contains the primary key, so the rows can be much larger than the request.
         context.check_written()?;
@@ -403,6 +408,7 @@ pub fn split_range_locks(overlay: &mut Overlay<'_>, before: &KeyRange, at: &Byte
         if end.as_ref().is_some_and(|end| end <= at) {
             continue;
         }
+
         overlay.delete(Family::Lock, row_of(held));
         put(
             overlay,
@@ -417,6 +423,7 @@ pub fn split_range_locks(overlay: &mut Overlay<'_>, before: &KeyRange, at: &Byte
         );
         divided.insert(held.txn);
     }
+
     // The first lock of each transaction in `divided` lists row keys that no longer exist. Remove this list,
     // so that the locks are found by a search.
     for held in locks

@@ -38,18 +38,21 @@ pub fn prepare(
     if !part.deletions.is_empty() {
         return deletion::prepare(context, primary, &part.deletions);
     }
+
     // A retry finds the locks of the first attempt, or the decision that has released them.
     if context.state.counts.locks > 0
         && let Some(window) = window_of_locks(context.view(), part, context.id)?
     {
         return Ok(Outcome::Txn(TxnOutcome::Prepared(window)));
     }
+
     let first_written = part.writes.first().map(TxnWrite::key);
     // A rollback marker may be stored at any key of the part, and at the start of each range.
     let keys: BTreeSet<&Bytes> = part.named_keys().collect();
     if let Some(known) = record::find_result(context, first_written, keys.iter().copied())? {
         return Ok(Outcome::Txn(known));
     }
+
     let (staged, expires_at) = match validate::check(context, part, false)? {
         ValidationResult::Valid { staged, expires_at } => (staged, expires_at),
         ValidationResult::Refused(refusal) => return Ok(Outcome::Refused(refusal)),
@@ -126,6 +129,7 @@ fn lock_all(
             locks.push(new_lock(key.clone(), LockKind::Read));
         }
     }
+
     for StagedWrite {
         key,
         value,
@@ -134,6 +138,7 @@ fn lock_all(
     {
         locks.push(new_lock(key, LockKind::Write { value, metadata }));
     }
+
     for KeyRange { start, end } in part.ranges.iter().cloned() {
         locks.push(new_lock(start, LockKind::Range { end }));
     }

@@ -64,6 +64,7 @@ pub fn release(
     if context.state.counts.locks == 0 {
         return Ok(released);
     }
+
     let locks = lock::own_locks_in(context.view(), span, context.id)?;
     let has_several_prepares = has_several_prepares(&locks, context.state.range_since);
     let mut previous_key: Option<Bytes> = None;
@@ -80,6 +81,7 @@ pub fn release(
                 record_commit(context, &held.key, commit_ts)?;
             }
         }
+
         lock::remove(context, &held);
         if let Decision::Committed { commit_ts } = decision
             && let LockKind::Write { value, metadata } = &held.kind

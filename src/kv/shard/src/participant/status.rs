@@ -39,6 +39,7 @@ pub fn txn_status(
         Some(TxnRow::Aborted { .. }) => return Ok(TxnStatus::Aborted),
         Some(TxnRow::Outcome(_)) | None => {}
     }
+
     let current = mvcc::current(view, primary, state.safe_point)?;
     let written = mvcc::written_by(
         view,
@@ -183,6 +184,7 @@ pub fn unfinished_txns(
             });
         }
     }
+
     Ok(CommittedRecords {
         unfinished: found,
         total: Some(total),

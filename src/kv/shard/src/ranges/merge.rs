@@ -84,6 +84,7 @@ pub fn absorb(context: &mut CommandContext<'_, '_>, neighbour: &Bytes) -> Result
     if state.replicas_changing {
         return Ok(Outcome::Refused(Refusal::ReplicasChanging));
     }
+
     let range = match check(state, timestamp, &neighbour) {
         Ok(range) => range,
         Err(reason) => return Ok(Outcome::Refused(Refusal::CannotAbsorb(reason))),
@@ -130,6 +131,7 @@ fn check(
         .as_ref()
         .filter(|frozen| frozen.into == state.descriptor.id);
     let frozen = frozen.ok_or(MergeRefusalReason::NotAdjacent)?;
+
     // The range of this shard must not have changed since the freeze. Otherwise, this shard may already have
     // absorbed the neighbour, or the neighbour may have been unfrozen because another shard confirmed the
     // boundary.

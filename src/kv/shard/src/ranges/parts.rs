@@ -20,6 +20,7 @@ pub fn parts(range: &KeyRange, part_bytes: u64, estimate: SizeEstimator<'_>) -> 
     if range.is_empty() {
         return Vec::new();
     }
+
     let mut parts = Vec::new();
     let mut start = range.start.clone();
     for number in 1..estimate(range).div_ceil(part_bytes) {

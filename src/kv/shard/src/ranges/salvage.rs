@@ -54,6 +54,7 @@ pub fn newest_copies(copies: &[RangeCopy]) -> Vec<(KeyRange, Option<usize>)> {
         starts.insert(copy.range.start.clone());
         starts.extend(copy.range.end.clone());
     }
+
     let mut ranges: Vec<(KeyRange, Option<usize>)> = Vec::new();
     for start in starts {
         let newest = newest_copy(copies, &start);
@@ -122,10 +123,12 @@ pub fn end_open_txns(ranges: &RangeViews<'_, '_>) -> Result<SalvagedTxns> {
             committed.insert(*txn, commit_ts);
         }
     }
+
     for (range, view) in ranges {
         if committed.len() == primaries.len() {
             break;
         }
+
         // Any version that a transaction has written proves its commit (rule R6).
         let since = primaries
             .keys()
@@ -151,6 +154,7 @@ pub fn end_open_txns(ranges: &RangeViews<'_, '_>) -> Result<SalvagedTxns> {
             }
         }
     }
+
     let rows = ranges
         .iter()
         .map(|(range, view)| write_committed(*view, range, &committed))
@@ -177,6 +181,7 @@ fn commit_ts_at_primary(
     let Some(view) = view_of(primary) else {
         return Ok(None);
     };
+
     match record::get(view, primary, txn, Timestamp::ZERO)? {
         Some(TxnRow::Committed { commit_ts, .. }) => Ok(Some(commit_ts)),
         Some(TxnRow::Staging { listed }) => {
@@ -218,9 +223,11 @@ fn write_committed(
         };
         let previous = mvcc::current(view, &key, Timestamp::ZERO)?;
         let version = metadata.version(previous.as_ref(), commit_ts, txn, value);
+
         // No history is kept, so the id of the writing shard is irrelevant.
         mvcc::write(&mut overlay, ShardId::SYSTEM, &key, None, &version)?;
     }
+
     for held in lock::deletions_from(view, &Bytes::new(), range)? {
         let Some(&commit_ts) = committed.get(&held.txn) else {
             continue;
@@ -231,6 +238,7 @@ fn write_committed(
         let Some(deleted) = held.range().intersect(range) else {
             continue;
         };
+
         let tombstone = Version::tombstone(commit_ts, held.txn);
         for found in mvcc::scan(view, &deleted, Direction::Forward, Timestamp::MAX) {
             let found = found?;

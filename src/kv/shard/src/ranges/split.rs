@@ -51,6 +51,7 @@ pub fn split(
     if state.replicas_changing {
         return Ok(Outcome::Refused(Refusal::ReplicasChanging));
     }
+
     let kept = KeyRange::new(range.start, Some(at.clone()));
     let moved = KeyRange::new(at.clone(), range.end);
     if state.counts.has_locked_ranges() && !bugs::on(Bug::SplitKeepsRangeLocks) {
@@ -60,6 +61,7 @@ pub fn split(
     if bugs::on(Bug::SplitForgetsLocks) {
         counts = TxnCounts::default();
     }
+
     // Overlapping range locks of one transaction can have become equal, so count them again.
     let locks_before = count(state.counts, overlay, &state.descriptor.range)?.locks;
     state.counts = count(state.counts, overlay, &kept)?;
@@ -77,6 +79,7 @@ pub fn split(
             "rule R10: no lock reaches beyond its shard"
         );
     }
+
     let epoch = Epoch(state.descriptor.epoch.0 + 1);
     let inherited = changes::changelogs(state, timestamp).collect();
     let replicas = state.descriptor.replicas.clone();

@@ -48,6 +48,7 @@ pub fn split_key_for_size(
     let Some(first) = first_key(view, range, Direction::Forward)? else {
         return Ok(None);
     };
+
     // Find the key at the intended offset.
     let estimate = (estimate(range) > MAX_READ_BYTES).then_some(estimate);
     let rows = MeasuredRows {
@@ -60,6 +61,7 @@ pub fn split_key_for_size(
     let Some(key) = rows.key_at(offset_bytes)? else {
         return Ok(None);
     };
+
     // Move to the nearest boundary of a group. If that is too far away, try smaller groups.
     let tolerance_bytes =
         offset_bytes.min(total_bytes - offset_bytes) * MAX_DEVIATION_PERCENT / 100;
@@ -158,6 +160,7 @@ fn first_key(view: &dyn View, range: &KeyRange, direction: Direction) -> Result<
 pub fn request_span(operation: &Operation) -> Option<KeyRange> {
     let mut keys = operation.keys();
     let part = operation.txn_part();
+
     // The keys of the later steps of two-phase commit don't have to be in the same shard.
     if part.is_none() && matches!(operation, Operation::Txn(_)) {
         keys.truncate(1);
@@ -192,6 +195,7 @@ pub fn split_key_for_load(sample: &[KeyRange], range: &KeyRange) -> Option<Bytes
         .filter_map(|span| span.end)
         .sorted()
         .collect();
+
     // After a split, the busier shard has the requests on its side, and those that cross the split key.
     let remaining_work = |at: &Bytes| {
         let left = ends.partition_point(|end| end <= at);

@@ -50,6 +50,7 @@ pub fn unneeded_ranges<'s>(
             .unwrap_or_default();
         return vec![expiry_queue::between(0, newest.unix_ms())];
     }
+
     let mut needed = Vec::new();
     for state in shards {
         if shard_history::FAMILIES.contains(&family) {
@@ -126,6 +127,7 @@ impl GarbageTracker {
         } else {
             0
         };
+
         // While overwrites continue, they cause compactions themselves.
         let overwritten_bytes = if retained.overwritten_bytes < MIN_GARBAGE_BYTES / 4 {
             expired.overwritten_bytes
@@ -152,6 +154,7 @@ impl GarbageTracker {
                 ..Self::default()
             };
         }
+
         let samples = &mut self.samples;
         if samples.last().unwrap_or(&self.expired).last_write < state.garbage.last_write {
             samples.push(state.garbage);

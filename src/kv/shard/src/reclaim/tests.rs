@@ -180,6 +180,7 @@ fn replicas_count_overwritten_and_deleted_values() {
         shard::apply(&mut state, &*engine.view(), &mut batch, &entry.encode()).expect("applied");
         engine.write(batch, Durability::Buffered).expect("written");
     }
+
     let GarbageTotals {
         last_write,
         deleted_bytes,

@@ -394,6 +394,7 @@ fn a_long_range_is_validated_outside_of_the_evaluator_and_no_change_is_missed() 
         if let Some(key) = &changed_before {
             drop(leader.run(put(key.clone(), "new")));
         }
+
         let first = leader.evaluate(&command);
         assert_eq!(first.results, [CommandResult::NeedsRangeValidation]);
         assert!(first.read_rows < CommandBudget::LARGEST.range_rows + 10);
@@ -409,6 +410,7 @@ fn a_long_range_is_validated_outside_of_the_evaluator_and_no_change_is_missed() 
                 "new",
             ));
         }
+
         let last = leader.evaluate(&command);
         assert!(last.read_rows < 10);
         let changed = match &last.results[0] {
@@ -449,6 +451,7 @@ fn a_put_does_not_read_the_locks_of_other_keys() {
             leader.run(put("a1", "1")),
             Outcome::Refused(Refusal::Locked(_))
         ));
+
         // A new leader has to read the range locks once.
         leader.evaluator.reset();
     }
@@ -502,6 +505,7 @@ fn a_range_is_deleted_in_small_steps_and_a_late_prepare_deletes_nothing() {
         let batch = leader.evaluate(&resolve);
         assert!(leader.apply(&batch).expect("is applied") < 1024 * 1024);
     }
+
     assert_eq!(leader.state.counts, TxnCounts::default());
     assert_eq!(
         (leader.get("k00000"), leader.get("k20499")),
@@ -542,6 +546,7 @@ fn a_range_is_deleted_in_small_steps_and_a_late_prepare_deletes_nothing() {
                 .expect("valid");
             pages += 1;
         }
+
         assert_eq!(
             (merger.next().expect("the deletion").changes.len(), pages),
             expected

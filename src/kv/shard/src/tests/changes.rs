@@ -240,6 +240,7 @@ impl ChangelogModel {
             };
             self.others.push(other);
         }
+
         // The saved counts belong to the shard before the split, so replace them.
         self.earlier = (self.state.counts, self.state.closed);
     }
@@ -256,10 +257,12 @@ impl ChangelogModel {
         let Some(at) = self.others.iter().position(is_neighbour) else {
             return;
         };
+
         let mut left = self.others.swap_remove(at);
         if with_right {
             std::mem::swap(&mut left, &mut self.state);
         }
+
         // Now, `self.state` is the right one of the two shards.
         let (_, outcome) = self.apply(
             None,
@@ -321,11 +324,13 @@ impl ChangelogModel {
         if which >= self.open.len() {
             return;
         }
+
         let PreparedTxn {
             id,
             prepare_ts,
             writes,
         } = self.open.swap_remove(which);
+
         // Commit timestamps must be unique. If another change already has the chosen timestamp, abort the
         // transaction. The timestamps of commands are 7 apart, which leaves free timestamps between them.
         let is_used = |ts: &Timestamp| self.committed.contains_key(ts);
@@ -334,6 +339,7 @@ impl ChangelogModel {
             Some(commit_ts) => Decision::Committed { commit_ts },
             None => Decision::Aborted,
         };
+
         // After a split, the locks may be in several shards.
         for _ in 0..=self.others.len() {
             let span = self.state.descriptor.range.clone();
@@ -346,6 +352,7 @@ impl ChangelogModel {
                     .insert(0, std::mem::replace(&mut self.state, next));
             }
         }
+
         if let Decision::Committed { commit_ts } = decision {
             for (key, value) in writes {
                 self.note(commit_ts, key, value);
@@ -371,6 +378,7 @@ impl ChangelogModel {
             self.gc_watermarks
                 .publish(state.descriptor.id, state.retention());
         }
+
         self.check_spans();
         self.engine.compact_all().expect("compacts");
         for (family, range) in self.gc_watermarks.deletable() {
@@ -412,6 +420,7 @@ impl ChangelogModel {
         let Some(range) = &self.state.descriptor.range.intersect(range) else {
             return;
         };
+
         let newest = self
             .committed
             .keys()
@@ -442,6 +451,7 @@ impl ChangelogModel {
                 break;
             }
         }
+
         self.check_earlier(range, begin);
         let reached = self.resolved_in(range).max(begin);
         assert_eq!(
@@ -458,6 +468,7 @@ impl ChangelogModel {
         if begin > closed {
             return;
         }
+
         let request = ChangesRequest {
             range: range.clone(),
             after: begin,
@@ -592,6 +603,7 @@ fn retries_and_old_snapshots_follow_a_key_through_splits_and_merges() {
             3 => drop(model.apply(None, Operation::DiscardHistory)),
             _ => model.merge(false),
         }
+
         assert_eq!(model.state.descriptor.id, ShardId(shard));
         for _ in 0..4 {
             let id = RequestId {
@@ -601,6 +613,7 @@ fn retries_and_old_snapshots_follow_a_key_through_splits_and_merges() {
             let (commit_ts, outcome) = model.apply(Some(id), put(attempts.len()));
             attempts.push((id, commit_ts, outcome));
         }
+
         for (value, (id, commit_ts, outcome)) in attempts.iter().enumerate() {
             assert_eq!(model.apply(Some(*id), put(value)).1, *outcome);
             let row =
@@ -627,6 +640,7 @@ fn a_large_changelog_is_truncated_to_its_maximum_size() {
     );
     let half = truncate(&model, all / 2).expect("the changelog must be truncated");
     let kept: usize = model.committed.range(half.plus(1)..).count();
+
     // About half of the changes remain. The number is not exact, because the changes have different sizes.
     assert!((47..=53).contains(&kept), "{kept} of 100 are kept");
     model.apply(
@@ -665,6 +679,7 @@ fn before_images_over_the_limit_are_left_out() {
             },
         );
     }
+
     let writes = ["\x01a", "\x01b", "\x01z"].map(|key| TxnWrite::Delete { key: key.into() });
     let part = TxnPart {
         writes: writes.to_vec(),
@@ -724,6 +739,7 @@ fn a_page_ends_before_a_transaction_that_does_not_fit() {
             },
         );
     }
+
     let mut request = ChangesRequest {
         range: KeyRange::all(),
         after,

@@ -178,6 +178,7 @@ fn a_page_scans_a_limited_number_of_keys() {
             put,
         );
     }
+
     let first = shard.count(&KeyRange::new(Bytes::from("m"), None), shard.now);
     assert_eq!(first.keys, MAX_SCANNED_KEYS as u64);
     let rest = shard.count(

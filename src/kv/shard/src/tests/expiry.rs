@@ -245,6 +245,7 @@ fn every_command_treats_an_expired_key_as_absent() {
             part: part(add),
         }));
     }
+
     for expect in expects {
         let conditions = vec![kvorum_types::Condition {
             key: KEY,
@@ -282,6 +283,7 @@ fn every_command_treats_an_expired_key_as_absent() {
         {
             *commit_ts = Timestamp::from_ms(1);
         }
+
         // A command that writes nothing leaves the expired row to the sweep.
         let (outcome, expires_ms) = run([(1, put(9)), (11, command.clone())]);
         assert_eq!(

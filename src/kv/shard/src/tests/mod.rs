@@ -114,6 +114,7 @@ fn a_batch_that_reads_too_much_is_refused() {
         },
         10,
     );
+
     // Each read adds exactly `MAX_VALUE_BYTES` to the result: 1 byte for the key, and a value that is 1 byte
     // smaller than the limit.
     let max_values = limits::MAX_BATCH_RESULT_BYTES / limits::MAX_VALUE_BYTES;
@@ -182,6 +183,7 @@ fn a_short_scan_returns_the_complete_page_or_nothing() {
             ShardCommand::new(id, Timestamp(n), put),
         );
     }
+
     // The second page has too many bytes. The third one has to examine all keys.
     for (max_rows, at, is_short) in [(100, 400, true), (200, 400, false), (100, 110, false)] {
         let request = PageRequest {

@@ -347,6 +347,7 @@ fn entries(sources: &[(CommandSource, u64, bool, bool)]) -> Vec<(Vec<ShardComman
         if let Some((commands, _)) = entries.last_mut() {
             commands.push(command);
         }
+
         if *ends_entry {
             if let Some((_, ends)) = entries.last_mut() {
                 *ends = *ends_batch;
@@ -382,6 +383,7 @@ fn apply_all(
                     .0,
             );
         }
+
         let batch = overlay.into_batch();
         drop(view);
         engine.write(batch, Durability::Buffered).expect("writes");
@@ -447,6 +449,7 @@ proptest! {
             let has_written = matches!(outcome, Outcome::Put { commit_ts, .. } if *commit_ts == command.timestamp);
             prop_assert!(!has_written || command.timestamp <= state.closed);
         }
+
         prop_assert_eq!(outcomes.len(), model.past.len());
         for (ts, keys) in &model.past {
             let expected: Vec<_> = keys.clone().into_iter().collect();

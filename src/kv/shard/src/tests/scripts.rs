@@ -155,6 +155,7 @@ pub(super) fn operation(name: &str, args: &mut ArgumentConsumer<'_>) -> ScriptRe
     if name == "batch" {
         return batch(args);
     }
+
     let key = bytes(args.next_pos().ok_or("no key")?);
     Ok(match name {
         "put" => Operation::Put {
@@ -218,6 +219,7 @@ fn batch(args: &mut ArgumentConsumer<'_>) -> ScriptResult<Operation> {
             other => return Err(format!("unknown part of a batch: {other}").into()),
         }
     }
+
     Ok(Operation::Batch {
         conditions,
         then,

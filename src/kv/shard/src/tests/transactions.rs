@@ -253,6 +253,7 @@ impl TxnScript {
             let outcome = self.run_txn(name, shard, TxnCommand::Commit { primary, part }, args)?;
             return Ok(self.show(&outcome));
         }
+
         let parallel = part.ranges.is_empty();
         let mut refused = None;
         for shard in &shards[usize::from(!parallel)..] {
@@ -261,6 +262,7 @@ impl TxnScript {
                 outcome => refused = refused.or(Some(outcome)),
             }
         }
+
         let spans = self.spans(name)?;
         let decide = match refused {
             None if parallel => {
@@ -293,6 +295,7 @@ impl TxnScript {
                 args,
             )?;
         }
+
         let primary = self.txn(name)?.primary()?;
         self.run_txn(name, shards[0], TxnCommand::Forget { primary }, args)?;
         Ok(self.show(&refused.unwrap_or(decided)))
@@ -341,6 +344,7 @@ impl TxnScript {
                 args,
             );
         }
+
         let primary = self.txn(name)?.primary()?;
         let home = self.shard_of(&primary);
         let shard = shard.unwrap_or(home);
@@ -390,6 +394,7 @@ impl TxnScript {
         if let Err(error) = shard::check_readable(state, at) {
             return Ok(format!("{}: {}", error.kind, error.message));
         }
+
         let seen = self.engines.on_each(|engine| {
             shard::read_key(
                 engine.view().as_ref(),
@@ -422,6 +427,7 @@ impl TxnScript {
             let Some(range) = state.descriptor.range.intersect(range) else {
                 continue;
             };
+
             let mut request = PageRequest {
                 range,
                 direction,
@@ -486,12 +492,14 @@ impl TxnScript {
             self.txns.insert(name.to_owned(), txn);
             return Ok(String::new());
         }
+
         let at = self.txn(name)?.id.seen_ts;
         if line == "scan" {
             let range = testing::key_range(args);
             self.txn(name)?.part.ranges.push(range.clone());
             return self.scan(&range, at, Direction::Forward, usize::MAX);
         }
+
         let key = bytes(args.next_pos().ok_or("no key")?);
         match line {
             "get" => {
@@ -663,6 +671,7 @@ impl TxnScript {
             self.gc_watermarks
                 .publish(state.descriptor.id, state.retention());
         }
+
         assert!(
             self.gc_watermarks.filter_for(Family::Lock).is_none(),
             "locks are never removed"
@@ -683,6 +692,7 @@ impl Runner for TxnScript {
             args.reject_next()?;
             return Ok(out);
         }
+
         let out = match line.name.as_str() {
             "shards" => {
                 self.split(&mut args);

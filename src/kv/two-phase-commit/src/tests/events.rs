@@ -61,6 +61,7 @@ fn sent_before_acknowledgement(commit: TxnCommit, shards: &[KeyRange]) -> Vec<Tx
         if acknowledged.is_some() {
             return all;
         }
+
         actions.clear();
         for (call, command) in before {
             time += 1;

@@ -257,6 +257,7 @@ async fn a_recorded_conflict_is_the_outcome_of_earlier_attempts() {
         })
         .await
         .expect("committed");
+
     // The first commit was rejected, but the reply was lost. When the same commit was sent again, the node
     // returned the recorded conflict. The closure then ran a second time.
     assert_eq!((done.attempts, runs.into_inner()), (2, 2));
@@ -268,6 +269,7 @@ async fn only_unknown_outcomes_are_undetermined() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await.with_deadline(SHORT);
     let named = || client.transaction().label("transfer 7");
+
     // If every attempt gets an error as its reply, it is certain that nothing was written.
     cluster.inject_always(NodeFault::Reply(ErrorKind::Unavailable));
     let error = named()
@@ -275,6 +277,7 @@ async fn only_unknown_outcomes_are_undetermined() {
         .await
         .expect_err("every node is unavailable");
     assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
+
     // One attempt gets no reply, and no later attempt reveals its outcome.
     for last in [
         NodeFault::Reply(ErrorKind::Unavailable),
@@ -295,6 +298,7 @@ async fn only_unknown_outcomes_are_undetermined() {
         assert_eq!(error.kind, ErrorKind::Undetermined, "{last:?}: {error}");
         assert!(error.message.contains("transfer 7"), "{error}");
     }
+
     // The outcome also remains unknown if a retry is rejected because its id is too old. Use a new cluster
     // for this: a delayed retry of an earlier write could otherwise use up the injected fault.
     let cluster = FakeCluster::start().await;
@@ -463,6 +467,7 @@ async fn transactions_over_the_limits_are_rejected_by_the_client() {
             "{error}"
         );
     }
+
     for wrong in ["", &"k".repeat(limits::MAX_KEY_BYTES + 1)] {
         let error = client
             .transact(|txn| async move { txn.add(wrong, 1) })
@@ -509,6 +514,7 @@ async fn transactions_that_only_read_need_no_commit_and_never_conflict() {
                 .all(|record| record.commit_ts < start_ts)
         );
     }
+
     let refused = client
         .read_only(|txn| async move { txn.put("b", "1") })
         .await
@@ -753,6 +759,7 @@ async fn forwarded_commits_are_validated_and_applied_once() {
             other => panic!("{other:?}"),
         };
     }
+
     assert_eq!(committed.len(), 1, "a retry gets the first outcome");
     assert_eq!(
         cluster.state.lock().commits[0].id,
@@ -799,6 +806,7 @@ async fn forwarded_commits_are_validated_and_applied_once() {
             .expect_err("wrong");
         assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
     }
+
     assert_eq!(cluster.state.lock().requests, sent, "nothing was sent");
     let future = v1::CommitRequest {
         start_ts: start_ts.0 + 1_000_000,

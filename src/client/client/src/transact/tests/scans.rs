@@ -44,6 +44,7 @@ async fn phantoms_conflict_only_in_the_scanned_part_of_the_range() {
     };
     let all = ScanOptions::all();
     let reverse = ScanOptions::all().reverse();
+
     // Each transaction reads only two rows of the scan. A write conflicts only if its key is in the part of
     // the range up to the second row.
     assert_eq!(
@@ -68,6 +69,7 @@ async fn phantoms_conflict_only_in_the_scanned_part_of_the_range() {
         .await,
         2
     );
+
     // Deleting a row that the transaction has read is a conflict.
     let delete = async |client: &Client| {
         client.delete("i3").await.expect("delete");
@@ -76,6 +78,7 @@ async fn phantoms_conflict_only_in_the_scanned_part_of_the_range() {
         attempts_with(&client, &ScanOptions::prefix("i"), 9, delete).await,
         2
     );
+
     // After a complete scan, a new key anywhere in the range is a conflict, but a key after the range is not.
     assert_eq!(
         attempts_with(&client, &ScanOptions::prefix("i"), 9, async |client| put(
@@ -93,11 +96,13 @@ async fn phantoms_conflict_only_in_the_scanned_part_of_the_range() {
         .await,
         1
     );
+
     // A transaction that has read none of the scan's rows doesn't conflict with other writes.
     assert_eq!(
         attempts_with(&client, &all, 0, async |client| put(client, "b").await).await,
         1
     );
+
     // If a scan ends at its row limit, only writes up to its last row are conflicts.
     let limited = ScanOptions::prefix("q").limit_rows(1);
     assert_eq!(
@@ -133,6 +138,7 @@ fn expected(model: &BTreeMap<String, String>, options: &ScanOptions) -> Vec<(Str
     if options.reverse {
         rows.reverse();
     }
+
     if options.keys_only {
         for (_, value) in &mut rows {
             value.clear();
@@ -141,6 +147,7 @@ fn expected(model: &BTreeMap<String, String>, options: &ScanOptions) -> Vec<(Str
     if let Some(limit) = options.limit_rows {
         rows.truncate(limit as usize);
     }
+
     if let Some(limit) = options.limit_bytes {
         let mut left = limit as usize;
         let mut fits = |(nth, (key, value)): (usize, &(String, String))| {
@@ -179,6 +186,7 @@ async fn scans_merge_own_writes_in_both_directions() {
         client.put(&key, n.to_string()).await.expect("put");
         stored.insert(key, n.to_string());
     }
+
     for seed in 0..40 {
         let random = &mut StdRng::seed_from_u64(seed);
         let txn = LockPlan::new(client.clone(), false).begin_attempt();
@@ -207,6 +215,7 @@ async fn scans_merge_own_writes_in_both_directions() {
                 }
             }
         }
+
         for _ in 0..10 {
             let options = random_options(random);
             let rows = txn
@@ -220,6 +229,7 @@ async fn scans_merge_own_writes_in_both_directions() {
                 "seed {seed}: {options:?}"
             );
         }
+
         let keys: Vec<&String> = stored.keys().chain(model.keys()).collect();
         let records = txn.get_many(&keys).await.expect("get_many");
         for (key, record) in keys.into_iter().zip(records) {

@@ -147,6 +147,7 @@ impl BatchOperationRecord {
             checks::id("WorkflowId", &target.business_id)?;
             checks::run_id(&target.run_id)?;
         }
+
         let record = Self {
             name: ObjectName::new(&namespace.name, &request.job_id),
             request: Proto(request),
@@ -168,6 +169,7 @@ impl BatchOperationRecord {
                 },
             )?;
         }
+
         match record.effect(&WorkflowExecution::default())? {
             BatchOperationEffect::Signal(signal) => checks::signal(&signal)?,
             BatchOperationEffect::Terminate(termination) => checks::payloads(&termination.details)?,
@@ -411,6 +413,7 @@ impl BatchOperationRecord {
         let Some(operation) = &self.request.operation else {
             return (BatchOperationType::Unspecified, "");
         };
+
         match operation {
             Operation::TerminationOperation(operation) => {
                 (BatchOperationType::TerminateWorkflow, &operation.identity)
@@ -507,6 +510,7 @@ fn activity_control(
     let unselected = || {
         ApiError::invalid("Either activity type must be set, or match all should be set to true")
     };
+
     // The field `activity` has a different type in each operation.
     macro_rules! selector {
         ($it:ident, $module:ident) => {{

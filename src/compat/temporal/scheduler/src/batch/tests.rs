@@ -75,6 +75,7 @@ fn invalid_requests_are_rejected() {
             "{query}"
         );
     }
+
     let unpause = Operation::UnpauseActivitiesOperation(BatchOperationUnpauseActivities::default());
     assert_eq!(
         start("", 1, unpause).unwrap_err().code,

@@ -123,6 +123,7 @@ impl ScheduleRecord {
         if !self.is_active() {
             return;
         }
+
         let window_ms = duration_ms(&self.definition.policies.catchup_window);
         let compiled_spec = self.compiled_spec();
         let mut times = compiled_spec.after(self.handled_until_ms);
@@ -144,6 +145,7 @@ impl ScheduleRecord {
                 enqueued += 1;
             }
         }
+
         // A long search without a result continues here in the next call.
         if let Some(searched_ms) = times.interrupted_at_ms()
             && searched_ms <= now_ms
@@ -157,6 +159,7 @@ impl ScheduleRecord {
         let Some(mut backfill) = self.backfills.pop_front() else {
             return;
         };
+
         let compiled_spec = self.compiled_spec();
         let mut times = compiled_spec.after(backfill.handled_until_ms);
         for _ in self.waiting.len()..MAX_WAITING_FOR_BACKFILLS {
@@ -185,11 +188,13 @@ impl ScheduleRecord {
                 self.waiting.push(action);
                 continue;
             }
+
             // The schedule has used up its limited actions.
             if !action.is_manual && !self.is_active() {
                 self.counters.dropped += 1;
                 continue;
             }
+
             let policy = self.overlap_policy(&action);
             let is_idle = self.running.is_none();
             match policy {
@@ -206,6 +211,7 @@ impl ScheduleRecord {
                 _ => self.counters.skipped += 1,
             }
         }
+
         match successor {
             Some(action) if action.is_manual || self.is_active() => self.plan(action, true),
             Some(_) => self.counters.dropped += 1,

@@ -100,6 +100,7 @@ impl ScheduleRecord {
         } else {
             count
         };
+
         // An action whose nominal time has passed may still be waiting for its jitter.
         let after_ms = if self.is_active() {
             self.handled_until_ms

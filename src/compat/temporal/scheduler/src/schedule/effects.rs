@@ -81,9 +81,11 @@ impl ScheduleRecord {
         if let Some(start) = self.starting.front() {
             return Some(ScheduleEffect::Start(Box::new(self.start_request(start))));
         }
+
         let (running, policy) = self.running.as_ref().zip(self.stopping_policy())?;
         let namespace = self.name.namespace.clone();
         let identity = self.identity();
+
         // Without a run id, the request reaches the latest run, even after a continue-as-new.
         let workflow_execution = execution(&running.workflow_id, "");
         let first_execution_run_id = running.first_run_id.clone();
@@ -215,6 +217,7 @@ impl ScheduleRecord {
         let Some(running) = self.running.take() else {
             return;
         };
+
         let workflow_id = &running.workflow_id;
         let status = match progress {
             ScheduledRunProgress::Continued(run_id) => {

@@ -34,6 +34,7 @@ impl ScheduleRecord {
             ..Default::default()
         };
         let mut record = Self::create(request, namespace, now_ms)?;
+
         // The revision 0 marks the schedule as held.
         record.revision = 0;
         record.created_ms = unix_ms(&info.create_time);
@@ -47,6 +48,7 @@ impl ScheduleRecord {
         if let Some(next) = info.future_action_times.first() {
             record.handled_until_ms = record.nominal_ms(unix_ms(&Some(*next))).saturating_sub(1);
         }
+
         let older = info.recent_actions.len().saturating_sub(MAX_RECENT_ACTIONS);
         record.recent_actions = info
             .recent_actions
@@ -62,6 +64,7 @@ impl ScheduleRecord {
             usize::try_from(info.buffer_size).unwrap_or(0),
             previous_closed_ms,
         )?;
+
         // The original has already asked its running workflow to make way for the buffered starts.
         record.finish_stop();
         Ok(record)
@@ -88,6 +91,7 @@ impl ScheduleRecord {
         )?;
         let policy = self.definition.policies.overlap_policy();
         let running = self.tracked_run();
+
         // `BufferOne` has skipped the times that were due while an action waited for the previous workflow.
         let skipped_ms = if policy == BufferOne {
             previous_closed_ms.unwrap_or(u64::MAX)

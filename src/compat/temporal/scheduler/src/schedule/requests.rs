@@ -87,6 +87,7 @@ impl ScheduleRecord {
         if self.is_repeated(&request.request_id)? {
             return Ok(());
         }
+
         let is_current =
             request.conflict_token.is_empty() || request.conflict_token == self.conflict_token();
         require!(is_current, precondition, "mismatched conflict token")?;
@@ -100,6 +101,7 @@ impl ScheduleRecord {
             // After an outage, actions can be overdue.
             self.enqueue_due_times(now_ms);
         }
+
         self.definition = definition;
         if has_new_times {
             self.skip_past_times(now_ms);
@@ -136,6 +138,7 @@ impl ScheduleRecord {
         if self.is_repeated(request_id)? {
             return Ok(());
         }
+
         checks::size(
             "Notes",
             patch.pause.len().max(patch.unpause.len()),
@@ -159,6 +162,7 @@ impl ScheduleRecord {
             };
             self.enqueue(WaitingAction::manual(time, trigger.overlap_policy));
         }
+
         self.backfills.extend(
             patch
                 .backfill_request
@@ -231,6 +235,7 @@ fn check_labels(
 fn definition(schedule: Schedule, namespace: &Namespace) -> ApiResult<ScheduleDefinition> {
     checks::size("Schedule", schedule.encoded_len(), MAX_DEFINITION_BYTES)?;
     let spec = canonical_spec(schedule.spec.unwrap_or_default())?;
+
     // The structured form of a cron string is larger than its text.
     checks::size("ScheduleSpec", spec.encoded_len(), MAX_SPEC_BYTES)?;
     let Some(schedule_action::Action::StartWorkflow(mut workflow)) =
@@ -238,12 +243,14 @@ fn definition(schedule: Schedule, namespace: &Namespace) -> ApiResult<ScheduleDe
     else {
         return Err(ApiError::invalid("The schedule has no action."));
     };
+
     check_workflow(&mut workflow)?;
     namespace.check_search_attributes(&mut workflow.search_attributes)?;
     let mut policies = schedule.policies.unwrap_or_default();
     if policies.overlap_policy() == ScheduleOverlapPolicy::Unspecified {
         policies.set_overlap_policy(ScheduleOverlapPolicy::Skip);
     }
+
     let window_ms = optional_ms(&policies.catchup_window).unwrap_or(DEFAULT_CATCHUP_WINDOW_MS);
     policies.catchup_window = duration(window_ms.max(MIN_CATCHUP_WINDOW_MS));
     let state = Proto(schedule.state.unwrap_or_default());

@@ -63,6 +63,7 @@ impl WorkflowEngine {
                 }
             }
         }
+
         let (mut description, mut run) = self
             .change(name, |transition| {
                 Ok(transition.workflow().describe_standalone_activity())
@@ -72,9 +73,11 @@ impl WorkflowEngine {
             (_, run) = self.earlier_run(name, run_id).await?;
             description = Description::default();
         }
+
         description.run_id.clone_from(&run.run.id);
         description.long_poll_token = codec::encode_message(&(&run.run.id, run.run.transitions));
         self.complete_description(&run, &mut description).await?;
+
         // Leave out the large parts that the request doesn't ask for.
         if !request.include_input {
             description.input = None;
@@ -82,6 +85,7 @@ impl WorkflowEngine {
         if !request.include_outcome {
             description.outcome = None;
         }
+
         let info = description.info.get_or_insert_default();
         if !request.include_heartbeat_details {
             info.heartbeat_details = None;
@@ -127,6 +131,7 @@ impl WorkflowEngine {
         else {
             return Ok(PollActivityExecutionResponse::default());
         };
+
         add_to_description(&mut description, event)?;
         if description.outcome.is_none() {
             let run = self.find_run(name, &run_id).await?;

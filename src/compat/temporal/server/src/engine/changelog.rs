@@ -34,6 +34,7 @@ impl WorkflowEngine {
         if name.kind() != ExecutionKind::Workflow {
             return Ok(());
         }
+
         // The remaining workflows of a deleted namespace must still be able to close.
         let namespace = ignore_not_found(self.router.namespace(&name.namespace).await)?;
         let prefix = namespace
@@ -42,6 +43,7 @@ impl WorkflowEngine {
         let Some(prefix) = prefix.filter(|prefix| !prefix.is_empty()) else {
             return Ok(());
         };
+
         // With a user key, the transaction spans several shards.
         unshare_marks(writes, &name.id);
         let mut summaries = BTreeMap::new();
@@ -53,6 +55,7 @@ impl WorkflowEngine {
                 listed_run_id(name, write.key()),
             ]
             .concat();
+
             // When a run closes, its listing row moves. The new row then takes precedence.
             let summary = summaries.entry(keyspace::user_key(&key)).or_insert(None);
             if let TxnWrite::Put { value, .. } = write {
@@ -61,6 +64,7 @@ impl WorkflowEngine {
                 *summary = Some(summary_json(&info).into());
             }
         }
+
         writes.extend(summaries.into_iter().map(|(key, summary)| match summary {
             Some(value) => TxnWrite::put(key, value),
             None => TxnWrite::Delete { key },

@@ -83,6 +83,7 @@ impl WorkflowEngine {
             let recent = run.recent.iter().map(|event| &**event);
             return Ok(recent.filter(|event| is_wanted(event)).cloned().collect());
         }
+
         let range = run.name.history_range(&run.run.id, from);
         let mut events = Vec::new();
         for (_, row) in self
@@ -98,6 +99,7 @@ impl WorkflowEngine {
                 break;
             }
         }
+
         if events.first().is_some_and(|first| first.event_id == from) {
             Ok(events)
         } else {

@@ -79,11 +79,13 @@ impl WorkflowEngine {
         let Ok(_running) = self.indexer.try_lock() else {
             return;
         };
+
         for partition in self.partitions_from(0) {
             let changes = &self.unindexed_changes[usize::from(partition)];
             if changes.load(Relaxed) < MANY_CHANGES {
                 continue;
             }
+
             changes.store(0, Relaxed);
             match self
                 .driver
@@ -121,6 +123,7 @@ impl WorkflowEngine {
                 .next_mark
                 .map(|mark| KeyRange::new(mark, marks_range(partition).end))
                 .or(rest);
+
             // After a conflict, the buckets keep their marks.
             if !update.writes.is_empty()
                 && let Err(error) = self

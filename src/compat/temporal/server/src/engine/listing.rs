@@ -134,6 +134,7 @@ async fn add_runs(
             break;
         }
     }
+
     on_marked(std::mem::take(&mut scanner.marked));
     let mut budget = RunListBudget::new(began, is_slow(scan));
     while let Some(position) = scanner.position().filter(|position| page.covers(position)) {
@@ -141,6 +142,7 @@ async fn add_runs(
             page.end_at(position);
             break;
         }
+
         let visit = |position: Bytes, row: Bytes| {
             let run = decode_listing(&row)?;
             let is_covered = page.covers(&position);
@@ -251,6 +253,7 @@ impl WorkflowEngine {
                     None
                 };
             }
+
             if budget.began.elapsed() > MAX_PARTITIONS_TIME {
                 break;
             }
@@ -306,6 +309,7 @@ impl WorkflowEngine {
                     next: Some((partition, Bytes::new())),
                 });
             }
+
             // All runs up to this position have been counted.
             let mut last = if partition == first_partition {
                 scan.after.clone()
@@ -321,6 +325,7 @@ impl WorkflowEngine {
                         next: Some((partition, position)),
                     });
                 }
+
                 let found = scanner.step().await?;
                 counts.merge(found.counted);
                 let visit = |position: Bytes, row: Bytes| {
@@ -337,6 +342,7 @@ impl WorkflowEngine {
                 }
             }
         }
+
         let next = u8::try_from(self.partitions.end)
             .ok()
             .map(|partition| (partition, Bytes::new()));

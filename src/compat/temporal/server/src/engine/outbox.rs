@@ -43,6 +43,7 @@ impl WorkflowEngine {
         for (index, (_, message)) in batch.iter().enumerate() {
             by_receiver.entry(&message.to).or_default().push(index);
         }
+
         let deliveries = by_receiver
             .into_values()
             .map(|indexes| self.deliver_in_order(name, batch, indexes));
@@ -56,6 +57,7 @@ impl WorkflowEngine {
         if let (Some((_, Err(error))), true) = (failure, receipts.is_empty()) {
             return Err(error);
         }
+
         let confirmed = self.advance(name, |transition| {
             for (index, receipt) in &receipts {
                 transition.confirm(batch[*index].0, &batch[*index].1, receipt);

@@ -60,6 +60,7 @@ impl WorkflowEngine {
     ) -> ApiResult<PollReply> {
         let key = self.record_poll(poll).await?;
         let worker = poll.identities.first().map_or("", String::as_str);
+
         // A poll waits here only if there are no other shards. The sender learns of them from the reply.
         if self.partitions.len() < SAGA_PARTITIONS {
             limit.until = Instant::now();
@@ -68,6 +69,7 @@ impl WorkflowEngine {
         let tasks = self.driver.poll(&key, worker, 1, &limit).await;
         self.polls.lock().remove(&poll.id);
         let mut task = tasks?.pop();
+
         // A task that arrives for a cancelled poll goes back to its queue.
         let is_cancelled = limit.cancelled.is_cancelled() && !self.driver.stopping.is_cancelled();
         if is_cancelled && let Some(unwanted) = task.take() {
@@ -95,6 +97,7 @@ impl WorkflowEngine {
             }
             return Ok(());
         }
+
         let (started, run) = self
             .change(name, |transition| {
                 transition.route_tasks();

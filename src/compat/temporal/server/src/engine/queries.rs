@@ -63,6 +63,7 @@ impl WorkflowEngine {
                 ..Default::default()
             });
         }
+
         let run = self.wait_for_earlier_events(run, limit).await?;
         let number = rand::random::<u64>() | FIRST_QUERY_ID;
         let (answer, answered) = oneshot::channel();
@@ -103,6 +104,7 @@ impl WorkflowEngine {
     async fn ready_query(&self, run: &RunSnapshot) -> ApiResult<ReadyTask> {
         let namespace = self.routed_namespace(&run.name.namespace).await?;
         let version = run.run.target_version(&namespace.deployments, &run.name.id);
+
         // Prefer the worker that has the run in its cache, unless the run has closed or moves to another version.
         let may_be_cached = run.run.is_running() && version == run.run.versions.route;
         let sticky = if may_be_cached {
@@ -136,6 +138,7 @@ impl WorkflowEngine {
             if run.run.is_delayed && delay > limit.until.saturating_duration_since(Instant::now()) {
                 return Err(not_ready("Workflow task is not scheduled yet."));
             }
+
             // A query that is already waiting outlasts the timeouts of a slow worker.
             if changes.is_none() && run.run.failed_tasks >= 2 && run.run.is_running() {
                 return Err(not_ready(
@@ -152,6 +155,7 @@ impl WorkflowEngine {
             {
                 return Ok(run);
             }
+
             match &mut changes {
                 None => changes = Some(self.waiters.subscribe(workflow_key(&run.name), false)),
                 Some(changes) => _ = changes.next(limit).await?.first().ok_or_else(timed_out)?,
@@ -181,6 +185,7 @@ impl WorkflowEngine {
                 Some(Err(_)) => {}
                 None => break,
             }
+
             if self
                 .ready_query(&self.find_run(&run.name, &run.run.id).await?)
                 .await?
@@ -192,6 +197,7 @@ impl WorkflowEngine {
                 ));
             }
         }
+
         if self.workers.list(queue, self.clock.now_ms()).is_empty() {
             Err(ApiError::precondition(
                 "no poller seen for task queue recently, worker may be down",
@@ -216,6 +222,7 @@ impl WorkflowEngine {
         let Some((run_id, query)) = pending else {
             return Ok(None);
         };
+
         let run = self.find_run(name, &run_id).await?;
         let mut task = PollWorkflowTaskQueueResponse {
             workflow_execution: execution(&name.id, &run_id),

@@ -176,6 +176,7 @@ impl WorkflowEngine {
             if notices.is_empty() {
                 return Ok(History::default());
             }
+
             // A notification usually contains the event, which saves a read.
             let mut close_events = notices
                 .iter()
@@ -187,6 +188,7 @@ impl WorkflowEngine {
             }
             run = self.find_run(&run.name, &run.run.id).await?;
         }
+
         Ok(History {
             events: vec![self.event(&run, run.run.last_event_id).await?],
         })
@@ -206,6 +208,7 @@ impl WorkflowEngine {
         let last_id = cursor
             .map_or(i64::MAX, |cursor| cursor.next_id)
             .min(run.run.last_event_id);
+
         // Rows are read forwards. If the events are too large for one page, try again with fewer.
         let mut count = page_size(request.maximum_page_size).min(last_id as usize);
         let mut events = loop {

@@ -31,6 +31,7 @@ impl WorkflowEngine {
                     Ok(None)
                 }
             });
+
             // Otherwise, another run has begun, or a signal or an update has arrived in the meantime.
             if let (Some(run_id), _) = reset.await? {
                 return Ok(run_id);
@@ -75,6 +76,7 @@ impl WorkflowEngine {
                 .await?
                 .0);
         };
+
         // The parent learns of a deleted child as if it had been terminated.
         let deleted = || Some((first_run_id.to_owned(), HistoryEvent::default()));
         let end =
@@ -83,6 +85,7 @@ impl WorkflowEngine {
         let Some((run_id, event)) = end else {
             return Ok(String::new());
         };
+
         let answer = message.child_result(first_run_id, run_id, event);
         self.router
             .workflow(

@@ -24,6 +24,7 @@ impl WorkflowEngine {
             });
             ignore_not_found(terminated.await)?;
         }
+
         self.delete_closed(name, &run.id)
             .await
             .map_err(|error| match error.code {

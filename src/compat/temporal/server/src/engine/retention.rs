@@ -17,6 +17,7 @@ impl WorkflowEngine {
         let all = KeyRange::prefix(saga_prefix(partition, WORKFLOW_LISTING));
         let at = self.store.now().await?;
         self.clock.observe(at);
+
         // In tests, the clock can have skipped ahead.
         let now_ms = self.clock.now_ms().min(at.unix_ms());
         let mut rest = Some(all.clone());
@@ -24,16 +25,19 @@ impl WorkflowEngine {
             let Some((key, _)) = rows.first() else {
                 continue;
             };
+
             let namespace = namespace_in(key)?;
             let end =
                 KeyRange::prefix(namespace_prefix(partition, WORKFLOW_LISTING, namespace)).end;
             rest = end
                 .clone()
                 .map(|start| KeyRange::new(start, all.end.clone()));
+
             // The deletion of a namespace also deletes its runs.
             let Some(settings) = ignore_not_found(self.router.namespace(namespace).await)? else {
                 continue;
             };
+
             let retention_ms = settings.retention_ms;
             let newest_expired = listing_start(
                 partition,
@@ -67,10 +71,12 @@ impl WorkflowEngine {
             let Some(rows) = rows.filter(|rows| !rows.is_empty()) else {
                 continue;
             };
+
             // `retention_ms` comes from a cache, and a deletion can't be undone.
             if self.router.current_namespace(namespace).await?.retention_ms > retention_ms {
                 break;
             }
+
             let deletions = rows
                 .into_iter()
                 .map(|(_, row)| self.expire_run(namespace, row.value));

@@ -81,6 +81,7 @@ impl WorkflowEngine {
         let cancelled = self.driver.stopping.child_token();
         let (sender, reply) = oneshot::channel();
         let _cancel_on_drop = cancelled.clone().drop_guard();
+
         // In a task of its own, a transition completes even if the caller disconnects. Only waits are cancelled.
         // The request's memory stays reserved until then.
         let engine = self.clone();
@@ -122,6 +123,7 @@ impl WorkflowEngine {
         {
             return Err(stopped().into());
         }
+
         let until = Instant::now() + Duration::from_millis(wait_ms(&call).min(MAX_WAIT_MS));
         let limit = WaitDeadline { until, cancelled };
         match call {

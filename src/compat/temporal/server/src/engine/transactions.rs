@@ -26,11 +26,13 @@ impl WorkflowEngine {
             Err(error) if !error.is_temporary() => error,
             prepared => return prepared,
         };
+
         // The operations may be valid by now. For example, the activity may have started after the transaction.
         let (_, head) = self.store.find(&head_keys(name), ReadAt::Latest).await?;
         if head.map(|head| head.commit_ts) == stored.stored_ts {
             return Err(error);
         }
+
         let message = format!(
             "the workflow {:?} has changed since the transaction's start",
             name.id
@@ -46,6 +48,7 @@ impl WorkflowEngine {
         self.refresh(&mut stored.state).await?;
         let name = &stored.state.workflow.name.clone();
         let pinned = stored.state.workflow.pinned_version();
+
         // With this time and this seed, a retried commit writes the same rows (rule R8).
         let now_ms = if self.clock.skips() {
             self.clock.now_ms()
@@ -62,8 +65,10 @@ impl WorkflowEngine {
                 }
             }
         }
+
         transition.check_hold()?;
         transition.enforce_limits().map_or(Ok(()), Err)?;
+
         // Also write the head if the operations changed nothing, because the commit is sent to the shard of a written key.
         let mut writes = transition.finish_with_head().writes;
         let pin = stored
@@ -78,6 +83,7 @@ impl WorkflowEngine {
                 "the pinned version '{version}' has been deleted"
             )?;
         }
+
         let index_entries = Driver::<Self>::index_entries(&stored.state);
         WORKFLOW_ROWS.write_index_entries(
             &workflow_key(name),

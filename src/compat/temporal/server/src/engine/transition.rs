@@ -86,6 +86,7 @@ pub fn start(
     if !ready.queues().any(|queue| queue == offer.queue()) {
         return None;
     }
+
     let started = match task {
         WorkflowTaskId::Workflow => {
             let task = transition.start_task(offer.worker(), is_sticky(offer.queue()))?;
@@ -226,8 +227,10 @@ impl WorkflowEngine {
                 .sync_matches
                 .extend(self.place(&mut transition, task));
         }
+
         let mut change = transition.finish();
         let writes = std::mem::take(&mut change.writes);
+
         // Account for the memory of the rows that the cached workflow holds.
         let parts = cached.workflow.parts_range();
         for write in &writes {
@@ -238,6 +241,7 @@ impl WorkflowEngine {
                     .set_row(key, write.value().map(|value| &value[..]));
             }
         }
+
         let tasks = Some(change.tasks.iter().copied().map(task_number).collect());
         effects.change = (!writes.is_empty()).then_some(change);
         (
@@ -263,6 +267,7 @@ impl WorkflowEngine {
             let (ready, task) = start(transition, task, &offer)?;
             return Some(SyncMatch { ready, task, offer });
         }
+
         if let Some(fairness) = transition.workflow().fairness(task)
             && fairness.finish_tag.is_none()
             && !is_sticky(queue)
@@ -290,6 +295,7 @@ impl WorkflowEngine {
         {
             process.state.recent.clear();
         }
+
         process
             .state
             .recent
@@ -304,6 +310,7 @@ impl WorkflowEngine {
         {
             close_event = Some((run.run.id.clone(), last.clone()));
         }
+
         let notice = ChangeNotification {
             close_event,
             rejections: change.rejections.into(),

@@ -122,6 +122,7 @@ impl WorkflowEngine {
                     EventType::WorkflowExecutionUpdateAccepted,
                 )),
             };
+
             // An update that the run doesn't know was rejected, or has never arrived.
             let (stage, outcome) = match progress {
                 Some(progress) => self.update_stage(&run, &progress).await?,
@@ -184,6 +185,7 @@ impl WorkflowEngine {
         if is_run(&latest.run, run_id) {
             return Ok((progress, latest));
         }
+
         // For earlier runs, only the history knows the updates.
         let (_, run) = self.earlier_run(name, run_id).await?;
         let mut progress = None;
@@ -277,6 +279,7 @@ impl WorkflowEngine {
         });
         let (started, _) = start_and_admit.await?;
         update.workflow_execution = execution(&name.id, &started.run_id);
+
         // Without its input, the update isn't sent a second time if a worker has already rejected it.
         if let Some(request) = &mut update.request {
             request.input = None;

@@ -75,6 +75,7 @@ impl RecentWorkers {
         if !queues.contains_key(key) && !self.add_entry(key, MAX_RECENT_BYTES) {
             return;
         }
+
         let new = || PolledQueue {
             active_until: now,
             rate_per_s: None,
@@ -87,6 +88,7 @@ impl RecentWorkers {
         if let Some(rate_per_s) = poll.rate_per_s {
             queue.rate_per_s = Some((rate_per_s, now));
         }
+
         for identity in &poll.identities {
             let is_known = queue.workers.contains_key(identity);
             let has_room = queue.workers.len() < MAX_WORKERS_PER_QUEUE;
@@ -155,6 +157,7 @@ impl RecentWorkers {
                 .workers
                 .retain(|_, polled_at| polled_at.elapsed() < LISTED);
         }
+
         let unused = queues
             .extract_if(|_, queue| queue.workers.is_empty() && queue.active_until < Instant::now());
         let unused = unused.map(|(key, _)| key).collect();

@@ -51,6 +51,7 @@ impl PortHandler for TemporalPort {
         if head.is_grpc() && !head.http.headers.contains_key(header::ORIGIN) {
             return self.0.clone().handle(head, body);
         }
+
         Box::pin(async move {
             let style = JsonStyle::of(&head);
             let served = self.serve_json(head, body, style).await;
@@ -80,6 +81,7 @@ impl TemporalPort {
         self.refuse_web_pages(&head)?;
         let route = JsonRoute::find(head.http.method.as_str(), head.path())?;
         let url = std::mem::replace(&mut head.http.uri, Uri::from_static(route.grpc_path));
+
         // The gateway reads this stream after it has admitted the call.
         let request = futures::stream::once(read_request(route, url, body).map_ok(Frame::data));
         let GrpcReplies::One(reply) = self
@@ -91,6 +93,7 @@ impl TemporalPort {
                 "the call has returned a stream: report this",
             ));
         };
+
         let call = CallMemory::current();
         let output = route.method()?.output();
         let mut text = ReservedText {
@@ -125,6 +128,7 @@ impl TemporalPort {
                 "web pages may not call this API: omit the header Origin",
             ));
         }
+
         let is_local = |name: &str| {
             name == "localhost" || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
         };
@@ -176,6 +180,7 @@ async fn read_request(
         memory.grow(2 * data.len()).map_err(exhausted)?;
         json.extend_from_slice(&data);
     }
+
     let mut scan = JsonScan::default();
     let structure_bytes = scan.find_end(&json).unwrap_or(scan).structure_bytes;
     let url_bytes = url.path_and_query().map_or(0, |url| url.as_str().len());
@@ -242,6 +247,7 @@ impl JsonStyle {
         {
             return text.into();
         }
+
         let json = serde_json::json!({ "code": status.code() as i32, "message": status.message() });
         Bytes::from(if self.is_pretty {
             format!("{json:#}")

@@ -63,6 +63,7 @@ pub fn to_protobuf(
         // As in Temporal, unknown parameters are ignored.
         set_parameter(input, &mut request, &name, text);
     }
+
     Ok(DynamicMessage::deserialize(input.clone(), request)
         .map_err(invalid)?
         .encode_to_vec())
@@ -206,6 +207,7 @@ impl<'de> Visitor<'de> for ShorthandParser<'_> {
             let payloads = self.for_field(&field).visit_seq(list)?;
             return Ok(Value::from_iter([("payloads", payloads)]));
         }
+
         let mut values = Vec::new();
         while let Some(value) =
             list.next_element_seed(self.nested(kind.clone(), SlotShape::Element))?

@@ -84,6 +84,7 @@ impl WorkerRegistry {
         for heartbeat in heartbeats {
             let key = &heartbeat.worker_instance_key;
             let encoded = heartbeat.encode_to_vec();
+
             // The previous heartbeat is removed even if the new one is not kept.
             if let Some((old, _)) = own.workers.remove(key) {
                 own.size_bytes -= entry_bytes(key, &old);
@@ -99,9 +100,11 @@ impl WorkerRegistry {
             own.workers
                 .insert(key.clone(), (encoded.into(), Instant::now()));
         }
+
         if refused == 0 {
             return Ok(());
         }
+
         let message = format!(
             "the heartbeats of the namespace have reached the limit of {max_bytes} bytes. {refused} workers are not \
              listed, but still receive tasks"

@@ -157,6 +157,7 @@ impl WorkflowMetrics {
                     .add(stats);
             }
         }
+
         for series in all.values_mut() {
             // A gauge with the value NaN is not exported.
             let sum = series.sum.take();

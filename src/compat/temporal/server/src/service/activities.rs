@@ -26,6 +26,7 @@ pub async fn start(
     let name = call
         .activity(&request.namespace, ["", "", &request.activity_id])
         .await?;
+
     // These policies of activities have the same numbers as those of workflows.
     let reuse = request.id_reuse_policy().into();
     let conflict = request.id_conflict_policy().into();

@@ -153,6 +153,7 @@ pub(super) async fn join_version(
     if queue.kind == QueueKind::Sticky {
         return Ok(());
     }
+
     let kind = TaskQueueType::from(queue.kind);
     let is_member =
         |namespace: &Namespace| namespace.deployments.has_queue(version, &queue.name, kind);
@@ -210,6 +211,7 @@ pub async fn create_version(
             "starting workers at a compute provider",
         ));
     }
+
     ensure_id("RequestId", &mut request.request_id)?;
     let creation = DeploymentChange::CreateVersion {
         request_id: request.request_id,
@@ -260,6 +262,7 @@ pub async fn describe_version(
         }
         version_task_queues.push(entry);
     }
+
     Ok(rpc::DescribeWorkerDeploymentVersionResponse {
         worker_deployment_version_info: Some(info),
         version_task_queues,
@@ -316,6 +319,7 @@ async fn route(
             lacks_queues |= stats.approximate_backlog_count > 0 || stats.tasks_add_rate > 0.0;
         }
     }
+
     let conflict_token = request.conflict_token;
     let allows_no_pollers = request.allow_no_pollers;
     let routing = RoutingChange {
@@ -342,6 +346,7 @@ async fn route(
     if !matches!(sent, Ok(Ok(_))) {
         tracing::debug!(?sent, "not all shards have received a new routing yet");
     }
+
     let previous = namespace
         .deployments
         .get(name)

@@ -143,6 +143,7 @@ pub async fn list_closed(
             format!(" AND ExecutionStatus = {}", filter.status)
         }
     };
+
     // Despite its name, the filter applies to the close time.
     let query = format!(
         "CloseTime IS NOT NULL{filter}{}",

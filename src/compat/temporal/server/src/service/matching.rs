@@ -160,10 +160,12 @@ impl PendingPoll {
             }
             return Ok(None);
         };
+
         let reply = self
             .router
             .call::<PollReply>(shard, &ShardCall::Poll(poll.clone()))
             .await;
+
         // A shard that has tasks but returned none is rate-limited. A peek waits until it can dispatch again.
         let backlog = reply
             .as_ref()
@@ -183,6 +185,7 @@ impl PendingPoll {
             if tasks.backlog > 0 || tasks.calls > 0 {
                 continue;
             }
+
             tasks.calls += 1;
             let mut identities = Vec::from_iter(queue.workers.values().cloned());
             identities.sort_unstable();

@@ -76,10 +76,12 @@ async fn readable_page(
             let namespace: Namespace = codec::decode(entry, "a namespace")?;
             namespaces.extend(call.may_read(&namespace.name).then_some(namespace));
         }
+
         token = page.next_token();
         if token.is_empty() {
             return Ok((namespaces, token));
         }
+
         // A token is the name of a namespace, so it must not be one that is hidden from the caller.
         if let Some(name) = namespaces.last().map(|last| last.name.clone()) {
             return Ok((namespaces, name.into_bytes()));
@@ -96,6 +98,7 @@ async fn resolve(call: &TemporalCall, name: String, id: &str) -> ApiResult<Strin
     if !name.is_empty() {
         return Ok(name);
     }
+
     let mut token = Vec::new();
     loop {
         let (namespaces, next_token) = readable_page(call, token, 0).await?;

@@ -81,6 +81,7 @@ pub async fn describe(
     if request.api_mode != 0 {
         return describe_by_version(call, &namespace, &request).await;
     }
+
     // An unspecified type stands for workflow tasks. The response sums up all versions.
     let kind = request.task_queue_type().max(TaskQueueType::Workflow);
     let mut response = rpc::DescribeTaskQueueResponse::default();
@@ -89,6 +90,7 @@ pub async fn describe(
         response.pollers.extend(pollers(version.as_ref(), &report));
         total.merge(report);
     }
+
     // A limit from the API takes precedence over one from a worker.
     let (rate, source) = match (
         namespace.queues.rate_per_s(name, kind),

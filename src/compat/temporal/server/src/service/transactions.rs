@@ -27,6 +27,7 @@ pub async fn add_to_commit(router: &EngineRouter, builder: &mut CommitBuilder) -
     let id = builder.commit.id;
     let part = &mut builder.commit.part;
     let operations = std::mem::take(&mut builder.operations.workflows);
+
     // The request was within the limits for users. The rows of its workflows may exceed them.
     builder.has_internal_limits |= !operations.is_empty();
     let mut by_workflow: BTreeMap<ObjectName, Vec<TxnOperation>> = BTreeMap::new();
@@ -34,6 +35,7 @@ pub async fn add_to_commit(router: &EngineRouter, builder: &mut CommitBuilder) -
         let (name, operation) = convert(router, operation).await.map_err(to_error)?;
         by_workflow.entry(name).or_default().push(operation);
     }
+
     for (number, (name, operations)) in (0_u128..).zip(by_workflow) {
         let seed = id.unique ^ (u128::from(id.seen_ts.0) << 64) ^ (number << 120);
         let call = WorkflowCall::Prepare(TxnOperations {

@@ -65,6 +65,7 @@ async fn poll(call: &TemporalCall, request: PollRequest) -> ApiResult<Option<Dis
     if let Some(version) = &version {
         Box::pin(join_version(call, &mut queue, version, &identity)).await?;
     }
+
     let until = Instant::now() + Duration::from_millis(call.wait_ms(LONG_POLL));
     let poll = TaskPoll {
         id: rand::random(),
@@ -196,6 +197,7 @@ pub async fn complete_task(
             "the completion of a workflow task in several pages",
         ));
     }
+
     resolve_endpoints(call, &mut request.commands).await?;
     // An invalid search attribute doesn't fail this call. The workflow's shard records it as a failure of the task.
     let mut rejection = None;
@@ -224,6 +226,7 @@ pub async fn complete_task(
             checked => checked?,
         }
     }
+
     let name = token.workflow.clone();
     call.send(
         &name,
@@ -253,6 +256,7 @@ pub async fn answer_query(
     let TokenTask::Query(id) = token.task else {
         return Err(token::malformed());
     };
+
     // A result that is too large makes the query fail, so that its caller doesn't keep waiting.
     if let Err(error) = checks::payloads(&request.query_result) {
         request.set_completed_type(QueryResultType::Failed);

@@ -322,6 +322,7 @@ pub async fn update_with_start(
             "Operations have to be exactly [Start, Update].",
         ));
     };
+
     start.namespace = request.namespace;
     let checked = async {
         require!(

@@ -354,6 +354,7 @@ fn equal_values(test: &AttributePredicate) -> Option<TermChoice<'_>> {
             .into_iter()
             .map(move |term| TermLookup::One(term, holds))
     });
+
     // One lookup over the limit is enough to reject the choice.
     let lookups = lookups.take(MAX_LOOKUPS + 1).collect();
     Some(TermChoice {

@@ -158,6 +158,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         if !plan.query.includes(partition) {
             return Ok(RunCounts::default());
         }
+
         // One read returns the totals of the partition, and its first marks.
         let (mut marks, rest) = self
             .snapshot
@@ -184,6 +185,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         {
             return Ok(counts);
         }
+
         self.first = sort_key_in(after, 0);
         let next_key = [&part.listing()[..], after, &[0]].concat().into();
         self.partitions.insert(
@@ -215,6 +217,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         for status in self.plan.statuses.keys() {
             add(*status, totals.of(status_group(*status)));
         }
+
         // The totals are outdated for the marked buckets. Replace their indexed runs with the listed ones.
         let buckets = BTreeSet::from_iter(
             marks
@@ -256,6 +259,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
             .filter_map(max_age_ms)
             .max()
             .unwrap_or(0);
+
         // A count prefers the terms of attributes, because it then needs no listing rows.
         let rarity = if self.is_count { i64::MAX } else { VERY_RARE };
         let (mut statuses, mut rest) = self.plan.rare_statuses(totals, rarity);
@@ -324,6 +328,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
                 return Ok(false);
             }
         }
+
         for span in spans {
             self.add_visits(part.partition, &found, span, None);
         }
@@ -427,6 +432,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         let Some(((sort_key, _, partition), step)) = self.steps.pop_first() else {
             return Ok(found);
         };
+
         let part = self.part(partition);
         match step {
             ScanStep::Marks(keys) => {
@@ -502,6 +508,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         if start >= key_at(&prefix, span.end) {
             return Ok(Vec::new());
         }
+
         let (rows, rest) = self
             .snapshot
             .page(KeyRange::new(start, Some(end.clone())), max_rows)
@@ -515,6 +522,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
                 ScanStep::Listing(span.end, (2 * max_rows).min(MAX_READ_ROWS)),
             );
         }
+
         let own = rows.into_iter().filter(|(key, _)| part.owns(key));
         Ok(own
             .map(|(key, row)| (key.slice(prefix.len()..), row))

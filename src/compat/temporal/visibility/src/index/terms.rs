@@ -148,6 +148,7 @@ pub fn run_terms(run: &WorkflowExecutionInfo) -> Option<BTreeSet<Bytes>> {
     {
         attributes.extend(stored_types(payload).map(|value_type| (name.as_str(), value_type)));
     }
+
     let mut terms = BTreeSet::new();
     for (name, value_type) in attributes {
         terms.extend(

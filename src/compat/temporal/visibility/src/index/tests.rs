@@ -104,6 +104,7 @@ impl ModelRows {
         for partition in partitions(query.kind) {
             ready(scanner.open(partition, after));
         }
+
         while scanner
             .position()
             .is_some_and(|position| page.covers(&position))
@@ -281,6 +282,7 @@ proptest! {
                 store.index(action + 1);
             }
         }
+
         for (number, text) in conditions.iter().map(String::as_str).chain(["", ""]).enumerate() {
             if number == 8 {
                 store.index(1);
@@ -295,6 +297,7 @@ proptest! {
                     counts.add(run.status, 1);
                 }
             }
+
             let mut listed = Vec::new();
             let mut token = Some(Vec::new());
             while let Some(after) = token {
@@ -305,6 +308,7 @@ proptest! {
             prop_assert!(listed.iter().eq(expected.values()), "{text}: {} of {}", listed.len(), expected.len());
             prop_assert_eq!(store.count(&query, max_steps), counts, "{}", text);
         }
+
         store.commit(keys.into_values().map(|key| TxnWrite::Delete { key }).collect(), false);
         store.index(1);
         prop_assert_eq!(store.live().count(), 0, "the index of an empty list has no rows");
@@ -372,6 +376,7 @@ fn the_rows_that_are_read_do_not_depend_on_the_number_of_runs() {
 fn the_count_of_a_large_marked_bucket_can_be_interrupted() {
     let mut store = ModelRows::default();
     let kind = ExecutionKind::Workflow;
+
     // Even numbers share a partition.
     let run = |number: u64, started_s: u64| listed(kind, 2 * number, 1, [started_s, 0], 0);
     store.commit(vec![run(0, 100), run(1, 1)], false);

@@ -38,6 +38,7 @@ pub async fn update_index(snapshot: &impl ListSnapshot, marks: &[Bytes]) -> Resu
     let Some((part, _)) = marks.first().and_then(|mark| ListPartition::of_mark(mark)) else {
         return Ok(update);
     };
+
     let stored: ListTotals = read_or_default(snapshot, part.head()).await?;
     let mut totals = stored.clone();
     let mut runs = 0;
@@ -64,6 +65,7 @@ pub async fn update_index(snapshot: &impl ListSnapshot, marks: &[Bytes]) -> Resu
         totals.add(&new.totals, 1);
         runs += new.totals.of(ALL_RUNS) as usize;
         new.replace(&old, part, bucket, &mut update.writes);
+
         // If a run changes meanwhile, it writes its mark again, and the transaction fails.
         for mark in marks {
             update.reads.push(mark.clone());
@@ -71,6 +73,7 @@ pub async fn update_index(snapshot: &impl ListSnapshot, marks: &[Bytes]) -> Resu
         }
         update.reads.push(part.summary(bucket));
     }
+
     if totals != stored {
         update.reads.push(part.head());
         update.writes.push(put_or_delete(part.head(), &totals));
@@ -123,6 +126,7 @@ impl BucketPostings {
         let offset_ms = (sort_key % BUCKET_MS) as u16;
         let (_, listed_ms) = split_sort_key(sort_key);
         let age_ms = |time| listed_ms.wrapping_sub(unix_ms(time)).cast_signed();
+
         // The ordinal distinguishes runs that are listed under the same millisecond.
         let ordinal = match self.previous {
             Some(previous) if previous.offset_ms == offset_ms => previous.ordinal + 1,
@@ -148,6 +152,7 @@ impl BucketPostings {
         for group in &groups {
             *self.totals.0.entry(*group).or_default() += 1;
         }
+
         // Each group has a term too.
         let group_terms = groups.into_iter().map(group_term);
         for term in group_terms.chain(terms.unwrap_or_default()) {
@@ -183,6 +188,7 @@ impl BucketPostings {
             }
             new.postings.insert(term, hash);
         }
+
         if new != *old {
             writes.push(put_or_delete(part.summary(bucket), &new));
         }

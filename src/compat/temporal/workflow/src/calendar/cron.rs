@@ -29,6 +29,7 @@ impl WorkflowCron {
                 interval_s: (duration_ns(interval.trim())? / 1_000_000_000).max(1),
             });
         }
+
         let text = expand_shorthand(text).replace('?', "*");
         let fields: [&str; 5] = text
             .split_whitespace()

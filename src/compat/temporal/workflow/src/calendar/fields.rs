@@ -230,6 +230,7 @@ pub(super) fn complete_calendar(calendar: &mut StructuredCalendarSpec) -> Result
     if calendar.comment.len() > MAX_COMMENT_BYTES {
         errors.push("comment is too long".to_owned());
     }
+
     errors.truncate(MAX_REPORTED_ERRORS);
     if errors.is_empty() {
         Ok(())

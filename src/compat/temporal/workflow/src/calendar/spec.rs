@@ -31,6 +31,7 @@ fn convert_texts(spec: &mut ScheduleSpec) -> Result<(), String> {
             "it has {entries} calendars and intervals, over the limit of {MAX_SPEC_ENTRIES}"
         ));
     }
+
     for calendar in take(&mut spec.calendar) {
         spec.structured_calendar
             .push(structured_calendar(&calendar)?);
@@ -39,6 +40,7 @@ fn convert_texts(spec: &mut ScheduleSpec) -> Result<(), String> {
         spec.exclude_structured_calendar
             .push(structured_calendar(&calendar)?);
     }
+
     let cron_strings = take(&mut spec.cron_string);
     let mut common_zone = None;
     for text in &cron_strings {
@@ -76,6 +78,7 @@ fn add_cron_string(spec: &mut ScheduleSpec, text: &str) -> Result<(), String> {
         });
         return Ok(());
     }
+
     let fields: Vec<&str> = expand_shorthand(text.trim()).split_whitespace().collect();
     let mut calendar = cron_calendar(&fields)?;
     calendar.comment = comment.trim().to_owned();
@@ -91,6 +94,7 @@ fn check(spec: &mut ScheduleSpec) -> Result<(), String> {
     {
         complete_calendar(calendar)?;
     }
+
     for IntervalSpec { interval, phase } in &spec.interval {
         if interval.is_none_or(|interval| interval.seconds < 1) || duration_ms(interval) < 1000 {
             return Err("interval is too small".to_owned());
@@ -102,6 +106,7 @@ fn check(spec: &mut ScheduleSpec) -> Result<(), String> {
             return Err("phase cannot be greater than Interval".to_owned());
         }
     }
+
     if !spec.timezone_data.is_empty() {
         return Err("kvorum does not support timezone_data; set only timezone_name".to_owned());
     }

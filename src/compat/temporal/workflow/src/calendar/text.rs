@@ -97,6 +97,7 @@ pub fn duration_ns(text: &str) -> Option<i64> {
     if text == "0" {
         return Some(0);
     }
+
     let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
     let mut rest = text;
     let mut total_ns = 0_i64;

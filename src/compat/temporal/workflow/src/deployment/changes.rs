@@ -154,6 +154,7 @@ impl Deployments {
             modifier: request.identity.clone(),
             ..Deployment::default()
         };
+
         // Some changes create a missing deployment, and for others nothing remains to be done.
         let mut deployment = match self.get(name) {
             Ok(deployment) => deployment.clone(),
@@ -193,6 +194,7 @@ impl Deployments {
             }
             _ => {}
         }
+
         let adds_data = matches!(
             request.change,
             Change::AddQueue { .. } | Change::SetMetadata { .. } | Change::Import(_)
@@ -212,6 +214,7 @@ impl Deployments {
             self.by_name.len(),
             MAX_ENTRIES,
         )?;
+
         // A rollback must also work at the limit.
         if has_grown {
             let size_bytes = codec::encode_message(&self).len();
@@ -407,6 +410,7 @@ impl Deployment {
         let identity = &*request.identity;
         let old_current = self.current.clone();
         let old_ramping = self.ramping.clone();
+
         // Compute the new routing.
         let mut current = old_current.as_str();
         let mut ramping = old_ramping.as_deref();
@@ -432,6 +436,7 @@ impl Deployment {
         if current == old_current && is_same_ramp {
             return Ok(());
         }
+
         self.use_token(&change.conflict_token, identity)?;
         let name = dotted_or_unversioned(&self.named(current));
         let is_distinct = ramping != Some(current);
@@ -444,6 +449,7 @@ impl Deployment {
         if !build_id.is_empty() {
             self.activate(build_id, change, now_ms)?;
         }
+
         // The versions that have lost their role begin to drain.
         for old in old_ramping.iter().chain([&old_current]) {
             let is_routed = old == current || Some(old.as_str()) == ramping;
@@ -457,6 +463,7 @@ impl Deployment {
                 });
             }
         }
+
         if current != old_current {
             self.current = current.to_owned();
             self.current_changed_ms = Some(now_ms);
@@ -490,6 +497,7 @@ impl Deployment {
                  would become unversioned if it is set as the {role} version"
             )));
         }
+
         let version = self.add_version(build_id, "", now_ms);
         version.routed_ms = Some(now_ms);
         version.deactivated_ms = None;

@@ -184,6 +184,7 @@ impl Deployments {
                 .entries
                 .insert(name.clone(), Payload::decode(&value[..]).map_err(damaged)?);
         }
+
         let queues = state.queues().map(|(name, kind)| VersionTaskQueueInfo {
             name: name.to_owned(),
             r#type: kind.into(),

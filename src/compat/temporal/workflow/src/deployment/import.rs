@@ -35,6 +35,7 @@ impl Deployment {
             &routing.current_deployment_version,
             &routing.current_version,
         )?;
+
         // A ramp can also lead to workers without versioning, whose build id is empty.
         let has_ramp = !ramping.is_empty() || routing.ramping_version_percentage > 0.0;
 
@@ -91,6 +92,7 @@ impl Deployment {
                 checked_ms: unix_ms(&drainage.last_checked_time),
             });
         }
+
         // Older servers list the queues in another field.
         for queue in original.version_task_queues {
             state
@@ -99,6 +101,7 @@ impl Deployment {
                 .or_default()
                 .insert(queue.r#type);
         }
+
         for queue in info.task_queue_infos {
             state
                 .queues
@@ -106,6 +109,7 @@ impl Deployment {
                 .or_default()
                 .insert(queue.r#type);
         }
+
         state.check_limits()?;
         self.versions.insert(version.build_id, state);
         Ok(())
@@ -122,6 +126,7 @@ impl Deployment {
             routes_like(imported) || routes_like(&Self::default()),
             "it has another current version or another ramp in kvorum: set the same ones in both servers"
         )?;
+
         // The imported state replaces the own one, but no counter may go back.
         let own = std::mem::replace(self, imported.clone());
         self.conflict_token = own.conflict_token;

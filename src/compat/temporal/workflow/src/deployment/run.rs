@@ -92,6 +92,7 @@ impl RunVersions {
             versions.revision_number = upgrading.source_deployment_revision_number;
             versions.upgrade = upgrading.continue_as_new_initial_versioning_behavior;
         }
+
         if let Some(pinned) = &started.inherited_pinned_version {
             versions.reported = Some(pinned.into());
             versions.is_reported_as_pinned = true;
@@ -159,6 +160,7 @@ impl RunVersions {
                 continue_as_new_initial_versioning_behavior: upgrade.into(),
             }));
         }
+
         if matches!(self.override_kind(), Some(Override::Pinned(_))) {
             inherited.overridden = self.overridden.as_deref().cloned();
         }
@@ -195,6 +197,7 @@ impl RunVersions {
             info.version = reported.dotted();
             info.deployment_version = Some(reported.message());
         }
+
         if let Some(Proto(overridden)) = self.overridden.as_deref() {
             let mut overridden = overridden.clone();
             // The older fields can't express a one-time override.
@@ -207,6 +210,7 @@ impl RunVersions {
             }
             info.versioning_override = Some(overridden);
         }
+
         if is_moving {
             info.version_transition = Some(DeploymentVersionTransition {
                 version: dotted_or_unversioned(&self.route),

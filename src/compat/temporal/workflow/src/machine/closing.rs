@@ -136,6 +136,7 @@ impl WorkflowTransition<'_> {
                 closed,
             );
         }
+
         let metadata = self
             .workflow
             .details
@@ -145,6 +146,7 @@ impl WorkflowTransition<'_> {
         self.observe(WorkflowTaskId::Workflow, MetricEvent::RunClosed(status));
         self.end_run(status, event, &[]);
         let Some(successor) = successor else { return };
+
         // Keep the request ids of the closed run. A retry of its last signal could otherwise take effect again.
         let closed = self.workflow.head.runs;
         self.workflow.request_ids.retain(|run| *run == closed);
@@ -183,6 +185,7 @@ impl WorkflowTransition<'_> {
     pub(super) fn end_run(&mut self, status: Status, event: HistoryEvent, kept_runs: &[&str]) {
         let close_id = self.append(event);
         let workflow = &mut *self.workflow;
+
         // The messages to the children get the positions after the last event.
         let children = workflow
             .children
@@ -199,6 +202,7 @@ impl WorkflowTransition<'_> {
                 workflow.send(position, child.workflow_id, initiated_id, closed);
             }
         }
+
         // Drop all pending work.
         workflow.activities.clear();
         workflow.routes.clear();
@@ -212,6 +216,7 @@ impl WorkflowTransition<'_> {
         workflow
             .updates
             .retain(|update| !matches!(update, UpdateProgress::Admitted { .. }));
+
         // The listing row moves, because its key depends on the status.
         self.rows
             .insert(workflow.run().listing_key(&workflow.name), None);
@@ -293,6 +298,7 @@ impl WorkflowTransition<'_> {
         let Some(Proto(base)) = self.workflow.restart.get(&()).cloned() else {
             return (RetryState::RetryPolicyNotSet, None);
         };
+
         let left_ms = self
             .run()
             .expires_ms
@@ -387,6 +393,7 @@ impl WorkflowTransition<'_> {
         if !run.is_running() || self.workflow.is_held() {
             return None;
         }
+
         let reason = if run.last_event_id > self.workflow.limits.events as i64 {
             "Workflow history count exceeds limit."
         } else if run.history_bytes > self.workflow.limits.history_bytes as u64 {

@@ -308,6 +308,7 @@ impl WorkflowTransition<'_> {
                 )?;
             }
         }
+
         Ok(history::ActivityTaskCancelRequestedEventAttributes {
             scheduled_event_id,
             workflow_task_completed_event_id: task_id,
@@ -365,6 +366,7 @@ impl WorkflowTransition<'_> {
         if let Some((key, _)) = fired {
             self.workflow.buffered.remove(&key);
         }
+
         Ok(history::TimerCanceledEventAttributes {
             timer_id,
             started_event_id,

@@ -100,6 +100,7 @@ impl WorkflowTransition<'_> {
     ) -> Result<RespondWorkflowTaskCompletedResponse, BadCommand> {
         let mut response = RespondWorkflowTaskCompletedResponse::default();
         let run_number = self.workflow.head.runs;
+
         // A dropped task leaves no events. The worker must then forget that it has seen the task.
         let task_id = if self.can_drop(task, request) {
             response.reset_history_event_id = self.run().previous_started_id;
@@ -120,9 +121,11 @@ impl WorkflowTransition<'_> {
         if has_next_run || !self.run().is_running() {
             return Ok(response);
         }
+
         if !request.force_create_new_workflow_task {
             self.reject_ignored_updates(&start.update_ids);
         }
+
         // The events that have arrived during the task need another one.
         let needs_task =
             self.workflow.has_buffered_events() || request.force_create_new_workflow_task;
@@ -132,6 +135,7 @@ impl WorkflowTransition<'_> {
         } else if self.has_waiting_updates() {
             self.schedule_task_of_kind(WorkflowTaskKind::Speculative);
         }
+
         // The response carries the next tasks, which saves the worker its polls.
         eager_ids.truncate(MAX_EAGER_ACTIVITIES);
         eager_ids.retain(|id| self.workflow.may_run_eagerly(*id));
@@ -140,6 +144,7 @@ impl WorkflowTransition<'_> {
                 .activity_tasks
                 .extend(self.start_activity(id, &request.identity));
         }
+
         if request.return_new_workflow_task
             && self
                 .workflow
@@ -223,6 +228,7 @@ impl WorkflowTransition<'_> {
             metering_metadata: request.metering_metadata,
             ..Default::default()
         });
+
         // A worker that reports another version than it polls with must not cause endless attempts to move the run.
         self.run_mut().versions.completed_route = self.run().versions.route.clone();
         id
@@ -284,10 +290,12 @@ impl WorkflowTransition<'_> {
                 }
             }
         }
+
         for message in messages {
             self.apply_update_message(message).map_err(&bad_message)?;
         }
         self.check_details()?;
+
         // A run must not close before its code has seen all events.
         match closing {
             Some(_) if has_unseen_events => Err(BadCommand::new(Cause::UnhandledCommand, "")),

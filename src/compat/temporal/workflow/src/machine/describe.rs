@@ -110,6 +110,7 @@ impl WorkflowRun {
                 .request_id_infos
                 .insert(self.request_id.clone(), start);
         }
+
         if !self.reset_request_id.is_empty() {
             extended.last_reset_time = timestamp(self.started_ms);
         }
@@ -169,6 +170,7 @@ impl Workflow {
             };
             requests.entry(request_id.clone()).or_insert(info);
         }
+
         DescribeWorkflowExecutionResponse {
             pending_activities: activities.collect(),
             pending_children: children.collect(),

@@ -187,6 +187,7 @@ impl WorkflowTransition<'_> {
         else {
             return;
         };
+
         let namespace = self.workflow.name.namespace.clone();
         self.deliver(
             self.event(history::ChildWorkflowExecutionStartedEventAttributes {
@@ -223,6 +224,7 @@ impl WorkflowTransition<'_> {
         if !is_expected {
             return;
         }
+
         // This message can arrive before the reply to the message that started the child.
         let start = self
             .workflow
@@ -233,6 +235,7 @@ impl WorkflowTransition<'_> {
         let Some(child) = self.workflow.children.get(&initiated_event_id) else {
             return;
         };
+
         let namespace = self.workflow.name.namespace.clone();
         let started_event_id = child.started_id;
         let namespace_id = namespace_id(&namespace);
@@ -283,6 +286,7 @@ impl WorkflowTransition<'_> {
         if message.from.run_id != self.run().id || !self.run().is_running() {
             return;
         }
+
         let starts_child = matches!(
             message.body,
             MessageBody::StartChild { .. } | MessageBody::StartVersionedChild { .. }

@@ -26,6 +26,7 @@ impl WorkflowTransition<'_> {
         if self.knows_request(&unique_id) {
             return Ok(());
         }
+
         self.check_running(&run_id, "")?;
         let event: Event = match (self.run().is_paused(), is_paused) {
             (true, true) => return Err(ApiError::precondition("workflow is already paused.")),
@@ -48,6 +49,7 @@ impl WorkflowTransition<'_> {
             let cause = WorkflowTaskFailedCause::WorkflowPauseRequestedBeforeTaskStarted;
             self.fail_task(cause.into(), SERVER_IDENTITY, None);
         }
+
         self.notify(HistoryEvent {
             worker_may_ignore: true,
             ..self.event(event)

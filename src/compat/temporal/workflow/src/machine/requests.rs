@@ -38,6 +38,7 @@ impl WorkflowTransition<'_> {
         if signal.is_some() && self.knows_request(&request.request_id) {
             return Ok(self.start_response(false));
         }
+
         // A repeated request must not start a second run if the first one has closed in the meantime.
         if request.on_conflict_options.is_some() && self.knows_request(&request.request_id) {
             return self.attach(request);
@@ -51,6 +52,7 @@ impl WorkflowTransition<'_> {
             self.schedule_task_of_kind(WorkflowTaskKind::Recorded);
             return Ok(self.start_response(false));
         }
+
         self.begin_chain(request, None)?;
         signal
             .into_iter()
@@ -60,6 +62,7 @@ impl WorkflowTransition<'_> {
         if is_eager {
             self.route_workflow_task();
         }
+
         let eager_workflow_task = is_eager
             .then(|| self.start_task(&request.identity, false))
             .flatten();
@@ -93,6 +96,7 @@ impl WorkflowTransition<'_> {
         let Some(options) = request.on_conflict_options else {
             return Ok(self.start_response(false));
         };
+
         if !self.knows_request(&request.request_id) {
             self.record_request(&request.request_id)?;
             let mut updated = history::WorkflowExecutionOptionsUpdatedEventAttributes::default();
@@ -116,6 +120,7 @@ impl WorkflowTransition<'_> {
                 ..self.event(updated)
             });
         }
+
         let mut response = self.start_response(false);
         if options.attach_request_id {
             let kind = EventType::WorkflowExecutionOptionsUpdated;
@@ -198,6 +203,7 @@ impl WorkflowTransition<'_> {
             started.workflow_execution_expiration_time =
                 timestamp(self.now_ms + delay_ms + execution_ms);
         }
+
         self.set_parent(&mut started, parent.map(|(parent, ..)| parent));
         if let Some((_, _, Some(versions))) = parent {
             versions.add_to(&mut started);

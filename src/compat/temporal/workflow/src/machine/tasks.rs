@@ -41,6 +41,7 @@ impl WorkflowTransition<'_> {
         if run.task.is_some() || !run.is_running() || run.is_paused() || !has_code {
             return;
         }
+
         // The task begins without an event. A retry gets none, so that repeated failures don't fill the history.
         run.is_delayed = false;
         let is_retry = run.failed_tasks > 0;
@@ -73,6 +74,7 @@ impl WorkflowTransition<'_> {
         if task.started.is_some() {
             return None;
         }
+
         if task.kind == WorkflowTaskKind::Transient
             && task.scheduled_id != self.run().last_event_id + 1
         {
@@ -81,10 +83,12 @@ impl WorkflowTransition<'_> {
             self.run_mut().failed_tasks = 0;
             self.schedule_task();
         }
+
         if !is_sticky {
             self.run_mut().sticky = None;
         }
         self.observe_start(WorkflowTaskId::Workflow);
+
         // The event that starts an unrecorded task follows the one that would schedule it.
         let mut task = self.run_mut().task.take()?;
         let is_recorded = task.kind == WorkflowTaskKind::Recorded;
@@ -107,6 +111,7 @@ impl WorkflowTransition<'_> {
         if is_recorded {
             self.append(started_event(self.run(), task.scheduled_id, &start));
         }
+
         let task_token = self.token(TokenTask::Workflow(start.number));
         let attempt = task.attempt;
         let scheduled_time = timestamp(task.scheduled_ms);
@@ -158,6 +163,7 @@ impl WorkflowTransition<'_> {
                 waiting.push((*order, id, request));
             }
         }
+
         waiting.sort_by_key(|(order, ..)| *order);
         let messages = waiting.into_iter().map(|(_, id, request)| Message {
             id: format!("{id}/request"),
@@ -203,6 +209,7 @@ impl WorkflowTransition<'_> {
                 self.observe(WorkflowTaskId::Workflow, MetricEvent::TaskFailed);
             }
         }
+
         self.abort_task(|scheduled_event_id, started_event_id| {
             WorkflowTaskFailedEventAttributes {
                 scheduled_event_id,
@@ -279,15 +286,18 @@ impl WorkflowTransition<'_> {
         {
             self.record_task();
         }
+
         let Some(task) = self.run_mut().task.take() else {
             return;
         };
+
         if task.kind == WorkflowTaskKind::Recorded {
             let started_id = task.started.as_ref().map_or(0, |started| started.event_id);
             self.record(event(task.scheduled_id, started_id));
         }
         let is_repeated = task.started.is_some() && !self.workflow.has_buffered_events();
         let run = self.run_mut();
+
         // A failure on a sticky queue doesn't count, because the worker's cache may be its cause.
         run.failed_tasks = if is_repeated && run.sticky.is_none() {
             task.attempt

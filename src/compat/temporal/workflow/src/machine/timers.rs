@@ -31,6 +31,7 @@ impl WorkflowTransition<'_> {
         if !self.run().is_running() {
             return;
         }
+
         if let Some(due_ms) = self.workflow.due_ms()
             && due_ms <= now_ms
         {
@@ -40,15 +41,18 @@ impl WorkflowTransition<'_> {
                 MetricEvent::TimerFired { delay_ms },
             );
         }
+
         // The run's own timeout makes all other deadlines irrelevant.
         if let Some(expires_ms) = self.run().run_expires_ms()
             && expires_ms <= now_ms
         {
             return self.time_out_run();
         }
+
         if self.run().is_delayed && self.run().execution_ms <= now_ms {
             self.schedule_task_of_kind(WorkflowTaskKind::Recorded);
         }
+
         // A worker must learn of fired timers, and of activities that have ended.
         let mut needs_task = false;
         for ExpiredDeadline { event_id, kind, .. } in self.expired_deadlines() {
@@ -71,6 +75,7 @@ impl WorkflowTransition<'_> {
                 }
             }
         }
+
         if needs_task {
             self.schedule_task();
         }
@@ -103,6 +108,7 @@ impl WorkflowTransition<'_> {
                 );
             }
         }
+
         if let Some(task) = &run.task {
             add(run.task_due_ms(), task.scheduled_id, RunDeadline::Task);
         }

@@ -26,6 +26,7 @@ impl Workflow {
         let Some(attributes) = &event.attributes else {
             return;
         };
+
         let id = event.event_id;
         let at_ms = unix_ms(&event.event_time);
         self.track_nexus(event, attributes);
@@ -39,6 +40,7 @@ impl Workflow {
                 self.update_pause_attribute();
             }
         }
+
         self.head.run.extras.count_external_payloads(attributes);
         if let Some(initiated_id) = closed_child(attributes) {
             self.children.remove(&initiated_id);
@@ -46,6 +48,7 @@ impl Workflow {
         if let Some(initiated_id) = delivered_message(attributes) {
             self.outbox.remove(&(self.head.runs, initiated_id));
         }
+
         match attributes {
             Event::WorkflowExecutionStartedEventAttributes(started) => {
                 self.track_start(event, started)
@@ -149,6 +152,7 @@ impl Workflow {
         if started.retry_policy.is_some() || !started.cron_schedule.is_empty() {
             self.restart.insert((), Proto(started.clone()));
         }
+
         self.details.change((), |details| {
             details.memo.0 = started.memo.clone().unwrap_or_default();
             details.metadata = event.user_metadata.clone().map(Proto);
@@ -185,6 +189,7 @@ impl Workflow {
         if self.is_standalone_activity() {
             return;
         }
+
         let mut entries = Vec::new();
         if let Some(pause) = &self.run().extras.pause {
             entries.push(format!("Workflow:{}", self.name.id));

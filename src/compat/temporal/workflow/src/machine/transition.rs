@@ -180,6 +180,7 @@ impl WorkflowTransition<'_> {
                 .is_some();
             if is_result { &mut results } else { &mut events }.push(event);
         }
+
         self.workflow.buffered.clear();
         self.run_mut().buffered_bytes = 0;
         let mut started_ids = BTreeMap::new();
@@ -319,6 +320,7 @@ impl WorkflowTransition<'_> {
         if self.run().is_running() && (is_new || self.workflow.details.has_changed(&())) {
             self.store_listing();
         }
+
         let events = self.store_events();
         let tasks = self.changed_tasks();
         let rows = std::mem::take(&mut self.rows).into_iter();
@@ -333,6 +335,7 @@ impl WorkflowTransition<'_> {
         if must_store || !writes.is_empty() || self.workflow.head != self.stored_head {
             self.store_head(&mut writes);
         }
+
         WorkflowChange {
             writes,
             events,
@@ -390,6 +393,7 @@ impl WorkflowRun {
             .task
             .as_ref()
             .filter(|task| task.kind != WorkflowTaskKind::Recorded);
+
         // Events may have arrived since a transient task was scheduled. The task then gets new ids when it starts.
         let Some(task) = task.filter(|task| task.scheduled_id == self.last_event_id + 1) else {
             return Vec::new();

@@ -65,6 +65,7 @@ impl WorkflowTransition<'_> {
             }
             checked => checked?,
         }
+
         require!(
             !self.run().is_paused(),
             precondition,
@@ -76,6 +77,7 @@ impl WorkflowTransition<'_> {
             );
             return Err(error.with_detail(&WorkflowNotReadyFailure {}));
         }
+
         let WorkflowLimits {
             updates: max_updates,
             pending_updates,
@@ -88,6 +90,7 @@ impl WorkflowTransition<'_> {
                  updates that you aren't going to process. You can also Continue-as-New to avoid this."
             )));
         }
+
         let waiting_bytes = updates.values().map(|update| match update {
             UpdateProgress::Admitted {
                 request: Some(request),
@@ -108,6 +111,7 @@ impl WorkflowTransition<'_> {
             return Err(ApiError::new(ApiCode::ResourceExhausted, message)
                 .with_detail(&ResourceExhaustedFailure { cause, scope }));
         }
+
         let admitted = UpdateProgress::Admitted {
             order: self.run().transitions,
             request: request.request.clone().map(Proto).map(Box::new),

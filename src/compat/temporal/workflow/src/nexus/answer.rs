@@ -100,6 +100,7 @@ impl NexusAnswer {
         if response.encoded_len() > MAX_PAYLOAD_BYTES {
             return Ok(Self::oversized());
         }
+
         let start = match response.variant {
             Some(response::Variant::CancelOperation(_)) => return Ok(Self::CancelAccepted),
             Some(response::Variant::StartOperation(start)) => start.variant,

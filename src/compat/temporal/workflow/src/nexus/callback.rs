@@ -90,6 +90,7 @@ pub fn check_callbacks(callbacks: &mut [Callback], links: &[Link]) -> ApiResult<
             }
         }
     }
+
     let count = links.len();
     require!(
         count <= MAX_LINKS,

@@ -104,6 +104,7 @@ pub fn from_nexus(old: nexus::Failure) -> Failure {
             failure("", FailureInfo::ApplicationFailureInfo(info))
         }
     };
+
     // Each cause has details of its own.
     drop(details);
     let cause = old

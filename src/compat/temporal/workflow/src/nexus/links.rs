@@ -184,6 +184,7 @@ fn parse_reference(query: &str) -> Option<Reference> {
         long_name.extend(letter.is_ascii_uppercase().then_some('_'));
         long_name.push(letter.to_ascii_uppercase());
     }
+
     let event_type = EventType::from_str_name(&name)
         .or(EventType::from_str_name(&long_name))?
         .into();

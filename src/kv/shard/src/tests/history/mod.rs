@@ -229,6 +229,7 @@ impl HistoryModel {
             let Some(range) = range_of(shard).intersect(range) else {
                 continue;
             };
+
             let direction = Direction::Forward;
             let mut request = PageRequest {
                 range,
@@ -246,6 +247,7 @@ impl HistoryModel {
                     shard::scan_page(replica.engine.view().as_ref(), counts, &request, &resolved)
                         .expect("reads")
                 };
+
                 // The pages may end at different keys if tombstones were removed, so only the rows are
                 // compared.
                 let page = match (page(&self.keeping), page(&self.compacting)) {
@@ -280,6 +282,7 @@ impl HistoryModel {
         let id = self.new_id();
         reads.sort();
         reads.dedup();
+
         // Each write has a unique value.
         let value = Bytes::from(id.unique.to_string());
         let writes: BTreeMap<Bytes, TxnWrite> = writes
@@ -337,6 +340,7 @@ impl HistoryModel {
         if !self.txns[txn].prepared_first().contains(&shard) {
             return;
         }
+
         let staged = self.txns[txn].parallel() && shard_of(&primary) == shard;
         let listed = staged.then(|| part.keys());
         let part = part.within(&range_of(shard));
@@ -388,6 +392,7 @@ impl HistoryModel {
         if self.txns[txn].certain {
             return;
         }
+
         let shard = shard_of(&primary);
         let command = if self.txns[txn].parallel() {
             TxnCommand::Decide {
@@ -488,6 +493,7 @@ impl HistoryModel {
         if self.txns[txn].participants().len() == 1 {
             return;
         }
+
         let replica = &self.keeping;
         let home = &replica.states[shard_of(&primary)];
         let status =
@@ -666,6 +672,7 @@ impl HistoryModel {
             }
             self.forget(txn);
         }
+
         for state in &self.keeping.states {
             assert_eq!(
                 state.counts,
@@ -693,6 +700,7 @@ impl HistoryModel {
                     txn.id
                 );
             }
+
             if let Some(Decision::Committed { commit_ts }) = txn.decided {
                 assert!(commit_ts > txn.id.seen_ts);
                 let committed = CommittedWrites {
@@ -705,6 +713,7 @@ impl HistoryModel {
                 );
             }
         }
+
         let mut keys: BTreeMap<Bytes, Bytes> = BTreeMap::new();
         let mut reads_done = std::mem::take(&mut self.reads_done);
         reads_done.sort();
@@ -726,6 +735,7 @@ impl HistoryModel {
                     assert_eq!(saw, &holds, "{:?} read {range:?}", txn.id);
                 }
             }
+
             for write in writes {
                 match write {
                     TxnWrite::Put { key, value, .. } => {
@@ -742,6 +752,7 @@ impl HistoryModel {
                 }
             }
         }
+
         let now = self.tick();
         let rows = self.scan(&KeyRange::all(), now);
         assert_eq!(rows, keys.into_iter().collect::<Vec<_>>());

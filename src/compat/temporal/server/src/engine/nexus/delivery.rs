@@ -94,6 +94,7 @@ impl WorkflowEngine {
         else {
             return Ok(Err(handler_failure("NOT_FOUND", "endpoint not registered")));
         };
+
         let namespace = match self.routed_namespace(&worker.namespace).await {
             Err(error) if !error.is_temporary() => {
                 return Ok(Err(handler_failure(
@@ -111,6 +112,7 @@ impl WorkflowEngine {
             );
             return Ok(Err(handler_failure("UNAUTHORIZED", &message)));
         }
+
         let routing = namespace
             .deployments
             .routing(&worker.task_queue, TaskQueueType::Nexus);

@@ -119,6 +119,7 @@ impl WorkflowEngine {
                 )));
             }
         };
+
         // Delete the old rows, except those that the new ones replace.
         let mut writes = Vec::new();
         if let Some(old) = &old {
@@ -142,6 +143,7 @@ impl WorkflowEngine {
             writes.retain(|write| !keys.contains(write.key()));
             writes.extend(keys.map(|key| TxnWrite::put(key, new.encode_to_vec().into())));
         }
+
         // Listing the keys as read makes the commit fail if another leader has changed them since the snapshot.
         let reads = writes.iter().map(|write| write.key().clone()).collect();
         match self.store.commit(at, reads, writes).await {

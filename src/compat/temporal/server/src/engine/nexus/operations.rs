@@ -137,6 +137,7 @@ impl WorkflowEngine {
                 return Ok(None);
             }
         };
+
         // The input and the outcome are in the history.
         let mut events = Vec::new();
         self.visit_events(&run, &mut |event| {

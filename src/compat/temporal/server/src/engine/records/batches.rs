@@ -62,6 +62,7 @@ impl WorkflowEngine {
             );
             return Ok(());
         };
+
         let mut loaded = self
             .driver
             .load_record::<BatchOperationRecord>(name.key(WORKFLOW_BATCH))
@@ -75,6 +76,7 @@ impl WorkflowEngine {
             loaded.value = None;
             return Ok(self.driver.save_record(&mut loaded).await?);
         };
+
         let due_ms = batch.due_ms(namespace.retention_ms);
         if due_ms > self.clock.now_ms() {
             self.driver.wake_record(&name.key(WORKFLOW_BATCH), due_ms);
@@ -122,6 +124,7 @@ impl WorkflowEngine {
         let concurrent = (CONCURRENT_BYTES / request_bytes).clamp(1, CONCURRENT_WORKFLOWS);
         let requests = stream::iter(runs).map(|run| self.perform_for_batch(batch, run));
         let results: Vec<_> = requests.buffer_unordered(concurrent).collect().await;
+
         // A damaged workflow counts as a failure. After other temporary errors, the page is repeated.
         for result in &results {
             if let Err(error) = result
@@ -201,6 +204,7 @@ impl WorkflowEngine {
                 .workflow(name, WorkflowCall::History(Proto(request.clone()), 0))
                 .await?;
             event_id = find_reset_event(&point, event_id, &history.unwrap_or_default().events);
+
             // The last task is only known at the end of the history.
             let is_found = event_id.is_some() && point != Target::LastWorkflowTask(());
             if is_found || next_page_token.is_empty() {

@@ -91,6 +91,7 @@ impl WorkflowEngine {
                 codec::encode(&Namespace::default_namespace()).into(),
             );
         }
+
         let prefix = saga_prefix(0, WORKFLOW_NAMESPACE);
         // In a key, a zero byte follows the name.
         let start = Bytes::from([&prefix[..], after, &[1]].concat());

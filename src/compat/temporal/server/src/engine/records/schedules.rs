@@ -99,6 +99,7 @@ impl WorkflowEngine {
         .await?;
         let mut loaded: LoadedSchedule =
             self.driver.load_record(name.key(WORKFLOW_SCHEDULE)).await?;
+
         // Do the pending work first, because clients expect to see the effect of a trigger immediately.
         if matches!(call, ScheduleCall::Describe)
             && let Err(error) = self.drive_schedule(name, &mut loaded).await
@@ -106,6 +107,7 @@ impl WorkflowEngine {
             tracing::debug!(%error, schedule = name.id, "can't continue a schedule; describing its stored state");
             loaded = self.driver.load_record(name.key(WORKFLOW_SCHEDULE)).await?;
         }
+
         let now_ms = self.clock.now_ms();
         let is_read = matches!(
             call,
@@ -138,6 +140,7 @@ impl WorkflowEngine {
         let Some(schedule) = loaded.value.as_mut().filter(|schedule| !schedule.is_held()) else {
             return Ok(());
         };
+
         // The overlap policy needs the current state of the workflow, even if it has continued as new.
         while let Some(progress) = self.progress_of_run(schedule).await? {
             schedule.observe(progress);
@@ -145,6 +148,7 @@ impl WorkflowEngine {
                 return Ok(self.driver.save_record(loaded).await?);
             }
         }
+
         // Plan the starts that are due. They are stored before any of them is made.
         let now_ms = self.clock.now_ms();
         let advance = || {
@@ -155,6 +159,7 @@ impl WorkflowEngine {
         if expires_ms.is_some_and(|expires_ms| expires_ms <= now_ms) {
             loaded.value = None;
         }
+
         self.driver.save_record(loaded).await?;
         // Start and stop workflows, and store the result of each step.
         while let Some(schedule) = &mut loaded.value
@@ -166,6 +171,7 @@ impl WorkflowEngine {
                 break;
             }
         }
+
         let find_due_ms = || loaded.value.as_ref()?.due_ms(now_ms);
         if let Some(due_ms) = self.limits.action_searches.run(find_due_ms).await {
             self.driver
@@ -182,6 +188,7 @@ impl WorkflowEngine {
         let Some(run) = schedule.tracked_run() else {
             return Ok(None);
         };
+
         let name = ObjectName::new(&schedule.name.namespace, &run.workflow_id);
         let request = rpc::GetWorkflowExecutionHistoryRequest {
             execution: Some(run),

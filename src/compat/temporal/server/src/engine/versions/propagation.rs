@@ -64,6 +64,7 @@ impl WorkflowEngine {
         {
             self.prepare_override(&name.namespace, &it).await?;
         }
+
         let options = self
             .change_run(name, run_id_in(&request.workflow_execution), |run| {
                 run.update_options(request)

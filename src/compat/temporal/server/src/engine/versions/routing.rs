@@ -38,6 +38,7 @@ impl WorkflowEngine {
         if known_id == Some(cached.registration_id) {
             return Ok(self.follow(cached));
         }
+
         // This engine doesn't know the namespace yet. An earlier leader may have used a newer routing than the cached one.
         let read = Box::pin(self.read_routing(name));
         if cached.deployments.revision > 0 {
@@ -93,6 +94,7 @@ impl WorkflowEngine {
         if namespace.deployments.revision >= routing.namespace.deployments.revision {
             routing.namespace = namespace;
         }
+
         // At most one task moves the waiting tasks of a namespace.
         if !routing.is_moving
             && routing.applied_revision < routing.namespace.deployments.revision
@@ -122,6 +124,7 @@ impl WorkflowEngine {
                     return;
                 }
             }
+
             // Stop if the namespace has been deleted, or registered again.
             let mut routings = self.routings.lock();
             let Some(routing) = routings.get_mut(&namespace.name) else {

@@ -42,6 +42,7 @@ async fn checked(
         }
         found => found?,
     };
+
     checks::queue(&normal_queue(&target.task_queue)).map_err(|error| {
         ApiError::invalid(format!("invalid target task queue: {:?}", error.message))
     })?;

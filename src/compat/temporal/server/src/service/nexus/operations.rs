@@ -79,6 +79,7 @@ pub async fn start(
             "completion callbacks of standalone Nexus operations",
         ));
     }
+
     call.router
         .check_attributes(&namespace, &mut request.search_attributes)
         .await?;
@@ -170,6 +171,7 @@ pub async fn poll(
     let Some(Proto(found)) = send::<DescribedOperation>(call, &name, describe).await? else {
         return Ok(Default::default());
     };
+
     Ok(rpc::PollNexusOperationExecutionResponse {
         run_id: found.run_id,
         wait_stage: if found.outcome.is_some() {

@@ -106,6 +106,7 @@ impl WorkflowTransition<'_> {
         if activity.phase != ActivityPhase::Ready || self.run().is_paused() {
             return None;
         }
+
         self.observe_start(WorkflowTaskId::Activity(scheduled_id));
         let activity = self.workflow.activities.get_mut(&scheduled_id)?;
         activity.starts += 1;
@@ -167,6 +168,7 @@ impl WorkflowTransition<'_> {
                 self.run().status()
             )));
         }
+
         checked?;
         let activities = &self.workflow.activities;
         let is_running = |activity: &PendingActivity| activity.started_ms().is_some();
@@ -290,6 +292,7 @@ impl WorkflowTransition<'_> {
         let Some(activity) = self.workflow.activities.get_mut(&id) else {
             return;
         };
+
         change(activity);
         if is_standalone {
             // Lists show these fields of the run.
@@ -341,6 +344,7 @@ impl WorkflowTransition<'_> {
         if activity.cancel_event_id > 0 {
             return Err(RetryState::CancelRequested);
         }
+
         let left_ms = activity
             .expires_ms()
             .map(|expires_ms| expires_ms.saturating_sub(now_ms));
@@ -412,6 +416,7 @@ impl WorkflowTransition<'_> {
         let Some(activity) = self.workflow.activities.get(&id) else {
             return;
         };
+
         if let ActivityPhase::Running(started_ms) = activity.phase {
             let started = history::ActivityTaskStartedEventAttributes {
                 request_id: format!("{id}/{}", activity.starts),
@@ -440,6 +445,7 @@ impl WorkflowTransition<'_> {
         else {
             return self.change_activity(id, |activity| activity.phase = ActivityPhase::Ready);
         };
+
         let details = unwrapped(&activity.heartbeat_details);
         let cause = unwrapped(&activity.last_failure).map(Box::new);
         let is_standalone = self.workflow.is_standalone_activity();
@@ -463,6 +469,7 @@ impl WorkflowTransition<'_> {
             })
         };
         let Err(state) = retried else { return };
+
         let keeps_kind = kind == TimeoutType::ScheduleToStart
             || (is_standalone && kind == TimeoutType::ScheduleToClose);
         let failure = match state {
@@ -495,6 +502,7 @@ impl WorkflowTransition<'_> {
                 .report_activity(token, "", ActivityReport::Canceled(None))
                 .map(drop);
         }
+
         let attempt = if activity.is_reset {
             1
         } else {

@@ -163,6 +163,7 @@ impl WorkflowTransition<'_> {
             }
             self.workflow.update_pause_attribute();
         }
+
         let last = ids.last().and_then(|id| self.workflow.activities.get(id));
         Ok(last
             .map(|activity| self.workflow.options_of(activity))
@@ -173,6 +174,7 @@ impl WorkflowTransition<'_> {
         let Some(activity) = self.workflow.activities.get(&id) else {
             return Ok(());
         };
+
         if self.workflow.is_standalone_activity() {
             control.action.check_standalone(activity, self.now_ms)?;
         }
@@ -225,6 +227,7 @@ impl WorkflowTransition<'_> {
         let is_standalone = self.workflow.is_standalone_activity();
         let activity = self.workflow.activities.get(&id);
         let is_running = activity.is_some_and(|activity| activity.started_ms().is_some());
+
         // A standalone activity finishes its running attempt unchanged.
         let is_deferred = is_running && is_standalone;
 
@@ -279,6 +282,7 @@ impl WorkflowTransition<'_> {
         let Some(activity) = self.workflow.activities.get(&id) else {
             return Ok(());
         };
+
         let old = self.workflow.options_of(activity);
         let new = self.workflow.updated_options(id, activity, update)?;
         let now_ms = self.now_ms;

@@ -34,6 +34,7 @@ impl OptionsUpdate {
             )?;
             return Ok(Self::Original);
         }
+
         let options =
             options.ok_or_else(|| ApiError::invalid("ActivityOptions are not provided"))?;
         let paths = paths.ok_or_else(|| ApiError::invalid("UpdateMask is not provided"))?;
@@ -41,6 +42,7 @@ impl OptionsUpdate {
             paths.len() <= MAX_PATHS,
             "UpdateMask has more than 100 paths"
         )?;
+
         // The options are copied to each selected activity.
         require!(
             prost::Message::encoded_len(&options) <= 4_096,

@@ -58,6 +58,7 @@ impl WorkflowTransition<'_> {
                 activity.wait_until(activity.scheduled_ms, now_ms);
             });
         }
+
         let link = Some(self.run().link(&self.workflow.name));
         Ok(StartActivityExecutionResponse {
             run_id,
@@ -138,6 +139,7 @@ impl WorkflowTransition<'_> {
                 activity.record_failure(failure, now_ms)
             });
         }
+
         let failed = history::WorkflowExecutionFailedEventAttributes {
             failure,
             retry_state,

@@ -40,6 +40,7 @@ fn attachment(
             ..Default::default()
         };
     }
+
     let update = WorkflowUpdateOptionsUpdate {
         update_id,
         attached_request_id,
@@ -82,6 +83,7 @@ impl WorkflowTransition<'_> {
         let Some(request) = request else {
             return Ok(());
         };
+
         let callbacks = &request.completion_callbacks;
         let are_attached = callbacks
             .iter()
@@ -89,6 +91,7 @@ impl WorkflowTransition<'_> {
         if are_attached || !self.run().is_running() {
             return Ok(());
         }
+
         match self.workflow.update(id) {
             Some(UpdateProgress::Admitted { .. }) => {
                 self.check_callback_limit(callbacks)?;
@@ -165,6 +168,7 @@ impl WorkflowTransition<'_> {
             if belongs_to_run {
                 continue;
             }
+
             match self.workflow.update(&update_id) {
                 // A reset has copied the update. The run that completed it has sent the callback.
                 Some(UpdateProgress::Completed(_)) => self
@@ -216,9 +220,11 @@ impl WorkflowTransition<'_> {
                 link: attached.link.clone(),
             });
         }
+
         let Some(first) = receivers.first() else {
             return;
         };
+
         // The positions of all other messages are positive.
         let position = -first.number.cast_signed();
         for receiver in &receivers {
@@ -226,6 +232,7 @@ impl WorkflowTransition<'_> {
                 callback.info.set_state(CallbackState::Scheduled);
             }
         }
+
         let mut outcome = outcome();
         if let NexusOutcome::Failed(failure) = &mut outcome {
             cut_causes(failure);
@@ -247,6 +254,7 @@ impl WorkflowTransition<'_> {
         let NexusMessage::Callbacks { receivers, .. } = &mut **message else {
             return;
         };
+
         receivers.retain(|receiver| {
             receipts
                 .iter()
@@ -255,11 +263,13 @@ impl WorkflowTransition<'_> {
         if receivers.is_empty() {
             workflow.outbox.remove(&key);
         }
+
         // Only the callbacks of the latest run are still stored.
         let (run_number, _) = key;
         if run_number != workflow.head.runs {
             return;
         }
+
         for (number, receipt) in receipts {
             let Some(AttachedCallback { info, .. }) = workflow.callbacks.get_mut(number) else {
                 continue;

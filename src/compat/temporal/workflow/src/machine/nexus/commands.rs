@@ -44,6 +44,7 @@ impl WorkflowTransition<'_> {
                 attributes.endpoint
             )));
         }
+
         let nexus_header = lowercase(attributes.nexus_header);
         let header_bytes: usize = nexus_header
             .iter()
@@ -64,6 +65,7 @@ impl WorkflowTransition<'_> {
         ] {
             checks::not_negative("operation timeout", &timeout)?;
         }
+
         let total_ms = capped(
             duration_ms(&attributes.schedule_to_close_timeout),
             self.run().run_timeout_ms.unwrap_or(0),

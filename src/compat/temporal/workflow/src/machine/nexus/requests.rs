@@ -43,12 +43,14 @@ impl WorkflowTransition<'_> {
         let Some(operation) = self.workflow.operations.get_mut(&id) else {
             return;
         };
+
         if let Ok(target) = target {
             operation.allow_namespace(&target.namespace);
         }
         if operation.phase != NexusPhase::Resolving {
             return;
         }
+
         match target {
             Ok(target) => {
                 operation.target.clone_from(target);
@@ -71,6 +73,7 @@ impl WorkflowTransition<'_> {
         if self.workflow.operations.get(&scheduled_id)?.phase != NexusPhase::Ready {
             return None;
         }
+
         self.observe_start(WorkflowTaskId::Nexus(scheduled_id));
         let operation = self.workflow.operations.get_mut(&scheduled_id)?;
         let scheduled_time = timestamp(operation.phase_ms);
@@ -79,6 +82,7 @@ impl WorkflowTransition<'_> {
         operation.dispatches += 1;
         let operation = self.workflow.operations.get(&scheduled_id)?;
         let scheduled = &operation.scheduled;
+
         // The headers tell the handler how much time this request has left, and how much the whole operation has.
         let mut header = operation.scheduled.nexus_header.clone();
         let left_ms = |due_ms: u64| due_ms.saturating_sub(self.now_ms).max(1);
@@ -100,6 +104,7 @@ impl WorkflowTransition<'_> {
                 .entry("operation-timeout".to_owned())
                 .or_insert_with(|| format!("{ms}ms"));
         }
+
         let request = nexus::Request {
             header,
             scheduled_time,
@@ -136,6 +141,7 @@ impl WorkflowTransition<'_> {
             };
             return request::Variant::CancelOperation(cancel);
         }
+
         let caller = self.workflow.name.clone();
         let request_id = pending.scheduled.request_id.clone();
         request::Variant::StartOperation(nexus::StartOperationRequest {
@@ -167,6 +173,7 @@ impl WorkflowTransition<'_> {
         {
             return Ok(scheduled_id);
         }
+
         Err(ApiError::not_found(
             "Nexus task not found or already expired",
         ))

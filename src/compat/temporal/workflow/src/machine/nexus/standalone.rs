@@ -48,6 +48,7 @@ impl WorkflowTransition<'_> {
                 attribute_payload(IndexedValueType::Keyword, value),
             );
         }
+
         let start = rpc::StartWorkflowExecutionRequest {
             workflow_type: Some(WorkflowType {
                 name: request.operation.clone(),
@@ -184,6 +185,7 @@ pub fn describe_operation(
         let Some(attributes) = event.attributes else {
             continue;
         };
+
         match attributes {
             Event::WorkflowExecutionStartedEventAttributes(attributes) => {
                 info.identity = attributes.identity;
@@ -225,6 +227,7 @@ pub fn describe_operation(
             _ => {}
         }
     }
+
     let mut listed = listed_operation(run.workflow_execution_info.unwrap_or_default());
     listed.execution_duration = listed.execution_duration.or(duration(
         now_ms.saturating_sub(unix_ms(&listed.schedule_time)),

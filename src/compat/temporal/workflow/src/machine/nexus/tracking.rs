@@ -253,6 +253,7 @@ impl Workflow {
             if self.has_callback(Some(callback), update_id) {
                 continue;
             }
+
             let variant = match update_id {
                 "" => Variant::WorkflowClosed(callback_info::WorkflowClosed {}),
                 _ => Variant::UpdateWorkflowExecutionCompleted(

@@ -80,6 +80,7 @@ impl WorkflowTransition<'_> {
         } else if !self.workflow.is_held() || !(has_new_events || part.description.is_some()) {
             return Ok(self.workflow.import_progress());
         }
+
         // The hold stores the last event that a description has confirmed. New events invalidate that, and any task that
         // only the description has shown.
         self.workflow.hold.insert((), 0);
@@ -90,6 +91,7 @@ impl WorkflowTransition<'_> {
         for event in part.events.iter().filter(|event| event.event_id > known_id) {
             self.import_event(part, event.0.clone())?;
         }
+
         require!(
             self.workflow.timers.len() <= MAX_PENDING_TIMERS,
             "it has more than {MAX_PENDING_TIMERS} pending timers"
@@ -108,6 +110,7 @@ impl WorkflowTransition<'_> {
             part.events.first().is_some_and(|event| event.event_id == 1),
             "its first event is missing"
         )?;
+
         // The previous run may have reached the end of its retention period.
         let run = self.run();
         let is_free = run.id.is_empty() || (run.id == part.previous_run_id && !run.is_running());
@@ -182,6 +185,7 @@ impl WorkflowTransition<'_> {
             .versioning_info
             .as_ref()
             .map_or(0, |versioning| versioning.revision_number);
+
         // A task that has no event yet is only in the description.
         if let Some(task) = &original.pending_workflow_task
             && !run.has_task()
@@ -189,6 +193,7 @@ impl WorkflowTransition<'_> {
             run.failed_tasks = task.attempt.max(1) - 1;
             self.schedule_task_of_kind(WorkflowTaskKind::Speculative);
         }
+
         self.workflow
             .hold
             .insert((), info.history_length.cast_unsigned());
@@ -207,6 +212,7 @@ impl WorkflowTransition<'_> {
             activity.set_options(options);
             activity.priority = activity.priority.or_else(|| scheduled.priority.clone());
         }
+
         restore_attempt(&mut activity, original, self.run().started_ms);
         self.workflow.activity_extras.change(id, |extras| {
             extras.pause = original.pause_info.clone().map(Proto);
@@ -238,6 +244,7 @@ impl WorkflowTransition<'_> {
             );
             return Err(ApiError::new(ApiCode::Aborted, reason));
         }
+
         let max_events = workflow.limits.events as i64;
         let max_bytes = workflow.limits.history_bytes as u64;
         require!(
@@ -287,6 +294,7 @@ impl WorkflowTransition<'_> {
         };
         require!(described_id > 0, "the run is only partly imported")?;
         self.workflow.activities.touch(|_| true);
+
         // Temporal gives a reset run no results of children that had closed before the reset.
         let run = self.run();
         let since_ms = if run.started_ms > run.original_started_ms {

@@ -75,6 +75,7 @@ impl ResetSource {
         {
             self.next_run_id = Some(continued.new_execution_run_id.clone());
         }
+
         let is_kept =
             self.run_id == self.base.id && event.event_id < request.workflow_task_finish_event_id;
         if is_kept || self.needs_later(request, &event) {
@@ -85,6 +86,7 @@ impl ResetSource {
                 self.later.push(event);
             }
         }
+
         require!(
             self.size_bytes <= MAX_RESET_BYTES,
             precondition,
@@ -136,6 +138,7 @@ impl WorkflowTransition<'_> {
         if is_latest && self.run().last_event_id != source.last_event_id {
             return Ok(None);
         }
+
         // The buffered events of the latest run are not in its history yet, but may have to be reapplied too.
         let mut buffered = Vec::new();
         if is_latest {
@@ -145,6 +148,7 @@ impl WorkflowTransition<'_> {
                 }
             }
         }
+
         let later = source.later.iter().chain(&buffered);
         if self.run().is_running() {
             self.interrupt_task();
@@ -157,18 +161,21 @@ impl WorkflowTransition<'_> {
                 self.close(Status::Terminated, terminated, None)
             }
         }
+
         // Rebuild the state at the reset point in a new run.
         let callbacks = self.waiting_callbacks();
         let new_run_id = reset_run_id(&self.workflow.name, request);
         if self.run().id == base.id {
             self.run_mut().extras.reset_run_id.clone_from(&new_run_id);
         }
+
         self.replace_run(new_run_id.clone(), self.run().request_id.clone());
         for event in &source.kept {
             self.replay(event.clone());
         }
         self.restart_clocks(&request.request_id);
         self.fail_reset_task(request, &base.id)?;
+
         // Add the later events that the new run must not miss.
         for event in later {
             self.copy_operation_result(event);
@@ -185,6 +192,7 @@ impl WorkflowTransition<'_> {
                 });
             }
         }
+
         self.adopt_callbacks(callbacks);
         if !base.is_running() {
             self.ask_children(0);

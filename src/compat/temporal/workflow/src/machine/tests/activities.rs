@@ -67,6 +67,7 @@ fn the_total_timeout_precedes_that_of_an_attempt_in_the_same_millisecond() {
     for event in world.history_of(&world.workflow.run().id) {
         add_to_description(&mut description, event).unwrap();
     }
+
     let info = description.info.unwrap();
     let outcome = description.outcome.unwrap();
     assert_eq!(
@@ -177,6 +178,7 @@ fn tasks_that_keep_timing_out_are_reported_until_one_completes() {
         world.take_task().unwrap();
         world.pass(20_000);
     }
+
     let expected =
         r#"["category=WorkflowTaskTimedOut","cause=WorkflowTaskTimedOutCauseStartToClose"]"#;
     assert_eq!(problems(&world).as_deref(), Some(expected));

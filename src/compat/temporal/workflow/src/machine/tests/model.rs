@@ -180,6 +180,7 @@ fn check_history(history: &[HistoryEvent]) {
             (_, Event::WorkflowTaskStartedEventAttributes(_)) => started = Some(id),
             _ => {}
         }
+
         let is_completed = matches!(attributes, Event::ActivityTaskCompletedEventAttributes(_));
         if let Some((first_id, started_id)) = start_reference(&mut attributes) {
             assert!(closed.insert(first_id), "event {id} is a second result");
@@ -207,6 +208,7 @@ fn check_import(world: &WorkflowWorld) {
     if run.is_task_running() || original.outbox().next().is_some() {
         return;
     }
+
     let run_id = run.id.clone();
     let started_ms = run.started_ms;
     let execution_ms = run.execution_ms;
@@ -224,6 +226,7 @@ fn check_import(world: &WorkflowWorld) {
         part.events = events.iter().cloned().map(Proto).collect();
         copy.apply(|it| it.import(&part)).expect("imported");
     }
+
     part.description = run
         .is_running()
         .then(|| Box::new(Proto(original.describe())));

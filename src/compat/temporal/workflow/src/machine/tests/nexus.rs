@@ -125,6 +125,7 @@ fn only_the_namespace_of_the_handler_can_answer_and_call_back() {
             Err(ApiCode::NotFound)
         );
     }
+
     for expected in [Ok(()), Err(ApiCode::NotFound)] {
         assert_eq!(call_back(&handler, "shop", &mut caller), expected);
     }

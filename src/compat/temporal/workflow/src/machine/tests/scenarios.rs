@@ -223,6 +223,7 @@ fn repeated_and_overtaking_messages_between_parent_and_child_take_effect_once() 
             .expect("received");
         confirm(&mut parent, &start, &receipt);
     }
+
     assert_eq!(
         parent.events_from(5),
         "StartChildInitiated ChildStarted ChildCompleted TaskScheduled"
@@ -363,6 +364,7 @@ fn the_heartbeats_of_all_activities_together_are_limited() {
             .apply(|it| it.report_activity(&token, "", heartbeat))
             .expect("running");
     }
+
     assert_eq!(
         world.events_from(10),
         "ActivityTaskStarted ActivityTaskFailed TaskScheduled"

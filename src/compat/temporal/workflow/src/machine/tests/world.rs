@@ -76,6 +76,7 @@ impl WorkflowWorld {
                 ),
             }
         }
+
         let loaded = self.load();
         assert!(
             loaded == self.workflow || self.rows.is_empty(),

@@ -78,6 +78,7 @@ impl Workflow {
             }
             _ => return,
         }
+
         if was_versioned || self.run().versions.behavior() != Behavior::Unspecified {
             self.set_version_attributes(used);
         }

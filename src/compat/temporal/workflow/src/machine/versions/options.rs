@@ -54,6 +54,7 @@ fn merged(
             }
         }
     }
+
     if sets_override {
         options.versioning_override = new.versioning_override;
     }
@@ -111,12 +112,14 @@ impl WorkflowTransition<'_> {
             };
             pinned.version = Some(run.versions.pinned().ok_or_else(unpinned)?.message());
         }
+
         new.versioning_override
             .iter_mut()
             .try_for_each(check_override)?;
         if new.versioning_override != old.versioning_override {
             self.check_overriding_version(&new.versioning_override, &run.queue)?;
         }
+
         if new != old {
             let updated = WorkflowExecutionOptionsUpdatedEventAttributes {
                 versioning_override: new.versioning_override.clone(),

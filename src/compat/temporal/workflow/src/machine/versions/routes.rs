@@ -90,6 +90,7 @@ impl Workflow {
             let version = if follows { Some(pinned) } else { target };
             return version.map(TaskRoute::To);
         }
+
         // If the run will move to the activity's version, it must move first. Otherwise, older code of the workflow could
         // receive the result of a newer activity.
         let must_move = run.previous_started_id > 0
@@ -173,6 +174,7 @@ impl WorkflowTransition<'_> {
                 routes.push((*id, None));
             }
         }
+
         let mut by_queue = BTreeMap::new();
         for id in workflow.activities.keys() {
             if let Some(ready) = workflow.ready(WorkflowTaskId::Activity(*id)) {
@@ -182,6 +184,7 @@ impl WorkflowTransition<'_> {
                 routes.push((*id, route.clone()));
             }
         }
+
         let must_move = by_queue
             .into_values()
             .any(|route| route == Some(TaskRoute::Held));
@@ -242,12 +245,14 @@ impl WorkflowTransition<'_> {
         if !versions.is_reported_as_pinned || versions.overridden.is_some() {
             return;
         }
+
         let routing = settings
             .deployments
             .routing(&head.run.queue, TaskQueueType::Workflow);
         let revision_number = routing.revision_number;
         let target = routing.target(&name.id);
         let deployment_version = target.as_ref().map(WorkerVersion::message);
+
         // An offer that was declined is made again only for another version.
         versions
             .declined
