@@ -169,10 +169,11 @@ impl KeyCounter<'_> {
             let (span, is_kept) = match known.next_if(|span| span.range.start == start) {
                 Some(span) => (span, true),
                 None => {
-                    let end = known
-                        .peek()
-                        .map(|span| span.range.start.clone())
-                        .or(range.end.clone());
+                    // Scan the gap before the next known span.
+                    let end = match known.peek() {
+                        Some(next) => Some(next.range.start.clone()),
+                        None => range.end.clone(),
+                    };
                     let found = match self.scan(KeyRange::new(start.clone(), end.clone()))? {
                         ReadAttempt::Read(found) => found,
                         ReadAttempt::Locked(locks) => {
@@ -180,35 +181,36 @@ impl KeyCounter<'_> {
                             break;
                         }
                     };
-                    let is_full = found.next.is_some();
-                    let keys = found.rows.len();
+
                     // A scan that ends early, for example after many tombstones, has done the work of a whole page.
-                    let ended_early = is_full && keys < self.span_keys;
+                    let is_full = found.next.is_some();
+                    let ended_early = is_full && found.rows.len() < self.span_keys;
                     scanned_keys += if ended_early {
                         MAX_SCANNED_KEYS
                     } else {
                         self.span_keys
                     };
+
                     // A few keys at the edge of the range must not replace the span that contains them.
                     let is_kept = is_full || (start != range.start && end != range.end);
                     has_news |= is_kept;
-                    let range = KeyRange::new(start, found.next.or(end));
-                    let expiries = found
-                        .rows
-                        .iter()
-                        .filter_map(|(_, record)| record.expiry.timestamp());
-                    let passed = expiries.clone().filter(|expires_at| *expires_at <= self.at);
-                    expired_keys += passed.clone().count() as u64;
-                    page.last_expiry = page.last_expiry.max(passed.max());
-                    (
-                        CountedSpan {
-                            range,
-                            at: self.at,
-                            keys: keys as u64,
-                            first_expiry: expiries.min(),
-                        },
-                        is_kept,
-                    )
+
+                    // The span includes the expired keys, but the page must not.
+                    let mut span = CountedSpan {
+                        range: KeyRange::new(start, found.next.or(end)),
+                        at: self.at,
+                        keys: found.rows.len() as u64,
+                        first_expiry: None,
+                    };
+                    for (_, record) in &found.rows {
+                        let expires_at = record.expiry.timestamp();
+                        span.first_expiry = Timestamp::earlier(span.first_expiry, expires_at);
+                        if record.expiry.has_passed(self.at) {
+                            expired_keys += 1;
+                            page.last_expiry = page.last_expiry.max(expires_at);
+                        }
+                    }
+                    (span, is_kept)
                 }
             };
             page.keys += span.keys;
@@ -232,28 +234,26 @@ impl KeyCounter<'_> {
     }
 
     fn scan(&self, range: KeyRange) -> Result<ReadAttempt<ScanPage>> {
-        let direction = Direction::Forward;
-        let at = self.at;
-        let max_rows = self.span_keys;
         let request = PageRequest {
             range,
-            direction,
+            direction: Direction::Forward,
             keys_only: true,
             with_expired: true,
-            at,
-            max_rows,
+            at: self.at,
+            max_rows: self.span_keys,
             max_bytes: usize::MAX,
         };
         scan_page(self.view, self.state.counts, &request, self.resolved)
     }
 
+    /// Joins adjacent spans that together don't exceed the size of a new span.
     fn join_small(&self, mut spans: Vec<CountedSpan>) -> Vec<CountedSpan> {
         spans.dedup_by(|next, last| {
             let joins = last.range.end.as_ref() == Some(&next.range.start)
                 && last.keys + next.keys <= self.span_keys as u64;
             if joins {
                 last.range.end = next.range.end.take();
-                last.keys = last.keys + next.keys;
+                last.keys += next.keys;
                 last.first_expiry = Timestamp::earlier(last.first_expiry, next.first_expiry);
             }
             joins
@@ -265,6 +265,7 @@ impl KeyCounter<'_> {
     fn correct(&self, known: Vec<CountedSpan>) -> Result<Vec<CountedSpan>> {
         let mut spans = Vec::with_capacity(known.len());
         self.add_unlocked(&known, &mut spans)?;
+        // If nothing was written between its timestamp and that of the count, a span needs no correction.
         let last_write = self.state.garbage.last_write.max(self.state.range_since);
         for span in spans
             .iter_mut()
@@ -276,14 +277,11 @@ impl KeyCounter<'_> {
         // A change costs about as much as scanning two keys.
         let max_changes = MAX_CHANGES.min(spans.iter().map(|span| span.keys).sum::<u64>() / 2);
         let changes_after = |at| count_changes_after(self.view, self.state, at);
+        // Find the part of the history that is available, and worth replaying.
         let mut oldest = self.at;
         let mut newest = self.at;
-        for at in spans
-            .iter()
-            .map(|span| span.at)
-            .filter(|at| *at != self.at)
-            .collect::<BTreeSet<_>>()
-        {
+        let timestamps: BTreeSet<Timestamp> = spans.iter().map(|span| span.at).collect();
+        for at in timestamps {
             if at.min(self.at) >= self.complete_after
                 && !(oldest..=newest).contains(&at)
                 && changes_after(at)?.abs_diff(changes_after(self.at)?) <= max_changes
@@ -345,7 +343,10 @@ impl KeyCounter<'_> {
             let Some(span) = spans[..end].last_mut() else {
                 continue;
             };
-            if !span.range.contains(&key) || (ts <= span.at) == (ts <= self.at) {
+            // Only a change between the two timestamps makes a difference.
+            let is_in_span = ts <= span.at;
+            let is_in_count = ts <= self.at;
+            if !span.range.contains(&key) || is_in_span == is_in_count {
                 continue;
             }
 
@@ -362,9 +363,9 @@ impl KeyCounter<'_> {
             };
             if is_value {
                 // The number may be negative until both families have been applied.
-                span.keys = span
-                    .keys
-                    .wrapping_add_signed(if is_written == (ts <= self.at) { 1 } else { -1 });
+                let delta = if is_written { 1 } else { -1 };
+                let delta = if is_in_count { delta } else { -delta };
+                span.keys = span.keys.wrapping_add_signed(delta);
             }
         }
         Ok(())

@@ -110,6 +110,7 @@ impl ListFilter {
         &self,
         test: &impl Fn(&AttributePredicate) -> Option<bool>,
     ) -> Option<bool> {
+        // One false part decides `AND`, and one true part decides `OR`, even if other parts are unknown.
         let (parts, decisive) = match self {
             Self::Test(comparison) => return test(comparison),
             Self::Not(inner) => return inner.evaluate(test).map(|result| !result),
@@ -192,6 +193,7 @@ impl AttributePredicate {
         }
     }
 
+    /// Returns whether the comparison is true for one value of the attribute.
     pub(crate) fn accepts(&self, value: &AttributeValue) -> bool {
         let is = |index: usize, expected: fn(Ordering) -> bool| {
             self.operands

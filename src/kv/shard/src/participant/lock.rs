@@ -274,23 +274,26 @@ pub fn find_conflict(context: &CommandContext<'_, '_>, access: Access<'_>) -> Re
     let is_foreign_deletion = |held: &&StoredLock| held.is_deletion() && is_foreign(held);
     let found = match access {
         Access::Read(_) | Access::Range(_) if counts.write_locks() == 0 => None,
-        Access::Read(key) => write_lock(view, key)?
-            .filter(blocks)
-            .or_else(|| ranges.covering(key).find(is_foreign_deletion).cloned()),
-        Access::Range(range) => find(scan(view, range, Direction::Forward), |held| {
-            held.is_write() && blocks(held)
-        })?
-        .or_else(|| ranges.overlapping(range).find(is_foreign_deletion).cloned()),
+        Access::Read(key) => {
+            let on_key = write_lock(view, key)?.filter(blocks);
+            on_key.or_else(|| ranges.covering(key).find(is_foreign_deletion).cloned())
+        }
+        Access::Range(range) => {
+            let locks = scan(view, range, Direction::Forward);
+            let on_key = find(locks, |held| held.is_write() && blocks(held))?;
+            on_key.or_else(|| ranges.overlapping(range).find(is_foreign_deletion).cloned())
+        }
         Access::Delete(_) if counts.locks == 0 => None,
-        Access::Delete(range) => find(scan(view, range, Direction::Forward), |held| {
-            held.is_write() || is_foreign(held)
-        })?
-        .or_else(|| {
-            ranges
-                .overlapping(range)
-                .find(|held| is_foreign(held))
-                .cloned()
-        }),
+        Access::Delete(range) => {
+            let locks = scan(view, range, Direction::Forward);
+            let in_range = find(locks, |held| held.is_write() || is_foreign(held))?;
+            in_range.or_else(|| {
+                ranges
+                    .overlapping(range)
+                    .find(|held| is_foreign(held))
+                    .cloned()
+            })
+        }
         Access::Write(key) => {
             let mut found = if counts.write_locks() > 0 {
                 write_lock(view, key)?.filter(blocks)
@@ -324,11 +327,11 @@ pub fn find(
 /// Acquires the locks of a transaction's part in this shard. If the transaction already holds one of the
 /// locks, that lock is replaced and not counted again.
 pub fn acquire_all(context: &mut CommandContext<'_, '_>, mut part: Vec<StoredLock>) -> Result<()> {
+    // The first lock lists the others, so that they can be released without a search: see `own_locks_in`.
     part.sort_by_cached_key(row_of);
     let others = part.iter().skip(1).map(row_of).collect();
-    if let Some(first) = part
-        .first_mut()
-        .filter(|first| !matches!(first.kind, LockKind::Range { .. }))
+    if let Some(first) = part.first_mut()
+        && !matches!(first.kind, LockKind::Range { .. })
     {
         first.others = Some(others);
     }
@@ -410,33 +413,23 @@ pub fn split_range_locks(overlay: &mut Overlay<'_>, before: &KeyRange, at: &Byte
         }
 
         overlay.delete(Family::Lock, row_of(held));
-        put(
-            overlay,
-            held.with_range(KeyRange::new(held.key.clone(), Some(at.clone()))),
-        );
-        put(
-            overlay,
-            StoredLock {
-                key: at.clone(),
-                ..held.clone()
-            },
-        );
+        let left = held.with_range(KeyRange::new(held.key.clone(), Some(at.clone())));
+        let right = StoredLock {
+            key: at.clone(),
+            ..held.clone()
+        };
+        put(overlay, left);
+        put(overlay, right);
         divided.insert(held.txn);
     }
 
     // The first lock of each transaction in `divided` lists row keys that no longer exist. Remove this list,
     // so that the locks are found by a search.
-    for held in locks
-        .into_iter()
-        .filter(|held| held.others.is_some() && divided.contains(&held.txn))
-    {
-        put(
-            overlay,
-            StoredLock {
-                others: None,
-                ..held
-            },
-        );
+    for mut held in locks {
+        if held.others.is_some() && divided.contains(&held.txn) {
+            held.others = None;
+            put(overlay, held);
+        }
     }
     Ok(())
 }

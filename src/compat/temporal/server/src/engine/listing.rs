@@ -129,13 +129,15 @@ async fn add_runs(
     for partition in partitions.by_ref() {
         scanner.open(partition, &scan.after).await?;
         // The page can't advance before the queued reads. Each takes about as long as opening a partition.
-        if began.elapsed() * (1 + scanner.first_reads_per_partition() as u32) > MAX_PARTITIONS_TIME
-        {
+        let expected_time = began.elapsed() * (1 + scanner.first_reads_per_partition() as u32);
+        if expected_time > MAX_PARTITIONS_TIME {
             break;
         }
     }
 
     on_marked(std::mem::take(&mut scanner.marked));
+
+    // Take steps until the page is full, or the time is up. Only a page that has advanced may end early.
     let mut budget = RunListBudget::new(began, is_slow(scan));
     while let Some(position) = scanner.position().filter(|position| page.covers(position)) {
         if position > scan.after && budget.is_spent() {
@@ -155,13 +157,8 @@ async fn add_runs(
             }
             Ok(is_covered && !is_last)
         };
-        visit_rows(
-            evaluations,
-            scanner.step().await?.rows,
-            is_slow(scan),
-            visit,
-        )
-        .await?;
+        let found = scanner.step().await?;
+        visit_rows(evaluations, found.rows, is_slow(scan), visit).await?;
     }
     Ok(partitions.next())
 }
@@ -247,11 +244,10 @@ impl WorkflowEngine {
                     }
                     Ok(true)
                 };
-                rest = if visit_rows(&self.limits.evaluations, rows, true, visit).await? {
-                    next
-                } else {
-                    None
-                };
+                if !visit_rows(&self.limits.evaluations, rows, true, visit).await? {
+                    break;
+                }
+                rest = next;
             }
 
             if budget.began.elapsed() > MAX_PARTITIONS_TIME {
@@ -278,6 +274,7 @@ impl WorkflowEngine {
         while let Some(rows) = self.store.next_page(&mut range, at, READ_ROWS).await? {
             for (_, row) in rows {
                 let batch: BatchOperationRecord = codec::decode(&row.value, "a batch operation")?;
+                // Inverting the time sorts the newest first.
                 let position =
                     [&(!batch.started_ms).to_be_bytes(), batch.name.id.as_bytes()].concat();
                 if position[..] > scan.after[..] {

@@ -40,6 +40,7 @@ fn timed_out() -> ApiError {
 }
 
 impl WorkflowEngine {
+    /// Sends a query to a worker, and waits for its answer.
     pub(super) async fn query(
         &self,
         name: &ObjectName,
@@ -65,6 +66,7 @@ impl WorkflowEngine {
         }
 
         let run = self.wait_for_earlier_events(run, limit).await?;
+        // The query is a task that exists only in memory, for as long as this call waits.
         let number = rand::random::<u64>() | FIRST_QUERY_ID;
         let (answer, answered) = oneshot::channel();
         let id = number.into();
@@ -86,19 +88,17 @@ impl WorkflowEngine {
         self.driver
             .queues
             .remove(&workflow_key(name), number, &task);
-        match answer? {
-            answer if answer.completed_type() == QueryResultType::Answered => {
-                Ok(QueryWorkflowResponse {
-                    query_result: answer.query_result,
-                    ..Default::default()
-                })
-            }
-            answer => Err(ApiError::invalid(answer.error_message).with_detail(
-                &QueryFailedFailure {
-                    failure: answer.failure,
-                },
-            )),
+        let answer = answer?;
+        if answer.completed_type() != QueryResultType::Answered {
+            let detail = QueryFailedFailure {
+                failure: answer.failure,
+            };
+            return Err(ApiError::invalid(answer.error_message).with_detail(&detail));
         }
+        Ok(QueryWorkflowResponse {
+            query_result: answer.query_result,
+            ..Default::default()
+        })
     }
 
     async fn ready_query(&self, run: &RunSnapshot) -> ApiResult<ReadyTask> {
@@ -124,6 +124,7 @@ impl WorkflowEngine {
         })
     }
 
+    /// Waits until a worker has processed the events that `run` has now, and returns the run at that time.
     async fn wait_for_earlier_events(
         &self,
         mut run: RunSnapshot,
@@ -150,15 +151,20 @@ impl WorkflowEngine {
                     "Workflow execution closed before WorkflowTaskStarted event",
                 ));
             }
-            if run.run.previous_started_id > 0
-                && (!run.run.has_task() || run.run.completed_tasks >= needed)
-            {
+            let has_started = run.run.previous_started_id > 0;
+            let has_caught_up = !run.run.has_task() || run.run.completed_tasks >= needed;
+            if has_started && has_caught_up {
                 return Ok(run);
             }
 
+            // After subscribing, read the run again before the first wait, so that no change is missed.
             match &mut changes {
                 None => changes = Some(self.waiters.subscribe(workflow_key(&run.name), false)),
-                Some(changes) => _ = changes.next(limit).await?.first().ok_or_else(timed_out)?,
+                Some(changes) => {
+                    if changes.next(limit).await?.is_empty() {
+                        return Err(timed_out());
+                    }
+                }
             }
             run = self.find_run(&run.name, &run.run.id).await?;
         }
@@ -186,12 +192,8 @@ impl WorkflowEngine {
                 None => break,
             }
 
-            if self
-                .ready_query(&self.find_run(&run.name, &run.run.id).await?)
-                .await?
-                .queue
-                != queue
-            {
+            let current = self.find_run(&run.name, &run.run.id).await?;
+            if self.ready_query(&current).await?.queue != queue {
                 return Err(ApiError::unavailable(
                     "the workflow has moved to another version: retry",
                 ));

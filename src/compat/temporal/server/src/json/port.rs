@@ -132,20 +132,19 @@ impl TemporalPort {
         let is_local = |name: &str| {
             name == "localhost" || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
         };
-        if !self.0.node.uses_tls()
-            && head
-                .connection
-                .peer
-                .addr()
-                .ip()
-                .to_canonical()
-                .is_loopback()
-            && head.header(header::HOST).is_some_and(|host| {
-                !host
-                    .parse::<Authority>()
-                    .is_ok_and(|authority| is_local(authority.host()))
-            })
-        {
+        let names_other_host = head.header(header::HOST).is_some_and(|host| {
+            !host
+                .parse::<Authority>()
+                .is_ok_and(|authority| is_local(authority.host()))
+        });
+        let is_from_loopback = head
+            .connection
+            .peer
+            .addr()
+            .ip()
+            .to_canonical()
+            .is_loopback();
+        if is_from_loopback && names_other_host && !self.0.node.uses_tls() {
             return Err(Status::permission_denied(
                 "without TLS, a request from the node's own machine must have localhost or an IP address as its host",
             ));
@@ -181,6 +180,7 @@ async fn read_request(
         json.extend_from_slice(&data);
     }
 
+    // Reserve the memory for parsing before it begins. The parser adds some for each payload.
     let mut scan = JsonScan::default();
     let structure_bytes = scan.find_end(&json).unwrap_or(scan).structure_bytes;
     let url_bytes = url.path_and_query().map_or(0, |url| url.as_str().len());

@@ -37,10 +37,12 @@ pub fn to_protobuf(
             error.to_string()
         ))
     };
-    let body = Some(body.trim_ascii())
-        .filter(|body| !body.is_empty())
-        .unwrap_or(b"{}");
+    let body: &[u8] = match body.trim_ascii() {
+        [] => b"{}",
+        body => body,
+    };
     check_names(body).map_err(invalid)?;
+    // Rewrite the body into protobuf's standard JSON. An error of the memory takes precedence over the parser's.
     let mut json = serde_json::Deserializer::from_slice(body);
     let mut reserved = Ok(());
     let mut reserve_payload = || {
@@ -56,17 +58,15 @@ pub fn to_protobuf(
     reserved?;
     let mut request = parsed.map_err(invalid)?;
     json.end().map_err(invalid)?;
-    for (name, text) in parameters
-        .into_iter()
-        .filter(|(name, _)| name.split('.').count() <= MAX_PARAMETER_DEPTH)
-    {
+    for (name, text) in parameters {
         // As in Temporal, unknown parameters are ignored.
-        set_parameter(input, &mut request, &name, text);
+        if name.split('.').count() <= MAX_PARAMETER_DEPTH {
+            set_parameter(input, &mut request, &name, text);
+        }
     }
 
-    Ok(DynamicMessage::deserialize(input.clone(), request)
-        .map_err(invalid)?
-        .encode_to_vec())
+    let message = DynamicMessage::deserialize(input.clone(), request).map_err(invalid)?;
+    Ok(message.encode_to_vec())
 }
 
 fn field_named(message: &MessageDescriptor, name: &str) -> Option<FieldDescriptor> {
@@ -75,6 +75,7 @@ fn field_named(message: &MessageDescriptor, name: &str) -> Option<FieldDescripto
         .or_else(|| message.get_field_by_name(name))
 }
 
+/// Sets the field at a dotted path, or appends to it if it is a list. Returns `None` if there is no such field.
 fn set_parameter(
     message: &MessageDescriptor,
     object: &mut Value,
@@ -196,6 +197,7 @@ impl<'de> Visitor<'de> for ShorthandParser<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(mut self, mut list: A) -> Result<Value, A::Error> {
         let kind = self.kind.clone();
+        // The only message that can be written as a list is `Payloads`.
         if self.shape != SlotShape::List {
             let field = kind
                 .as_message()
@@ -267,24 +269,27 @@ fn short_enum_value(values: &EnumDescriptor, name: &str) -> Option<i32> {
         .map(|value| value.number())
 }
 
-/// `original` is the text from which `value` was parsed.
+/// Returns the long form of a payload that is written as its value. `original` is the text from which `value` was parsed.
 fn long_payload(mut value: Value, original: &str) -> Value {
     let encode = |text: &str| BASE64_STANDARD.encode(text);
-    let metadata = match value[MESSAGE_TYPE].as_str().map(encode) {
-        _ if value.is_null() => return json!({ "metadata": { "encoding": encode("binary/null") } }),
-        Some(message_type) => {
-            value
-                .as_object_mut()
-                .and_then(|fields| fields.remove(MESSAGE_TYPE));
-            json!({ "encoding": encode("json/protobuf"), "messageType": message_type })
+    if value.is_null() {
+        return json!({ "metadata": { "encoding": encode("binary/null") } });
+    }
+
+    if let Some(message_type) = value[MESSAGE_TYPE].as_str().map(encode) {
+        if let Some(fields) = value.as_object_mut() {
+            fields.remove(MESSAGE_TYPE);
         }
-        None if original
-            .split(|next: char| !next.is_ascii_digit())
-            .any(|digits| digits.len() > MAX_EXACT_DIGITS) =>
-        {
-            return json!({ "metadata": { "encoding": encode("json/plain") }, "data": encode(original) });
-        }
-        None => json!({ "encoding": encode("json/plain") }),
+        let metadata = json!({ "encoding": encode("json/protobuf"), "messageType": message_type });
+        return json!({ "metadata": metadata, "data": encode(&value.to_string()) });
+    }
+
+    // If parsing may have rounded a number, keep the original text.
+    let mut numbers = original.split(|next: char| !next.is_ascii_digit());
+    let data = if numbers.any(|digits| digits.len() > MAX_EXACT_DIGITS) {
+        encode(original)
+    } else {
+        encode(&value.to_string())
     };
-    json!({ "metadata": metadata, "data": encode(&value.to_string()) })
+    json!({ "metadata": { "encoding": encode("json/plain") }, "data": data })
 }

@@ -26,18 +26,16 @@ use kvorum_temporal_workflow::{ApiError, ApiResult, ExecutionKind, Proto, checks
 /// How long a change of the routing waits for unavailable shards. They receive it later.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The call must be authorized.
+/// Applies a request, and returns the namespace's deployments after it. The call must already be authorized.
 async fn change(
     call: &TemporalCall,
     namespace: &str,
     request: DeploymentRequest,
 ) -> ApiResult<Deployments> {
     check_request(&request)?;
-    Ok(call
-        .router
-        .change_namespace(namespace, NamespaceChange::Deployment(request))
-        .await?
-        .deployments)
+    let change = NamespaceChange::Deployment(request);
+    let changed = call.router.change_namespace(namespace, change).await?;
+    Ok(changed.deployments)
 }
 
 fn check_request(request: &DeploymentRequest) -> ApiResult<()> {
@@ -77,18 +75,13 @@ async fn has_pollers(
     namespace: &Namespace,
     version: &WorkerVersion,
 ) -> ApiResult<bool> {
-    let queues = namespace
-        .deployments
-        .version(version)
-        .map(|state| Vec::from_iter(state.queues()))
-        .unwrap_or_default();
-    for (name, kind) in queues {
+    let Some(state) = namespace.deployments.version(version) else {
+        return Ok(false);
+    };
+    for (name, kind) in Vec::from_iter(state.queues()) {
         let queue = versioned_queue(name, Some(version));
-        if !report(call, &namespace.name, queue, kind)
-            .await?
-            .workers
-            .is_empty()
-        {
+        let report = report(call, &namespace.name, queue, kind).await?;
+        if !report.workers.is_empty() {
             return Ok(true);
         }
     }
@@ -109,13 +102,10 @@ async fn has_unrecorded_runs(
         return Ok(false);
     }
     let query = pinned_runs_query(version);
-    Ok(Box::pin(
-        call.router
-            .count(ExecutionKind::Workflow, namespace, &query),
-    )
-    .await?
-    .total()
-        > 0)
+    let count = call
+        .router
+        .count(ExecutionKind::Workflow, namespace, &query);
+    Ok(Box::pin(count).await?.total() > 0)
 }
 
 /// Applies a request that may create its version. If the deployment is full, the new version replaces an unused one.
@@ -133,11 +123,11 @@ async fn add_version(
         {
             check_request(&request)?;
             let replacement = NamespaceChange::ReplaceVersion(old, request);
-            return Ok(call
+            let changed = call
                 .router
                 .change_namespace(&namespace.name, replacement)
-                .await?
-                .deployments);
+                .await?;
+            return Ok(changed.deployments);
         }
     }
     change(call, &namespace.name, request).await
@@ -154,6 +144,7 @@ pub(super) async fn join_version(
         return Ok(());
     }
 
+    // The cached namespace usually shows that nothing has to be added.
     let kind = TaskQueueType::from(queue.kind);
     let is_member =
         |namespace: &Namespace| namespace.deployments.has_queue(version, &queue.name, kind);
@@ -289,7 +280,7 @@ pub async fn list(
     })
 }
 
-/// Returns the new conflict token, and the previous routing.
+/// Makes a version current, or ramping if `ramp_percent` is set. Returns the new conflict token, and the previous routing.
 async fn route(
     call: &TemporalCall,
     request: rpc::SetWorkerDeploymentCurrentVersionRequest,
@@ -312,6 +303,7 @@ async fn route(
     )?;
     let may_add_version = version.is_some() && request.allow_no_pollers;
     let build_id = version.map(|version| version.build_id).unwrap_or_default();
+    // A queue that the version doesn't poll is only a problem if it is in use.
     let mut lacks_queues = false;
     if !request.ignore_missing_task_queues {
         for (queue, kind) in namespace.deployments.missing_queues(name, &build_id) {
@@ -320,12 +312,10 @@ async fn route(
         }
     }
 
-    let conflict_token = request.conflict_token;
-    let allows_no_pollers = request.allow_no_pollers;
     let routing = RoutingChange {
         ramp_percent,
-        conflict_token,
-        allows_no_pollers,
+        conflict_token: request.conflict_token,
+        allows_no_pollers: request.allow_no_pollers,
         lacks_queues,
     };
     let routing = DeploymentChange::Route(routing);
@@ -338,6 +328,7 @@ async fn route(
     } else {
         change(call, &namespace.name, routing).await?
     };
+    // Tell the shards now, so that the change usually applies when this call returns.
     let sent = tokio::time::timeout(
         PROPAGATION_TIMEOUT,
         call.router.reroute(&namespace.name, all.revision),

@@ -71,6 +71,7 @@ impl TaskMatcher {
         result.await.unwrap_or(Ok(None))
     }
 
+    /// Records the backlog that a shard has reported. Each call that is still in progress will take one of these tasks.
     fn end_call(&self, name: &QueueName, shard: u8, backlog: usize) {
         self.change(name, |queue| {
             let tasks = queue.shards.entry(shard).or_default();
@@ -93,6 +94,7 @@ impl TaskMatcher {
 }
 
 impl WatchedQueue {
+    /// Claims a task of the first shard after the last one that has any.
     fn next_shard(&mut self) -> Option<u8> {
         let ready = self
             .shards
@@ -100,8 +102,8 @@ impl WatchedQueue {
             .filter(|(_, tasks)| tasks.backlog > 0);
         let (shard, tasks) =
             ready.min_by_key(|(shard, _)| shard.wrapping_sub(self.last_shard).wrapping_sub(1))?;
-        tasks.backlog = tasks.backlog - 1;
-        tasks.calls = tasks.calls + 1;
+        tasks.backlog -= 1;
+        tasks.calls += 1;
         self.last_shard = *shard;
         Some(*shard)
     }
@@ -113,6 +115,7 @@ impl PendingPoll {
         self.matcher.change(&self.poll.queue, |queue| {
             queue.workers.remove(&self.poll.id)
         });
+        // If the worker has gone, its task returns to the queue.
         if let Err(Ok(Some(task))) = self.caller.send(task)
             && let Err(error) = return_task(&self.router, &task).await
         {
@@ -167,15 +170,15 @@ impl PendingPoll {
             .await;
 
         // A shard that has tasks but returned none is rate-limited. A peek waits until it can dispatch again.
-        let backlog = reply
-            .as_ref()
-            .ok()
-            .filter(|reply| reply.task.is_some())
-            .map_or(0, |reply| reply.backlog);
+        let backlog = match &reply {
+            Ok(reply) if reply.task.is_some() => reply.backlog,
+            _ => 0,
+        };
         self.matcher.end_call(&poll.queue, shard, backlog);
         Ok(reply?.task)
     }
 
+    /// Starts a peek at each shard that has no known tasks and no call in progress.
     fn start_peeks(&self, queue: &mut WatchedQueue, shards: &[u8]) {
         for (index, &shard) in shards.iter().enumerate() {
             let end = shards

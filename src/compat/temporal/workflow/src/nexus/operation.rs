@@ -136,30 +136,28 @@ impl PendingOperation {
 
     /// Returns the earliest timeout. The timeout of the whole operation wins a tie.
     pub fn timeout(&self) -> Option<(u64, TimeoutType)> {
+        let deadline = |from_ms: u64, timeout, kind| Some((from_ms + optional_ms(timeout)?, kind));
         let scheduled = &self.scheduled;
+
+        let of_operation = deadline(
+            self.scheduled_ms,
+            &scheduled.schedule_to_close_timeout,
+            TimeoutType::ScheduleToClose,
+        );
         let of_step = match self.started_ms {
-            Some(started_ms) => (
+            Some(started_ms) => deadline(
                 started_ms,
-                scheduled.start_to_close_timeout,
+                &scheduled.start_to_close_timeout,
                 TimeoutType::StartToClose,
             ),
-            None => (
+            None => deadline(
                 self.scheduled_ms,
-                scheduled.schedule_to_start_timeout,
+                &scheduled.schedule_to_start_timeout,
                 TimeoutType::ScheduleToStart,
             ),
         };
-        [
-            (
-                self.scheduled_ms,
-                scheduled.schedule_to_close_timeout,
-                TimeoutType::ScheduleToClose,
-            ),
-            of_step,
-        ]
-        .into_iter()
-        .filter_map(|(from_ms, timeout, kind)| Some((from_ms + optional_ms(&timeout)?, kind)))
-        .min_by_key(|(due_ms, _)| *due_ms)
+        let deadlines = [of_operation, of_step].into_iter().flatten();
+        deadlines.min_by_key(|(due_ms, _)| *due_ms)
     }
 
     /// Returns when the current phase ends by itself.
@@ -180,10 +178,10 @@ impl PendingOperation {
     }
 
     pub fn due_ms(&self) -> Option<u64> {
-        self.timeout()
-            .map(|(due_ms, _)| due_ms)
+        let timeout_ms = self.timeout().map(|(due_ms, _)| due_ms);
+        [timeout_ms, self.phase_due_ms()]
             .into_iter()
-            .chain(self.phase_due_ms())
+            .flatten()
             .min()
     }
 
@@ -226,6 +224,7 @@ impl PendingOperation {
 
     fn cancellation_info(&self) -> Option<NexusOperationCancellationInfo> {
         use NexusOperationCancellationState as State;
+        let (_, requested_ms) = self.cancel_event?;
         let attempts = &self.cancel_attempts;
         let state = match self.phase {
             _ if self.started_ms.is_none() => State::Unspecified,
@@ -235,7 +234,7 @@ impl PendingOperation {
             _ => State::Scheduled,
         };
         Some(NexusOperationCancellationInfo {
-            requested_time: timestamp(self.cancel_event?.1),
+            requested_time: timestamp(requested_ms),
             state: state.into(),
             attempt: attempts.count,
             last_attempt_complete_time: attempts.last_ms.and_then(timestamp),

@@ -63,16 +63,15 @@ impl ActivityReport {
     /// Replaces an oversized report with a permanent failure.
     fn within_limits(self, other_heartbeats_bytes: impl Fn() -> usize) -> Self {
         let is_too_large = |payloads: &Option<Proto<Payloads>>| is_oversized(payloads.as_deref());
-        // Small details skip the sum over all activities.
-        let is_too_much = |details: &Option<Proto<Payloads>>| match details
-            .as_deref()
-            .map_or(0, Message::encoded_len)
-        {
-            0..=1_024 => false,
-            size_bytes => {
-                is_too_large(details) || size_bytes + other_heartbeats_bytes() > MAX_PENDING_BYTES
+        let is_too_much = |details: &Option<Proto<Payloads>>| {
+            // Small details skip the sum over all activities.
+            let size_bytes = details.as_deref().map_or(0, Message::encoded_len);
+            if size_bytes <= 1_024 {
+                return false;
             }
+            is_too_large(details) || size_bytes + other_heartbeats_bytes() > MAX_PENDING_BYTES
         };
+
         let failure = match &self {
             Self::Heartbeat(details) if is_too_much(details) => {
                 server_failure("Heartbeat details exceed size limit.", true)
@@ -178,16 +177,15 @@ impl WorkflowTransition<'_> {
                 start,
             } => activities
                 .get_key_value(scheduled_id)
-                .filter(|(_, it)| it.starts == *start && is_running(it)),
+                .filter(|(_, activity)| activity.starts == *start && is_running(activity)),
             TokenTask::ActivityId(id) => {
                 let found = activities.iter().find(|(_, activity)| activity.id == *id);
-                let unknown = || {
-                    ApiError::not_found(format!(
+                let Some((scheduled_id, activity)) = found else {
+                    return Err(ApiError::not_found(format!(
                         "cannot find pending activity with ActivityID {id}, check workflow execution history for more details"
-                    ))
+                    )));
                 };
-                Some(found.ok_or_else(unknown)?)
-                    .filter(|(_, activity)| may_be_waiting || is_running(activity))
+                (may_be_waiting || is_running(activity)).then_some((scheduled_id, activity))
             }
             TokenTask::Workflow(_) | TokenTask::Query(_) | TokenTask::Nexus { .. } => {
                 return Err(token::malformed());
@@ -218,17 +216,14 @@ impl WorkflowTransition<'_> {
             is_paused: activity.is_paused,
             is_reset: activity.is_reset,
         };
-        let others = || {
-            self.workflow
+        let others_bytes = || {
+            let others = self
+                .workflow
                 .activities
                 .iter()
-                .filter(|(other, _)| **other != id)
-        };
-        let others_bytes = || {
-            others()
-                .filter_map(|(_, it)| it.heartbeat_details.as_deref())
-                .map(Message::encoded_len)
-                .sum()
+                .filter(|(other, _)| **other != id);
+            let details = others.filter_map(|(_, other)| other.heartbeat_details.as_deref());
+            details.map(Message::encoded_len).sum()
         };
         match report.within_limits(others_bytes) {
             ActivityReport::Heartbeat(details) => {
@@ -298,12 +293,12 @@ impl WorkflowTransition<'_> {
             // Lists show these fields of the run.
             let run = &mut self.workflow.head.run;
             let is_paused = activity.is_paused && activity.started_ms().is_none();
-            run.status = if is_paused {
+            let status = if is_paused {
                 Status::Paused
             } else {
                 Status::Running
-            }
-            .into();
+            };
+            run.status = status.into();
             run.queue.clone_from(&activity.queue);
             run.execution_ms = activity.scheduled_ms;
         }
@@ -313,6 +308,7 @@ impl WorkflowTransition<'_> {
         self.workflow.activity_extras.change(id, change);
     }
 
+    /// Ends an attempt that has failed. Schedules the next one, or closes the activity.
     fn fail_activity(&mut self, id: i64, mut failure: Failure, identity: String) {
         retry::cut_causes(&mut failure);
         if self.workflow.is_standalone_activity() {
@@ -349,12 +345,9 @@ impl WorkflowTransition<'_> {
             .expires_ms()
             .map(|expires_ms| expires_ms.saturating_sub(now_ms));
         let next = activity.attempt.saturating_add(1);
-        let (attempt, delay_ms) = match retry::delay_ms(
-            Some(&activity.retry_policy),
-            activity.attempt,
-            Some(failure),
-            left_ms,
-        ) {
+        let policy = Some(&*activity.retry_policy);
+        let by_policy = retry::delay_ms(policy, activity.attempt, Some(failure), left_ms);
+        let (attempt, delay_ms) = match by_policy {
             _ if is_standalone && activity.is_reset => (1, 0),
             // The pause itself may have made the last attempt fail.
             Err(RetryState::MaximumAttemptsReached | RetryState::Timeout)
@@ -409,6 +402,7 @@ impl WorkflowTransition<'_> {
         self.schedule_task();
     }
 
+    /// Adds the events for the start of the last attempt and for the result. Doesn't schedule a workflow task.
     fn deliver_result(&mut self, id: i64, mut result: Event) {
         if self.workflow.is_standalone_activity() {
             return self.close_standalone_activity(result);
@@ -449,15 +443,17 @@ impl WorkflowTransition<'_> {
         let details = unwrapped(&activity.heartbeat_details);
         let cause = unwrapped(&activity.last_failure).map(Box::new);
         let is_standalone = self.workflow.is_standalone_activity();
-        let timeout = |message: &str, kind, details| match timeout_failure(message, kind, details) {
-            failure if is_standalone => Failure {
-                source: String::new(),
-                ..failure
-            },
-            failure => failure,
+        let timeout = |message: &str, kind, details| {
+            let mut failure = timeout_failure(message, kind, details);
+            if is_standalone {
+                failure.source.clear();
+            }
+            failure
         };
         let message = format!("activity {kind:?} timeout");
         let is_cancel_requested = activity.cancel_event_id > 0;
+
+        // Only the timeout of an attempt can lead to another attempt.
         let retried = if matches!(kind, TimeoutType::StartToClose | TimeoutType::Heartbeat) {
             self.retry_activity(id, &timeout(&message, kind, None))
         } else {
@@ -470,6 +466,7 @@ impl WorkflowTransition<'_> {
         };
         let Err(state) = retried else { return };
 
+        // If no time is left for a retry, the failure names the overall timeout.
         let keeps_kind = kind == TimeoutType::ScheduleToStart
             || (is_standalone && kind == TimeoutType::ScheduleToClose);
         let failure = match state {

@@ -48,17 +48,16 @@ impl OptionsUpdate {
             prost::Message::encoded_len(&options) <= 4_096,
             "ActivityOptions exceed 4096 bytes"
         )?;
-        paths
-            .iter()
-            .try_for_each(|path| checks::length("A path of UpdateMask", path))?;
-        let paths = Vec::from_iter(
-            paths
-                .iter()
-                .map(|path| path.replace('_', "").to_lowercase()),
-        );
-        paths
-            .iter()
-            .try_for_each(|path| copy_field(&mut ActivityOptions::default(), &options, path))?;
+        for path in &paths {
+            checks::length("A path of UpdateMask", path)?;
+        }
+
+        // A trial copy rejects unknown paths.
+        let normalise = |path: &String| path.replace('_', "").to_lowercase();
+        let paths: Vec<String> = paths.iter().map(normalise).collect();
+        for path in &paths {
+            copy_field(&mut ActivityOptions::default(), &options, path)?;
+        }
         Ok(Self::Fields(Box::new(Proto(options)), paths))
     }
 
@@ -115,9 +114,9 @@ fn checked(
         options.start_to_close_timeout,
         options.heartbeat_timeout,
     ];
-    timeouts
-        .iter()
-        .try_for_each(|timeout| checks::not_negative("activity timeout", timeout))?;
+    for timeout in &timeouts {
+        checks::not_negative("activity timeout", timeout)?;
+    }
     let [total_ms, waiting_ms, running_ms, heartbeat_ms] =
         timeouts.map(|timeout| duration_ms(&timeout));
     require!(
@@ -215,9 +214,9 @@ impl Workflow {
                 .and_then(|extras| unwrapped(&extras.original_options));
             return Ok(original.unwrap_or(options));
         };
-        paths
-            .iter()
-            .try_for_each(|path| copy_field(&mut options, values, path))?;
+        for path in paths {
+            copy_field(&mut options, values, path)?;
+        }
         checked(options, &activity.id, &activity.type_name, 0)
     }
 }
