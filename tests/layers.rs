@@ -41,9 +41,9 @@ fn workspace_metadata() -> Value {
     let output = Command::new("cargo")
         .args(["metadata", "--no-deps", "--format-version=1"])
         .output()
-        .unwrap();
+        .expect("cargo runs");
     assert!(output.status.success(), "{output:?}");
-    serde_json::from_slice(&output.stdout).unwrap()
+    serde_json::from_slice(&output.stdout).expect("cargo prints JSON")
 }
 
 #[test]

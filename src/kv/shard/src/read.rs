@@ -361,13 +361,11 @@ pub(super) fn scan_page_examining(
     let mut locks: Vec<Lock> = Vec::new();
     let mut rows = 0;
     let mut bytes = 0;
-    let mut examined = 0;
-
     // The last key that was examined, unless it is in the page.
     let mut skipped = None;
     let hides_expired = !request.with_expired && request.at != Timestamp::MAX;
     let mut hidden_bytes = 0;
-    for found in examine(view, counts, request, resolved) {
+    for (examined, found) in examine(view, counts, request, resolved).enumerate() {
         let (key, raw, effect) = found?;
         let full = rows > 0 && (rows >= max_rows || bytes >= max_bytes);
         let has_worked_enough = examined >= max_examined || hidden_bytes > limits::MAX_PAGE_BYTES;
@@ -383,7 +381,6 @@ pub(super) fn scan_page_examining(
             break;
         }
 
-        examined += 1;
         let read = match (effect, raw) {
             (Some(effect), raw) => {
                 let row = raw.map(VersionRow::decode).transpose()?;

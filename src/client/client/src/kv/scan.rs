@@ -246,7 +246,7 @@ impl Client {
         while let Some(mut cursor) = left {
             cursor.count_only = true;
             let page = Box::pin(cursor.page()).await?;
-            count = count + page.count;
+            count += page.count;
             left = page.left;
         }
         Ok(count)

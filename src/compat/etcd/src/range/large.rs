@@ -90,7 +90,7 @@ async fn measure(
             MAX_KEYS_BYTES,
             "set a limit, or use RangeStream",
         )?;
-        limit = limit + more_keys;
+        limit += more_keys;
         keys_bytes = size_bytes;
         if !reader.read_step().await? {
             break reader.finish().await?;

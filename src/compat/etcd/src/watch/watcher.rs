@@ -108,8 +108,8 @@ impl UnsentEvents {
             if allows_fragments && count > 0 && encoded_bytes > FRAGMENT_BYTES {
                 break;
             }
-            size_bytes = size_bytes + event_bytes(&self.events[count]);
-            count = count + 1;
+            size_bytes += event_bytes(&self.events[count]);
+            count += 1;
             if size_bytes > call.api.max_response_bytes {
                 return Ok(None);
             }

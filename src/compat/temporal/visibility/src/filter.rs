@@ -97,7 +97,9 @@ impl ListFilter {
     pub(crate) fn rename(&mut self, from: &str, to: &str) {
         match self {
             Self::And(parts) | Self::Or(parts) => {
-                parts.iter_mut().for_each(|part| part.rename(from, to))
+                for part in parts {
+                    part.rename(from, to);
+                }
             }
             Self::Not(inner) => inner.rename(from, to),
             Self::Test(test) if test.name == from => test.name = to.to_owned(),

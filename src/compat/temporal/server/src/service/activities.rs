@@ -24,7 +24,7 @@ pub async fn start(
     request: rpc::StartActivityExecutionRequest,
 ) -> ApiResult<Encoded> {
     let name = call
-        .activity(&request.namespace, ["", "", &request.activity_id])
+        .activity(&request.namespace, "", "", &request.activity_id)
         .await?;
 
     // These policies of activities have the same numbers as those of workflows.

@@ -41,7 +41,7 @@ impl WorkflowTransition<'_> {
             }
             Some(Event::WorkflowTaskCompletedEventAttributes(_)) => {
                 run.task = None;
-                run.completed_tasks = run.completed_tasks + 1;
+                run.completed_tasks += 1;
             }
             Some(
                 Event::WorkflowTaskFailedEventAttributes(_)
