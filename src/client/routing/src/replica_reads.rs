@@ -14,9 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::router::{Destination, RequestTarget};
 use crate::{ConnectionState, LinkError, ReadPolicy};
-use kvorum_load_balancer::{
-    Balancer, Candidate, HedgeAfter, HedgeBudget, ReadFailure, ReadOutcome,
-};
+use kvorum_load_balancer::{Balancer, HedgeAfter, HedgeBudget, ReadFailure, ReadOutcome};
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::index_version_reply::What;
 use kvorum_protocol::v1::session_reply::Reply;

@@ -24,8 +24,8 @@ use kvorum_rows::shard_history::{self, InheritedHistory};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
-    BeforeImage, Change, Changes, Direction, Error, Expiry, KeyRange, Lock, Record,
-    ReplacedVersion, Result, ShardId, Timestamp, limits,
+    BeforeImage, Change, Changes, Direction, Error, Expiry, KeyRange, Lock, ReplacedVersion,
+    Result, ShardId, Timestamp, limits,
 };
 
 /// The maximum size of a changelog row without the changed key.
