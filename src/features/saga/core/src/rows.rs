@@ -294,7 +294,7 @@ pub fn transition_writes(
     change: &SagaChange,
 ) -> Vec<TxnWrite> {
     let mut writes = Vec::with_capacity(6);
-    let put = |key: Bytes, value: Bytes| TxnWrite::put(key, value);
+    let put = TxnWrite::put;
     if new.is_settled() {
         writes.push(TxnWrite::Delete { key: open_key(id) });
         writes.push(put(closed_key(id), new.encode()));

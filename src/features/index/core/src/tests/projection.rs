@@ -157,9 +157,13 @@ impl World {
         assert!(writes.len() <= max_writes);
         for write in writes {
             match write {
-                TxnWrite::Put { key, value, .. } => self.stored.insert(key, value),
+                TxnWrite::Put {
+                    key,
+                    value,
+                    options,
+                } if options.is_default() => self.stored.insert(key, value),
                 TxnWrite::Delete { key } => self.stored.remove(&key),
-                TxnWrite::Add { .. } => {
+                TxnWrite::Put { .. } | TxnWrite::Add { .. } => {
                     panic!("a projector only puts and deletes")
                 }
             };
