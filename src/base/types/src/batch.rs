@@ -190,13 +190,10 @@ impl BatchAsTxn {
             .written()
             .filter(|(key, record)| record.is_some() || stored(key).is_some());
         let writes = changed.map(|(key, record)| match record {
-            Some(Record { value, lease, .. }) if lease != 0 => TxnWrite::LeasedPut {
-                key,
-                value,
-                lease,
-                lease_ts: None,
-            },
-            Some(record) => TxnWrite::put(key, record.value, record.expiry),
+            Some(Record { value, lease, .. }) if lease != 0 => {
+                TxnWrite::leased_put(key, value, crate::PutLease::new(lease))
+            }
+            Some(record) => TxnWrite::expiring_put(key, record.value, record.expiry),
             None => TxnWrite::Delete { key },
         });
         Ok(Self {
@@ -216,7 +213,8 @@ fn continue_from(result: &mut BatchResult, stored: &Record) {
         } if record.commit_ts == PLACEHOLDER_TS => (&mut record.version, &mut record.create_ts),
         _ => return,
     };
-    (*version, *create_ts) = (stored.version + 1, stored.create_ts);
+    *version = stored.version + 1;
+    *create_ts = stored.create_ts;
 }
 
 /// Completes the results of a [`BatchAsTxn`].

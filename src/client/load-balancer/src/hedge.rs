@@ -73,6 +73,7 @@ impl HedgeBudget {
             self.counts.iter_mut().for_each(|count| *count /= 2);
             self.total = self.counts.iter().sum();
         }
+
         // Computing the percentile is expensive, so do it only once for every `MIN_REPLIES` replies.
         if self.total.is_multiple_of(MIN_REPLIES) || self.auto_us.is_none() {
             self.auto_us = self.percentile_us();
@@ -185,7 +186,8 @@ mod tests {
             rich.read_started();
             poor.read_started();
         }
-        assert_eq!((0..100).filter(|_| rich.try_spend()).count(), 10);
+        let attempts = (0..100).map(|_| rich.try_spend());
+        assert_eq!(attempts.filter(|is_spent| *is_spent).count(), 10);
         assert_eq!((poor.wait_us(), poor.try_spend()), (None, false));
     }
 

@@ -7,8 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{convert, v1};
+use kvorum_definitions::saga::limits::{MAX_SAGA_PAYLOAD_BYTES, MAX_TXN_SAGAS};
 use kvorum_types::{
-    ClusterId, Error, KeyRange, ReadAt, RequestId, Result, Timestamp, is_valid_name, limits,
+    ClusterId, Error, ErrorCause, KeyRange, ReadAt, RequestId, Result, Timestamp, is_valid_name,
+    limits,
 };
 
 /// Checks a user key: 1 to [`limits::MAX_KEY_BYTES`] bytes.
@@ -234,22 +236,14 @@ impl Default for RequestOptions {
     }
 }
 
-/// The beginning of the message with which a node rejects a request for another cluster. Clients depend on it.
-const OTHER_CLUSTER: &str = "the request is for cluster";
-
-/// Whether this is the error of [`RequestOptions::check_cluster`].
-pub fn is_from_other_cluster(error: &v1::Error) -> bool {
-    error.kind == kvorum_types::ErrorKind::Denied.name() && error.message.starts_with(OTHER_CLUSTER)
-}
-
 impl RequestOptions {
-    /// Returns `Denied` if the caller expects another cluster.
+    /// Returns `Denied`, with the cause `OtherCluster`, if the caller expects another cluster.
     pub fn check_cluster(&self, ours: ClusterId) -> Result<()> {
         match self.cluster {
             Some(meant) if meant != ours => Err(Error::denied(format!(
-                "{OTHER_CLUSTER} {meant}, but this node belongs to cluster {ours}: connect to a \
+                "the request is for cluster {meant}, but this node belongs to cluster {ours}: connect to a \
                  node of the right cluster"
-            ))),
+            )).with_cause(ErrorCause::OtherCluster)),
             _ => Ok(()),
         }
     }
@@ -260,6 +254,7 @@ pub fn header(header: Option<&v1::Header>) -> Result<RequestOptions> {
     let Some(header) = header else {
         return Ok(RequestOptions::default());
     };
+
     let cluster = match header.cluster_id.as_str() {
         "" => None,
         text => Some(text.parse()?),
@@ -291,6 +286,7 @@ pub fn batch(batch: &v1::BatchRequest) -> Result<()> {
             limits::MAX_BATCH_STEPS
         )));
     }
+
     let mut bytes = 0;
     for condition in &batch.conditions {
         key(&condition.key)?;
@@ -299,6 +295,7 @@ pub fn batch(batch: &v1::BatchRequest) -> Result<()> {
     for step in batch.then.iter().chain(&batch.otherwise) {
         bytes += step_bytes(step)?;
     }
+
     if bytes > limits::MAX_BATCH_BYTES {
         return Err(Error::invalid(format!(
             "the batch has {bytes} bytes of keys and values, but the limit is {}: split it",
@@ -351,17 +348,20 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
     let sagas = commit.saga_starts.len()
         + usize::from(commit.saga_step.is_some())
         + commit.workflow_operations.len();
-    if sagas > limits::MAX_TXN_SAGAS {
+    if sagas > MAX_TXN_SAGAS {
         return Err(Error::invalid(format!(
             "the transaction has {sagas} operations on sagas and workflows, but the limit is {}: split it",
-            limits::MAX_TXN_SAGAS
+            MAX_TXN_SAGAS
         )));
     }
+
     txn_counts(
         commit.read_keys.len() + commit.absent_values.len(),
         commit.read_ranges.len() + commit.delete_ranges.len(),
         commit.writes.len() + sagas,
     )?;
+
+    // Check each part, and add up their sizes.
     let mut bytes = 0;
     let mut seen = HashSet::with_capacity(commit.read_keys.len());
     for read in &commit.read_keys {
@@ -369,12 +369,15 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
         check_unique(&mut seen, read, "read")?;
         bytes += read.len();
     }
+
     let mut seen = HashSet::with_capacity(commit.writes.len());
     for write in &commit.writes {
         let (of, write_bytes) = write_bytes(write)?;
         check_unique(&mut seen, of, "written")?;
         bytes += write_bytes;
     }
+
+    // Each condition uses up a written key, so a second condition on this key fails too.
     for condition in &commit.conditions {
         if !seen.remove(&condition.key) {
             return Err(Error::invalid(format!(
@@ -384,18 +387,16 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
         }
         bytes += condition.key.len() + expect_bytes(&condition.key, condition.expect.as_ref())?;
     }
+
     for range in commit.read_ranges.iter().chain(&commit.delete_ranges) {
         bytes += read_range(range)?;
     }
-    bytes += commit
-        .saga_starts
-        .iter()
-        .map(|start| start.id.len() + start.input.len())
-        .sum::<usize>();
-    bytes += commit
-        .saga_step
-        .as_ref()
-        .map_or(0, |step| step.output.len());
+    for start in &commit.saga_starts {
+        bytes += start.id.len() + start.input.len();
+    }
+    if let Some(step) = &commit.saga_step {
+        bytes += step.output.len();
+    }
     for operation in &commit.workflow_operations {
         bytes += workflow_operation(operation)?;
     }
@@ -405,11 +406,11 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
 /// Checks the size of an operation on a workflow, and returns it.
 pub fn workflow_operation(operation: &v1::WorkflowOperation) -> Result<usize> {
     match prost::Message::encoded_len(operation) {
-        size_bytes @ 0..=limits::MAX_SAGA_PAYLOAD_BYTES => Ok(size_bytes),
+        size_bytes @ 0..=MAX_SAGA_PAYLOAD_BYTES => Ok(size_bytes),
         size_bytes => Err(Error::invalid(format!(
             "the operation on a workflow has {size_bytes} bytes, but the limit in a transaction is {}: store large values \
              under their own keys, and pass these keys",
-            limits::MAX_SAGA_PAYLOAD_BYTES
+            MAX_SAGA_PAYLOAD_BYTES
         ))),
     }
 }

@@ -248,7 +248,7 @@ impl LeaseRows<'_> {
             if !is_last && let Some(mut record) = lease.record {
                 record.is_ending = true;
                 let value = codec::encode(&record).into();
-                part.writes.push(TxnWrite::Put { key, value });
+                part.writes.push(TxnWrite::put(key, value));
             } else {
                 part.writes.push(TxnWrite::Delete { key });
             }

@@ -138,11 +138,13 @@ impl AccessRules {
                     .chain(suffix.chars())
                     .collect();
             }
+
             if free != name {
                 collisions.renamed_roles.insert(name, free.clone());
             }
             self.roles.insert(free, grants);
         }
+
         for (name, mut user) in restored.users {
             user.roles = user
                 .roles
@@ -183,7 +185,8 @@ impl AccessRules {
             ),
             AccessChange::SetPassword(hash, key) => {
                 let user = self.user(name)?;
-                (user.password_hash, user.token_key) = (hash, key);
+                user.password_hash = hash;
+                user.token_key = key;
             }
             AccessChange::AddRole(role) => {
                 self.role(&role)?;

@@ -86,18 +86,21 @@ impl CountedSpans {
             same.first_expiry = span.first_expiry;
             return;
         }
+
         while let Some(old) = self
             .last_overlap(&span.range)
             .and_then(|start| self.by_start.remove(&start))
         {
             self.size_bytes -= old.size_bytes();
         }
+
         // The last spans are removed first, because a split moves their keys to another shard.
         while self.size_bytes + span.size_bytes() > MAX_SPANS_BYTES
             && let Some((_, last)) = self.by_start.pop_last()
         {
             self.size_bytes -= last.size_bytes();
         }
+
         self.size_bytes += span.size_bytes();
         // A key can be a slice of a much larger buffer.
         let end = span.range.end.as_deref().map(Bytes::copy_from_slice);
@@ -160,18 +163,17 @@ impl KeyCounter<'_> {
         let mut spans = Vec::new();
         let mut scanned_keys = 0;
         let mut expired_keys = 0;
-        while let Some(start) = page
-            .next
-            .clone()
-            .filter(|_| scanned_keys < MAX_SCANNED_KEYS)
+        while scanned_keys < MAX_SCANNED_KEYS
+            && let Some(start) = page.next.clone()
         {
             let (span, is_kept) = match known.next_if(|span| span.range.start == start) {
                 Some(span) => (span, true),
                 None => {
-                    let end = known
-                        .peek()
-                        .map(|span| span.range.start.clone())
-                        .or(range.end.clone());
+                    // Scan the gap before the next known span.
+                    let end = match known.peek() {
+                        Some(next) => Some(next.range.start.clone()),
+                        None => range.end.clone(),
+                    };
                     let found = match self.scan(KeyRange::new(start.clone(), end.clone()))? {
                         ReadAttempt::Read(found) => found,
                         ReadAttempt::Locked(locks) => {
@@ -179,79 +181,79 @@ impl KeyCounter<'_> {
                             break;
                         }
                     };
-                    let is_full = found.next.is_some();
-                    let keys = found.rows.len();
+
                     // A scan that ends early, for example after many tombstones, has done the work of a whole page.
-                    let ended_early = is_full && keys < self.span_keys;
+                    let is_full = found.next.is_some();
+                    let ended_early = is_full && found.rows.len() < self.span_keys;
                     scanned_keys += if ended_early {
                         MAX_SCANNED_KEYS
                     } else {
                         self.span_keys
                     };
+
                     // A few keys at the edge of the range must not replace the span that contains them.
                     let is_kept = is_full || (start != range.start && end != range.end);
                     has_news |= is_kept;
-                    let range = KeyRange::new(start, found.next.or(end));
-                    let expiries = found
-                        .rows
-                        .iter()
-                        .filter_map(|(_, record)| record.expiry.timestamp());
-                    let passed = expiries.clone().filter(|expires_at| *expires_at <= self.at);
-                    expired_keys += passed.clone().count() as u64;
-                    page.last_expiry = page.last_expiry.max(passed.max());
-                    (
-                        CountedSpan {
-                            range,
-                            at: self.at,
-                            keys: keys as u64,
-                            first_expiry: expiries.min(),
-                        },
-                        is_kept,
-                    )
+
+                    // The span includes the expired keys, but the page must not.
+                    let mut span = CountedSpan {
+                        range: KeyRange::new(start, found.next.or(end)),
+                        at: self.at,
+                        keys: found.rows.len() as u64,
+                        first_expiry: None,
+                    };
+                    for (_, record) in &found.rows {
+                        let expires_at = record.expiry.timestamp();
+                        span.first_expiry = Timestamp::earlier(span.first_expiry, expires_at);
+                        if record.expiry.has_passed(self.at) {
+                            expired_keys += 1;
+                            page.last_expiry = page.last_expiry.max(expires_at);
+                        }
+                    }
+                    (span, is_kept)
                 }
             };
             page.keys += span.keys;
-            page.next = span
-                .range
-                .end
-                .clone()
-                .filter(|_| span.range.end != range.end);
-            spans.extend(is_kept.then_some(span));
+            let is_last = span.range.end == range.end;
+            page.next = if is_last {
+                None
+            } else {
+                span.range.end.clone()
+            };
+            if is_kept {
+                spans.push(span);
+            }
         }
+
         page.keys -= expired_keys;
         spans.extend(known);
-        Ok((
-            page,
-            if has_news {
-                self.join_small(spans)
-            } else {
-                Vec::new()
-            },
-        ))
+        if !has_news {
+            return Ok((page, Vec::new()));
+        }
+        Ok((page, self.join_small(spans)))
     }
 
     fn scan(&self, range: KeyRange) -> Result<ReadAttempt<ScanPage>> {
-        let direction = Direction::Forward;
-        let at = self.at;
-        let max_rows = self.span_keys;
         let request = PageRequest {
             range,
-            direction,
+            direction: Direction::Forward,
             keys_only: true,
             with_expired: true,
-            at,
-            max_rows,
+            at: self.at,
+            max_rows: self.span_keys,
             max_bytes: usize::MAX,
         };
         scan_page(self.view, self.state.counts, &request, self.resolved)
     }
 
+    /// Joins adjacent spans that together don't exceed the size of a new span.
     fn join_small(&self, mut spans: Vec<CountedSpan>) -> Vec<CountedSpan> {
         spans.dedup_by(|next, last| {
             let joins = last.range.end.as_ref() == Some(&next.range.start)
                 && last.keys + next.keys <= self.span_keys as u64;
             if joins {
-                (last.range.end, last.keys) = (next.range.end.take(), last.keys + next.keys);
+                last.range.end = next.range.end.take();
+                last.keys += next.keys;
                 last.first_expiry = Timestamp::earlier(last.first_expiry, next.first_expiry);
             }
             joins
@@ -263,6 +265,7 @@ impl KeyCounter<'_> {
     fn correct(&self, known: Vec<CountedSpan>) -> Result<Vec<CountedSpan>> {
         let mut spans = Vec::with_capacity(known.len());
         self.add_unlocked(&known, &mut spans)?;
+        // If nothing was written between its timestamp and that of the count, a span needs no correction.
         let last_write = self.state.garbage.last_write.max(self.state.range_since);
         for span in spans
             .iter_mut()
@@ -270,30 +273,31 @@ impl KeyCounter<'_> {
         {
             span.at = self.at;
         }
+
         // A change costs about as much as scanning two keys.
         let max_changes = MAX_CHANGES.min(spans.iter().map(|span| span.keys).sum::<u64>() / 2);
         let changes_after = |at| count_changes_after(self.view, self.state, at);
+        // Find the part of the history that is available, and worth replaying.
         let mut oldest = self.at;
         let mut newest = self.at;
-        for at in spans
-            .iter()
-            .map(|span| span.at)
-            .filter(|at| *at != self.at)
-            .collect::<BTreeSet<_>>()
-        {
+        let timestamps: BTreeSet<Timestamp> = spans.iter().map(|span| span.at).collect();
+        for at in timestamps {
             if at.min(self.at) >= self.complete_after
                 && !(oldest..=newest).contains(&at)
                 && changes_after(at)?.abs_diff(changes_after(self.at)?) <= max_changes
             {
-                (oldest, newest) = (oldest.min(at), newest.max(at));
+                oldest = oldest.min(at);
+                newest = newest.max(at);
             }
         }
+
         spans.retain(|span| (oldest..=newest).contains(&span.at));
         for log in changelogs(self.state, newest).filter(|log| log.through.min(newest) > oldest) {
             let rows = shard_history::between(log.shard, oldest, log.through.min(newest));
             self.replay(Family::Changelog, &rows, &mut spans)?;
             self.replay(Family::History, &rows, &mut spans)?;
         }
+
         // A span that has grown is divided, so that the edges of ranges remain cheap.
         spans.retain(|span| span.keys <= 2 * self.span_keys as u64);
         spans.retain(|span| span.first_expiry.is_none_or(|first| first > self.at));
@@ -311,6 +315,7 @@ impl KeyCounter<'_> {
         let (Some(first), Some(last)) = (spans.first(), spans.last()) else {
             return Ok(());
         };
+
         let range = KeyRange::new(first.range.start.clone(), last.range.end.clone());
         let oldest = lock::oldest_write_lock(self.view, self.state.counts, &range)?
             .map(|lock| lock.prepare_ts);
@@ -338,9 +343,13 @@ impl KeyCounter<'_> {
             let Some(span) = spans[..end].last_mut() else {
                 continue;
             };
-            if !span.range.contains(&key) || (ts <= span.at) == (ts <= self.at) {
+            // Only a change between the two timestamps makes a difference.
+            let is_in_span = ts <= span.at;
+            let is_in_count = ts <= self.at;
+            if !span.range.contains(&key) || is_in_span == is_in_count {
                 continue;
             }
+
             if is_written && changed_keys.insert(key.clone()) {
                 let expiry = of_row(mvcc::at(self.view, &key, self.at)?.as_ref());
                 span.first_expiry = Timestamp::earlier(span.first_expiry, expiry.timestamp());
@@ -354,9 +363,9 @@ impl KeyCounter<'_> {
             };
             if is_value {
                 // The number may be negative until both families have been applied.
-                span.keys = span
-                    .keys
-                    .wrapping_add_signed(if is_written == (ts <= self.at) { 1 } else { -1 });
+                let delta = if is_written { 1 } else { -1 };
+                let delta = if is_in_count { delta } else { -delta };
+                span.keys = span.keys.wrapping_add_signed(delta);
             }
         }
         Ok(())

@@ -38,6 +38,7 @@ impl FakeState {
             }))
             .map(Reply::Commit);
         }
+
         let ts = self.next_ts();
         let outcome = match self.abort_reason(id.seen_ts, part) {
             Some(reason) => TxnOutcome::Aborted { reason },
@@ -72,6 +73,7 @@ impl FakeState {
                 });
             }
         }
+
         part.writes.iter().find_map(|write| match write {
             TxnWrite::Add { key, .. } => {
                 let held = self.read(key, Timestamp::MAX)?;
@@ -87,10 +89,7 @@ impl FakeState {
 
     fn apply_write(&mut self, ts: Timestamp, write: &TxnWrite) {
         match write {
-            TxnWrite::Put { key, value }
-            | TxnWrite::LeasedPut { key, value, .. }
-            | TxnWrite::ExpiringPut { key, value, .. }
-            | TxnWrite::RestoredPut { key, value, .. } => {
+            TxnWrite::Put { key, value, .. } => {
                 self.set(ts, key, Some(value.clone()));
             }
             TxnWrite::Delete { key } => {

@@ -11,7 +11,7 @@ use itertools::Itertools;
 
 use super::datum::fold_case;
 use super::{Datum, Field, check_limit};
-use kvorum_types::limits::{MAX_FILTER_VALUES, MAX_QUERY_CONDITIONS};
+use crate::index::limits::{MAX_FILTER_VALUES, MAX_QUERY_CONDITIONS};
 use kvorum_types::{Error, Result};
 
 /// A test of a single value.
@@ -135,6 +135,7 @@ impl FilterCondition {
                 "{name} is compared with null, which has no order: use = or !="
             )));
         }
+
         let predicate = if field.ignores_case {
             self.predicate.fold_case()
         } else {
@@ -159,6 +160,7 @@ impl fmt::Display for FilterCondition {
                 write!(f, "{all}")
             };
         }
+
         let field = &self.field;
         let (operator, values) = self.predicate.parts();
         let values = values.iter().join(", ");

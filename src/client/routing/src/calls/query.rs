@@ -67,6 +67,7 @@ impl Connection {
             return Ok(page);
         }
 
+        // The index has rows with an expiry. Unless an old result is acceptable, wait until the expired ones are deleted.
         let allows_stale = may_be_old || matches!(freshness, Freshness::Stale);
         let must_be_current = !allows_stale || self.active_index(name).await?.is_unique;
         let expired_by = if must_be_current {
@@ -127,7 +128,10 @@ impl Connection {
                     } else {
                         at_least
                     };
-                    (page.watermark >= needed.0).then_some(page).ok_or(error)?
+                    if page.watermark < needed.0 {
+                        return Err(error);
+                    }
+                    page
                 }
                 Err(error) => return Err(error),
             };
@@ -240,7 +244,8 @@ impl Connection {
         }
         if stored < ts {
             // Only the projector knows that the entries have not changed since the stored watermark.
-            (request.read_ts, request.watermark) = (reached.read_ts, reached.watermark);
+            request.read_ts = reached.read_ts;
+            request.watermark = reached.watermark;
         }
         Ok(request)
     }
@@ -276,7 +281,8 @@ impl Connection {
             // Repeat the query at the same timestamp with a lower limit, to get the token for the rest.
             request.limit = records.len() as u32;
             if request.page_token.is_empty() {
-                (request.read_ts, request.watermark) = (page.read_ts, page.watermark);
+                request.read_ts = page.read_ts;
+                request.watermark = page.watermark;
                 request.max_staleness_ms = None;
             }
             page = self.query_version(id, request).await?;

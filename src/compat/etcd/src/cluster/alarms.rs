@@ -29,7 +29,7 @@ pub async fn active(call: &EtcdCall, status: &GetStatusReply) -> BTreeSet<Member
         .iter()
         .any(|problem| problem.kind == ProblemKind::CorruptData.name())
     {
-        alarms.insert((node.identity().1, AlarmType::Corrupt.into()));
+        alarms.insert((node.identity().member_id, AlarmType::Corrupt.into()));
     }
     alarms
 }
@@ -84,6 +84,7 @@ async fn change(
     if request.alarm() == AlarmType::None || !(activates || stored.contains(&alarm)) {
         return Ok(None);
     }
+
     let target = format!(
         "{} {} {}",
         request.action().as_str_name(),

@@ -114,11 +114,10 @@ impl WatchCache {
     /// Replaces the keys of a stream, and lets it examine the revisions after `after`. Returns false, and does nothing,
     /// if some of these revisions have left the cache.
     pub fn attach(&mut self, stream: StreamId, keys: &RangeSet, after: i64) -> bool {
-        let Some(cursor) = self
-            .streams
-            .get_mut(&stream)
-            .filter(|_| after >= self.start)
-        else {
+        if after < self.start {
+            return false;
+        }
+        let Some(cursor) = self.streams.get_mut(&stream) else {
             return false;
         };
         if cursor.keys != *keys {
@@ -182,6 +181,7 @@ impl WatchCache {
             cursor.keys = RangeSet::default();
             return WatchCacheRead::Behind(next - 1);
         }
+
         let mut batch = Vec::new();
         let mut size_bytes = 0;
         for revision in self
@@ -198,6 +198,7 @@ impl WatchCache {
             size_bytes += revision.size_bytes;
             batch.push(revision.clone());
         }
+
         if cursor.next.is_none() {
             cursor.set_indexed(stream, &mut self.index, true);
         }
@@ -214,7 +215,8 @@ impl WatchCache {
             cursor.next.get_or_insert(self.position + 1);
             cursor.wake.notify_one();
         }
-        (self.revisions, self.size_bytes) = (VecDeque::new(), 0);
+        self.revisions = VecDeque::new();
+        self.size_bytes = 0;
         self.position = self.position.max(revision);
         self.start = self.position;
     }
@@ -233,6 +235,7 @@ impl WatchCache {
                     .map(|(id, _)| *id),
             );
         }
+
         found.sort_unstable();
         found.dedup();
         for stream in found {
@@ -248,6 +251,7 @@ impl WatchCache {
                 cursor.set_indexed(stream, &mut self.index, false);
             }
         }
+
         self.position = self.position.max(new.revision);
         self.size_bytes += new.size_bytes;
         self.revisions.push_back(Arc::new(new));

@@ -61,6 +61,7 @@ fn selection(read: &RangeRequest, puts: i64) -> RangeRequest {
         count_only: read.count_only,
         ..RangeRequest::default()
     };
+
     // One more key shows whether the response has `more`.
     let limit = read.limit.saturating_add(1 + puts);
     match collector.max_needed() {
@@ -291,6 +292,7 @@ impl ChosenBranch {
                     });
                 }
             }
+
             if deletes {
                 deleted.insert(whole);
             }
@@ -336,6 +338,7 @@ impl ChosenBranch {
             // Without writes, all operations have the revision of the transaction.
             set_revisions(&mut response, revision);
         }
+
         Ok(TxnEffects {
             response,
             writes: executor.writes,
@@ -412,6 +415,7 @@ impl TxnExecutor<'_> {
                 response: Some(response),
             });
         }
+
         Ok(pb::TxnResponse {
             header: header_at(0),
             succeeded: branch.succeeded,
@@ -432,6 +436,7 @@ impl TxnExecutor<'_> {
                 ..response.clone()
             });
         }
+
         let mut collector = RangeCollector::new(read);
         for kv in within(&self.kvs, &selected(&read.key, &read.range_end)) {
             let compared_bytes = match read.sort_target() {
@@ -442,6 +447,7 @@ impl TxnExecutor<'_> {
             self.cost.examine(1, compared_bytes * SORT_COMPARISONS)?;
             collector.add(kv, KeyValue::clone);
         }
+
         let mut response = collector.finish(self.omitted());
         response.kvs.shrink_to_fit();
         response
@@ -456,26 +462,30 @@ impl TxnExecutor<'_> {
 
     fn put(&mut self, put: &pb::PutRequest) -> Result<pb::PutResponse, Status> {
         let old = self.kvs.get(&put.key).cloned();
-        let kept = |is_kept: bool| {
-            is_kept
-                .then(|| old.as_ref().ok_or_else(errors::key_not_found))
-                .transpose()
-        };
-        let new = KeyValue {
+        let mut new = KeyValue {
             key: put.key.clone(),
-            create_revision: old
-                .as_ref()
-                .map_or(self.revision, |old| old.create_revision),
+            create_revision: self.revision,
             mod_revision: self.revision,
-            version: old.as_ref().map_or(1, |old| old.version + 1),
-            value: kept(put.ignore_value)?
-                .map_or(&put.value, |old| &old.value)
-                .clone(),
-            lease: kept(put.ignore_lease)?.map_or(put.lease, |old| old.lease),
+            version: 1,
+            value: put.value.clone(),
+            lease: put.lease,
         };
+        if let Some(old) = &old {
+            new.create_revision = old.create_revision;
+            new.version = old.version + 1;
+            if put.ignore_value {
+                new.value = old.value.clone();
+            }
+            if put.ignore_lease {
+                new.lease = old.lease;
+            }
+        } else if put.ignore_value || put.ignore_lease {
+            return Err(errors::key_not_found());
+        }
+
         self.writes.push((put.key.clone(), Some(new.clone())));
         self.kvs.insert(put.key.clone(), new);
-        let prev_kv = old.filter(|_| put.prev_kv);
+        let prev_kv = if put.prev_kv { old } else { None };
         self.cost
             .add_to_response(prev_kv.as_ref().map_or(0, memory_bytes))?;
         Ok(pb::PutResponse {
@@ -498,6 +508,7 @@ impl TxnExecutor<'_> {
             self.kvs.remove(&kv.key);
             self.writes.push((kv.key.clone(), None));
         }
+
         let deleted = (found.len() as u64 + self.omitted()).cast_signed();
         let prev_kvs = if delete.prev_kv { found } else { Vec::new() };
         Ok(pb::DeleteRangeResponse {

@@ -127,14 +127,16 @@ impl TxnSnapshot {
 
     /// Forgets the keys and the work since the savepoint, and reads at `at` from now on. Their memory stays reserved.
     pub fn roll_back_and_move(&mut self, at: Timestamp) {
-        (self.at, self.scanned) = (at, Vec::new());
+        self.at = at;
+        self.scanned = Vec::new();
         if let Some(SnapshotSavepoint {
             cost,
             held_bytes,
             added_keys,
         }) = self.savepoint.take()
         {
-            (self.cost, self.held_bytes) = (cost, held_bytes);
+            self.cost = cost;
+            self.held_bytes = held_bytes;
             for key in &added_keys {
                 self.kvs.remove(key);
             }
@@ -166,12 +168,13 @@ impl TxnSnapshot {
         if known.is_some_and(|known| known.value.len() >= kv.value.len()) {
             return Ok(());
         }
+
         let is_new = known.is_none();
         // The key is also copied into the writes of the commit.
         self.held_bytes += memory_bytes(&kv) + kv.key.len() + ENTRY_BYTES;
         self.reserve(0)?;
         let kv = detached(&kv);
-        if let Some(savepoint) = self.savepoint.as_mut().filter(|_| is_new) {
+        if is_new && let Some(savepoint) = &mut self.savepoint {
             savepoint.added_keys.push(kv.key.clone());
         }
         self.kvs.insert(kv.key.clone(), kv);
@@ -184,6 +187,8 @@ impl TxnSnapshot {
             .extend(needed.iter().map(|one| one.range.clone()));
         let (single, mut ranges): (Vec<_>, Vec<_>) =
             needed.into_iter().partition(|one| is_single(&one.range));
+
+        // Skip the single keys that were already read, unless their value is needed now.
         let mut wanted = BTreeMap::new();
         for NeededRange {
             range, with_values, ..
@@ -191,11 +196,14 @@ impl TxnSnapshot {
         {
             *wanted.entry(range.start).or_default() |= with_values;
         }
+
         wanted.retain(|key, with_value| {
             self.single_keys
                 .get(key)
                 .is_none_or(|had_value| *with_value && !had_value)
         });
+
+        // Get the keys in chunks, or leave them to the scans: see `MAX_UNNEEDED_BYTES`.
         let mut chunk = Vec::new();
         for (key, with_value) in wanted {
             self.single_keys.insert(key.clone(), with_value);
@@ -212,22 +220,20 @@ impl TxnSnapshot {
                 self.get(call, std::mem::take(&mut chunk)).await?;
             }
         }
+
         if !chunk.is_empty() {
             self.get(call, chunk).await?;
         }
+
         // Read each key at most twice: with its value, and without.
         for keys_only in [false, true] {
             let wanted = ranges.iter().filter(|one| one.with_values != keys_only);
             for range in KeyRange::merge(wanted.map(|one| one.range.clone()).collect()) {
-                self.scan(
-                    call,
-                    &range,
-                    &RangeRequest {
-                        keys_only,
-                        ..RangeRequest::default()
-                    },
-                )
-                .await?;
+                let selection = RangeRequest {
+                    keys_only,
+                    ..RangeRequest::default()
+                };
+                self.scan(call, &range, &selection).await?;
             }
         }
         Ok(())
@@ -262,6 +268,7 @@ impl TxnSnapshot {
         if selection.count_only {
             return Ok(None);
         }
+
         let mut collector = RangeCollector::new(selection);
         let stored = call.prefix().stored_range(range);
         let mut rows = range::scan(call, stored, &collector, self.at);
@@ -277,25 +284,24 @@ impl TxnSnapshot {
             self.cost
                 .examine(1, row.key.len() + row.record.value.len())?;
             collector.add(&call.prefix().key_value(&row.key, row.record), keep);
-            collector
-                .take_ready()
-                .into_iter()
-                .try_for_each(|kv| self.add(kv, true))?;
+            for kv in collector.take_ready() {
+                self.add(kv, true)?;
+            }
             self.reserve(collector.size_bytes())?;
         }
+
         let is_complete = collector.needs_more();
         let found = collector.finish(0);
-        found
-            .kvs
-            .into_iter()
-            .try_for_each(|kv| self.add(kv, true))?;
+        for kv in found.kvs {
+            self.add(kv, true)?;
+        }
         Ok(is_complete.then_some(found.count.cast_unsigned()))
     }
 
     /// Adds the keys that the response may contain, and decides how the ranges are deleted. At least one key of each
     /// deleted range is added, unless it is empty.
     pub async fn read_scans(&mut self, call: &EtcdCall, scans: &[RangeScan]) -> Result<(), Status> {
-        let mut unlisted = MAX_LISTED_DELETIONS;
+        let mut listable_keys = MAX_LISTED_DELETIONS;
         for RangeScan {
             range,
             operation,
@@ -304,30 +310,31 @@ impl TxnSnapshot {
         } in scans
         {
             let limit = if *deletes && selection.keys_only {
-                unlisted.max(1).cast_signed()
+                listable_keys.max(1).cast_signed()
             } else {
                 selection.limit
             };
-            let count = self
-                .scan(
-                    call,
-                    range,
-                    &RangeRequest {
-                        limit,
-                        ..selection.clone()
-                    },
-                )
-                .await?;
-            self.cost
-                .examine(if count.is_none() { COUNT_COST_KEYS } else { 0 }, 0)?;
+            let selection = RangeRequest {
+                limit,
+                ..selection.clone()
+            };
+            let count = self.scan(call, range, &selection).await?;
+
+            // The keys of a scan that has ended early are counted later.
+            let count_cost = if count.is_none() { COUNT_COST_KEYS } else { 0 };
+            self.cost.examine(count_cost, 0)?;
             self.scanned.push((*operation, range.clone(), count));
-            match count.and_then(|count| unlisted.checked_sub(count)) {
-                _ if !deletes => {}
-                Some(left) => {
-                    unlisted = left;
+            if !deletes {
+                continue;
+            }
+
+            // A few keys are deleted one by one, which is correct only if their range doesn't change.
+            match count {
+                Some(count) if count <= listable_keys => {
+                    listable_keys -= count;
                     self.validated.push(range.clone());
                 }
-                None => self.large_deletions.push(range.clone()),
+                _ => self.large_deletions.push(range.clone()),
             }
         }
         Ok(())

@@ -32,7 +32,7 @@ pub async fn step(
         let read = call
             .api
             .hub
-            .catch_up(&call.memory, &feed, (&keys, after, max_revisions))
+            .catch_up(&call.memory, &feed, &keys, after, max_revisions)
             .await;
         if read
             .as_ref()
@@ -40,6 +40,7 @@ pub async fn step(
         {
             tokio::time::sleep(Backoff::REQUEST.steady_delay()).await;
         }
+
         let (found, permit) = read?;
         let needed_bytes = found.size_bytes + call.encoding_bytes(found.size_bytes);
         if memory.resize(needed_bytes).is_ok() {

@@ -65,6 +65,7 @@ impl<'a> EventChunks<'a> {
         }
     }
 
+    /// Reads the first part of a range into `unsent`.
     async fn read(&mut self, range: KeyRange) -> Result<(), Status> {
         let mut memory = self.call.memory.reservation(Purpose::Responses);
         loop {
@@ -79,6 +80,7 @@ impl<'a> EventChunks<'a> {
             let read = AbortOnDropHandle::new(read)
                 .await
                 .map_err(|_| errors::stopped())?;
+
             // Clients resume after this error, and then also learn of a compaction.
             let (part, rest, permit) =
                 read.map_err(|error| errors::with_details(errors::timed_out(), &error.message))?;
@@ -91,6 +93,8 @@ impl<'a> EventChunks<'a> {
                 self.rest = rest;
                 return Ok(());
             }
+
+            // There is no memory for this part. Wait for it, and read the part again.
             drop((part, permit));
             memory.shrink_to(0);
             memory
@@ -123,6 +127,7 @@ fn cancellation(head: WatchResponse, revision: i64, max_bytes: usize) -> WatchOu
         "kvorum: the events of revision {revision} exceed the budget for bytes in a response: the limit is {max_bytes}. \
          None of them was sent: watch with `fragment`, or without `prev_kv`"
     );
+
     // The header must not claim that the watcher has reached the revision.
     let header = head.header.map(|header| crate::pb::ResponseHeader {
         revision: 0,
@@ -139,7 +144,8 @@ fn cancellation(head: WatchResponse, revision: i64, max_bytes: usize) -> WatchOu
 /// Returns the events of a watcher in a revision, or a response that cancels the watcher.
 pub fn send(
     call: EtcdCall,
-    (watch_id, watcher): (i64, EtcdWatcher),
+    watch_id: i64,
+    watcher: EtcdWatcher,
     revision: i64,
     allows_pieces: bool,
 ) -> MessageStream<WatchOutput> {
@@ -152,10 +158,13 @@ pub fn send(
         let mut chunks = EventChunks::new(&call, &watcher, revision);
         let mut events = chunks.next().await?;
         let has_events = !events.is_empty();
+
+        // With `fragment`, each chunk is a response of its own.
         while !chunks.is_done() && watcher.request.fragment {
             yield WatchOutput::Response(WatchResponse { events, fragment: true, ..head.clone() });
             events = chunks.next().await?;
         }
+        // Without pieces, the whole response must be in memory.
         let max_bytes = call.api.max_response_bytes;
         while !chunks.is_done() && !allows_pieces && events.iter().map(event_bytes).sum::<usize>() <= max_bytes {
             events.extend(chunks.next().await?);
@@ -165,6 +174,7 @@ pub fn send(
                 yield WatchOutput::Response(WatchResponse { events, ..head });
             }
         } else if allows_pieces {
+            // The message begins with its length. So measure the events, and then read them again.
             let first_bytes = only_events(events).encoded_len();
             drop(call.take_response_memory());
             let events_bytes = first_bytes + chunks.measure().await?;
@@ -189,6 +199,7 @@ fn pieces(
         return futures::stream::iter([Ok(cancellation(head, chunks.revision, MAX_FRAME_BYTES))])
             .boxed();
     }
+
     let first = first_piece(&head, left_bytes);
     let differs = || {
         errors::with_details(
@@ -200,7 +211,10 @@ fn pieces(
         yield WatchOutput::Piece(first);
         while left_bytes > 0 {
             let piece = only_events(chunks.next().await?).encode_to_vec();
-            left_bytes = left_bytes.checked_sub(piece.len()).filter(|_| !piece.is_empty()).ok_or_else(differs)?;
+            if piece.is_empty() || piece.len() > left_bytes {
+                Err(differs())?;
+            }
+            left_bytes -= piece.len();
             let mut memory = chunks.call.take_response_memory();
             memory.shrink_to(piece.len());
             chunks.call.memory.charge_reserved(memory);

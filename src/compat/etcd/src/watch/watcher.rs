@@ -46,7 +46,11 @@ impl EtcdWatcher {
             .iter()
             .filter(|event| self.wants(event))
             .map(move |event| {
-                let prev_kv = event.prev_kv.as_ref().filter(|_| has_previous).cloned();
+                let prev_kv = if has_previous {
+                    event.prev_kv.clone()
+                } else {
+                    None
+                };
                 Event {
                     r#type: event.r#type,
                     kv: event.kv.clone(),
@@ -104,11 +108,13 @@ impl UnsentEvents {
             if allows_fragments && count > 0 && encoded_bytes > FRAGMENT_BYTES {
                 break;
             }
-            (size_bytes, count) = (size_bytes + event_bytes(&self.events[count]), count + 1);
+            size_bytes += event_bytes(&self.events[count]);
+            count += 1;
             if size_bytes > call.api.max_response_bytes {
                 return Ok(None);
             }
         }
+
         self.size_bytes -= size_bytes;
         call.add_response_memory(self.memory.split_off(call.encoding_bytes(size_bytes)));
         Ok(Some(self.events.drain(..count).collect()))

@@ -33,11 +33,9 @@ pub async fn schedule_ids(source: &TemporalSource) -> ApiResult<BTreeSet<String>
     let mut ids = BTreeSet::new();
     let mut pages = SourcePages::default();
     while let Some(next_page_token) = pages.advance() {
-        let namespace = source.namespace.clone();
-        let maximum_page_size = PAGE_ENTRIES;
         let request = rpc::ListSchedulesRequest {
-            namespace,
-            maximum_page_size,
+            namespace: source.namespace.clone(),
+            maximum_page_size: PAGE_ENTRIES,
             next_page_token,
             ..Default::default()
         };
@@ -55,16 +53,18 @@ pub async fn visit_schedule(
     workflows: &mut BTreeMap<String, KnownWorkflow>,
 ) -> CopyResult<Option<i64>> {
     let RunCopier { source, target, .. } = copier;
+    // Find the workflows that the schedule has started since the import began.
     let mut started = BTreeSet::new();
     let since = format_second(copier.began_ms.saturating_sub(START_MARGIN_MS));
     let quoted = id.replace('\\', "\\\\").replace('\'', "\\'");
     let query = format!("{SCHEDULED_BY_ID} = '{quoted}' AND StartTime > '{since}'");
     let listing = source.visit_runs(&query, |run| {
-        started.extend(run.execution.clone().map(|it| it.workflow_id));
+        started.extend(run.execution.clone().map(|execution| execution.workflow_id));
         Ok(())
     });
     listing.await?;
 
+    // Build the copy from the current description.
     let request = rpc::DescribeScheduleRequest {
         namespace: source.namespace.clone(),
         schedule_id: id.to_owned(),
@@ -74,6 +74,7 @@ pub async fn visit_schedule(
     let Some(mut original) = original else {
         return Ok(None);
     };
+
     add_hidden_workflow(copier, &mut original).await?;
     let info = original.info.clone().unwrap_or_default();
     let closed_ms = previous_closed_ms(source, &info).await?;
@@ -85,6 +86,7 @@ pub async fn visit_schedule(
         ));
     }
 
+    // Copy the workflows before the schedule. Only a running one is essential.
     let recent = info
         .recent_actions
         .iter()
@@ -111,6 +113,7 @@ pub async fn visit_schedule(
             )));
         }
     }
+
     if !copier.is_trial {
         add_outcomes(copier, &info, &mut record).await?;
         target
@@ -129,7 +132,7 @@ async fn add_hidden_workflow(
     let policy = original
         .schedule
         .as_ref()
-        .and_then(|it| Some(it.policies.as_ref()?.overlap_policy()));
+        .and_then(|schedule| Some(schedule.policies.as_ref()?.overlap_policy()));
     let info = original.info.get_or_insert_default();
     let last = info
         .recent_actions
@@ -155,12 +158,12 @@ async fn previous_closed_ms(
     let action = info
         .recent_actions
         .iter()
-        .rfind(|it| it.start_workflow_status() != Status::Running);
-    let Some(started) = action.and_then(|it| it.start_workflow_result.as_ref()) else {
+        .rfind(|action| action.start_workflow_status() != Status::Running);
+    let Some(started) = action.and_then(|action| action.start_workflow_result.as_ref()) else {
         return Ok(None);
     };
     let run = source.describe(&started.workflow_id, "").await?;
-    Ok(run.and_then(|it| optional_unix_ms(&it.info.close_time)))
+    Ok(run.and_then(|run| optional_unix_ms(&run.info.close_time)))
 }
 
 /// Adds the last result and the last failure, which the next workflow receives, and the latest run of the running workflow.
@@ -179,6 +182,7 @@ async fn add_outcomes(
         ) {
             continue;
         }
+
         // The first run is preferred, because the latest one may come from a reset or from another start.
         for run_id in [started.run_id.as_str(), ""] {
             if let Some(run) = copier.source.describe(&started.workflow_id, run_id).await?
@@ -197,6 +201,7 @@ async fn add_outcomes(
             }
         }
     }
+
     if let Some(running) = record.tracked_run() {
         // The first run of a long chain may have reached the end of its retention period.
         let run_id = copier.target.progress(&running.workflow_id).await?.run_id;

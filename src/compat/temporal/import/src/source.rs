@@ -130,17 +130,19 @@ impl TemporalSource {
                 .metadata_mut()
                 .insert("authorization", authorization.clone());
         }
+
         // Proxies route by this header.
         if let Some(namespace) = self
             .namespace
             .parse::<AsciiMetadataValue>()
             .ok()
-            .filter(|it| !it.is_empty())
+            .filter(|value| !value.is_empty())
         {
             request
                 .metadata_mut()
                 .insert("temporal-namespace", namespace);
         }
+
         let mut grpc = tonic::client::Grpc::new(self.channel.clone())
             .max_decoding_message_size(MAX_RESPONSE_BYTES);
         grpc.ready()
@@ -165,7 +167,7 @@ impl TemporalSource {
             names.extend(
                 page.namespaces
                     .into_iter()
-                    .filter_map(|it| Some(it.namespace_info?.name)),
+                    .filter_map(|namespace| Some(namespace.namespace_info?.name)),
             );
             pages.token = page.next_page_token;
         }
@@ -230,6 +232,7 @@ impl TemporalSource {
         let Some(next_page_token) = pages.advance() else {
             return Ok(None);
         };
+
         let request = rpc::GetWorkflowExecutionHistoryRequest {
             namespace: self.namespace.clone(),
             execution: run.info.execution.clone(),
@@ -242,6 +245,7 @@ impl TemporalSource {
         let page: rpc::GetWorkflowExecutionHistoryResponse = self.call(request).await?;
         pages.token = page.next_page_token;
         let mut events = page.history.unwrap_or_default().events;
+
         // Later events are newer than the description, or belong to a workflow task that Temporal hasn't stored.
         events.retain(|event| event.event_id <= run.info.history_length);
         Ok(Some(events))

@@ -231,11 +231,11 @@ impl TemporalApi {
         if matches!(access, Admin | Cluster) {
             return Box::pin(audited(&call, run)).await;
         }
+
         let response = run.await;
-        if let Some(namespace) = call
-            .subject
-            .get()
-            .filter(|_| access == Read || method.path.contains("/Poll"))
+        let may_wait = access == Read || method.path.contains("/Poll");
+        if may_wait
+            && let Some(namespace) = call.subject.get()
             && began.elapsed() > MAX_PERMISSION_AGE
         {
             // The caller may have lost its permission while the call was waiting.

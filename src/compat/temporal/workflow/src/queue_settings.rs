@@ -28,19 +28,14 @@ fn type_number(kind: TaskQueueType) -> i32 {
 }
 
 fn rate_in(config: &TaskQueueConfig) -> Option<f64> {
-    Some(
-        config
-            .queue_rate_limit
-            .as_ref()?
-            .rate_limit?
-            .requests_per_second
-            .into(),
-    )
+    let limit = config.queue_rate_limit.as_ref()?.rate_limit?;
+    Some(limit.requests_per_second.into())
 }
 
 impl QueueSettings {
     pub fn get(&self, queue: &str, kind: TaskQueueType) -> Option<&TaskQueueConfig> {
-        Some(&self.0.get(queue)?.get(&type_number(kind))?.0)
+        let Proto(config) = self.0.get(queue)?.get(&type_number(kind))?;
+        Some(config)
     }
 
     pub fn rate_per_s(&self, queue: &str, kind: TaskQueueType) -> Option<f64> {
@@ -72,12 +67,13 @@ impl QueueSettings {
                 metadata: Some(metadata),
             });
         }
+
         let weights = &mut config.fairness_weight_overrides;
         weights.retain(|key, _| !request.unset_fairness_weight_overrides.contains(key));
         weights.extend(request.set_fairness_weight_overrides.clone());
         check_weight_count(weights.len())?;
         if self.size_bytes() > MAX_SETTINGS_BYTES {
-            // These entries only record who has removed a limit.
+            // Make room by removing the entries that only record who has removed a limit.
             self.0.retain(|_, types| {
                 types.retain(|_, config| {
                     rate_in(config).is_some() || !config.fairness_weight_overrides.is_empty()
@@ -85,6 +81,7 @@ impl QueueSettings {
                 !types.is_empty()
             });
         }
+
         let bytes = self.size_bytes();
         require!(
             bytes <= MAX_SETTINGS_BYTES,
@@ -94,13 +91,13 @@ impl QueueSettings {
     }
 
     fn size_bytes(&self) -> usize {
-        let entries = self
-            .0
-            .iter()
-            .flat_map(|(name, types)| types.values().map(move |config| (name, config)));
-        entries
-            .map(|(name, config)| name.len() + config.encoded_len() + ENTRY_OVERHEAD_BYTES)
-            .sum()
+        let mut size_bytes = 0;
+        for (name, types) in &self.0 {
+            for config in types.values() {
+                size_bytes += name.len() + config.encoded_len() + ENTRY_OVERHEAD_BYTES;
+            }
+        }
+        size_bytes
     }
 }
 
@@ -129,25 +126,28 @@ pub fn check_queue_update(request: &UpdateTaskQueueConfigRequest) -> ApiResult<(
             )?;
         }
     }
+
     if request
         .update_fairness_key_rate_limit_default
         .as_ref()
-        .is_some_and(|it| it.rate_limit.is_some())
+        .is_some_and(|update| update.rate_limit.is_some())
     {
         return Err(ApiError::unimplemented("rate limits for fairness keys"));
     }
     if request
         .update_queue_concurrency_limit
         .as_ref()
-        .is_some_and(|it| it.concurrency_limit.is_some())
+        .is_some_and(|update| update.concurrency_limit.is_some())
     {
         return Err(ApiError::unimplemented(
             "concurrency limits for task queues",
         ));
     }
+
     let set = &request.set_fairness_weight_overrides;
     let unset = &request.unset_fairness_weight_overrides;
     check_weight_count(set.len() + unset.len())?;
+
     // Sorted, so that the same request always gets the same error.
     let set = BTreeMap::from_iter(set);
     for key in set.keys().copied().chain(unset) {
@@ -157,6 +157,7 @@ pub fn check_queue_update(request: &UpdateTaskQueueConfigRequest) -> ApiResult<(
         )?;
         checks::fairness_key(key)?;
     }
+
     for (key, weight) in set {
         require!(
             *weight > 0.0,

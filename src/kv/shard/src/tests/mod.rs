@@ -114,6 +114,7 @@ fn a_batch_that_reads_too_much_is_refused() {
         },
         10,
     );
+
     // Each read adds exactly `MAX_VALUE_BYTES` to the result: 1 byte for the key, and a value that is 1 byte
     // smaller than the limit.
     let max_values = limits::MAX_BATCH_RESULT_BYTES / limits::MAX_VALUE_BYTES;
@@ -182,6 +183,7 @@ fn a_short_scan_returns_the_complete_page_or_nothing() {
             ShardCommand::new(id, Timestamp(n), put),
         );
     }
+
     // The second page has too many bytes. The third one has to examine all keys.
     for (max_rows, at, is_short) in [(100, 400, true), (200, 400, false), (100, 110, false)] {
         let request = PageRequest {
@@ -222,10 +224,7 @@ fn later_commands_do_not_change_the_checksum_at_a_timestamp() {
     let [before, _] = run(put("b", "1"), 20);
     assert_eq!(before.rows, 2);
     let part = TxnPart {
-        writes: vec![TxnWrite::Put {
-            key: "b".into(),
-            value: "locked".into(),
-        }],
+        writes: vec![TxnWrite::put("b".into(), "locked".into())],
         ..TxnPart::default()
     };
     let prepare = TxnCommand::Prepare {
@@ -275,10 +274,7 @@ fn resolving_the_locks_of_another_commit_with_the_same_id_writes_nothing() {
         },
         20,
     );
-    let writes = vec![TxnWrite::Put {
-        key: key.clone(),
-        value: "lost".into(),
-    }];
+    let writes = vec![TxnWrite::put(key.clone(), "lost".into())];
     let part = TxnPart {
         writes,
         ..TxnPart::default()

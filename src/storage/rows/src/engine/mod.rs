@@ -22,7 +22,7 @@ pub use memory::MemoryEngine;
 pub use overlay::{LayeredView, Overlay, WrittenRows, merge_rows};
 
 use crate::pending_operations::PendingOperations;
-use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp};
+use kvorum_types::{Direction, Error, ErrorCause, KeyRange, Result, Timestamp};
 
 kvorum_types::named_enum! {
     /// A family of keys. Each family is a separate key space, ordered by bytes (see docs/architecture/storage.md).
@@ -226,16 +226,14 @@ pub trait Engine: Send + Sync + 'static {
 /// An engine shared by all parts of a node.
 pub type SharedEngine = Arc<dyn Engine>;
 
-const NOT_CACHED: &str = "the row is not in memory";
-
 /// The error of a view with [`ReadTier::Memory`]. Repeat the read with a normal view, on a thread that may block.
 pub fn not_cached() -> Error {
-    Error::unavailable(NOT_CACHED)
+    Error::unavailable("the row is not in memory").with_cause(ErrorCause::NotCached)
 }
 
 /// Returns whether an error is [`not_cached`].
 pub fn is_not_cached(error: &Error) -> bool {
-    error.message == NOT_CACHED
+    error.has_cause(ErrorCause::NotCached)
 }
 
 /// The error for staged rows that are not in ascending order.

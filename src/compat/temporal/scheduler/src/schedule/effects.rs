@@ -81,9 +81,11 @@ impl ScheduleRecord {
         if let Some(start) = self.starting.front() {
             return Some(ScheduleEffect::Start(Box::new(self.start_request(start))));
         }
+
         let (running, policy) = self.running.as_ref().zip(self.stopping_policy())?;
         let namespace = self.name.namespace.clone();
         let identity = self.identity();
+
         // Without a run id, the request reaches the latest run, even after a continue-as-new.
         let workflow_execution = execution(&running.workflow_id, "");
         let first_execution_run_id = running.first_run_id.clone();
@@ -154,7 +156,7 @@ impl ScheduleRecord {
         } else {
             WorkflowIdReusePolicy::RejectDuplicate
         };
-        service::StartWorkflowExecutionRequest {
+        let mut request = service::StartWorkflowExecutionRequest {
             namespace: self.name.namespace.clone(),
             workflow_id: start.workflow_id.clone(),
             workflow_type: workflow.workflow_type,
@@ -170,13 +172,16 @@ impl ScheduleRecord {
             memo: workflow.memo,
             search_attributes: Some(attributes),
             header: workflow.header,
-            continued_failure: unwrapped(&self.last_failure).filter(|_| start.is_tracked),
-            last_completion_result: unwrapped(&self.last_result).filter(|_| start.is_tracked),
             user_metadata: workflow.user_metadata,
             priority: workflow.priority,
             versioning_override: workflow.versioning_override,
             ..Default::default()
+        };
+        if start.is_tracked {
+            request.continued_failure = unwrapped(&self.last_failure);
+            request.last_completion_result = unwrapped(&self.last_result);
         }
+        request
     }
 
     /// Records the result of [`ScheduleEffect::Start`]. `run_id` is `None` if the start was rejected for good.
@@ -212,6 +217,7 @@ impl ScheduleRecord {
         let Some(running) = self.running.take() else {
             return;
         };
+
         let workflow_id = &running.workflow_id;
         let status = match progress {
             ScheduledRunProgress::Continued(run_id) => {

@@ -129,18 +129,22 @@ async fn add_runs(
     for partition in partitions.by_ref() {
         scanner.open(partition, &scan.after).await?;
         // The page can't advance before the queued reads. Each takes about as long as opening a partition.
-        if began.elapsed() * (1 + scanner.first_reads_per_partition() as u32) > MAX_PARTITIONS_TIME
-        {
+        let expected_time = began.elapsed() * (1 + scanner.first_reads_per_partition() as u32);
+        if expected_time > MAX_PARTITIONS_TIME {
             break;
         }
     }
+
     on_marked(std::mem::take(&mut scanner.marked));
+
+    // Take steps until the page is full, or the time is up. Only a page that has advanced may end early.
     let mut budget = RunListBudget::new(began, is_slow(scan));
     while let Some(position) = scanner.position().filter(|position| page.covers(position)) {
         if position > scan.after && budget.is_spent() {
             page.end_at(position);
             break;
         }
+
         let visit = |position: Bytes, row: Bytes| {
             let run = decode_listing(&row)?;
             let is_covered = page.covers(&position);
@@ -153,13 +157,8 @@ async fn add_runs(
             }
             Ok(is_covered && !is_last)
         };
-        visit_rows(
-            evaluations,
-            scanner.step().await?.rows,
-            is_slow(scan),
-            visit,
-        )
-        .await?;
+        let found = scanner.step().await?;
+        visit_rows(evaluations, found.rows, is_slow(scan), visit).await?;
     }
     Ok(partitions.next())
 }
@@ -245,12 +244,12 @@ impl WorkflowEngine {
                     }
                     Ok(true)
                 };
-                rest = if visit_rows(&self.limits.evaluations, rows, true, visit).await? {
-                    next
-                } else {
-                    None
-                };
+                if !visit_rows(&self.limits.evaluations, rows, true, visit).await? {
+                    break;
+                }
+                rest = next;
             }
+
             if budget.began.elapsed() > MAX_PARTITIONS_TIME {
                 break;
             }
@@ -275,6 +274,7 @@ impl WorkflowEngine {
         while let Some(rows) = self.store.next_page(&mut range, at, READ_ROWS).await? {
             for (_, row) in rows {
                 let batch: BatchOperationRecord = codec::decode(&row.value, "a batch operation")?;
+                // Inverting the time sorts the newest first.
                 let position =
                     [&(!batch.started_ms).to_be_bytes(), batch.name.id.as_bytes()].concat();
                 if position[..] > scan.after[..] {
@@ -306,6 +306,7 @@ impl WorkflowEngine {
                     next: Some((partition, Bytes::new())),
                 });
             }
+
             // All runs up to this position have been counted.
             let mut last = if partition == first_partition {
                 scan.after.clone()
@@ -321,6 +322,7 @@ impl WorkflowEngine {
                         next: Some((partition, position)),
                     });
                 }
+
                 let found = scanner.step().await?;
                 counts.merge(found.counted);
                 let visit = |position: Bytes, row: Bytes| {
@@ -337,6 +339,7 @@ impl WorkflowEngine {
                 }
             }
         }
+
         let next = u8::try_from(self.partitions.end)
             .ok()
             .map(|partition| (partition, Bytes::new()));

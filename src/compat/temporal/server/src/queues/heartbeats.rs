@@ -54,19 +54,19 @@ impl WorkerRegistry {
                 codec::encode_message(&self.list(&namespace, &scan).await?)
             }
             HeartbeatCall::Describe(key) => {
-                let found = self
-                    .0
-                    .lock()
-                    .get(&namespace)
-                    .and_then(|it| it.workers.get(&key).cloned());
-                codec::encode_message(
-                    &found
-                        .ok_or_else(|| ApiError::not_found(format!("Worker {key} not found")))?
-                        .0,
-                )
+                codec::encode_message(&self.describe(&namespace, &key)?)
             }
         };
         Ok(reply.into())
+    }
+
+    /// Returns the last heartbeat of a worker, encoded.
+    fn describe(&self, namespace: &RegisteredName, key: &str) -> ApiResult<Bytes> {
+        let all = self.0.lock();
+        match all.get(namespace).and_then(|own| own.workers.get(key)) {
+            Some((heartbeat, _)) => Ok(heartbeat.clone()),
+            None => Err(ApiError::not_found(format!("Worker {key} not found"))),
+        }
     }
 
     /// Records all heartbeats for which there is room.
@@ -77,16 +77,18 @@ impl WorkerRegistry {
     ) -> ApiResult<()> {
         let mut all = self.0.lock();
         let mut refused = 0;
-        let total_bytes: usize = all.values().map(|it| it.size_bytes).sum();
+        let total_bytes: usize = all.values().map(|known| known.size_bytes).sum();
         let own = all.entry(namespace).or_default();
-        let max_bytes = MAX_NAMESPACE_BYTES.min(MAX_TOTAL_BYTES - (total_bytes - own.size_bytes));
+        let others_bytes = total_bytes - own.size_bytes;
+        let max_bytes = MAX_NAMESPACE_BYTES.min(MAX_TOTAL_BYTES - others_bytes);
         for heartbeat in heartbeats {
             let key = &heartbeat.worker_instance_key;
             let encoded = heartbeat.encode_to_vec();
-            own.size_bytes -= own
-                .workers
-                .remove(key)
-                .map_or(0, |(old, _)| entry_bytes(key, &old));
+
+            // The previous heartbeat is removed even if the new one is not kept.
+            if let Some((old, _)) = own.workers.remove(key) {
+                own.size_bytes -= entry_bytes(key, &old);
+            }
             if heartbeat.status() == WorkerStatus::Shutdown {
                 continue;
             }
@@ -98,9 +100,11 @@ impl WorkerRegistry {
             own.workers
                 .insert(key.clone(), (encoded.into(), Instant::now()));
         }
+
         if refused == 0 {
             return Ok(());
         }
+
         let message = format!(
             "the heartbeats of the namespace have reached the limit of {max_bytes} bytes. {refused} workers are not \
              listed, but still receive tasks"
@@ -119,16 +123,16 @@ impl WorkerRegistry {
             .0
             .lock()
             .get(namespace)
-            .map(|it| Vec::from_iter(it.workers.values().cloned()));
+            .map(|known| Vec::from_iter(known.workers.values().cloned()));
         let mut page = ListPage::new(scan.max_entries);
         let mut count = 0;
         for (encoded, _) in all.unwrap_or_default() {
             tokio::task::coop::consume_budget().await;
             let worker = WorkerHeartbeat::decode(&encoded[..])
                 .map_err(|error| Error::corrupt(error.to_string()))?;
-            if (scan.includes_system || !worker.task_queue.starts_with(SYSTEM_QUEUE_PREFIX))
-                && query.matches(&worker)
-            {
+            let is_hidden =
+                !scan.includes_system && worker.task_queue.starts_with(SYSTEM_QUEUE_PREFIX);
+            if !is_hidden && query.matches(&worker) {
                 count += 1;
                 // A key may be empty, but a page token must not be.
                 let position = Bytes::from(format!("/{}", worker.worker_instance_key));

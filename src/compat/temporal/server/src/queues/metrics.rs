@@ -34,7 +34,8 @@ fn series_of<S>(
 ) -> &mut S {
     let is_long = labels.queue.len().max(labels.type_name.len()) > MAX_LABEL_BYTES;
     if is_long || (all.len() >= MAX_EXACT_SERIES && !all.contains_key(&labels)) {
-        (labels.queue, labels.type_name) = (OTHER_LABEL.to_owned(), OTHER_LABEL.to_owned());
+        labels.queue = OTHER_LABEL.to_owned();
+        labels.type_name = OTHER_LABEL.to_owned();
         if all.len() >= MAX_EXACT_SERIES + MAX_NAMESPACE_SERIES && !all.contains_key(&labels) {
             OTHER_LABEL.clone_into(&mut labels.namespace);
         }
@@ -68,15 +69,21 @@ impl TaskSeries {
             type_name,
         }: &MetricLabels,
     ) -> Self {
-        let statuses = CLOSE_STATUSES
-            .into_iter()
-            .filter(|_| *kind == TaskQueueType::Workflow);
+        // Only workflows have runs that close.
+        let statuses: &[_] = if *kind == TaskQueueType::Workflow {
+            &CLOSE_STATUSES
+        } else {
+            &[]
+        };
         let closed = |status| {
             metrics::counter!("kvorum_workflow_runs_closed_total", "namespace" => namespace.clone(),
                 "queue" => queue.clone(), "type" => type_name.clone(), "status" => status_name(status))
         };
         Self {
-            closed: statuses.map(|status| (status, closed(status))).collect(),
+            closed: statuses
+                .iter()
+                .map(|&status| (status, closed(status)))
+                .collect(),
             wait: metrics::histogram!("kvorum_workflow_task_wait_seconds", "namespace" => namespace.clone(),
                 "queue" => queue.clone(), "kind" => kind_name(*kind)),
             timer_delay: metrics::histogram!("kvorum_workflow_timer_delay_seconds", "namespace" => namespace.clone()),
@@ -150,6 +157,7 @@ impl WorkflowMetrics {
                     .add(stats);
             }
         }
+
         for series in all.values_mut() {
             // A gauge with the value NaN is not exported.
             let sum = series.sum.take();

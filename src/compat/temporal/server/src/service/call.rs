@@ -136,9 +136,9 @@ impl TemporalCall {
     ) -> ApiResult<ObjectName> {
         self.namespace(namespace).await?;
         require!(execution.is_some(), "Execution is not set on request.")?;
-        let (id, run_id) = execution
-            .as_ref()
-            .map_or(("", ""), |it| (&it.workflow_id, &it.run_id));
+        let (id, run_id) = execution.as_ref().map_or(("", ""), |execution| {
+            (&execution.workflow_id, &execution.run_id)
+        });
         checks::id("WorkflowId", id)?;
         checks::run_id(run_id)?;
         Ok(ObjectName::new(namespace, id))
@@ -148,7 +148,9 @@ impl TemporalCall {
     pub async fn activity(
         &self,
         namespace: &str,
-        [workflow_id, run_id, activity_id]: [&str; 3],
+        workflow_id: &str,
+        run_id: &str,
+        activity_id: &str,
     ) -> ApiResult<ObjectName> {
         self.namespace(namespace).await?;
         checks::id("ActivityId", activity_id)?;

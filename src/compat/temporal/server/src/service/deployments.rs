@@ -26,18 +26,16 @@ use kvorum_temporal_workflow::{ApiError, ApiResult, ExecutionKind, Proto, checks
 /// How long a change of the routing waits for unavailable shards. They receive it later.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The call must be authorized.
+/// Applies a request, and returns the namespace's deployments after it. The call must already be authorized.
 async fn change(
     call: &TemporalCall,
     namespace: &str,
     request: DeploymentRequest,
 ) -> ApiResult<Deployments> {
     check_request(&request)?;
-    Ok(call
-        .router
-        .change_namespace(namespace, NamespaceChange::Deployment(request))
-        .await?
-        .deployments)
+    let change = NamespaceChange::Deployment(request);
+    let changed = call.router.change_namespace(namespace, change).await?;
+    Ok(changed.deployments)
 }
 
 fn check_request(request: &DeploymentRequest) -> ApiResult<()> {
@@ -77,18 +75,13 @@ async fn has_pollers(
     namespace: &Namespace,
     version: &WorkerVersion,
 ) -> ApiResult<bool> {
-    let queues = namespace
-        .deployments
-        .version(version)
-        .map(|it| Vec::from_iter(it.queues()))
-        .unwrap_or_default();
-    for (name, kind) in queues {
+    let Some(state) = namespace.deployments.version(version) else {
+        return Ok(false);
+    };
+    for (name, kind) in Vec::from_iter(state.queues()) {
         let queue = versioned_queue(name, Some(version));
-        if !report(call, &namespace.name, queue, kind)
-            .await?
-            .workers
-            .is_empty()
-        {
+        let report = report(call, &namespace.name, queue, kind).await?;
+        if !report.workers.is_empty() {
             return Ok(true);
         }
     }
@@ -104,18 +97,15 @@ async fn has_unrecorded_runs(
     if namespace
         .deployments
         .version(version)
-        .is_none_or(|it| it.is_in_use() || it.is_drained())
+        .is_none_or(|state| state.is_in_use() || state.is_drained())
     {
         return Ok(false);
     }
     let query = pinned_runs_query(version);
-    Ok(Box::pin(
-        call.router
-            .count(ExecutionKind::Workflow, namespace, &query),
-    )
-    .await?
-    .total()
-        > 0)
+    let count = call
+        .router
+        .count(ExecutionKind::Workflow, namespace, &query);
+    Ok(Box::pin(count).await?.total() > 0)
 }
 
 /// Applies a request that may create its version. If the deployment is full, the new version replaces an unused one.
@@ -133,11 +123,11 @@ async fn add_version(
         {
             check_request(&request)?;
             let replacement = NamespaceChange::ReplaceVersion(old, request);
-            return Ok(call
+            let changed = call
                 .router
                 .change_namespace(&namespace.name, replacement)
-                .await?
-                .deployments);
+                .await?;
+            return Ok(changed.deployments);
         }
     }
     change(call, &namespace.name, request).await
@@ -153,6 +143,8 @@ pub(super) async fn join_version(
     if queue.kind == QueueKind::Sticky {
         return Ok(());
     }
+
+    // The cached namespace usually shows that nothing has to be added.
     let kind = TaskQueueType::from(queue.kind);
     let is_member =
         |namespace: &Namespace| namespace.deployments.has_queue(version, &queue.name, kind);
@@ -210,6 +202,7 @@ pub async fn create_version(
             "starting workers at a compute provider",
         ));
     }
+
     ensure_id("RequestId", &mut request.request_id)?;
     let creation = DeploymentChange::CreateVersion {
         request_id: request.request_id,
@@ -255,11 +248,12 @@ pub async fn describe_version(
                 queue.r#type(),
             )
             .await?;
-            (entry.stats, entry.stats_by_priority_key) =
-                (Some(report.stats()), report.stats_by_priority());
+            entry.stats = Some(report.stats());
+            entry.stats_by_priority_key = report.stats_by_priority();
         }
         version_task_queues.push(entry);
     }
+
     Ok(rpc::DescribeWorkerDeploymentVersionResponse {
         worker_deployment_version_info: Some(info),
         version_task_queues,
@@ -276,17 +270,17 @@ pub async fn list(
         .deployments
         .list(&request.next_page_token);
     let rest = page.split_off(page_entries(request.page_size).min(page.len()));
-    let last = page.last().filter(|_| !rest.is_empty());
-    let next_page_token = last
-        .map(|it| it.name.clone().into_bytes())
-        .unwrap_or_default();
+    let next_page_token = match page.last() {
+        Some(last) if !rest.is_empty() => last.name.clone().into_bytes(),
+        _ => Vec::new(),
+    };
     Ok(rpc::ListWorkerDeploymentsResponse {
         next_page_token,
         worker_deployments: page,
     })
 }
 
-/// Returns the new conflict token, and the previous routing.
+/// Makes a version current, or ramping if `ramp_percent` is set. Returns the new conflict token, and the previous routing.
 async fn route(
     call: &TemporalCall,
     request: rpc::SetWorkerDeploymentCurrentVersionRequest,
@@ -302,11 +296,14 @@ async fn route(
         (build_id, _) => Some(WorkerVersion::new(name, build_id)?),
     };
     require!(
-        version.as_ref().is_none_or(|it| it.deployment == *name),
+        version
+            .as_ref()
+            .is_none_or(|version| version.deployment == *name),
         "the version belongs to another deployment",
     )?;
     let may_add_version = version.is_some() && request.allow_no_pollers;
-    let build_id = version.map(|it| it.build_id).unwrap_or_default();
+    let build_id = version.map(|version| version.build_id).unwrap_or_default();
+    // A queue that the version doesn't poll is only a problem if it is in use.
     let mut lacks_queues = false;
     if !request.ignore_missing_task_queues {
         for (queue, kind) in namespace.deployments.missing_queues(name, &build_id) {
@@ -314,12 +311,11 @@ async fn route(
             lacks_queues |= stats.approximate_backlog_count > 0 || stats.tasks_add_rate > 0.0;
         }
     }
-    let conflict_token = request.conflict_token;
-    let allows_no_pollers = request.allow_no_pollers;
+
     let routing = RoutingChange {
         ramp_percent,
-        conflict_token,
-        allows_no_pollers,
+        conflict_token: request.conflict_token,
+        allows_no_pollers: request.allow_no_pollers,
         lacks_queues,
     };
     let routing = DeploymentChange::Route(routing);
@@ -332,6 +328,7 @@ async fn route(
     } else {
         change(call, &namespace.name, routing).await?
     };
+    // Tell the shards now, so that the change usually applies when this call returns.
     let sent = tokio::time::timeout(
         PROPAGATION_TIMEOUT,
         call.router.reroute(&namespace.name, all.revision),
@@ -340,10 +337,11 @@ async fn route(
     if !matches!(sent, Ok(Ok(_))) {
         tracing::debug!(?sent, "not all shards have received a new routing yet");
     }
+
     let previous = namespace
         .deployments
         .get(name)
-        .map(|it| it.routing_config())
+        .map(|deployment| deployment.routing_config())
         .unwrap_or_default();
     Ok((all.get(name)?.conflict_token(), previous))
 }
@@ -410,7 +408,10 @@ pub async fn set_manager(
         for_deployment(name, request.identity, update),
     )
     .await?;
-    let previous = namespace.deployments.get(name).map(|it| it.manager.clone());
+    let previous = namespace
+        .deployments
+        .get(name)
+        .map(|deployment| deployment.manager.clone());
     Ok(rpc::SetWorkerDeploymentManagerResponse {
         conflict_token: all.get(name)?.conflict_token(),
         previous_manager_identity: previous.unwrap_or_default(),

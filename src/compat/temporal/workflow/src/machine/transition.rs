@@ -180,6 +180,7 @@ impl WorkflowTransition<'_> {
                 .is_some();
             if is_result { &mut results } else { &mut events }.push(event);
         }
+
         self.workflow.buffered.clear();
         self.run_mut().buffered_bytes = 0;
         let mut started_ids = BTreeMap::new();
@@ -319,12 +320,13 @@ impl WorkflowTransition<'_> {
         if self.run().is_running() && (is_new || self.workflow.details.has_changed(&())) {
             self.store_listing();
         }
+
         let events = self.store_events();
         let tasks = self.changed_tasks();
         let rows = std::mem::take(&mut self.rows).into_iter();
         let mut writes: Vec<_> = rows
             .map(|(key, value)| match value {
-                Some(value) => TxnWrite::Put { key, value },
+                Some(value) => TxnWrite::put(key, value),
                 None => TxnWrite::Delete { key },
             })
             .collect();
@@ -333,6 +335,7 @@ impl WorkflowTransition<'_> {
         if must_store || !writes.is_empty() || self.workflow.head != self.stored_head {
             self.store_head(&mut writes);
         }
+
         WorkflowChange {
             writes,
             events,
@@ -353,10 +356,7 @@ impl WorkflowTransition<'_> {
         {
             writes.push(TxnWrite::Delete { key: old });
         }
-        writes.extend(key.map(|key| TxnWrite::Put {
-            key,
-            value: codec::encode(&workflow.head).into(),
-        }));
+        writes.extend(key.map(|key| TxnWrite::put(key, codec::encode(&workflow.head).into())));
         self.stored_head.clone_from(&workflow.head);
     }
 }
@@ -393,6 +393,7 @@ impl WorkflowRun {
             .task
             .as_ref()
             .filter(|task| task.kind != WorkflowTaskKind::Recorded);
+
         // Events may have arrived since a transient task was scheduled. The task then gets new ids when it starts.
         let Some(task) = task.filter(|task| task.scheduled_id == self.last_event_id + 1) else {
             return Vec::new();

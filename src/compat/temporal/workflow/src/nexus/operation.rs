@@ -136,30 +136,28 @@ impl PendingOperation {
 
     /// Returns the earliest timeout. The timeout of the whole operation wins a tie.
     pub fn timeout(&self) -> Option<(u64, TimeoutType)> {
-        let it = &self.scheduled;
+        let deadline = |from_ms: u64, timeout, kind| Some((from_ms + optional_ms(timeout)?, kind));
+        let scheduled = &self.scheduled;
+
+        let of_operation = deadline(
+            self.scheduled_ms,
+            &scheduled.schedule_to_close_timeout,
+            TimeoutType::ScheduleToClose,
+        );
         let of_step = match self.started_ms {
-            Some(started_ms) => (
+            Some(started_ms) => deadline(
                 started_ms,
-                it.start_to_close_timeout,
+                &scheduled.start_to_close_timeout,
                 TimeoutType::StartToClose,
             ),
-            None => (
+            None => deadline(
                 self.scheduled_ms,
-                it.schedule_to_start_timeout,
+                &scheduled.schedule_to_start_timeout,
                 TimeoutType::ScheduleToStart,
             ),
         };
-        [
-            (
-                self.scheduled_ms,
-                it.schedule_to_close_timeout,
-                TimeoutType::ScheduleToClose,
-            ),
-            of_step,
-        ]
-        .into_iter()
-        .filter_map(|(from_ms, timeout, kind)| Some((from_ms + optional_ms(&timeout)?, kind)))
-        .min_by_key(|(due_ms, _)| *due_ms)
+        let deadlines = [of_operation, of_step].into_iter().flatten();
+        deadlines.min_by_key(|(due_ms, _)| *due_ms)
     }
 
     /// Returns when the current phase ends by itself.
@@ -180,21 +178,23 @@ impl PendingOperation {
     }
 
     pub fn due_ms(&self) -> Option<u64> {
-        self.timeout()
-            .map(|(due_ms, _)| due_ms)
+        let timeout_ms = self.timeout().map(|(due_ms, _)| due_ms);
+        [timeout_ms, self.phase_due_ms()]
             .into_iter()
-            .chain(self.phase_due_ms())
+            .flatten()
             .min()
     }
 
     fn retry_ms(&self) -> Option<u64> {
-        self.phase_due_ms()
-            .filter(|_| self.phase == NexusPhase::BackingOff)
+        match self.phase {
+            NexusPhase::BackingOff => self.phase_due_ms(),
+            _ => None,
+        }
     }
 
     #[expect(deprecated, reason = "older clients read `operation_id`")]
     pub fn info(&self, scheduled_event_id: i64) -> PendingNexusOperationInfo {
-        let it = &self.scheduled;
+        let scheduled = &self.scheduled;
         let attempts = &self.start_attempts;
         let (state, retry_ms) = match (self.started_ms, self.retry_ms()) {
             (Some(_), _) => (PendingNexusOperationState::Started, None),
@@ -202,14 +202,14 @@ impl PendingOperation {
             (None, retry_ms) => (PendingNexusOperationState::BackingOff, retry_ms),
         };
         PendingNexusOperationInfo {
-            endpoint: it.endpoint.clone(),
-            service: it.service.clone(),
-            operation: it.operation.clone(),
+            endpoint: scheduled.endpoint.clone(),
+            service: scheduled.service.clone(),
+            operation: scheduled.operation.clone(),
             operation_id: self.token.clone(),
             operation_token: self.token.clone(),
-            schedule_to_close_timeout: it.schedule_to_close_timeout,
-            schedule_to_start_timeout: it.schedule_to_start_timeout,
-            start_to_close_timeout: it.start_to_close_timeout,
+            schedule_to_close_timeout: scheduled.schedule_to_close_timeout,
+            schedule_to_start_timeout: scheduled.schedule_to_start_timeout,
+            start_to_close_timeout: scheduled.start_to_close_timeout,
             scheduled_event_id,
             scheduled_time: timestamp(self.scheduled_ms),
             state: state.into(),
@@ -224,6 +224,7 @@ impl PendingOperation {
 
     fn cancellation_info(&self) -> Option<NexusOperationCancellationInfo> {
         use NexusOperationCancellationState as State;
+        let (_, requested_ms) = self.cancel_event?;
         let attempts = &self.cancel_attempts;
         let state = match self.phase {
             _ if self.started_ms.is_none() => State::Unspecified,
@@ -233,7 +234,7 @@ impl PendingOperation {
             _ => State::Scheduled,
         };
         Some(NexusOperationCancellationInfo {
-            requested_time: timestamp(self.cancel_event?.1),
+            requested_time: timestamp(requested_ms),
             state: state.into(),
             attempt: attempts.count,
             last_attempt_complete_time: attempts.last_ms.and_then(timestamp),

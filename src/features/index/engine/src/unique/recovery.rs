@@ -74,10 +74,7 @@ pub async fn pass_on_marker(
             "the next version of the index doesn't check writes yet",
         ));
     }
-    let marker = TxnWrite::Put {
-        key: recovery_marker_key(successor),
-        value: Bytes::new(),
-    };
+    let marker = TxnWrite::put(recovery_marker_key(successor), Bytes::new());
     store
         .commit(start, vec![checkpoint], vec![marker], deadline)
         .await?;

@@ -42,6 +42,7 @@ async fn checked(
         }
         found => found?,
     };
+
     checks::queue(&normal_queue(&target.task_queue)).map_err(|error| {
         ApiError::invalid(format!("invalid target task queue: {:?}", error.message))
     })?;
@@ -104,7 +105,7 @@ pub async fn get(
         .router
         .find_endpoint(&request.id, "")
         .await?
-        .filter(|it| is_visible(call, it))
+        .filter(|endpoint| is_visible(call, endpoint))
     {
         None => Err(ApiError::not_found(format!(
             "Nexus endpoint with ID `{}` not found",
@@ -165,8 +166,9 @@ pub async fn check_not_target(call: &TemporalCall, namespace: &str) -> ApiResult
     let mut token = Vec::new();
     loop {
         let found = page(call, token, MAX_PAGE_ENTRIES).await?;
-        let is_target =
-            |it: &&Endpoint| target_of(it).is_some_and(|target| target.namespace == namespace);
+        let is_target = |endpoint: &&Endpoint| {
+            target_of(endpoint).is_some_and(|target| target.namespace == namespace)
+        };
         if let Some(name) = found.endpoints.iter().find(is_target).map(name_of) {
             let problem = "cannot delete a namespace that is a target of a Nexus endpoint";
             return Err(ApiError::precondition(format!("{problem} {name}")));

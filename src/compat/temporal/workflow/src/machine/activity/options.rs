@@ -34,6 +34,7 @@ impl OptionsUpdate {
             )?;
             return Ok(Self::Original);
         }
+
         let options =
             options.ok_or_else(|| ApiError::invalid("ActivityOptions are not provided"))?;
         let paths = paths.ok_or_else(|| ApiError::invalid("UpdateMask is not provided"))?;
@@ -41,22 +42,22 @@ impl OptionsUpdate {
             paths.len() <= MAX_PATHS,
             "UpdateMask has more than 100 paths"
         )?;
+
         // The options are copied to each selected activity.
         require!(
             prost::Message::encoded_len(&options) <= 4_096,
             "ActivityOptions exceed 4096 bytes"
         )?;
-        paths
-            .iter()
-            .try_for_each(|path| checks::length("A path of UpdateMask", path))?;
-        let paths = Vec::from_iter(
-            paths
-                .iter()
-                .map(|path| path.replace('_', "").to_lowercase()),
-        );
-        paths
-            .iter()
-            .try_for_each(|path| copy_field(&mut ActivityOptions::default(), &options, path))?;
+        for path in &paths {
+            checks::length("A path of UpdateMask", path)?;
+        }
+
+        // A trial copy rejects unknown paths.
+        let normalise = |path: &String| path.replace('_', "").to_lowercase();
+        let paths: Vec<String> = paths.iter().map(normalise).collect();
+        for path in &paths {
+            copy_field(&mut ActivityOptions::default(), &options, path)?;
+        }
         Ok(Self::Fields(Box::new(Proto(options)), paths))
     }
 
@@ -100,22 +101,22 @@ fn copy_field(to: &mut ActivityOptions, from: &ActivityOptions, path: &str) -> A
 
 /// Checks options, and fills in their defaults. Each timeout is capped by its enclosing timeout.
 fn checked(
-    mut it: ActivityOptions,
+    mut options: ActivityOptions,
     id: &str,
     type_name: &str,
     run_timeout_ms: u64,
 ) -> ApiResult<ActivityOptions> {
-    checks::priority(&it.priority)?;
-    checks::not_negative("StartDelay", &it.start_delay)?;
+    checks::priority(&options.priority)?;
+    checks::not_negative("StartDelay", &options.start_delay)?;
     let timeouts = [
-        it.schedule_to_close_timeout,
-        it.schedule_to_start_timeout,
-        it.start_to_close_timeout,
-        it.heartbeat_timeout,
+        options.schedule_to_close_timeout,
+        options.schedule_to_start_timeout,
+        options.start_to_close_timeout,
+        options.heartbeat_timeout,
     ];
-    timeouts
-        .iter()
-        .try_for_each(|timeout| checks::not_negative("activity timeout", timeout))?;
+    for timeout in &timeouts {
+        checks::not_negative("activity timeout", timeout)?;
+    }
     let [total_ms, waiting_ms, running_ms, heartbeat_ms] =
         timeouts.map(|timeout| duration_ms(&timeout));
     require!(
@@ -125,14 +126,14 @@ fn checked(
     )?;
     let total_ms = capped(total_ms, run_timeout_ms);
     let running_ms = capped(running_ms, total_ms);
-    checks::retry_policy(it.retry_policy.get_or_insert_default())?;
+    checks::retry_policy(options.retry_policy.get_or_insert_default())?;
     Ok(ActivityOptions {
-        task_queue: normal_queue(checks::queue(&it.task_queue)?),
+        task_queue: normal_queue(checks::queue(&options.task_queue)?),
         schedule_to_close_timeout: duration(total_ms),
         schedule_to_start_timeout: duration(capped(waiting_ms, total_ms)),
         start_to_close_timeout: duration(running_ms),
         heartbeat_timeout: duration(heartbeat_ms.min(running_ms)),
-        ..it
+        ..options
     })
 }
 
@@ -190,8 +191,8 @@ impl Workflow {
     /// Returns the options of an activity, including the start delay of a standalone one.
     pub(super) fn options_of(&self, activity: &PendingActivity) -> ActivityOptions {
         let delay_ms = activity.scheduled_ms.saturating_sub(self.run().started_ms);
-        let start_delay =
-            duration(delay_ms).filter(|_| delay_ms > 0 && self.is_standalone_activity());
+        let is_delayed = delay_ms > 0 && self.is_standalone_activity();
+        let start_delay = if is_delayed { duration(delay_ms) } else { None };
         ActivityOptions {
             start_delay,
             ..activity.options()
@@ -210,12 +211,12 @@ impl Workflow {
             let original = self
                 .activity_extras
                 .get(&id)
-                .and_then(|it| unwrapped(&it.original_options));
+                .and_then(|extras| unwrapped(&extras.original_options));
             return Ok(original.unwrap_or(options));
         };
-        paths
-            .iter()
-            .try_for_each(|path| copy_field(&mut options, values, path))?;
+        for path in paths {
+            copy_field(&mut options, values, path)?;
+        }
         checked(options, &activity.id, &activity.type_name, 0)
     }
 }
