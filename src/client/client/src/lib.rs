@@ -139,10 +139,17 @@ pub use kvorum_definitions::saga::{OverlapPolicy, SagaStatus, TaskKind, TaskStat
 pub use kvorum_protocol::trace::{TracePropagator, set_trace_propagator};
 pub use kvorum_routing::Credentials;
 pub use kvorum_tls::TlsFiles;
-pub use kvorum_types::{Error, ErrorKind, LeaseId, NodeId, Result};
+pub use kvorum_types::{Error, ErrorCause, ErrorKind, LeaseId, NodeId, Result};
 pub use tokio_util::sync::CancellationToken;
 
 use kvorum_routing::Connection;
+
+/// The limits of indexes, leases and sagas. Those of keys and transactions are in [`kvorum_types::limits`].
+pub mod limits {
+    pub use kvorum_definitions::index::limits as index;
+    pub use kvorum_definitions::saga::limits as saga;
+    pub use kvorum_protocol::lease::limits as lease;
+}
 
 /// A client of one cluster.
 ///

@@ -8,9 +8,10 @@ use crate::errors::{self, OrStatus};
 use crate::pb;
 use kvorum_gateway::MessageStream;
 use kvorum_memory::Purpose;
+use kvorum_protocol::lease::limits;
 use kvorum_protocol::v1::lease_request::What;
 use kvorum_protocol::v1::{Lease, LeaseRequest};
-use kvorum_types::{Timestamp, limits};
+use kvorum_types::Timestamp;
 
 /// etcd's minimum with its default election timeout.
 const MIN_TTL_S: i64 = 2;
@@ -55,6 +56,7 @@ pub async fn grant(
     if request.ttl > seconds(limits::MAX_LEASE_TTL_MS) {
         return Err(errors::ttl_too_large());
     }
+
     call.check_alarms(true).await?;
     let ttl = request.ttl.max(MIN_TTL_S);
     let (lease, header) = send(
@@ -123,6 +125,7 @@ pub async fn time_to_live(
     let Some(lease) = lease else {
         return Ok(missing);
     };
+
     call.reserve_response(
         lease
             .keys

@@ -40,6 +40,17 @@ pub trait EtcdTxnLocks: Send {
 /// Receives the arguments of [`EtcdNode::announce_list`].
 pub type ListListener = Box<dyn Fn(&Bytes, i64) + Send + Sync>;
 
+/// What a node reports about itself in the header of a response.
+#[derive(Clone, Copy, Default)]
+pub struct MemberIdentity {
+    /// A number for the cluster.
+    pub cluster_id: u64,
+    /// The id of this node.
+    pub member_id: u64,
+    /// The newest timestamp that this node has received.
+    pub newest_seen: Timestamp,
+}
+
 pub trait EtcdNode: Send + Sync + 'static {
     /// Returns locks on stored keys, for the commits whose ids have this unique part.
     fn txn_locks(&self, unique: u128, ranges: &[KeyRange]) -> Result<Box<dyn EtcdTxnLocks>>;
@@ -64,8 +75,8 @@ pub trait EtcdNode: Send + Sync + 'static {
     /// Raises the compacted revision.
     fn compact(&self, revision: i64) -> BoxFuture<'_, Result<()>>;
 
-    /// Returns a number for the cluster, the id of this node, and the newest timestamp that this node has received.
-    fn identity(&self) -> (u64, u64, Timestamp);
+    /// Returns the values for the headers of responses.
+    fn identity(&self) -> MemberIdentity;
 
     /// The interval of progress notifications for idle watchers.
     fn progress_interval(&self) -> Duration;
@@ -129,7 +140,7 @@ impl AlarmCache {
 /// Reads the stored alarms, and adds `NOSPACE` if this node exceeds its quota.
 async fn read_alarms(node: &dyn EtcdNode) -> Result<BTreeSet<MemberAlarm>> {
     let mut alarms = node.record().await?.0.alarms;
-    let own = (node.identity().1, AlarmType::Nospace.into());
+    let own = (node.identity().member_id, AlarmType::Nospace.into());
     if node.exceeds_quota() && alarms.insert(own) {
         node.set_alarm(own, true).await?;
     }

@@ -109,6 +109,7 @@ impl Cursor {
                 ),
             ));
         }
+
         match self.state {
             CursorState::Scanning { at, .. } if self.ranges_digest != digest(ranges) => {
                 Err(Error::invalid(format!(
@@ -140,6 +141,7 @@ impl Cursor {
                 ordered::put_bytes(&mut out, next);
             }
         }
+
         let checksum = hash(&out);
         out.put_u64(checksum);
         out.freeze()
@@ -170,9 +172,10 @@ impl Cursor {
                  use the newer version that created it, or start without a cursor"
             )));
         }
-        let cursor = Self::decode_body(&mut input)
-            .filter(|_| input.is_empty())
-            .ok_or_else(damaged)?;
+        let cursor = Self::decode_body(&mut input).ok_or_else(damaged)?;
+        if !input.is_empty() {
+            return Err(damaged());
+        }
         cursor.check_limits()?;
         Ok(cursor)
     }

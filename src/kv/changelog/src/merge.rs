@@ -68,6 +68,7 @@ impl ChangelogMerger {
                  start"
             )));
         }
+
         Ok(Self {
             ranges,
             watermark: after,
@@ -100,10 +101,12 @@ impl ChangelogMerger {
             }
             self.omit_if_too_large(transaction.commit_ts);
         }
+
         for index in &advancing {
             self.ranges[*index].position = page.through;
             self.ranges[*index].epoch = Some(page.epoch);
         }
+
         // The other parts of an omitted transaction are not needed, and no other transaction has its timestamp.
         if self.pending.get(&page.through).is_some_and(Vec::is_empty) {
             for progress in self
@@ -114,6 +117,7 @@ impl ChangelogMerger {
                 progress.position = page.through;
             }
         }
+
         self.merge_ranges();
         self.watermark = self
             .ranges
@@ -290,7 +294,7 @@ impl ChangelogMerger {
     fn merge_ranges(&mut self) {
         self.ranges.dedup_by(|right, left| {
             let touch = left.range.end.as_ref() == Some(&right.range.start);
-            let alike = (left.position, left.epoch) == (right.position, right.epoch);
+            let alike = left.position == right.position && left.epoch == right.epoch;
             let join = touch && alike && left.buffered == 0 && right.buffered == 0;
             if join {
                 left.range.end = right.range.end.take();
@@ -306,10 +310,9 @@ impl ChangelogMerger {
             return;
         };
         let is_omitted = self.pending.get(&commit_ts).is_some_and(Vec::is_empty);
-        if is_omitted
-            || advancing.binary_search(&index).is_err()
-            || commit_ts <= self.ranges[index].position
-        {
+        let is_advancing = advancing.binary_search(&index).is_ok();
+        let is_known = commit_ts <= self.ranges[index].position;
+        if is_omitted || is_known || !is_advancing {
             return;
         }
         self.ranges[index].buffered += buffered_bytes(&change);
@@ -364,6 +367,7 @@ impl ChangelogMerger {
                 "{progress:?}"
             );
         }
+
         let outside = |change: &Change| self.find(&change.key).is_none();
         assert!(
             !self.pending.values().flatten().any(outside),

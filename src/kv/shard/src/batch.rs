@@ -50,31 +50,29 @@ impl BatchBody<'_> {
 /// is refused, no key changes.
 pub(super) fn run(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<Outcome> {
     // The outcome of a read-only batch is not recorded: a retry can execute the batch again.
-    let routing_key = body.routing_key().filter(|_| body.writes());
-    match routing_key
-        .map(|key| outcome::recorded(context, key))
-        .transpose()?
-        .flatten()
-    {
+    if !body.writes() {
+        return execute(context, body);
+    }
+    let routing_key = body.routing_key().expect("a batch that writes has a key");
+
+    // A retry gets the outcome of the first attempt.
+    match outcome::recorded(context, routing_key)? {
         Some(Outcome::Batch {
             commit_ts,
             succeeded,
             ..
-        }) => {
-            return repeat(context, commit_ts, body, succeeded);
-        }
+        }) => return repeat(context, commit_ts, body, succeeded),
         Some(first) => return Ok(first),
         None => {}
     }
-    let outcome = execute(context, body)?;
+
     // A refusal because of a lock is not recorded: the command is retried when the lock is released (rule R9 in
     // docs/architecture/rules.md).
-    Ok(
-        match routing_key.filter(|_| !matches!(outcome, Outcome::Refused(Refusal::Locked(_)))) {
-            Some(key) => outcome::record(context, key, outcome),
-            None => outcome,
-        },
-    )
+    let outcome = execute(context, body)?;
+    if matches!(outcome, Outcome::Refused(Refusal::Locked(_))) {
+        return Ok(outcome);
+    }
+    Ok(outcome::record(context, routing_key, outcome))
 }
 
 /// Computes the results of an earlier attempt again, from the versions before its timestamp.
@@ -118,14 +116,18 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
             return Ok(Outcome::Refused(Refusal::Locked(lock)));
         }
     }
+    // The first condition that is not met decides.
     let mut stored = StoredVersions::new();
     let mut succeeded = true;
     for Condition { key, expect } in body.conditions {
-        succeeded = succeeded && {
-            let existing = context.existing(read_once(&mut stored, key, current)?)?;
-            single::matches(view, key, existing, expect)?
-        };
+        let row = read_once(&mut stored, key, current)?;
+        if !single::matches(view, key, context.existing(row)?, expect)? {
+            succeeded = false;
+            break;
+        }
     }
+
+    // Read the keys of the chosen branch.
     let steps = body.steps(succeeded);
     for step in steps {
         let access = if step.is_get() {
@@ -138,6 +140,7 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
         }
         context.existing(read_once(&mut stored, step.key(), current)?)?;
     }
+    // Execute the steps in memory, so that a refusal leaves nothing to undo.
     let (executor, results) = match execute_steps(context, context.timestamp, &stored, steps)? {
         Ok(executed) => executed,
         Err(refusal) => return Ok(Outcome::Refused(refusal)),
@@ -148,6 +151,7 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
             succeeded,
         }));
     }
+    // Write the final value of each changed key.
     for (key, record) in executor.written() {
         let previous = stored.remove(&key).flatten();
         let version = match record {

@@ -24,8 +24,8 @@ use kvorum_rows::shard_history::{self, InheritedHistory};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
-    BeforeImage, Change, Changes, Direction, Error, Expiry, KeyRange, Lock, Record,
-    ReplacedVersion, Result, ShardId, Timestamp, limits,
+    BeforeImage, Change, Changes, Direction, Error, Expiry, KeyRange, Lock, ReplacedVersion,
+    Result, ShardId, Timestamp, limits,
 };
 
 /// The maximum size of a changelog row without the changed key.
@@ -43,6 +43,7 @@ pub(super) fn write_rows(state: &mut ShardState, overlay: &mut Overlay<'_>) -> R
     let shard = state.descriptor.id;
     let entries = overlay.batch().entries();
     let written = entries.len();
+
     // All new keys and values share one buffer.
     let sizes = entries
         .iter()
@@ -58,6 +59,7 @@ pub(super) fn write_rows(state: &mut ShardState, overlay: &mut Overlay<'_>) -> R
         state.changes.size_bytes += (key.len() + version.stored_bytes) as u64;
         shard_history::put_key(&mut buffer, shard, version.commit_ts, key);
         let row = buffer.split().freeze();
+
         // This conversion never fails, because a value is much shorter than 4 GiB.
         let value_bytes = u32::try_from(version.value_bytes).unwrap_or(u32::MAX);
         ChangelogValue {
@@ -177,6 +179,7 @@ impl ChangesPagePlan {
     ///
     /// Errors of the storage engine; `Corrupt` if rows are invalid.
     pub fn new(view: &dyn View, state: &ShardState, request: &ChangesRequest) -> Result<Self> {
+        // A locked key may still be committed at any timestamp since its prepare, so the page ends before that.
         let mut through = request.up_to;
         let oldest = lock::oldest_write_lock(view, state.counts, &request.range)?;
         let blocked_by =
@@ -184,6 +187,7 @@ impl ChangesPagePlan {
         if let Some(lock) = &blocked_by {
             through = lock.prepare_ts.prev();
         }
+
         // If the consumer started from a snapshot, `after` can be above a lock's prepare timestamp. No change is
         // missed: if the lock's transaction was committed at or below `after`, the snapshot contains its changes.
         // If it is committed above `after`, a later page contains them.
@@ -195,33 +199,47 @@ impl ChangesPagePlan {
             rest: None,
             blocked_by,
         };
-        // The timestamp of the last row, and the end and size of the page without the transaction of that row.
-        let mut last = request.after;
-        let mut complete = (request.after, 0);
+
+        // The timestamp of the current transaction, and the position of its first row.
+        let mut current_ts = request.after;
         let mut first_row = 0;
+
+        // The end and the size of the page without the current transaction.
+        let mut complete_ts = request.after;
+        let mut complete_bytes = 0;
+
         let logs = changelogs(state, through).filter(|log| log.through > request.after);
         let scans = logs.map(|log| rows_of(view, log, request.after, through));
-        for (rows, row) in merge_scans(scans).enumerate() {
+        for (position, row) in merge_scans(scans).enumerate() {
             let (row, value) = row?;
             let (shard, commit_ts, key) = shard_history::parse_key(&row)?;
-            if commit_ts != last {
-                if rows >= request.max_rows || plan.size_bytes >= request.max_bytes {
-                    plan.through = last;
+
+            // A full page ends between two transactions.
+            if commit_ts != current_ts {
+                if position >= request.max_rows || plan.size_bytes >= request.max_bytes {
+                    plan.through = current_ts;
                     break;
                 }
-                (complete, last, first_row) = ((last, plan.size_bytes), commit_ts, rows);
+                complete_ts = current_ts;
+                complete_bytes = plan.size_bytes;
+                current_ts = commit_ts;
+                first_row = position;
             }
+
+            // A transaction that is too large for a page is read in parts, after all earlier transactions.
             let change_bytes = change_bytes(&key, &value)?;
-            if rows - first_row >= limits::MAX_TXN_KEYS
-                || plan.size_bytes - complete.1 + change_bytes > MAX_PART_BYTES
-            {
+            let txn_rows = position - first_row + 1;
+            let txn_bytes = plan.size_bytes - complete_bytes + change_bytes;
+            if txn_rows > limits::MAX_TXN_KEYS || txn_bytes > MAX_PART_BYTES {
                 if request.after == commit_ts.prev() {
                     return Self::of_large_txn(view, state, &request.range, commit_ts);
                 }
                 plan.transactions.retain(|(ts, _)| *ts < commit_ts);
-                (plan.through, plan.size_bytes) = (commit_ts.prev(), complete.1);
+                plan.through = commit_ts.prev();
+                plan.size_bytes = complete_bytes;
                 break;
             }
+
             if !request.range.contains(&key) {
                 continue;
             }
@@ -230,9 +248,12 @@ impl ChangesPagePlan {
                 Some((ts, keys)) if *ts == commit_ts => keys.push((key, shard)),
                 _ => plan.transactions.push((commit_ts, vec![(key, shard)])),
             }
+
+            // Only the first transaction may exceed the size of the page.
             if plan.size_bytes > request.max_bytes && plan.transactions.len() > 1 {
                 plan.transactions.pop();
-                (plan.through, plan.size_bytes) = complete;
+                plan.through = complete_ts;
+                plan.size_bytes = complete_bytes;
                 break;
             }
         }
@@ -271,6 +292,7 @@ impl ChangesPagePlan {
             size_bytes = new_bytes;
             keys.push((key, shard));
         }
+
         let transactions = if keys.is_empty() {
             Vec::new()
         } else {
@@ -320,6 +342,7 @@ impl ChangesPagePlan {
         let mut transactions: Vec<Changes> = self.transactions.iter().map(empty).collect();
         let mut through = self.through;
         let mut before_bytes = 0;
+
         // The last change of each key so far, with its commit timestamp. Its value has not been read yet.
         let mut last_changes = HashMap::new();
         for (transaction, (commit_ts, keys)) in transactions.iter_mut().zip(&self.transactions) {
@@ -327,6 +350,7 @@ impl ChangesPagePlan {
                 through = commit_ts.prev();
                 break;
             }
+
             transaction.changes = keys.iter().map(change_without_values).collect();
             if request.before_images {
                 before_bytes +=
@@ -341,18 +365,16 @@ impl ChangesPagePlan {
                 }
             }
         }
+
         for (key, (change, commit_ts)) in last_changes {
-            set_value(
-                view,
-                change,
-                commit_ts,
-                mvcc::committed_at(view, key, commit_ts)?,
-            )?;
+            let version = mvcc::committed_at(view, key, commit_ts)?;
+            set_value(view, change, commit_ts, version)?;
         }
         transactions.retain(|transaction| transaction.commit_ts <= through);
         for (transaction, (_, keys)) in transactions.iter_mut().zip(&self.transactions) {
             explain_deletions(view, transaction, keys)?;
         }
+
         transactions.retain(|transaction| !transaction.changes.is_empty());
         Ok(ChangesPage {
             transactions,
@@ -372,6 +394,7 @@ fn explain_deletions(view: &dyn View, transaction: &mut Changes, keys: &[LoggedK
     {
         return Ok(());
     }
+
     let commit_ts = transaction.commit_ts;
     for (mut change, (key, shard)) in std::mem::take(&mut transaction.changes)
         .into_iter()
@@ -429,8 +452,9 @@ fn set_value(
     change.original_ts = version.original_ts;
     change.expiry = version.expiry();
     change.lease = version.lease.unwrap_or_default();
-    (change.value, change.create_ts, change.version) =
-        (version.value, version.create_ts, version.number);
+    change.value = version.value;
+    change.create_ts = version.create_ts;
+    change.version = version.number;
     Ok(())
 }
 
@@ -448,24 +472,13 @@ fn add_before_images(
         let record = superseded
             .as_ref()
             .and_then(VersionRow::record_without_value);
-        change.replaced = record.as_ref().map(
-            |&Record {
-                 commit_ts,
-                 create_ts,
-                 version,
-                 lease,
-                 expiry,
-                 ..
-             }| {
-                ReplacedVersion {
-                    commit_ts,
-                    create_ts,
-                    version,
-                    lease,
-                    expiry,
-                }
-            },
-        );
+        change.replaced = record.map(|record| ReplacedVersion {
+            commit_ts: record.commit_ts,
+            create_ts: record.create_ts,
+            version: record.version,
+            lease: record.lease,
+            expiry: record.expiry,
+        });
         change.before = match superseded {
             None => BeforeImage::Absent,
             Some(row) if size_bytes + row.value_bytes() > max_bytes => BeforeImage::TooLarge,
@@ -579,6 +592,7 @@ pub fn truncation_point(
     if fits(state.truncated)?.0 {
         return Ok(None);
     }
+
     // The binary search assumes that rows with higher timestamps have higher totals. This is not always true
     // after transactions that held their locks for a long time, but the result is accurate enough.
     let mut too_low = state.truncated;

@@ -48,6 +48,7 @@ pub(super) fn execute(
     if let Some(refusal) = check_admissible(context, operation) {
         return Ok(Outcome::Refused(refusal));
     }
+
     match operation {
         Operation::Put { key, value, expiry } => single::put(context, key, value, *expiry),
         Operation::Delete { key } => single::delete(context, key),
@@ -155,15 +156,18 @@ fn run_txn(context: &mut CommandContext<'_, '_>, command: &TxnCommand) -> Result
 /// effect.
 fn check_admissible(context: &CommandContext<'_, '_>, operation: &Operation) -> Option<Refusal> {
     let is_frozen = context.state.frozen.is_some() && !bugs::on(Bug::MergeWithoutFreeze);
-    if (is_frozen && !matches!(operation, Operation::Unfreeze { .. }))
-        || !in_range(context.range(), operation)
-    {
+    if is_frozen && !matches!(operation, Operation::Unfreeze { .. }) {
         return Some(Refusal::OutOfRange);
     }
+    if !in_range(context.range(), operation) {
+        return Some(Refusal::OutOfRange);
+    }
+
     // These operations don't look for earlier attempts, so their ids need no checks.
     if changes_shard(operation) {
         return None;
     }
+
     // To find an earlier attempt, a retry searches only the timestamps above `seen_ts`. An attempt must
     // therefore never write at or below `seen_ts`.
     if context.id.seen_ts >= context.timestamp {
@@ -171,13 +175,14 @@ fn check_admissible(context: &CommandContext<'_, '_>, operation: &Operation) -> 
             seen_ts: context.id.seen_ts,
         });
     }
+
     match operation {
         // Don't refuse these commands for their age here. Commits and prepares check their age later, after
         // they have looked for an earlier attempt. The other commands only finish or abort a transaction that
         // has already begun, so they are accepted at any age (rule R7).
         Operation::Txn(command) => {
-            let later = earlier_ts_in(command).filter(|earlier| *earlier >= context.timestamp);
-            later.map(|seen_ts| Refusal::FutureId { seen_ts })
+            let seen_ts = earlier_ts_in(command)?;
+            (seen_ts >= context.timestamp).then_some(Refusal::FutureId { seen_ts })
         }
         _ => context.too_old(),
     }
@@ -196,14 +201,16 @@ fn in_range(range: &KeyRange, operation: &Operation) -> bool {
     let (Operation::Txn(command), Some(part)) = (operation, operation.txn_part()) else {
         return true;
     };
+
     let writes = |key: &[u8]| part.writes.iter().any(|write| write.key() == key);
     let is_well_formed = match command {
         TxnCommand::Prepare {
             primary, listed, ..
         } => {
             // A prepare has either deletions, or reads and writes.
-            let has_one_kind =
-                part.deletions.is_empty() == (part.has_reads() || !part.writes.is_empty());
+            let has_deletions = !part.deletions.is_empty();
+            let has_reads_or_writes = part.has_reads() || !part.writes.is_empty();
+            let has_one_kind = has_deletions != has_reads_or_writes;
             // A STAGING record requires a write lock on the primary key.
             has_one_kind && (listed.is_none() || writes(primary))
         }

@@ -246,7 +246,8 @@ impl Client {
         while let Some(mut cursor) = left {
             cursor.count_only = true;
             let page = Box::pin(cursor.page()).await?;
-            (count, left) = (count + page.count, page.left);
+            count += page.count;
+            left = page.left;
         }
         Ok(count)
     }
@@ -347,10 +348,10 @@ impl Scan {
         self.read_info = page.read_info;
         self.rows.extend(page.rows);
         self.more = page.limited;
-        let left = page.left.filter(|_| !page.limited);
-        self.stage = left.map_or(ScanStage::Done(None), |left| {
-            ScanStage::Fetching(left.fetch())
-        });
+        self.stage = match page.left {
+            Some(left) if !page.limited => ScanStage::Fetching(left.fetch()),
+            _ => ScanStage::Done(None),
+        };
     }
 }
 
@@ -362,6 +363,7 @@ impl Stream for Scan {
             if let Some(row) = self.rows.pop_front() {
                 return Poll::Ready(Some(Ok(row)));
             }
+
             match &mut self.stage {
                 ScanStage::Ready(cursor) => {
                     self.stage = ScanStage::Fetching(cursor.clone().fetch())
@@ -441,6 +443,7 @@ impl ScanCursor {
             .as_ref()
             .and_then(convert::read_info_from_proto);
         self.by = read_info.map(|info| info.node);
+
         // The timestamp is 0 if the requested range was empty.
         if at_ts > Timestamp::ZERO {
             self.at = snapshot_level(at_ts)?;
@@ -471,6 +474,7 @@ impl ScanCursor {
             }
             kept.push(row);
         }
+
         // End the scan if the size limit is used up, because nodes reject requests with a limit of 0 bytes.
         let full = self.limits.bytes_left == Some(0);
         Ok((kept, full))

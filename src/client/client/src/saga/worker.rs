@@ -16,6 +16,7 @@ use super::Sagas;
 use super::running::RunningAttempts;
 use super::task::Task;
 use crate::{Client, Txn};
+use kvorum_definitions::saga::limits;
 use kvorum_definitions::saga::{Failure, TaskToken};
 use kvorum_pacing::Backoff;
 use kvorum_protocol::convert::failure_to_proto;
@@ -26,7 +27,7 @@ use kvorum_protocol::v1::saga_request::What as RequestKind;
 use kvorum_protocol::v1::saga_task_report::What as Report;
 use kvorum_routing::calls::task_queue::{POLL_WAIT, is_permanent, new_poll, sendable_output};
 use kvorum_routing::request::expect_reply;
-use kvorum_types::{Error, ErrorKind, Result, limits};
+use kvorum_types::{Error, ErrorKind, Result};
 
 /// How long a worker tries to report a result.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -194,6 +195,7 @@ impl SagaWorker {
                 limits::MAX_SAGA_ID_BYTES
             )));
         }
+
         let running = Arc::new(RunningWorker {
             slots: Arc::new(Semaphore::new(self.concurrency)),
             slots_per_shard: AtomicUsize::new(1),
@@ -270,6 +272,7 @@ impl RunningWorker {
                 }
                 Err(error) => self.pause(&error).await,
             }
+
             if self
                 .stop
                 .run_until_cancelled(sleep(SHARD_REFRESH_INTERVAL))
@@ -279,6 +282,7 @@ impl RunningWorker {
                 break;
             }
         }
+
         // Polls in flight can still return tasks. The worker executes these tasks before it stops.
         futures::future::join_all(loops.into_values()).await;
     }
@@ -507,6 +511,7 @@ impl RunningWorker {
                     txn.set_step(v1::SagaStepDone { token, output });
                     Ok::<_, Failure>(())
                 });
+
         // The commit has already recorded the output.
         committed.await.map(|_| Bytes::new())
     }
@@ -551,6 +556,7 @@ impl RunningWorker {
             stats.completed.fetch_add(1, Ordering::Relaxed);
             return None;
         }
+
         let report = match result {
             Ok(output) => Report::Output(output),
             Err(failure) => Report::Failure(failure_to_proto(failure)),

@@ -48,7 +48,9 @@ impl Txn {
         let mut rest = options.key_range()?;
         let limit = self.check_locking_scan(&options)?;
         let mut rows = Vec::new();
-        while let Some(range) = rest.take().filter(|_| rows.len() < limit) {
+        while rows.len() < limit
+            && let Some(range) = rest.take()
+        {
             let (keys, next) = reader
                 .client
                 .lock_page(
@@ -62,6 +64,7 @@ impl Txn {
             if keys.is_empty() {
                 continue;
             }
+
             reader.locks.add_scanned(&keys)?;
             let found = reader.read_scanned(keys).await?;
             let keys: Vec<_> = found.iter().map(|row| row.key.clone()).collect();
@@ -72,6 +75,7 @@ impl Txn {
                 rows.extend(record.map(|record| Row { key, record }));
             }
         }
+
         if options.keys_only {
             for row in &mut rows {
                 row.record.value.clear();
@@ -93,6 +97,7 @@ impl Txn {
                 "a locking scan can't have `at` or `limit_bytes`: leave them out",
             ));
         }
+
         let held = self.inner.reader.hints.lock().lock_count();
         let max = limits::MAX_TXN_LOCKS;
         match options.limit_rows {

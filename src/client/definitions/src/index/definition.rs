@@ -8,10 +8,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{DatumType, Field, Language, PartialFilter, SortOrder, check_limit};
+use crate::index::limits::{MAX_INDEX_COVERING_FIELDS, MAX_INDEX_FIELDS};
 use crate::unknown_name;
-use kvorum_types::limits::{
-    MAX_INDEX_COVERING_FIELDS, MAX_INDEX_FIELDS, MAX_KEY_BYTES, MAX_NAME_BYTES,
-};
+use kvorum_types::limits::{MAX_KEY_BYTES, MAX_NAME_BYTES};
 use kvorum_types::{Error, KeyPrefix, KeyRange, Result, codec, is_valid_name, tuple};
 
 kvorum_types::named_enum! {
@@ -219,6 +218,7 @@ impl IndexDefinition {
                 field.name
             )));
         }
+
         check_lists(&spec)?;
         let partial = PartialFilter::parse(&mut spec)?;
         Ok(Self(
@@ -289,11 +289,15 @@ impl IndexDefinition {
     /// or `max` index. A `text` index has no such fields.
     pub fn entry_columns(&self) -> impl Iterator<Item = &Field> {
         let spec = self.spec();
-        let measure = spec.measure.as_ref().filter(|_| spec.kind.has_entries());
-        spec.on
-            .iter()
-            .filter(move |_| spec.kind != IndexKind::Text)
-            .chain(measure)
+        let mut columns: &[Field] = &[];
+        if spec.kind != IndexKind::Text {
+            columns = &spec.on;
+        }
+        let mut measure = None;
+        if spec.kind.has_entries() {
+            measure = spec.measure.as_ref();
+        }
+        columns.iter().chain(measure)
     }
 }
 
@@ -305,6 +309,7 @@ fn check_names(spec: &ParsedIndexSpec) -> Result<()> {
             name.chars().take(2 * MAX_NAME_BYTES).collect::<String>()
         )));
     }
+
     check_limit(
         format!("the prefix of index {name}"),
         spec.prefix.len(),
@@ -350,6 +355,7 @@ fn check_counts(spec: &ParsedIndexSpec) -> Result<()> {
             spec.on.len()
         )));
     }
+
     check_limit(
         format!("index {name}"),
         spec.covering.len(),
@@ -373,6 +379,7 @@ fn check_text_fields(spec: &ParsedIndexSpec) -> Result<()> {
             spec.kind.name()
         )));
     }
+
     let is_text = |field: &Field| {
         field.order == SortOrder::Asc && matches!(field.datum_type, None | Some(DatumType::String))
     };

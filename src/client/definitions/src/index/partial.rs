@@ -1,7 +1,7 @@
 //! The filter of a partial index.
 
 use super::{Field, FilterExpr, ParsedIndexSpec, SortOrder, check_limit};
-use kvorum_types::limits::MAX_QUERY_BYTES;
+use crate::index::limits::MAX_QUERY_BYTES;
 use kvorum_types::{Error, Result};
 
 /// The parsed form of [`ParsedIndexSpec::filter`].
@@ -54,6 +54,7 @@ fn field(spec: &ParsedIndexSpec, name: &str) -> Result<Field> {
     {
         return Ok(field.clone());
     }
+
     let path = match name {
         _ if name.starts_with('$') => name.to_owned(),
         _ if name.contains('-') => format!("$['{name}']"),

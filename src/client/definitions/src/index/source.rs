@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json_path::JsonPath;
 
 use super::check_limit;
-use kvorum_types::limits::MAX_INDEX_PATH_BYTES;
+use crate::index::limits::MAX_INDEX_PATH_BYTES;
 use kvorum_types::{Error, Result};
 
 const DEFAULT_SEPARATOR: u8 = b'/';
@@ -79,11 +79,13 @@ impl FieldPath {
                 )));
             }
         }
+
         if plain.matches("..").count() > 1 {
             return Err(Error::invalid(format!(
                 "the JSON path {text:?} has `..` more than once, which is not supported"
             )));
         }
+
         let compiled = compile(text).map_err(|error| {
             Error::invalid(format!(
                 "invalid JSON path {text:?}: {error}; a valid one is $.address.country{quoted}"
@@ -342,6 +344,7 @@ impl FromStr for FieldSource {
         if text == "key" {
             return Ok(Self::Key);
         }
+
         let invalid = || {
             Error::invalid(format!(
                 "invalid source {text:?} of a field: use a JSON path ($.country), a part of the key counted \
@@ -350,15 +353,15 @@ impl FromStr for FieldSource {
             ))
         };
         let position = |digits: &str| {
-            digits
-                .parse::<u16>()
-                .ok()
-                .filter(|_| !digits.starts_with('+'))
-                .ok_or_else(invalid)
+            if digits.starts_with('+') {
+                return Err(invalid());
+            }
+            digits.parse::<u16>().map_err(|_| invalid())
         };
         if let Some(digits) = text.strip_prefix("key-element:") {
             return position(digits).map(Self::KeyElement);
         }
+
         let rest = text.strip_prefix("key-part:").ok_or_else(invalid)?;
         let (part, separator) = match rest.split_once('(') {
             None => (rest, DEFAULT_SEPARATOR),

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use super::spec::{CompensationOrder, SagaSpec, StageSpec, Step, TaskSpec};
 use super::{RetryPolicy, Timeouts};
+use crate::saga::limits::{MAX_SAGA_DEFINITION_BYTES, MAX_SAGA_STEPS, MAX_SAGA_WAIT_MS};
 use kvorum_types::json::parse_json;
 use kvorum_types::{Error, Result, limits};
 
@@ -101,6 +102,7 @@ impl Definition {
                 spec.name
             )));
         }
+
         let queue = spec.queue.clone().unwrap_or_else(|| spec.name.clone());
         check_name("the queue", &queue)?;
         check_ms("timeout_ms", spec.timeout_ms, 1)?;
@@ -123,15 +125,17 @@ impl Definition {
             }
             stages.push(first..steps.len());
         }
-        if steps.is_empty() || steps.len() > limits::MAX_SAGA_STEPS {
+
+        if steps.is_empty() || steps.len() > MAX_SAGA_STEPS {
             return Err(Error::invalid(format!(
                 "saga {} has {} steps, but must have 1 to {}: move steps into child sagas if there are too \
                  many",
                 spec.name,
                 steps.len(),
-                limits::MAX_SAGA_STEPS
+                MAX_SAGA_STEPS
             )));
         }
+
         let pivot = check_all_steps(&steps, &stages)?;
         Ok(Self {
             spec,
@@ -148,11 +152,11 @@ impl Definition {
     /// `Invalid` if the JSON is malformed, is too large or has an unknown field, or if the definition has an
     /// error.
     pub fn from_json(json: &str) -> Result<Self> {
-        if json.len() > limits::MAX_SAGA_DEFINITION_BYTES {
+        if json.len() > MAX_SAGA_DEFINITION_BYTES {
             return Err(Error::invalid(format!(
                 "the saga definition has {} bytes, over the limit of {}: move steps into child sagas",
                 json.len(),
-                limits::MAX_SAGA_DEFINITION_BYTES
+                MAX_SAGA_DEFINITION_BYTES
             )));
         }
         let spec = parse_json::<SagaSpec>(json.as_bytes()).map_err(|error| {
@@ -256,12 +260,10 @@ pub fn check_name(what: &str, name: &str) -> Result<()> {
 
 fn check_ms(what: &str, value_ms: Option<u64>, min: u64) -> Result<()> {
     match value_ms {
-        Some(value) if !(min..=limits::MAX_SAGA_WAIT_MS).contains(&value) => {
-            Err(Error::invalid(format!(
-                "{what} is {value}: it must be {min} to {} milliseconds (ten years)",
-                limits::MAX_SAGA_WAIT_MS
-            )))
-        }
+        Some(value) if !(min..=MAX_SAGA_WAIT_MS).contains(&value) => Err(Error::invalid(format!(
+            "{what} is {value}: it must be {min} to {} milliseconds (ten years)",
+            MAX_SAGA_WAIT_MS
+        ))),
         _ => Ok(()),
     }
 }
@@ -309,6 +311,7 @@ fn check_step(step: &Step, queue: &str, stage: usize) -> Result<StepDefinition> 
     if step.check.is_some() && (!step.pivot || step.txn.is_some()) {
         return invalid("`check` only applies to a pivot that is an `activity`: remove it");
     }
+
     let kind = if let Some(sleep_ms) = step.sleep_ms {
         check_ms(
             &format!("sleep_ms of step {}", step.name),
@@ -356,6 +359,7 @@ fn check_step(step: &Step, queue: &str, stage: usize) -> Result<StepDefinition> 
     if check.as_ref().is_some_and(|check| check.is_txn) {
         return invalid("its `check` must be an `activity`, not a `txn`");
     }
+
     Ok(StepDefinition {
         name: step.name.clone(),
         kind,
@@ -389,6 +393,7 @@ fn check_task(step: &str, task: &TaskSpec, queue: &str) -> Result<TaskDefinition
             retry.factor_percent
         )));
     }
+
     let timeouts = task.timeouts.clone().unwrap_or_default();
     check_ms(
         &of_step("start_to_close_ms"),
@@ -424,6 +429,7 @@ fn check_all_steps(steps: &[StepDefinition], stages: &[Range<usize>]) -> Result<
             )));
         }
     }
+
     let mut pivots = steps.iter().enumerate().filter(|(_, step)| step.is_pivot);
     let Some((pivot, step)) = pivots.next() else {
         return Ok(None);

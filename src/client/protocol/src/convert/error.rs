@@ -10,7 +10,8 @@ use crate::v1;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
     AbortReason, BudgetExceeded, BudgetKind, Conflict, ConflictReason, DuplicateValue, Error,
-    ErrorKind, LeaderHint, Lock, MergeRefusalReason, Moved, NodeId, Refusal, Timestamp, printable,
+    ErrorCause, ErrorKind, LeaderHint, Lock, MergeRefusalReason, Moved, NodeId, Refusal, Timestamp,
+    printable,
 };
 
 /// The trailing metadata entry with the kind of an error.
@@ -166,6 +167,7 @@ pub fn error_to_proto(error: &Error) -> v1::Error {
         disk_full: error.disk_full,
         retry_after_ms: error.retry_after_ms,
         oldest_ts: error.oldest.unwrap_or_default().0,
+        other_cluster: error.has_cause(ErrorCause::OtherCluster),
     }
 }
 
@@ -185,9 +187,11 @@ fn conflict_to_proto(conflict: &Conflict, duplicate: Option<&DuplicateValue>) ->
         key: conflict.key.clone().unwrap_or_default(),
         ts: conflict.ts.unwrap_or_default().0,
         is_final: conflict.is_final,
-        index: duplicate.map(|it| it.index.clone()).unwrap_or_default(),
+        index: duplicate
+            .map(|duplicate| duplicate.index.clone())
+            .unwrap_or_default(),
         value_json: duplicate
-            .and_then(|it| it.value.as_ref())
+            .and_then(|duplicate| duplicate.value.as_ref())
             .map(ToString::to_string)
             .unwrap_or_default(),
     }
@@ -200,6 +204,7 @@ fn duplicate_from_proto(conflict: &v1::Conflict) -> Option<DuplicateValue> {
     (!index.is_empty()).then(|| DuplicateValue {
         index: index.clone(),
         value: value_json.parse().ok(),
+        message_without_key: None,
     })
 }
 
@@ -231,9 +236,11 @@ pub fn error_from_proto(error: v1::Error) -> Error {
             error.message, error.kind
         ));
     };
+
     Error {
         kind,
         message: error.message,
+        cause: error.other_cluster.then_some(ErrorCause::OtherCluster),
         moved: error.moved.map(|moved| Box::new(moved_from_proto(*moved))),
         duplicate: error
             .conflict
@@ -274,6 +281,7 @@ pub fn error_to_status(error: &Error) -> Status {
         // gRPC libraries with a retry policy wait for this time.
         metadata.insert("grpc-retry-pushback-ms", error.retry_after_ms.into());
     }
+
     // The status already contains the message, so the metadata omits it.
     let mut whole = error_to_proto(error);
     whole.message = String::new();
@@ -285,6 +293,7 @@ pub fn error_to_status(error: &Error) -> Status {
             conflict.key = Bytes::new();
         }
     }
+
     let encoded = whole.encode_to_vec();
     if encoded.len() <= MAX_METADATA_BYTES {
         metadata.insert_bin(ERROR_BIN_METADATA, MetadataValue::from_bytes(&encoded));
@@ -304,6 +313,7 @@ pub fn error_from_status(status: &Status) -> Error {
         whole.message = status.message().to_owned();
         return error_from_proto(whole);
     }
+
     let named = status
         .metadata()
         .get(ERROR_METADATA)

@@ -263,9 +263,12 @@ fn page_from_proto(page: v1::ScanPageRequest) -> Result<ScanQuery> {
             "a count can't have `reverse` or a limit: leave them out",
         ));
     }
-    let lock_owner = (!page.lock_owner.is_empty())
-        .then(|| lock_owner(&page.lock_owner))
-        .transpose()?;
+
+    let lock_owner = if page.lock_owner.is_empty() {
+        None
+    } else {
+        Some(lock_owner(&page.lock_owner)?)
+    };
     let is_short = scan
         .limit_rows
         .is_some_and(|rows| rows <= limits::MAX_TXN_LOCKS as u64);
@@ -275,6 +278,7 @@ fn page_from_proto(page: v1::ScanPageRequest) -> Result<ScanQuery> {
             limits::MAX_TXN_LOCKS
         )));
     }
+
     Ok(ScanQuery {
         count_only: page.count_only,
         with_expired: page.with_expired,
@@ -310,6 +314,7 @@ fn lock_from_proto(lock: v1::LockRequest) -> Result<ValidatedRequest> {
             super::printable(&pair[1])
         )));
     }
+
     if lock.read_ts != 0 {
         validate::timestamp("read_ts", lock.read_ts)?;
     }
@@ -329,6 +334,7 @@ fn lock_from_proto(lock: v1::LockRequest) -> Result<ValidatedRequest> {
             super::printable(&lock.keys[0])
         )));
     }
+
     let range =
         range.map(|range| super::range_to_proto(kvorum_types::codec::keyspace::user_range(&range)));
     let keys = lock.keys.iter().map(|key| user_key(key)).collect();
@@ -401,6 +407,7 @@ pub fn expect_to_proto(expect: Expect) -> v1::Expect {
 pub fn scan_from_proto(scan: v1::ScanRequest) -> Result<ScanQuery> {
     validate::scan(&scan)?;
     let bounds = KeyRange::new(scan.start, scan.end);
+
     // The empty range, for a scan whose bounds contain no key with the prefix.
     let nothing = KeyRange::new(Bytes::new(), Some(Bytes::new()));
     let range = bounds
@@ -444,14 +451,8 @@ fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
         .map(write_from_proto)
         .collect::<Result<Vec<_>>>()?;
     writes.sort_unstable_by(|a, b| a.key().cmp(b.key()));
-    let [ranges, deletions] = [commit.read_ranges, commit.delete_ranges].map(|ranges| {
-        KeyRange::merge(
-            ranges
-                .into_iter()
-                .map(|range| user_range(&KeyRange::new(range.start, range.end)))
-                .collect(),
-        )
-    });
+    let ranges = merged_user_ranges(commit.read_ranges);
+    let deletions = merged_user_ranges(commit.delete_ranges);
     let conditions = commit
         .conditions
         .into_iter()
@@ -477,10 +478,15 @@ fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
     })
 }
 
+fn merged_user_ranges(ranges: Vec<v1::KeyRange>) -> Vec<KeyRange> {
+    let to_internal = |range: v1::KeyRange| user_range(&KeyRange::new(range.start, range.end));
+    KeyRange::merge(ranges.into_iter().map(to_internal).collect())
+}
+
 fn write_from_proto(write: v1::Write) -> Result<TxnWrite> {
     use v1::write::Write;
     match write.write {
-        Some(Write::Put(put)) => Ok(TxnWrite::put(
+        Some(Write::Put(put)) => Ok(TxnWrite::expiring_put(
             user_key(&put.key),
             put.value,
             expiry_from_proto(put.expiry)?,
@@ -499,14 +505,11 @@ fn write_from_proto(write: v1::Write) -> Result<TxnWrite> {
             lease,
             lease_ts,
         })) => {
-            let lease_ts = Some(validate::timestamp("lease_ts", lease_ts)?)
-                .filter(|ts| *ts != Timestamp::ZERO);
-            Ok(TxnWrite::LeasedPut {
-                key: user_key(&key),
-                value,
-                lease,
-                lease_ts,
-            })
+            let lease = kvorum_types::PutLease {
+                id: lease,
+                exists_at: validate::timestamp("lease_ts", lease_ts)?,
+            };
+            Ok(TxnWrite::leased_put(user_key(&key), value, lease))
         }
         None => Err(Error::invalid(
             "a write of the transaction is empty: set one of put, delete, add",

@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 use crate::Connection;
 use crate::polling::PollDeadline;
 use crate::request::expect_reply;
+use kvorum_definitions::saga::limits;
 use kvorum_definitions::saga::{Failure, TaskKind, TaskToken, check_payload};
 use kvorum_pacing::Backoff;
 use kvorum_protocol::convert::failure_to_proto;
@@ -16,7 +17,7 @@ use kvorum_protocol::v1::saga_reply::What as ReplyKind;
 use kvorum_protocol::v1::saga_request::What as RequestKind;
 use kvorum_protocol::v1::saga_task_report::What as Report;
 use kvorum_protocol::v1::{self, SagaTask};
-use kvorum_types::{Error, ErrorKind, Result, limits};
+use kvorum_types::{Error, ErrorKind, Result};
 
 /// The maximum time that a poll waits at one shard.
 pub const POLL_WAIT: Duration = Duration::from_secs(10);
@@ -55,6 +56,7 @@ impl Connection {
                 sleep(Backoff::REQUEST.steady_delay().min(wait)).await;
             }
             let again = client.poll_ready_tasks(queue, worker, max).await;
+
             // Ignore a temporary error of a later poll if an earlier poll has succeeded.
             if again.as_ref().err().is_none_or(is_permanent) || tasks.is_err() {
                 tasks = again;
@@ -92,7 +94,12 @@ impl Connection {
                 Err(error) => failed = Some(error),
             }
         }
-        failed.filter(|_| !has_reply).map_or(Ok(Vec::new()), Err)
+
+        // The poll has failed only if no shard has replied.
+        match failed {
+            Some(error) if !has_reply => Err(error),
+            _ => Ok(Vec::new()),
+        }
     }
 
     /// Waits until a shard may have tasks for a queue, or until `wait` has passed.
@@ -106,6 +113,7 @@ impl Connection {
         if shard_keys.is_empty() {
             return Err(Error::unavailable("the cluster has no shard with sagas"));
         }
+
         let peek = v1::SagaPoll {
             peek_only: true,
             ..new_poll(queue, worker, 1, wait)
@@ -159,9 +167,10 @@ impl Connection {
             },
             report => (report, None),
         };
+
         // If the output was rejected, don't request the next task: this function then returns an error, so
         // the caller would not receive the task.
-        let next = next.filter(|_| rejected.is_none());
+        let next = if rejected.is_some() { None } else { next };
         let report = v1::SagaTaskReport {
             token: token.to_owned(),
             what: Some(report),

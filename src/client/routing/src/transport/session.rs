@@ -109,6 +109,7 @@ impl Link for SessionLink {
         if let Some(session) = current {
             return Box::pin(async move { session.call(request, limit).await });
         }
+
         let core = Arc::clone(&self.core);
         async move {
             let session = match timeout_at(limit.soft, core.session()).await {
@@ -216,9 +217,13 @@ impl SessionCore {
         let mut backoff = DIRECT_BACKOFF;
         loop {
             backoff.wait().await;
-            let Some(core) = core.upgrade().filter(|_| relayed.strong_count() > 0) else {
+            if relayed.strong_count() == 0 {
+                return;
+            }
+            let Some(core) = core.upgrade() else {
                 return;
             };
+
             let open = |channel, token| core.open(channel, token).boxed();
             let opened = timeout(
                 CONNECT_TIMEOUT,
@@ -375,14 +380,20 @@ impl GrpcSession {
             reply_sender,
             send_or_cancel,
         });
+
+        // Wait beyond the soft limit for as long as the stream is transferring data.
         let mut deadline = limit.soft;
         let reply = loop {
             let reply = timeout_at(deadline, &mut reply_receiver).await;
-            match reply.is_err().then(|| self.calls.extension(limit)) {
-                Some(Some(later)) => deadline = later,
-                _ => break reply,
+            if reply.is_err()
+                && let Some(later) = self.calls.extension(limit)
+            {
+                deadline = later;
+            } else {
+                break reply;
             }
         };
+
         match reply {
             Ok(Ok(result)) => {
                 guard.has_result = true;
@@ -468,11 +479,9 @@ impl SentCalls {
 
     /// Returns a later deadline for an attempt that has timed out, if the stream is transferring data.
     fn extension(&self, limit: AttemptDeadline) -> Option<Instant> {
-        let extended = self
-            .received_at
-            .lock()
-            .map(|at| limit.hard.min(at + STALL_TIMEOUT));
-        extended.filter(|deadline| *deadline > Instant::now())
+        let received_at = (*self.received_at.lock())?;
+        let extended = limit.hard.min(received_at + STALL_TIMEOUT);
+        (extended > Instant::now()).then_some(extended)
     }
 
     /// Adds a call from the queue to a message, unless its caller has cancelled it or the stream has broken.
@@ -485,6 +494,7 @@ impl SentCalls {
         if !queued.send_or_cancel.acquire() {
             return;
         }
+
         let request = v1::SessionRequest {
             call: queued.call,
             request: Some(*queued.request),
@@ -502,6 +512,7 @@ impl SentCalls {
                 .send(Ok(Reply::Error(convert::error_to_proto(&error))));
             return;
         }
+
         match self.replies_by_call.lock().as_mut() {
             Some(senders) => senders.insert(queued.call, queued.reply_sender),
             None => return,
@@ -516,6 +527,7 @@ impl SentCalls {
             .lock()
             .as_mut()
             .and_then(|senders| senders.remove(&call));
+
         // If the caller has stopped waiting for the reply, its sender was removed.
         let Some(reply_sender) = reply_sender else {
             return;
@@ -539,15 +551,16 @@ struct ReplyReader {
 
 impl ReplyReader {
     async fn run(mut self, mut replies: tonic::Streaming<v1::SessionReplies>) {
-        let mut first = true;
+        let mut is_first = true;
         self.reason = loop {
             match replies.message().await {
                 Ok(Some(message)) => {
-                    if std::mem::take(&mut first)
-                        && let Some(core) = self.core.upgrade()
-                    {
+                    // The first reply shows that the connection works.
+                    if is_first && let Some(core) = self.core.upgrade() {
                         core.state.lock().failures = 0;
                     }
+                    is_first = false;
+
                     for reply in message.replies {
                         self.calls.resolve(reply.call, reply.reply);
                     }

@@ -44,6 +44,7 @@ pub async fn respond(
                 .map(GrpcReplies::Pieces);
         }
     }
+
     call.encode(reader.finish().await?)
         .await
         .map(GrpcReplies::One)
@@ -89,7 +90,8 @@ async fn measure(
             MAX_KEYS_BYTES,
             "set a limit, or use RangeStream",
         )?;
-        (limit, keys_bytes) = (limit + more_keys, size_bytes);
+        limit += more_keys;
+        keys_bytes = size_bytes;
         if !reader.read_step().await? {
             break reader.finish().await?;
         }
@@ -128,7 +130,10 @@ fn pieces(
         while left_bytes > 0 {
             while reader.collector.size_bytes() < CHUNK_BYTES && reader.read_step().await? {}
             let piece = Bytes::from(take_keys(&mut reader).encode_to_vec());
-            left_bytes = left_bytes.checked_sub(piece.len()).filter(|_| !piece.is_empty()).ok_or_else(differs)?;
+            if piece.is_empty() || piece.len() > left_bytes {
+                Err(differs())?;
+            }
+            left_bytes -= piece.len();
             yield piece;
         }
     })

@@ -60,6 +60,7 @@ pub async fn put(call: &EtcdCall, put: pb::PutRequest) -> Result<pb::PutResponse
             prev_kv: None,
         });
     }
+
     match Box::pin(alone(call, Request::RequestPut(put))).await? {
         (header, Some(Response::ResponsePut(response))) => {
             Ok(pb::PutResponse { header, ..response })
@@ -90,6 +91,7 @@ pub async fn delete_range(
             prev_kvs: Vec::new(),
         });
     }
+
     match Box::pin(alone(call, Request::RequestDeleteRange(delete))).await? {
         (header, Some(Response::ResponseDeleteRange(response))) => {
             Ok(pb::DeleteRangeResponse { header, ..response })
@@ -137,10 +139,12 @@ async fn execute(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, St
     call.check_keys(&reads, &writes).await?;
     let mut accessed = reads;
     accessed.extend(writes);
+
+    // Use the cheapest way that can execute the transaction.
     let (response, at) = if let Some(swap) = as_swap(&request) {
         run_swap(call, &request, swap).await?
-    } else if let Some(batch) =
-        as_batch(call.prefix(), &request).filter(|_| is_in_one_shard(call, &accessed))
+    } else if let Some(batch) = as_batch(call.prefix(), &request)
+        && is_in_one_shard(call, &accessed)
     {
         let outcome = Box::pin(call.client.batch(batch)).await.or_status()?;
         respond(
@@ -153,13 +157,11 @@ async fn execute(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, St
         .await?
     } else if is_serializable(&request) {
         Box::pin(attempts::run_serializable(
-            call,
-            (&request, operations),
-            &accessed,
+            call, &request, operations, &accessed,
         ))
         .await?
     } else {
-        Box::pin(attempts::run(call, (&request, operations), accessed)).await?
+        Box::pin(attempts::run(call, &request, operations, accessed)).await?
     };
     Ok(TxnResponse {
         header: call.header(at),
@@ -225,6 +227,7 @@ fn as_batch(prefix: &KeyPrefix, request: &TxnRequest) -> Option<Batch> {
             };
             has_writes = true;
         }
+
         if reads > MAX_BATCH_READS {
             return None;
         }
@@ -276,6 +279,7 @@ fn as_swap(request: &TxnRequest) -> Option<CasOperation<'_>> {
     let ([compare], [write]) = (&request.compare[..], &request.success[..]) else {
         return None;
     };
+
     let (key, value) = match write.request.as_ref()? {
         Request::RequestPut(put) if is_plain(put) && !put.prev_kv => {
             (&put.key, Some(put.value.clone()))
@@ -313,6 +317,7 @@ async fn run_swap(
             },
         );
     }
+
     let (CasResult::Written(PutResult { commit_ts, .. })
     | CasResult::Deleted { commit_ts }
     | CasResult::Mismatch { commit_ts, .. }) = result;

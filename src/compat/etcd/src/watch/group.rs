@@ -70,8 +70,8 @@ impl WatcherGroup {
         self.notifications.remove(&id);
         self.removed += 1;
         if self.removed > self.by_id.len() {
-            (self.attached_keys, self.removed) =
-                (self.keys(self.by_id.keys(), MAX_STREAM_RANGES), 0);
+            self.attached_keys = self.keys(self.by_id.keys(), MAX_STREAM_RANGES);
+            self.removed = 0;
             self.feed
                 .cache()
                 .attach(self.stream, &self.attached_keys, i64::MAX);
@@ -111,6 +111,7 @@ impl WatcherGroup {
     pub fn take(&mut self, requested: Option<i64>, through: i64) -> WatchCacheRead {
         self.notify_lists();
         let target = self.notifications.values().copied().chain(requested).max();
+
         // Watchers that are behind wait until the feed is live.
         if target.is_some() || !self.behind.is_empty() {
             self.feed
@@ -172,7 +173,10 @@ impl WatcherGroup {
     pub fn take_notifications(&mut self, position: i64) -> Vec<i64> {
         let mut due = Vec::new();
         self.notifications.retain(|id, target| {
-            let Some(watcher) = self.by_id.get_mut(id).filter(|_| !self.behind.contains(id)) else {
+            if self.behind.contains(id) {
+                return false;
+            }
+            let Some(watcher) = self.by_id.get_mut(id) else {
                 return false;
             };
             // A notification must not be older than a watcher's start: its client would resume the watch too early.
@@ -201,6 +205,7 @@ impl WatcherGroup {
             ready.push(id);
             oldest = oldest.min(watcher.after);
         }
+
         if !ready.is_empty() && self.feed.cache().attach(self.stream, &keys, oldest) {
             self.attached_keys = keys;
             for id in ready {

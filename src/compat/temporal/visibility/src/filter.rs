@@ -97,7 +97,9 @@ impl ListFilter {
     pub(crate) fn rename(&mut self, from: &str, to: &str) {
         match self {
             Self::And(parts) | Self::Or(parts) => {
-                parts.iter_mut().for_each(|part| part.rename(from, to))
+                for part in parts {
+                    part.rename(from, to);
+                }
             }
             Self::Not(inner) => inner.rename(from, to),
             Self::Test(test) if test.name == from => test.name = to.to_owned(),
@@ -110,6 +112,7 @@ impl ListFilter {
         &self,
         test: &impl Fn(&AttributePredicate) -> Option<bool>,
     ) -> Option<bool> {
+        // One false part decides `AND`, and one true part decides `OR`, even if other parts are unknown.
         let (parts, decisive) = match self {
             Self::Test(comparison) => return test(comparison),
             Self::Not(inner) => return inner.evaluate(test).map(|result| !result),
@@ -168,6 +171,7 @@ impl AttributePredicate {
         if is_supported {
             return Ok(());
         }
+
         let not = if is_negated { "NOT " } else { "" };
         let type_name = type_name(self.value_type);
         Err(format!(
@@ -191,6 +195,7 @@ impl AttributePredicate {
         }
     }
 
+    /// Returns whether the comparison is true for one value of the attribute.
     pub(crate) fn accepts(&self, value: &AttributeValue) -> bool {
         let is = |index: usize, expected: fn(Ordering) -> bool| {
             self.operands

@@ -376,10 +376,7 @@ impl ProjectionBatch {
         };
 
         // The rows are in key order, so that the commit needn't sort them again.
-        let mut writes = vec![TxnWrite::Put {
-            key: checkpoint_key(id),
-            value: self.checkpoint.encode(),
-        }];
+        let mut writes = vec![TxnWrite::put(checkpoint_key(id), self.checkpoint.encode())];
         writes.extend(
             entries
                 .into_iter()
@@ -487,7 +484,7 @@ impl ProjectionBatch {
 
 fn put_or_delete(key: Bytes, value: Option<Bytes>) -> TxnWrite {
     match value {
-        Some(value) => TxnWrite::Put { key, value },
+        Some(value) => TxnWrite::put(key, value),
         None => TxnWrite::Delete { key },
     }
 }

@@ -26,12 +26,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{Definition, HistoryEntry, SagaChange, SagaState, SagaStatus, TaskRef, TaskToken};
 use kvorum_definitions::saga::MIN_LIFETIME_MS;
+use kvorum_definitions::saga::limits;
 use kvorum_types::codec;
 use kvorum_types::codec::keyspace::{
     SAGA_BY_ATTRIBUTE, SAGA_BY_EXPIRY, SAGA_BY_STATUS, SAGA_CLOSED, SAGA_COMMITTED_STEP,
     SAGA_HISTORY, SAGA_LEASE, SAGA_OPEN, SAGA_PAYLOAD, saga_partition, saga_prefix, saga_row,
 };
-use kvorum_types::{Error, Result, TxnWrite, limits};
+use kvorum_types::{Error, Result, TxnWrite};
 
 /// The result of a `txn` step, as written by its transaction.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -279,14 +280,8 @@ pub fn start_writes(
     input: Bytes,
 ) -> Vec<TxnWrite> {
     let mut writes = transition_writes(id, definition, None, state, change);
-    writes.push(TxnWrite::Put {
-        key: input_key(id),
-        value: input,
-    });
-    writes.extend(by_attribute_keys(id, state).map(|key| TxnWrite::Put {
-        key,
-        value: Bytes::new(),
-    }));
+    writes.push(TxnWrite::put(input_key(id), input));
+    writes.extend(by_attribute_keys(id, state).map(|key| TxnWrite::put(key, Bytes::new())));
     writes
 }
 
@@ -299,7 +294,7 @@ pub fn transition_writes(
     change: &SagaChange,
 ) -> Vec<TxnWrite> {
     let mut writes = Vec::with_capacity(6);
-    let put = |key: Bytes, value: Bytes| TxnWrite::Put { key, value };
+    let put = TxnWrite::put;
     if new.is_settled() {
         writes.push(TxnWrite::Delete { key: open_key(id) });
         writes.push(put(closed_key(id), new.encode()));

@@ -26,6 +26,7 @@ use kvorum_protocol::convert::failure_to_proto;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::saga_request::What;
 use kvorum_protocol::v1::saga_task_report::What as End;
+use kvorum_saga_core::limits;
 use kvorum_saga_core::{
     CommittedStep, Definition, Failure, SagaState, StepKind, TaskKind, TaskToken, check_id,
     check_not_reserved, check_payload, closed_key, committed_start_key, committed_step_key,
@@ -33,7 +34,7 @@ use kvorum_saga_core::{
 };
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec;
-use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp, TxnPart, TxnWrite, limits};
+use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp, TxnPart, TxnWrite};
 
 /// Adds reads and writes to a transaction, so that it also starts its sagas and completes its saga step.
 ///
@@ -82,10 +83,8 @@ pub async fn add_to_commit(
             &index_entries,
             &mut part.writes,
         );
-        part.writes.push(TxnWrite::Put {
-            key: committed_start_key(id),
-            value: Default::default(),
-        });
+        part.writes
+            .push(TxnWrite::put(committed_start_key(id), Default::default()));
         let free = v1::SagaIdCheck {
             start: Some(request.clone()),
             at_ts: start_ts.0,
@@ -143,10 +142,10 @@ async fn add_step(
         part.reads.push(lease_key(&id, token.task));
     }
     let done = CommittedStep { token, output };
-    part.writes.push(TxnWrite::Put {
-        key: committed_step_key(&id, token.task),
-        value: codec::encode(&done).into(),
-    });
+    part.writes.push(TxnWrite::put(
+        committed_step_key(&id, token.task),
+        codec::encode(&done).into(),
+    ));
     Ok(())
 }
 

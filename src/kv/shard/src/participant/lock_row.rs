@@ -30,10 +30,9 @@ pub struct StagedMetadata {
 
 impl StagedMetadata {
     pub fn of(write: &TxnWrite) -> Self {
-        let origin = if let TxnWrite::RestoredPut { origin, .. } = write {
-            Some(**origin)
-        } else {
-            None
+        let origin = match write {
+            TxnWrite::Put { options, .. } => options.origin.as_deref().copied(),
+            TxnWrite::Delete { .. } | TxnWrite::Add { .. } => None,
         };
         Self {
             lease: write.lease(),
@@ -60,7 +59,9 @@ impl StagedMetadata {
             version,
         }) = self.origin
         {
-            (new.original_ts, new.create_ts, new.number) = (Some(commit_ts), create_ts, version);
+            new.original_ts = Some(commit_ts);
+            new.create_ts = create_ts;
+            new.number = version;
         }
         Version {
             lease: self.lease,

@@ -178,6 +178,7 @@ fn a_page_scans_a_limited_number_of_keys() {
             put,
         );
     }
+
     let first = shard.count(&KeyRange::new(Bytes::from("m"), None), shard.now);
     assert_eq!(first.keys, MAX_SCANNED_KEYS as u64);
     let rest = shard.count(
@@ -202,10 +203,7 @@ fn a_committed_transaction_is_counted_once_before_and_after_its_locks_are_resolv
         seen_ts: shard.now,
         unique: 1,
     };
-    let writes = vec![TxnWrite::Put {
-        key: "k12".into(),
-        value: "new".into(),
-    }];
+    let writes = vec![TxnWrite::put("k12".into(), "new".into())];
     let part = TxnPart {
         writes,
         ..TxnPart::default()

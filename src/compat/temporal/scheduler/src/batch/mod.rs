@@ -147,6 +147,7 @@ impl BatchOperationRecord {
             checks::id("WorkflowId", &target.business_id)?;
             checks::run_id(&target.run_id)?;
         }
+
         let record = Self {
             name: ObjectName::new(&namespace.name, &request.job_id),
             request: Proto(request),
@@ -168,6 +169,7 @@ impl BatchOperationRecord {
                 },
             )?;
         }
+
         match record.effect(&WorkflowExecution::default())? {
             BatchOperationEffect::Signal(signal) => checks::signal(&signal)?,
             BatchOperationEffect::Terminate(termination) => checks::payloads(&termination.details)?,
@@ -401,7 +403,8 @@ impl BatchOperationRecord {
         if self.closed_ms.is_some() {
             return Err(ApiError::completed());
         }
-        (self.closed_ms, self.has_failed) = (Some(now_ms), true);
+        self.closed_ms = Some(now_ms);
+        self.has_failed = true;
         Ok(())
     }
 
@@ -410,35 +413,43 @@ impl BatchOperationRecord {
         let Some(operation) = &self.request.operation else {
             return (BatchOperationType::Unspecified, "");
         };
+
         match operation {
-            Operation::TerminationOperation(it) => {
-                (BatchOperationType::TerminateWorkflow, &it.identity)
+            Operation::TerminationOperation(operation) => {
+                (BatchOperationType::TerminateWorkflow, &operation.identity)
             }
-            Operation::CancellationOperation(it) => {
-                (BatchOperationType::CancelWorkflow, &it.identity)
+            Operation::CancellationOperation(operation) => {
+                (BatchOperationType::CancelWorkflow, &operation.identity)
             }
-            Operation::SignalOperation(it) => (BatchOperationType::SignalWorkflow, &it.identity),
-            Operation::DeletionOperation(it) => (BatchOperationType::DeleteWorkflow, &it.identity),
-            Operation::ResetOperation(it) => (BatchOperationType::ResetWorkflow, &it.identity),
-            Operation::UnpauseActivitiesOperation(it) => {
-                (BatchOperationType::UnpauseActivity, &it.identity)
+            Operation::SignalOperation(operation) => {
+                (BatchOperationType::SignalWorkflow, &operation.identity)
             }
-            Operation::ResetActivitiesOperation(it) => {
-                (BatchOperationType::ResetActivity, &it.identity)
+            Operation::DeletionOperation(operation) => {
+                (BatchOperationType::DeleteWorkflow, &operation.identity)
             }
-            Operation::UpdateActivityOptionsOperation(it) => {
-                (BatchOperationType::UpdateActivityOptions, &it.identity)
+            Operation::ResetOperation(operation) => {
+                (BatchOperationType::ResetWorkflow, &operation.identity)
             }
-            Operation::CancelActivitiesOperation(it) => {
-                (BatchOperationType::CancelActivity, &it.identity)
+            Operation::UnpauseActivitiesOperation(operation) => {
+                (BatchOperationType::UnpauseActivity, &operation.identity)
             }
-            Operation::TerminateActivitiesOperation(it) => {
-                (BatchOperationType::TerminateActivity, &it.identity)
+            Operation::ResetActivitiesOperation(operation) => {
+                (BatchOperationType::ResetActivity, &operation.identity)
+            }
+            Operation::UpdateActivityOptionsOperation(operation) => (
+                BatchOperationType::UpdateActivityOptions,
+                &operation.identity,
+            ),
+            Operation::CancelActivitiesOperation(operation) => {
+                (BatchOperationType::CancelActivity, &operation.identity)
+            }
+            Operation::TerminateActivitiesOperation(operation) => {
+                (BatchOperationType::TerminateActivity, &operation.identity)
             }
             Operation::DeleteActivitiesOperation(_) => (BatchOperationType::DeleteActivity, ""),
-            Operation::UpdateWorkflowOptionsOperation(it) => (
+            Operation::UpdateWorkflowOptionsOperation(operation) => (
                 BatchOperationType::UpdateWorkflowExecutionOptions,
-                &it.identity,
+                &operation.identity,
             ),
             _ => (BatchOperationType::Unspecified, ""),
         }
@@ -499,6 +510,7 @@ fn activity_control(
     let unselected = || {
         ApiError::invalid("Either activity type must be set, or match all should be set to true")
     };
+
     // The field `activity` has a different type in each operation.
     macro_rules! selector {
         ($it:ident, $module:ident) => {{
@@ -540,10 +552,12 @@ fn activity_control(
             )?);
         }
         Some(Operation::CancelActivitiesOperation(it)) => {
-            (base.action, base.reason) = (ActivityAction::Cancel, it.reason)
+            base.action = ActivityAction::Cancel;
+            base.reason = it.reason;
         }
         Some(Operation::TerminateActivitiesOperation(it)) => {
-            (base.action, base.reason) = (ActivityAction::Terminate, it.reason)
+            base.action = ActivityAction::Terminate;
+            base.reason = it.reason;
         }
         _ => return Err(ApiError::unimplemented("this type of batch operation")),
     }

@@ -34,6 +34,8 @@ impl ScheduleRecord {
             ..Default::default()
         };
         let mut record = Self::create(request, namespace, now_ms)?;
+
+        // The revision 0 marks the schedule as held.
         record.revision = 0;
         record.created_ms = unix_ms(&info.create_time);
         record.updated_ms = info.update_time.map(|time| unix_ms(&Some(time)));
@@ -46,6 +48,7 @@ impl ScheduleRecord {
         if let Some(next) = info.future_action_times.first() {
             record.handled_until_ms = record.nominal_ms(unix_ms(&Some(*next))).saturating_sub(1);
         }
+
         let older = info.recent_actions.len().saturating_sub(MAX_RECENT_ACTIONS);
         record.recent_actions = info
             .recent_actions
@@ -61,6 +64,7 @@ impl ScheduleRecord {
             usize::try_from(info.buffer_size).unwrap_or(0),
             previous_closed_ms,
         )?;
+
         // The original has already asked its running workflow to make way for the buffered starts.
         record.finish_stop();
         Ok(record)
@@ -87,27 +91,28 @@ impl ScheduleRecord {
         )?;
         let policy = self.definition.policies.overlap_policy();
         let running = self.tracked_run();
-        // Actions after that of the running workflow have bypassed the buffer.
-        let position = self
-            .recent_actions
-            .iter()
-            .position(|action| action.start_workflow_result == running);
-        let earlier = self
-            .recent_actions
-            .iter()
-            .take(position.map_or(usize::MAX, |index| index + 1));
+
         // `BufferOne` has skipped the times that were due while an action waited for the previous workflow.
         let skipped_ms = if policy == BufferOne {
             previous_closed_ms.unwrap_or(u64::MAX)
         } else {
             0
         };
-        let times_ms = earlier.map(|it| {
-            unix_ms(&it.actual_time)
-                .min(skipped_ms)
-                .max(unix_ms(&it.schedule_time))
-        });
-        let last_ms = times_ms.fold(self.created_ms, u64::max);
+
+        // Find the last time that was handled before the buffered starts.
+        let mut last_ms = self.created_ms;
+        for action in &self.recent_actions {
+            let waited_until_ms = unix_ms(&action.actual_time).min(skipped_ms);
+            last_ms = last_ms
+                .max(waited_until_ms)
+                .max(unix_ms(&action.schedule_time));
+            // Actions after that of the running workflow have bypassed the buffer.
+            if action.start_workflow_result == running {
+                break;
+            }
+        }
+
+        // The policy limits how many of the following times can be in the buffer.
         let capacity = match policy {
             Skip | AllowAll => 0,
             BufferOne => 1,
@@ -146,10 +151,11 @@ impl ScheduleRecord {
         match (progress, &mut self.running) {
             (ScheduledRunProgress::Continued(run_id), Some(running)) => running.run_id = run_id,
             (ScheduledRunProgress::Completed(result), _) => {
-                (self.last_result, self.last_failure) = (result.map(Proto), None);
+                self.last_result = result.map(Proto);
+                self.last_failure = None;
             }
             (ScheduledRunProgress::Failed(failure), _) => {
-                self.last_failure = failure.map(|it| Proto(*it))
+                self.last_failure = failure.map(|failure| Proto(*failure))
             }
             _ => {}
         }

@@ -83,6 +83,7 @@ impl WorkflowEngine {
             let recent = run.recent.iter().map(|event| &**event);
             return Ok(recent.filter(|event| is_wanted(event)).cloned().collect());
         }
+
         let range = run.name.history_range(&run.run.id, from);
         let mut events = Vec::new();
         for (_, row) in self
@@ -98,6 +99,7 @@ impl WorkflowEngine {
                 break;
             }
         }
+
         if events.first().is_some_and(|first| first.event_id == from) {
             Ok(events)
         } else {
@@ -172,7 +174,8 @@ impl WorkflowEngine {
                 .collect(),
         };
         let (history, token) = self.history_page(run, cursor, MAX_PAGE_EVENTS).await?;
-        (task.history, task.next_page_token) = (Some(history), token);
+        task.history = Some(history);
+        task.next_page_token = token;
         Ok(())
     }
 
@@ -184,7 +187,8 @@ impl WorkflowEngine {
         let id = task.scheduled_event_id;
         match self.event(run, id).await?.attributes {
             Some(Attributes::ActivityTaskScheduledEventAttributes(it)) => {
-                (task.input, task.header) = (it.input, it.header)
+                task.input = it.input;
+                task.header = it.header;
             }
             _ => Err(Error::corrupt(format!(
                 "event {id} of run {} is not an activity",

@@ -40,6 +40,7 @@ fn timed_out() -> ApiError {
 }
 
 impl WorkflowEngine {
+    /// Sends a query to a worker, and waits for its answer.
     pub(super) async fn query(
         &self,
         name: &ObjectName,
@@ -63,7 +64,9 @@ impl WorkflowEngine {
                 ..Default::default()
             });
         }
+
         let run = self.wait_for_earlier_events(run, limit).await?;
+        // The query is a task that exists only in memory, for as long as this call waits.
         let number = rand::random::<u64>() | FIRST_QUERY_ID;
         let (answer, answered) = oneshot::channel();
         let id = number.into();
@@ -85,29 +88,30 @@ impl WorkflowEngine {
         self.driver
             .queues
             .remove(&workflow_key(name), number, &task);
-        match answer? {
-            answer if answer.completed_type() == QueryResultType::Answered => {
-                Ok(QueryWorkflowResponse {
-                    query_result: answer.query_result,
-                    ..Default::default()
-                })
-            }
-            answer => Err(ApiError::invalid(answer.error_message).with_detail(
-                &QueryFailedFailure {
-                    failure: answer.failure,
-                },
-            )),
+        let answer = answer?;
+        if answer.completed_type() != QueryResultType::Answered {
+            let detail = QueryFailedFailure {
+                failure: answer.failure,
+            };
+            return Err(ApiError::invalid(answer.error_message).with_detail(&detail));
         }
+        Ok(QueryWorkflowResponse {
+            query_result: answer.query_result,
+            ..Default::default()
+        })
     }
 
     async fn ready_query(&self, run: &RunSnapshot) -> ApiResult<ReadyTask> {
         let namespace = self.routed_namespace(&run.name.namespace).await?;
         let version = run.run.target_version(&namespace.deployments, &run.name.id);
-        let sticky = run
-            .run
-            .sticky
-            .as_ref()
-            .filter(|_| run.run.is_running() && version == run.run.versions.route);
+
+        // Prefer the worker that has the run in its cache, unless the run has closed or moves to another version.
+        let may_be_cached = run.run.is_running() && version == run.run.versions.route;
+        let sticky = if may_be_cached {
+            run.run.sticky.as_ref()
+        } else {
+            None
+        };
         let queue = versioned_queue(&run.run.queue, version.as_ref());
         Ok(ReadyTask {
             queue: queue_key(&namespace.name, QueueKind::Workflow, &queue),
@@ -120,6 +124,7 @@ impl WorkflowEngine {
         })
     }
 
+    /// Waits until a worker has processed the events that `run` has now, and returns the run at that time.
     async fn wait_for_earlier_events(
         &self,
         mut run: RunSnapshot,
@@ -134,6 +139,7 @@ impl WorkflowEngine {
             if run.run.is_delayed && delay > limit.until.saturating_duration_since(Instant::now()) {
                 return Err(not_ready("Workflow task is not scheduled yet."));
             }
+
             // A query that is already waiting outlasts the timeouts of a slow worker.
             if changes.is_none() && run.run.failed_tasks >= 2 && run.run.is_running() {
                 return Err(not_ready(
@@ -145,14 +151,20 @@ impl WorkflowEngine {
                     "Workflow execution closed before WorkflowTaskStarted event",
                 ));
             }
-            if run.run.previous_started_id > 0
-                && (!run.run.has_task() || run.run.completed_tasks >= needed)
-            {
+            let has_started = run.run.previous_started_id > 0;
+            let has_caught_up = !run.run.has_task() || run.run.completed_tasks >= needed;
+            if has_started && has_caught_up {
                 return Ok(run);
             }
+
+            // After subscribing, read the run again before the first wait, so that no change is missed.
             match &mut changes {
                 None => changes = Some(self.waiters.subscribe(workflow_key(&run.name), false)),
-                Some(changes) => _ = changes.next(limit).await?.first().ok_or_else(timed_out)?,
+                Some(changes) => {
+                    if changes.next(limit).await?.is_empty() {
+                        return Err(timed_out());
+                    }
+                }
             }
             run = self.find_run(&run.name, &run.run.id).await?;
         }
@@ -179,17 +191,15 @@ impl WorkflowEngine {
                 Some(Err(_)) => {}
                 None => break,
             }
-            if self
-                .ready_query(&self.find_run(&run.name, &run.run.id).await?)
-                .await?
-                .queue
-                != queue
-            {
+
+            let current = self.find_run(&run.name, &run.run.id).await?;
+            if self.ready_query(&current).await?.queue != queue {
                 return Err(ApiError::unavailable(
                     "the workflow has moved to another version: retry",
                 ));
             }
         }
+
         if self.workers.list(queue, self.clock.now_ms()).is_empty() {
             Err(ApiError::precondition(
                 "no poller seen for task queue recently, worker may be down",
@@ -214,6 +224,7 @@ impl WorkflowEngine {
         let Some((run_id, query)) = pending else {
             return Ok(None);
         };
+
         let run = self.find_run(name, &run_id).await?;
         let mut task = PollWorkflowTaskQueueResponse {
             workflow_execution: execution(&name.id, &run_id),

@@ -51,6 +51,7 @@ impl PortHandler for TemporalPort {
         if head.is_grpc() && !head.http.headers.contains_key(header::ORIGIN) {
             return self.0.clone().handle(head, body);
         }
+
         Box::pin(async move {
             let style = JsonStyle::of(&head);
             let served = self.serve_json(head, body, style).await;
@@ -80,6 +81,7 @@ impl TemporalPort {
         self.refuse_web_pages(&head)?;
         let route = JsonRoute::find(head.http.method.as_str(), head.path())?;
         let url = std::mem::replace(&mut head.http.uri, Uri::from_static(route.grpc_path));
+
         // The gateway reads this stream after it has admitted the call.
         let request = futures::stream::once(read_request(route, url, body).map_ok(Frame::data));
         let GrpcReplies::One(reply) = self
@@ -91,6 +93,7 @@ impl TemporalPort {
                 "the call has returned a stream: report this",
             ));
         };
+
         let call = CallMemory::current();
         let output = route.method()?.output();
         let mut text = ReservedText {
@@ -125,23 +128,23 @@ impl TemporalPort {
                 "web pages may not call this API: omit the header Origin",
             ));
         }
+
         let is_local = |name: &str| {
             name == "localhost" || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
         };
-        if !self.0.node.uses_tls()
-            && head
-                .connection
-                .peer
-                .addr()
-                .ip()
-                .to_canonical()
-                .is_loopback()
-            && head.header(header::HOST).is_some_and(|host| {
-                !host
-                    .parse::<Authority>()
-                    .is_ok_and(|it| is_local(it.host()))
-            })
-        {
+        let names_other_host = head.header(header::HOST).is_some_and(|host| {
+            !host
+                .parse::<Authority>()
+                .is_ok_and(|authority| is_local(authority.host()))
+        });
+        let is_from_loopback = head
+            .connection
+            .peer
+            .addr()
+            .ip()
+            .to_canonical()
+            .is_loopback();
+        if is_from_loopback && names_other_host && !self.0.node.uses_tls() {
             return Err(Status::permission_denied(
                 "without TLS, a request from the node's own machine must have localhost or an IP address as its host",
             ));
@@ -176,6 +179,8 @@ async fn read_request(
         memory.grow(2 * data.len()).map_err(exhausted)?;
         json.extend_from_slice(&data);
     }
+
+    // Reserve the memory for parsing before it begins. The parser adds some for each payload.
     let mut scan = JsonScan::default();
     let structure_bytes = scan.find_end(&json).unwrap_or(scan).structure_bytes;
     let url_bytes = url.path_and_query().map_or(0, |url| url.as_str().len());
@@ -210,7 +215,7 @@ impl JsonStyle {
     fn of(head: &CallHead) -> Self {
         let has = |parameter: &str, suffix: &str| {
             let mut parameters = head.http.uri.query().unwrap_or_default().split('&');
-            parameters.any(|it| it.split('=').next() == Some(parameter))
+            parameters.any(|pair| pair.split('=').next() == Some(parameter))
                 || head
                     .header(header::ACCEPT)
                     .is_some_and(|accepted| accepted.contains(suffix))
@@ -242,6 +247,7 @@ impl JsonStyle {
         {
             return text.into();
         }
+
         let json = serde_json::json!({ "code": status.code() as i32, "message": status.message() });
         Bytes::from(if self.is_pretty {
             format!("{json:#}")

@@ -31,26 +31,27 @@ async fn reports(
         .task_queue
         .as_ref()
         .is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
+    let queue_kind = if is_sticky {
+        QueueKind::Sticky
+    } else {
+        kind.into()
+    };
+    let has_stats = request.report_stats || request.include_task_queue_status;
+
     let mut versions = vec![None];
+    for (version, state) in namespace.deployments.versions() {
+        if state.has_queue(name, kind) {
+            versions.push(Some(version));
+        }
+    }
+
     let mut reports = Vec::new();
-    versions.extend(
-        namespace
-            .deployments
-            .versions()
-            .filter(|(_, it)| it.has_queue(name, kind))
-            .map(|it| Some(it.0)),
-    );
     for version in versions {
         let queue = QueueName {
             namespace: namespace.name.clone(),
-            kind: if is_sticky {
-                QueueKind::Sticky
-            } else {
-                kind.into()
-            },
+            kind: queue_kind,
             name: versioned_queue(name, version.as_ref()),
         };
-        let has_stats = request.report_stats || request.include_task_queue_status;
         reports.push((version, call.router.describe_queue(queue, has_stats).await?));
     }
     Ok(reports)
@@ -80,6 +81,8 @@ pub async fn describe(
     if request.api_mode != 0 {
         return describe_by_version(call, &namespace, &request).await;
     }
+
+    // An unspecified type stands for workflow tasks. The response sums up all versions.
     let kind = request.task_queue_type().max(TaskQueueType::Workflow);
     let mut response = rpc::DescribeTaskQueueResponse::default();
     let mut total = QueueReport::default();
@@ -87,14 +90,16 @@ pub async fn describe(
         response.pollers.extend(pollers(version.as_ref(), &report));
         total.merge(report);
     }
-    let configured = namespace
-        .queues
-        .rate_per_s(name, kind)
-        .map(|rate| (rate, RateLimitSource::Api));
-    let limit = configured.or(total
-        .worker_rate_per_s
-        .map(|rate| (rate, RateLimitSource::Worker)));
-    let (rate, source) = limit.unwrap_or((UNLIMITED_PER_S, RateLimitSource::System));
+
+    // A limit from the API takes precedence over one from a worker.
+    let (rate, source) = match (
+        namespace.queues.rate_per_s(name, kind),
+        total.worker_rate_per_s,
+    ) {
+        (Some(rate), _) => (rate, RateLimitSource::Api),
+        (None, Some(rate)) => (rate, RateLimitSource::Worker),
+        (None, None) => (UNLIMITED_PER_S, RateLimitSource::System),
+    };
     response.effective_rate_limit = Some(EffectiveRateLimit {
         requests_per_second: rate as f32,
         rate_limit_source: source.into(),
@@ -106,14 +111,12 @@ pub async fn describe(
         ..Default::default()
     });
     if request.report_stats {
-        (response.stats, response.stats_by_priority_key) =
-            (Some(total.stats()), total.stats_by_priority());
+        response.stats = Some(total.stats());
+        response.stats_by_priority_key = total.stats_by_priority();
     }
-    response.config = namespace
-        .queues
-        .get(name, kind)
-        .filter(|_| request.report_config)
-        .cloned();
+    if request.report_config {
+        response.config = namespace.queues.get(name, kind).cloned();
+    }
     response.versioning_info = Some(namespace.deployments.routing(name, kind).describe());
     Ok(response)
 }
@@ -140,10 +143,10 @@ async fn describe_by_version(
                 .as_ref()
                 .map(WorkerVersion::dotted)
                 .unwrap_or_default();
-            let is_selected = request.versions.as_ref().is_none_or(|it| {
-                it.all_active
-                    || it.build_ids.contains(&id)
-                    || (id.is_empty() && (it.unversioned || it.build_ids.is_empty()))
+            let is_selected = request.versions.as_ref().is_none_or(|selection| {
+                selection.all_active
+                    || selection.build_ids.contains(&id)
+                    || (id.is_empty() && (selection.unversioned || selection.build_ids.is_empty()))
             });
             if is_selected {
                 let stats = request.report_stats.then(|| report.stats());

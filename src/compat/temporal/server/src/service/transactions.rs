@@ -27,6 +27,7 @@ pub async fn add_to_commit(router: &EngineRouter, builder: &mut CommitBuilder) -
     let id = builder.commit.id;
     let part = &mut builder.commit.part;
     let operations = std::mem::take(&mut builder.operations.workflows);
+
     // The request was within the limits for users. The rows of its workflows may exceed them.
     builder.has_internal_limits |= !operations.is_empty();
     let mut by_workflow: BTreeMap<ObjectName, Vec<TxnOperation>> = BTreeMap::new();
@@ -34,6 +35,7 @@ pub async fn add_to_commit(router: &EngineRouter, builder: &mut CommitBuilder) -
         let (name, operation) = convert(router, operation).await.map_err(to_error)?;
         by_workflow.entry(name).or_default().push(operation);
     }
+
     for (number, (name, operations)) in (0_u128..).zip(by_workflow) {
         let seed = id.unique ^ (u128::from(id.seen_ts.0) << 64) ^ (number << 120);
         let call = WorkflowCall::Prepare(TxnOperations {
@@ -56,9 +58,9 @@ async fn convert(
     let namespace = router.namespace(&operation.namespace).await?;
     let mut name = ObjectName::new(&operation.namespace, &operation.workflow_id);
     checks::id("WorkflowId", &name.id)?;
-    let payload = |it: v1::WorkflowPayload| Payload {
-        metadata: [("encoding".to_owned(), it.encoding.into_bytes())].into(),
-        data: it.data.into(),
+    let payload = |payload: v1::WorkflowPayload| Payload {
+        metadata: [("encoding".to_owned(), payload.encoding.into_bytes())].into(),
+        data: payload.data.into(),
         ..Payload::default()
     };
     let input = Payloads {

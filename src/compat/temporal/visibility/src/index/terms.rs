@@ -64,7 +64,7 @@ pub fn max_age_ms(group: u8) -> Option<u64> {
 pub fn is_indexed(name: &str) -> bool {
     ID_FIELDS.contains(&name)
         || NAME_FIELDS.contains(&name)
-        || SYSTEM_ATTRIBUTES.iter().all(|it| it.0 != name)
+        || SYSTEM_ATTRIBUTES.iter().all(|system| system.0 != name)
 }
 
 /// Most runs are their own root, and most parents are roots. So these attributes share their terms, which saves rows.
@@ -148,6 +148,7 @@ pub fn run_terms(run: &WorkflowExecutionInfo) -> Option<BTreeSet<Bytes>> {
     {
         attributes.extend(stored_types(payload).map(|value_type| (name.as_str(), value_type)));
     }
+
     let mut terms = BTreeSet::new();
     for (name, value_type) in attributes {
         terms.extend(

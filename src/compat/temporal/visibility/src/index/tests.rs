@@ -72,7 +72,7 @@ impl ModelRows {
         }
         self.rows
             .extend(writes.into_iter().map(|write| match write {
-                TxnWrite::Put { key, value } => (key, Some(value)),
+                TxnWrite::Put { key, value, .. } => (key, Some(value)),
                 other => (other.key().clone(), None),
             }));
     }
@@ -104,6 +104,7 @@ impl ModelRows {
         for partition in partitions(query.kind) {
             ready(scanner.open(partition, after));
         }
+
         while scanner
             .position()
             .is_some_and(|position| page.covers(&position))
@@ -181,7 +182,8 @@ fn listed(
     value: u64,
 ) -> TxnWrite {
     let name = ObjectName::new("default", &kind.stored_id(IDS[number as usize % 2]));
-    let closed_ms = Some(1000 * (started_s + age_s)).filter(|_| !matches!(status, 1 | 8));
+    let is_closed = !matches!(status, 1 | 8);
+    let closed_ms = is_closed.then_some(1000 * (started_s + age_s));
     let list =
         Vec::from_iter((value..value + if value == 7 { 150 } else { 2 }).map(|it| it.to_string()));
     let attributes = [
@@ -199,7 +201,11 @@ fn listed(
         .into();
     let run = WorkflowExecutionInfo {
         execution: execution(&name.id, &number.to_string()),
-        root_execution: execution("a", "1").filter(|_| value == 3),
+        root_execution: if value == 3 {
+            execution("a", "1")
+        } else {
+            None
+        },
         r#type: Some(WorkflowType {
             name: format!("type{}", value % 2),
         }),
@@ -207,7 +213,7 @@ fn listed(
         start_time: timestamp(1000 * started_s),
         execution_time: timestamp(1000 * (started_s + value % 10)),
         close_time: closed_ms.and_then(timestamp),
-        search_attributes: Some(SearchAttributes { indexed_fields }).filter(|_| value > 0),
+        search_attributes: (value > 0).then_some(SearchAttributes { indexed_fields }),
         ..Default::default()
     };
     let key = name.listing_key(
@@ -215,10 +221,7 @@ fn listed(
         closed_ms.is_some(),
         closed_ms.unwrap_or(1000 * started_s),
     );
-    TxnWrite::Put {
-        key,
-        value: run.encode_to_vec().into(),
-    }
+    TxnWrite::put(key, run.encode_to_vec().into())
 }
 
 fn conditions() -> impl Strategy<Value = String> {
@@ -279,6 +282,7 @@ proptest! {
                 store.index(action + 1);
             }
         }
+
         for (number, text) in conditions.iter().map(String::as_str).chain(["", ""]).enumerate() {
             if number == 8 {
                 store.index(1);
@@ -293,6 +297,7 @@ proptest! {
                     counts.add(run.status, 1);
                 }
             }
+
             let mut listed = Vec::new();
             let mut token = Some(Vec::new());
             while let Some(after) = token {
@@ -303,6 +308,7 @@ proptest! {
             prop_assert!(listed.iter().eq(expected.values()), "{text}: {} of {}", listed.len(), expected.len());
             prop_assert_eq!(store.count(&query, max_steps), counts, "{}", text);
         }
+
         store.commit(keys.into_values().map(|key| TxnWrite::Delete { key }).collect(), false);
         store.index(1);
         prop_assert_eq!(store.live().count(), 0, "the index of an empty list has no rows");
@@ -370,6 +376,7 @@ fn the_rows_that_are_read_do_not_depend_on_the_number_of_runs() {
 fn the_count_of_a_large_marked_bucket_can_be_interrupted() {
     let mut store = ModelRows::default();
     let kind = ExecutionKind::Workflow;
+
     // Even numbers share a partition.
     let run = |number: u64, started_s: u64| listed(kind, 2 * number, 1, [started_s, 0], 0);
     store.commit(vec![run(0, 100), run(1, 1)], false);

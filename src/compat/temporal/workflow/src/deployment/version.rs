@@ -33,23 +33,27 @@ impl WorkerVersion {
 
     /// Returns the version that a request names, either as a message or in its older text field.
     pub fn requested(message: Option<&WorkerDeploymentVersion>, text: &str) -> ApiResult<Self> {
-        let parts = message
-            .map(|it| (&*it.deployment_name, &*it.build_id))
-            .or(text.split_once(['.', ':']));
-        let missing = || ApiError::invalid("a version needs a deployment name and a build id");
-        parts
-            .ok_or_else(missing)
-            .and_then(|(deployment, build_id)| Self::new(deployment, build_id))
+        if let Some(message) = message {
+            return Self::new(&message.deployment_name, &message.build_id);
+        }
+        match text.split_once(['.', ':']) {
+            Some((deployment, build_id)) => Self::new(deployment, build_id),
+            None => Err(ApiError::invalid(
+                "a version needs a deployment name and a build id",
+            )),
+        }
     }
 
     /// Returns `None` for a worker without versioning.
     pub fn of_worker(options: &Option<WorkerDeploymentOptions>) -> ApiResult<Option<Self>> {
-        let options = options
-            .as_ref()
-            .filter(|it| it.worker_versioning_mode() == WorkerVersioningMode::Versioned);
-        options
-            .map(|it| Self::new(&it.deployment_name, &it.build_id))
-            .transpose()
+        match options {
+            Some(options)
+                if options.worker_versioning_mode() == WorkerVersioningMode::Versioned =>
+            {
+                Self::new(&options.deployment_name, &options.build_id).map(Some)
+            }
+            _ => Ok(None),
+        }
     }
 
     pub fn worker_options(&self) -> WorkerDeploymentOptions {
@@ -121,8 +125,8 @@ pub fn base_queue(name: &str) -> &str {
 
 /// Checks an override, and converts its older fields.
 #[expect(deprecated, reason = "older SDKs only send these fields")]
-pub fn check_override(it: &mut VersioningOverride) -> ApiResult<()> {
-    let checked = match (it.r#override.take(), it.behavior()) {
+pub fn check_override(overriding: &mut VersioningOverride) -> ApiResult<()> {
+    let checked = match (overriding.r#override.take(), overriding.behavior()) {
         (Some(Override::Pinned(pinned)), _) => {
             require!(
                 pinned.version.is_some(),
@@ -144,13 +148,13 @@ pub fn check_override(it: &mut VersioningOverride) -> ApiResult<()> {
         }
         (_, VersioningBehavior::Pinned) => Override::Pinned(PinnedOverride {
             behavior: PinnedOverrideBehavior::Pinned.into(),
-            version: Some(WorkerVersion::requested(None, &it.pinned_version)?.message()),
+            version: Some(WorkerVersion::requested(None, &overriding.pinned_version)?.message()),
         }),
         (_, VersioningBehavior::Unspecified) => {
             return Err(ApiError::invalid("override behavior is required"));
         }
     };
-    *it = VersioningOverride {
+    *overriding = VersioningOverride {
         r#override: Some(checked),
         ..Default::default()
     };
@@ -158,8 +162,8 @@ pub fn check_override(it: &mut VersioningOverride) -> ApiResult<()> {
 }
 
 /// Returns the version to which a checked override sends its run.
-pub fn override_version(it: &VersioningOverride) -> Option<WorkerVersion> {
-    match it.r#override.as_ref()? {
+pub fn override_version(overriding: &VersioningOverride) -> Option<WorkerVersion> {
+    match overriding.r#override.as_ref()? {
         Override::Pinned(pinned) => pinned.version.as_ref().map(Into::into),
         Override::OneTime(once) => once.target_deployment_version.as_ref().map(Into::into),
         Override::AutoUpgrade(_) => None,

@@ -41,6 +41,8 @@ impl WorkflowTransition<'_> {
         if run.task.is_some() || !run.is_running() || run.is_paused() || !has_code {
             return;
         }
+
+        // The task begins without an event. A retry gets none, so that repeated failures don't fill the history.
         run.is_delayed = false;
         let is_retry = run.failed_tasks > 0;
         run.task = Some(PendingWorkflowTask {
@@ -68,22 +70,26 @@ impl WorkflowTransition<'_> {
         identity: &str,
         is_sticky: bool,
     ) -> Option<PollWorkflowTaskQueueResponse> {
-        let task = self
-            .run()
-            .task
-            .as_ref()
-            .filter(|task| task.started.is_none())?;
+        let task = self.run().task.as_ref()?;
+        if task.started.is_some() {
+            return None;
+        }
+
         if task.kind == WorkflowTaskKind::Transient
             && task.scheduled_id != self.run().last_event_id + 1
         {
             // New events have arrived, so this is no longer a repetition of the failed task.
-            (self.run_mut().task, self.run_mut().failed_tasks) = (None, 0);
+            self.run_mut().task = None;
+            self.run_mut().failed_tasks = 0;
             self.schedule_task();
         }
+
         if !is_sticky {
             self.run_mut().sticky = None;
         }
         self.observe_start(WorkflowTaskId::Workflow);
+
+        // The event that starts an unrecorded task follows the one that would schedule it.
         let mut task = self.run_mut().task.take()?;
         let is_recorded = task.kind == WorkflowTaskKind::Recorded;
         let event_id = self.run().last_event_id + if is_recorded { 1 } else { 2 };
@@ -105,6 +111,7 @@ impl WorkflowTransition<'_> {
         if is_recorded {
             self.append(started_event(self.run(), task.scheduled_id, &start));
         }
+
         let task_token = self.token(TokenTask::Workflow(start.number));
         let attempt = task.attempt;
         let scheduled_time = timestamp(task.scheduled_ms);
@@ -129,31 +136,34 @@ impl WorkflowTransition<'_> {
         })
     }
 
+    /// Records the reasons why the run should continue as new. The event that starts the task tells them to the worker.
     fn suggest_continuation(&mut self, event_id: i64) {
         let limits = self.workflow.limits;
         let run = self.run_mut();
-        let reasons = [
-            (run.history_bytes >= limits.suggested_history_bytes as u64)
-                .then_some(Reason::HistorySizeTooLarge),
-            (event_id >= limits.suggested_events as i64).then_some(Reason::TooManyHistoryEvents),
-        ];
-        run.continuation_reasons = reasons.into_iter().flatten().map(i32::from).collect();
+        run.continuation_reasons.clear();
+        if run.history_bytes >= limits.suggested_history_bytes as u64 {
+            run.continuation_reasons
+                .push(Reason::HistorySizeTooLarge.into());
+        }
+        if event_id >= limits.suggested_events as i64 {
+            run.continuation_reasons
+                .push(Reason::TooManyHistoryEvents.into());
+        }
     }
 
     /// Returns a message for each update that waits for a worker. The worker handles them after the event `after_id`.
     fn update_messages(&self, after_id: i64) -> Vec<Message> {
-        let waiting = self
-            .workflow
-            .updates
-            .iter()
-            .filter_map(|(id, progress)| match progress {
-                UpdateProgress::Admitted {
-                    order,
-                    request: Some(request),
-                } => Some((*order, id, request)),
-                _ => None,
-            });
-        let mut waiting: Vec<_> = waiting.collect();
+        let mut waiting = Vec::new();
+        for (id, progress) in self.workflow.updates.iter() {
+            if let UpdateProgress::Admitted {
+                order,
+                request: Some(request),
+            } = progress
+            {
+                waiting.push((*order, id, request));
+            }
+        }
+
         waiting.sort_by_key(|(order, ..)| *order);
         let messages = waiting.into_iter().map(|(_, id, request)| Message {
             id: format!("{id}/request"),
@@ -172,17 +182,15 @@ impl WorkflowTransition<'_> {
         let TokenTask::Workflow(number) = token.task else {
             return Err(token::malformed());
         };
-        let task = self
-            .run()
-            .task
-            .clone()
-            .filter(|_| token.run_id == self.run().id);
-        let started = task
-            .as_ref()
-            .and_then(|task| task.started.clone())
-            .filter(|started| started.number == number);
-        task.zip(started)
-            .ok_or_else(|| ApiError::not_found("Workflow task not found."))
+        let run = self.run();
+        if token.run_id == run.id
+            && let Some(task) = &run.task
+            && let Some(started) = &task.started
+            && started.number == number
+        {
+            return Ok((task.clone(), started.clone()));
+        }
+        Err(ApiError::not_found("Workflow task not found."))
     }
 
     /// Ends the pending workflow task without a result. Doesn't schedule the next task.
@@ -201,6 +209,7 @@ impl WorkflowTransition<'_> {
                 self.observe(WorkflowTaskId::Workflow, MetricEvent::TaskFailed);
             }
         }
+
         self.abort_task(|scheduled_event_id, started_event_id| {
             WorkflowTaskFailedEventAttributes {
                 scheduled_event_id,
@@ -232,13 +241,12 @@ impl WorkflowTransition<'_> {
             TimeoutType::StartToClose
         } else {
             TimeoutType::ScheduleToStart
-        }
-        .into();
+        };
         self.abort_task(|scheduled_event_id, started_event_id| {
             WorkflowTaskTimedOutEventAttributes {
                 scheduled_event_id,
                 started_event_id,
-                timeout_type,
+                timeout_type: timeout_type.into(),
             }
             .into()
         });
@@ -267,6 +275,8 @@ impl WorkflowTransition<'_> {
         self.workflow.set_keywords(REPORTED_PROBLEMS, Vec::new());
     }
 
+    /// Removes the pending task. `event` creates the event for this, from the ids of the events that have scheduled and
+    /// started the task.
     fn abort_task(&mut self, event: impl FnOnce(i64, i64) -> Event) {
         if self
             .run()
@@ -276,15 +286,18 @@ impl WorkflowTransition<'_> {
         {
             self.record_task();
         }
+
         let Some(task) = self.run_mut().task.take() else {
             return;
         };
+
         if task.kind == WorkflowTaskKind::Recorded {
             let started_id = task.started.as_ref().map_or(0, |started| started.event_id);
             self.record(event(task.scheduled_id, started_id));
         }
         let is_repeated = task.started.is_some() && !self.workflow.has_buffered_events();
         let run = self.run_mut();
+
         // A failure on a sticky queue doesn't count, because the worker's cache may be its cause.
         run.failed_tasks = if is_repeated && run.sticky.is_none() {
             task.attempt

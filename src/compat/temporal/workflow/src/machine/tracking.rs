@@ -26,6 +26,7 @@ impl Workflow {
         let Some(attributes) = &event.attributes else {
             return;
         };
+
         let id = event.event_id;
         let at_ms = unix_ms(&event.event_time);
         self.track_nexus(event, attributes);
@@ -39,6 +40,7 @@ impl Workflow {
                 self.update_pause_attribute();
             }
         }
+
         self.head.run.extras.count_external_payloads(attributes);
         if let Some(initiated_id) = closed_child(attributes) {
             self.children.remove(&initiated_id);
@@ -46,6 +48,7 @@ impl Workflow {
         if let Some(initiated_id) = delivered_message(attributes) {
             self.outbox.remove(&(self.head.runs, initiated_id));
         }
+
         match attributes {
             Event::WorkflowExecutionStartedEventAttributes(started) => {
                 self.track_start(event, started)
@@ -57,9 +60,9 @@ impl Workflow {
             Event::WorkflowExecutionCancelRequestedEventAttributes(_) => {
                 self.head.run.is_cancel_requested = true
             }
-            Event::WorkflowExecutionPausedEventAttributes(it) => {
-                let identity = it.identity.clone();
-                let reason = it.reason.clone();
+            Event::WorkflowExecutionPausedEventAttributes(paused) => {
+                let identity = paused.identity.clone();
+                let reason = paused.reason.clone();
                 self.track_pause(Some(WorkflowExecutionPauseInfo {
                     identity,
                     reason,
@@ -96,7 +99,7 @@ impl Workflow {
                 self.details.change((), |details| {
                     merge(
                         &mut details.memo.fields,
-                        upsert.upserted_memo.iter().flat_map(|it| &it.fields),
+                        upsert.upserted_memo.iter().flat_map(|memo| &memo.fields),
                     );
                 })
             }
@@ -138,10 +141,10 @@ impl Workflow {
         run.is_delayed = run.execution_ms > run.started_ms;
         run.execution_timeout_ms = started
             .workflow_execution_timeout
-            .map(|it| duration_ms(&Some(it)));
+            .map(|timeout| duration_ms(&Some(timeout)));
         run.run_timeout_ms = started
             .workflow_run_timeout
-            .map(|it| duration_ms(&Some(it)));
+            .map(|timeout| duration_ms(&Some(timeout)));
         run.task_timeout_ms = duration_ms(&started.workflow_task_timeout);
         run.expires_ms = started
             .workflow_execution_expiration_time
@@ -149,6 +152,7 @@ impl Workflow {
         if started.retry_policy.is_some() || !started.cron_schedule.is_empty() {
             self.restart.insert((), Proto(started.clone()));
         }
+
         self.details.change((), |details| {
             details.memo.0 = started.memo.clone().unwrap_or_default();
             details.metadata = event.user_metadata.clone().map(Proto);
@@ -174,8 +178,8 @@ impl Workflow {
         } else {
             WorkflowExecutionStatus::Running
         };
-        (self.head.run.status, self.head.run.extras.pause) =
-            (status.into(), pause.map(Proto).map(Box::new));
+        self.head.run.status = status.into();
+        self.head.run.extras.pause = pause.map(Proto).map(Box::new);
         self.update_pause_attribute();
     }
 
@@ -185,6 +189,7 @@ impl Workflow {
         if self.is_standalone_activity() {
             return;
         }
+
         let mut entries = Vec::new();
         if let Some(pause) = &self.run().extras.pause {
             entries.push(format!("Workflow:{}", self.name.id));
@@ -193,8 +198,8 @@ impl Workflow {
         let types = BTreeSet::from_iter(
             self.activities
                 .values()
-                .filter(|it| it.is_paused)
-                .map(|it| &it.type_name),
+                .filter(|activity| activity.is_paused)
+                .map(|activity| &activity.type_name),
         );
         entries.extend(
             types
@@ -422,7 +427,9 @@ impl RunDetails {
     fn upsert_attributes(&mut self, upsert: &Option<SearchAttributes>) {
         merge(
             &mut self.search_attributes.indexed_fields,
-            upsert.iter().flat_map(|it| &it.indexed_fields),
+            upsert
+                .iter()
+                .flat_map(|attributes| &attributes.indexed_fields),
         );
     }
 }

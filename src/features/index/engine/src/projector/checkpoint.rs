@@ -85,14 +85,11 @@ impl Projector {
             cursor: self.scan_cursor(start)?,
             ..IndexCheckpoint::default()
         };
-        let put_checkpoint = TxnWrite::Put {
-            key: key.clone(),
-            value: checkpoint.encode(),
-        };
-        let put_definition = TxnWrite::Put {
-            key: definition_key(self.definition.version_id()),
-            value: self.definition.encode().into(),
-        };
+        let put_checkpoint = TxnWrite::put(key.clone(), checkpoint.encode());
+        let put_definition = TxnWrite::put(
+            definition_key(self.definition.version_id()),
+            self.definition.encode().into(),
+        );
         let writes = vec![put_checkpoint, put_definition];
         let commit_ts = self
             .store

@@ -33,8 +33,10 @@ impl WorkflowEngine {
         match message {
             NexusMessage::FindEndpoint { id, name } => {
                 let target = self.find_target(sender, id, name).await?;
-                self.advance(sender, |it| it.confirm_endpoint(key, target.as_ref()))
-                    .await
+                self.advance(sender, |transition| {
+                    transition.confirm_endpoint(key, target.as_ref())
+                })
+                .await
             }
             NexusMessage::SignalWithStart {
                 request_id,
@@ -50,12 +52,13 @@ impl WorkflowEngine {
                     }
                     answer => answer?,
                 };
-                self.advance(sender, |it| {
-                    it.confirm_system_operation(key, answer.clone())
+                self.advance(sender, |transition| {
+                    transition.confirm_system_operation(key, answer.clone())
                 })
                 .await
             }
             NexusMessage::Callbacks { outcome, receivers } => {
+                // After a temporary error, store the results so far. The other receivers stay in the message.
                 let mut receipts = Vec::new();
                 for receiver in receivers.iter().take(BATCH_CALLBACKS) {
                     match self
@@ -69,12 +72,15 @@ impl WorkflowEngine {
                         receipt => receipts.push((receiver.number, receipt)),
                     }
                 }
-                self.advance(sender, |it| it.confirm_callbacks(key, &receipts))
-                    .await
+                self.advance(sender, |transition| {
+                    transition.confirm_callbacks(key, &receipts)
+                })
+                .await
             }
         }
     }
 
+    /// Returns the queue that serves an endpoint, or the failure that the caller's workflow receives.
     async fn find_target(
         &self,
         caller: &ObjectName,
@@ -84,10 +90,11 @@ impl WorkflowEngine {
         let endpoint = self.router.find_endpoint(id, name).await?;
         let Some((name, worker)) = endpoint
             .as_ref()
-            .and_then(|it| Some((name_of(it), target_of(it)?)))
+            .and_then(|endpoint| Some((name_of(endpoint), target_of(endpoint)?)))
         else {
             return Ok(Err(handler_failure("NOT_FOUND", "endpoint not registered")));
         };
+
         let namespace = match self.routed_namespace(&worker.namespace).await {
             Err(error) if !error.is_temporary() => {
                 return Ok(Err(handler_failure(
@@ -105,10 +112,11 @@ impl WorkflowEngine {
             );
             return Ok(Err(handler_failure("UNAUTHORIZED", &message)));
         }
-        let version = namespace
+
+        let routing = namespace
             .deployments
-            .routing(&worker.task_queue, TaskQueueType::Nexus)
-            .target(&caller.id);
+            .routing(&worker.task_queue, TaskQueueType::Nexus);
+        let version = routing.target(&caller.id);
         Ok(Ok(NexusTarget {
             namespace: worker.namespace.clone(),
             queue: versioned_queue(&worker.task_queue, version.as_ref()),
@@ -150,7 +158,8 @@ impl WorkflowEngine {
             is_own,
             "Namespace in request does not match the namespace of the caller"
         )?;
-        (request.namespace, request.request_id) = (namespace.to_owned(), request_id.to_owned());
+        request.namespace = namespace.to_owned();
+        request.request_id = request_id.to_owned();
         request.links = vec![link.clone()];
         let (mut start, signal) = checks::signal_with_start(request)?;
         let namespace = self.router.namespace(namespace).await?;

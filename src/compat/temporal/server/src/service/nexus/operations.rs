@@ -42,17 +42,19 @@ async fn operation(
 async fn send<R: DeserializeOwned>(
     call: &TemporalCall,
     name: &ObjectName,
-    it: WorkflowCall,
+    workflow_call: WorkflowCall,
 ) -> ApiResult<R> {
-    call.send(name, it).await.map_err(|error| match error.code {
-        _ if error == ApiError::completed() => {
-            ApiError::precondition("operation already completed")
-        }
-        ApiCode::NotFound => {
-            ApiError::not_found(format!("operation not found for ID: {}", name.public_id()))
-        }
-        _ => error,
-    })
+    call.send(name, workflow_call)
+        .await
+        .map_err(|error| match error.code {
+            _ if error == ApiError::completed() => {
+                ApiError::precondition("operation already completed")
+            }
+            ApiCode::NotFound => {
+                ApiError::not_found(format!("operation not found for ID: {}", name.public_id()))
+            }
+            _ => error,
+        })
 }
 
 pub async fn start(
@@ -77,6 +79,7 @@ pub async fn start(
             "completion callbacks of standalone Nexus operations",
         ));
     }
+
     call.router
         .check_attributes(&namespace, &mut request.search_attributes)
         .await?;
@@ -128,17 +131,22 @@ pub async fn describe(
     };
     let describe =
         WorkflowCall::DescribeOperation(request.run_id, OperationWait::Change(seen), wait_ms);
-    let Proto(found) = send::<DescribedOperation>(call, &name, describe)
+    let Proto(mut found) = send::<DescribedOperation>(call, &name, describe)
         .await?
         .unwrap_or_default();
+
+    if !request.include_input {
+        found.input = None;
+    }
+    if !request.include_outcome {
+        found.outcome = None;
+    }
     let token = found
         .info
         .as_ref()
-        .map(|it| it.state_transition_count.to_be_bytes().to_vec());
+        .map(|info| info.state_transition_count.to_be_bytes().to_vec());
     Ok(rpc::DescribeNexusOperationExecutionResponse {
         long_poll_token: token.unwrap_or_default(),
-        input: found.input.filter(|_| request.include_input),
-        outcome: found.outcome.filter(|_| request.include_outcome),
         ..found
     })
 }
@@ -163,6 +171,7 @@ pub async fn poll(
     let Some(Proto(found)) = send::<DescribedOperation>(call, &name, describe).await? else {
         return Ok(Default::default());
     };
+
     Ok(rpc::PollNexusOperationExecutionResponse {
         run_id: found.run_id,
         wait_stage: if found.outcome.is_some() {

@@ -63,16 +63,15 @@ impl ActivityReport {
     /// Replaces an oversized report with a permanent failure.
     fn within_limits(self, other_heartbeats_bytes: impl Fn() -> usize) -> Self {
         let is_too_large = |payloads: &Option<Proto<Payloads>>| is_oversized(payloads.as_deref());
-        // Small details skip the sum over all activities.
-        let is_too_much = |details: &Option<Proto<Payloads>>| match details
-            .as_deref()
-            .map_or(0, Message::encoded_len)
-        {
-            0..=1_024 => false,
-            size_bytes => {
-                is_too_large(details) || size_bytes + other_heartbeats_bytes() > MAX_PENDING_BYTES
+        let is_too_much = |details: &Option<Proto<Payloads>>| {
+            // Small details skip the sum over all activities.
+            let size_bytes = details.as_deref().map_or(0, Message::encoded_len);
+            if size_bytes <= 1_024 {
+                return false;
             }
+            is_too_large(details) || size_bytes + other_heartbeats_bytes() > MAX_PENDING_BYTES
         };
+
         let failure = match &self {
             Self::Heartbeat(details) if is_too_much(details) => {
                 server_failure("Heartbeat details exceed size limit.", true)
@@ -102,36 +101,25 @@ impl WorkflowTransition<'_> {
         scheduled_id: i64,
         identity: &str,
     ) -> Option<PollActivityTaskQueueResponse> {
-        self.workflow
-            .activities
-            .get(&scheduled_id)
-            .filter(|activity| activity.phase == ActivityPhase::Ready && !self.run().is_paused())?;
+        let activity = self.workflow.activities.get(&scheduled_id)?;
+        if activity.phase != ActivityPhase::Ready || self.run().is_paused() {
+            return None;
+        }
+
         self.observe_start(WorkflowTaskId::Activity(scheduled_id));
         let activity = self.workflow.activities.get_mut(&scheduled_id)?;
         activity.starts += 1;
-        (activity.phase, activity.identity) =
-            (ActivityPhase::Running(self.now_ms), identity.to_owned());
+        activity.phase = ActivityPhase::Running(self.now_ms);
+        activity.identity = identity.to_owned();
         let activity = self.workflow.activities.get(&scheduled_id)?;
         let run = self.run();
         let name = &self.workflow.name;
-        let is_standalone = self.workflow.is_standalone_activity();
-        Some(PollActivityTaskQueueResponse {
+        let mut response = PollActivityTaskQueueResponse {
             task_token: self.token(TokenTask::Activity {
                 scheduled_id,
                 start: activity.starts,
             }),
             workflow_namespace: name.namespace.clone(),
-            workflow_type: run.workflow_type().filter(|_| !is_standalone),
-            workflow_execution: if is_standalone {
-                execution("", "")
-            } else {
-                execution(&name.id, &run.id)
-            },
-            activity_run_id: if is_standalone {
-                run.id.clone()
-            } else {
-                String::new()
-            },
             activity_type: Some(ActivityType {
                 name: activity.type_name.clone(),
             }),
@@ -148,7 +136,17 @@ impl WorkflowTransition<'_> {
             retry_policy: Some(activity.retry_policy.0.clone()),
             priority: run.inherited_priority(unwrapped(&activity.priority)),
             ..Default::default()
-        })
+        };
+
+        // A standalone activity is stored as a run, but workers must not see a workflow.
+        if self.workflow.is_standalone_activity() {
+            response.workflow_execution = execution("", "");
+            response.activity_run_id = run.id.clone();
+        } else {
+            response.workflow_execution = execution(&name.id, &run.id);
+            response.workflow_type = run.workflow_type();
+        }
+        Some(response)
     }
 
     /// Finds the running activity to which a token belongs. With `may_be_waiting`, an activity that is identified by its
@@ -169,6 +167,7 @@ impl WorkflowTransition<'_> {
                 self.run().status()
             )));
         }
+
         checked?;
         let activities = &self.workflow.activities;
         let is_running = |activity: &PendingActivity| activity.started_ms().is_some();
@@ -178,16 +177,15 @@ impl WorkflowTransition<'_> {
                 start,
             } => activities
                 .get_key_value(scheduled_id)
-                .filter(|(_, it)| it.starts == *start && is_running(it)),
+                .filter(|(_, activity)| activity.starts == *start && is_running(activity)),
             TokenTask::ActivityId(id) => {
                 let found = activities.iter().find(|(_, activity)| activity.id == *id);
-                let unknown = || {
-                    ApiError::not_found(format!(
+                let Some((scheduled_id, activity)) = found else {
+                    return Err(ApiError::not_found(format!(
                         "cannot find pending activity with ActivityID {id}, check workflow execution history for more details"
-                    ))
+                    )));
                 };
-                Some(found.ok_or_else(unknown)?)
-                    .filter(|(_, activity)| may_be_waiting || is_running(activity))
+                (may_be_waiting || is_running(activity)).then_some((scheduled_id, activity))
             }
             TokenTask::Workflow(_) | TokenTask::Query(_) | TokenTask::Nexus { .. } => {
                 return Err(token::malformed());
@@ -218,22 +216,20 @@ impl WorkflowTransition<'_> {
             is_paused: activity.is_paused,
             is_reset: activity.is_reset,
         };
-        let others = || {
-            self.workflow
+        let others_bytes = || {
+            let others = self
+                .workflow
                 .activities
                 .iter()
-                .filter(|(other, _)| **other != id)
-        };
-        let others_bytes = || {
-            others()
-                .filter_map(|(_, it)| it.heartbeat_details.as_deref())
-                .map(Message::encoded_len)
-                .sum()
+                .filter(|(other, _)| **other != id);
+            let details = others.filter_map(|(_, other)| other.heartbeat_details.as_deref());
+            details.map(Message::encoded_len).sum()
         };
         match report.within_limits(others_bytes) {
             ActivityReport::Heartbeat(details) => {
                 self.change_activity(id, |activity| {
-                    (activity.heartbeat_ms, activity.heartbeat_details) = (now_ms, details)
+                    activity.heartbeat_ms = now_ms;
+                    activity.heartbeat_details = details;
                 });
                 if self.workflow.is_standalone_activity() {
                     self.change_extras(id, |extras| extras.heartbeats += 1);
@@ -242,8 +238,8 @@ impl WorkflowTransition<'_> {
             ActivityReport::Completed(result) => {
                 self.change_activity(id, |activity| {
                     if activity.started_ms().is_none() {
-                        (activity.phase, activity.identity) =
-                            (ActivityPhase::Running(now_ms), identity.clone());
+                        activity.phase = ActivityPhase::Running(now_ms);
+                        activity.identity = identity.clone();
                     }
                 });
                 let completed = history::ActivityTaskCompletedEventAttributes {
@@ -257,7 +253,8 @@ impl WorkflowTransition<'_> {
             ActivityReport::Failed(failure, details) => {
                 if details.is_some() {
                     self.change_activity(id, |activity| {
-                        (activity.heartbeat_ms, activity.heartbeat_details) = (now_ms, details)
+                        activity.heartbeat_ms = now_ms;
+                        activity.heartbeat_details = details;
                     });
                 }
                 self.fail_activity(id, failure.0, identity);
@@ -290,17 +287,18 @@ impl WorkflowTransition<'_> {
         let Some(activity) = self.workflow.activities.get_mut(&id) else {
             return;
         };
+
         change(activity);
         if is_standalone {
             // Lists show these fields of the run.
             let run = &mut self.workflow.head.run;
             let is_paused = activity.is_paused && activity.started_ms().is_none();
-            run.status = if is_paused {
+            let status = if is_paused {
                 Status::Paused
             } else {
                 Status::Running
-            }
-            .into();
+            };
+            run.status = status.into();
             run.queue.clone_from(&activity.queue);
             run.execution_ms = activity.scheduled_ms;
         }
@@ -310,6 +308,7 @@ impl WorkflowTransition<'_> {
         self.workflow.activity_extras.change(id, change);
     }
 
+    /// Ends an attempt that has failed. Schedules the next one, or closes the activity.
     fn fail_activity(&mut self, id: i64, mut failure: Failure, identity: String) {
         retry::cut_causes(&mut failure);
         if self.workflow.is_standalone_activity() {
@@ -341,16 +340,14 @@ impl WorkflowTransition<'_> {
         if activity.cancel_event_id > 0 {
             return Err(RetryState::CancelRequested);
         }
+
         let left_ms = activity
             .expires_ms()
             .map(|expires_ms| expires_ms.saturating_sub(now_ms));
         let next = activity.attempt.saturating_add(1);
-        let (attempt, delay_ms) = match retry::delay_ms(
-            Some(&activity.retry_policy),
-            activity.attempt,
-            Some(failure),
-            left_ms,
-        ) {
+        let policy = Some(&*activity.retry_policy);
+        let by_policy = retry::delay_ms(policy, activity.attempt, Some(failure), left_ms);
+        let (attempt, delay_ms) = match by_policy {
             _ if is_standalone && activity.is_reset => (1, 0),
             // The pause itself may have made the last attempt fail.
             Err(RetryState::MaximumAttemptsReached | RetryState::Timeout)
@@ -360,7 +357,11 @@ impl WorkflowTransition<'_> {
             }
             delay_ms => (next, delay_ms?),
         };
-        let started_ms = activity.started_ms().filter(|_| is_standalone);
+        let started_ms = if is_standalone {
+            activity.started_ms()
+        } else {
+            None
+        };
         self.change_extras(id, |extras| extras.started_ms = started_ms);
         self.change_activity(id, |activity| activity.record_failure(failure, now_ms));
         self.await_attempt(id, attempt, now_ms + delay_ms);
@@ -377,16 +378,21 @@ impl WorkflowTransition<'_> {
             .cloned()
             .unwrap_or_default();
         self.change_extras(id, |extras| {
-            (extras.resets_heartbeat, extras.restores_options) = (false, false)
+            extras.resets_heartbeat = false;
+            extras.restores_options = false;
         });
         self.change_activity(id, |activity| {
             if extras.resets_heartbeat {
-                (activity.heartbeat_ms, activity.heartbeat_details) = (0, None);
+                activity.heartbeat_ms = 0;
+                activity.heartbeat_details = None;
             }
-            if let Some(options) = extras.original_options.filter(|_| extras.restores_options) {
+            if extras.restores_options
+                && let Some(options) = extras.original_options
+            {
                 activity.set_options(&options);
             }
-            (activity.attempt, activity.is_reset) = (attempt, false);
+            activity.attempt = attempt;
+            activity.is_reset = false;
             activity.wait_until(ready_ms, now_ms);
         });
     }
@@ -396,6 +402,7 @@ impl WorkflowTransition<'_> {
         self.schedule_task();
     }
 
+    /// Adds the events for the start of the last attempt and for the result. Doesn't schedule a workflow task.
     fn deliver_result(&mut self, id: i64, mut result: Event) {
         if self.workflow.is_standalone_activity() {
             return self.close_standalone_activity(result);
@@ -403,6 +410,7 @@ impl WorkflowTransition<'_> {
         let Some(activity) = self.workflow.activities.get(&id) else {
             return;
         };
+
         if let ActivityPhase::Running(started_ms) = activity.phase {
             let started = history::ActivityTaskStartedEventAttributes {
                 request_id: format!("{id}/{}", activity.starts),
@@ -431,18 +439,21 @@ impl WorkflowTransition<'_> {
         else {
             return self.change_activity(id, |activity| activity.phase = ActivityPhase::Ready);
         };
+
         let details = unwrapped(&activity.heartbeat_details);
         let cause = unwrapped(&activity.last_failure).map(Box::new);
         let is_standalone = self.workflow.is_standalone_activity();
-        let timeout = |message: &str, kind, details| match timeout_failure(message, kind, details) {
-            failure if is_standalone => Failure {
-                source: String::new(),
-                ..failure
-            },
-            failure => failure,
+        let timeout = |message: &str, kind, details| {
+            let mut failure = timeout_failure(message, kind, details);
+            if is_standalone {
+                failure.source.clear();
+            }
+            failure
         };
         let message = format!("activity {kind:?} timeout");
         let is_cancel_requested = activity.cancel_event_id > 0;
+
+        // Only the timeout of an attempt can lead to another attempt.
         let retried = if matches!(kind, TimeoutType::StartToClose | TimeoutType::Heartbeat) {
             self.retry_activity(id, &timeout(&message, kind, None))
         } else {
@@ -454,6 +465,8 @@ impl WorkflowTransition<'_> {
             })
         };
         let Err(state) = retried else { return };
+
+        // If no time is left for a retry, the failure names the overall timeout.
         let keeps_kind = kind == TimeoutType::ScheduleToStart
             || (is_standalone && kind == TimeoutType::ScheduleToClose);
         let failure = match state {
@@ -486,6 +499,7 @@ impl WorkflowTransition<'_> {
                 .report_activity(token, "", ActivityReport::Canceled(None))
                 .map(drop);
         }
+
         let attempt = if activity.is_reset {
             1
         } else {

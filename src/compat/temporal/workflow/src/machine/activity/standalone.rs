@@ -58,6 +58,7 @@ impl WorkflowTransition<'_> {
                 activity.wait_until(activity.scheduled_ms, now_ms);
             });
         }
+
         let link = Some(self.run().link(&self.workflow.name));
         Ok(StartActivityExecutionResponse {
             run_id,
@@ -70,7 +71,8 @@ impl WorkflowTransition<'_> {
     pub(super) fn cancel_standalone_activity(&mut self, identity: String, reason: String) {
         let details = json_payload(&*reason);
         self.change_extras(SCHEDULED_ID, |extras| {
-            (extras.cancel_identity, extras.cancel_reason) = (identity, reason)
+            extras.cancel_identity = identity;
+            extras.cancel_reason = reason;
         });
         self.record(history::ActivityTaskCancelRequestedEventAttributes {
             scheduled_event_id: SCHEDULED_ID,
@@ -107,24 +109,25 @@ impl WorkflowTransition<'_> {
     pub(super) fn close_standalone_activity(&mut self, result: Event) {
         let now_ms = self.now_ms;
         let (status, failure, retry_state) = match result {
-            Event::ActivityTaskCompletedEventAttributes(it) => {
+            Event::ActivityTaskCompletedEventAttributes(attributes) => {
                 self.change_activity(SCHEDULED_ID, |activity| {
-                    (activity.failed_ms, activity.identity) = (now_ms, it.identity)
+                    activity.failed_ms = now_ms;
+                    activity.identity = attributes.identity;
                 });
                 let completed = history::WorkflowExecutionCompletedEventAttributes {
-                    result: it.result,
+                    result: attributes.result,
                     ..Default::default()
                 };
                 return self.close_with_description(Status::Completed, self.event(completed), None);
             }
-            Event::ActivityTaskCanceledEventAttributes(it) => {
-                return self.close_as_canceled(it.details);
+            Event::ActivityTaskCanceledEventAttributes(attributes) => {
+                return self.close_as_canceled(attributes.details);
             }
-            Event::ActivityTaskFailedEventAttributes(it) => {
-                (Status::Failed, it.failure, it.retry_state)
+            Event::ActivityTaskFailedEventAttributes(attributes) => {
+                (Status::Failed, attributes.failure, attributes.retry_state)
             }
-            Event::ActivityTaskTimedOutEventAttributes(it) => {
-                (Status::TimedOut, it.failure, it.retry_state)
+            Event::ActivityTaskTimedOutEventAttributes(attributes) => {
+                (Status::TimedOut, attributes.failure, attributes.retry_state)
             }
             _ => return,
         };
@@ -136,6 +139,7 @@ impl WorkflowTransition<'_> {
                 activity.record_failure(failure, now_ms)
             });
         }
+
         let failed = history::WorkflowExecutionFailedEventAttributes {
             failure,
             retry_state,
@@ -211,21 +215,21 @@ impl Workflow {
         let callbacks = self
             .callbacks
             .values()
-            .map(|it| it.info.0.clone())
-            .map(|it| activity::CallbackInfo {
+            .map(|attached| attached.info.0.clone())
+            .map(|info| activity::CallbackInfo {
                 trigger: Some(Trigger {
                     variant: Some(Variant::ActivityClosed(ActivityClosed {})),
                 }),
                 info: Some(callback::CallbackInfo {
-                    callback: it.callback,
-                    registration_time: it.registration_time,
-                    state: it.state,
-                    attempt: it.attempt,
-                    last_attempt_complete_time: it.last_attempt_complete_time,
-                    last_attempt_failure: it.last_attempt_failure,
-                    next_attempt_schedule_time: it.next_attempt_schedule_time,
-                    blocked_reason: it.blocked_reason,
-                    request_id: it.request_id,
+                    callback: info.callback,
+                    registration_time: info.registration_time,
+                    state: info.state,
+                    attempt: info.attempt,
+                    last_attempt_complete_time: info.last_attempt_complete_time,
+                    last_attempt_failure: info.last_attempt_failure,
+                    next_attempt_schedule_time: info.next_attempt_schedule_time,
+                    blocked_reason: info.blocked_reason,
+                    request_id: info.request_id,
                 }),
             });
         Description {
@@ -296,7 +300,8 @@ pub fn add_to_description(description: &mut Description, event: HistoryEvent) ->
             info.user_metadata = event.user_metadata;
         }
         Some(Event::ActivityTaskScheduledEventAttributes(it)) => {
-            (description.input, info.header) = (it.input, it.header)
+            description.input = it.input;
+            info.header = it.header;
         }
         Some(Event::MarkerRecordedEventAttributes(it)) => {
             for payload in it.details.values().flat_map(|details| &details.payloads) {

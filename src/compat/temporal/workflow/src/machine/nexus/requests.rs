@@ -30,7 +30,8 @@ const ANSWER_MARGIN_MS: u64 = 1_000;
 impl WorkflowTransition<'_> {
     /// Removes an operation's message from the outbox. Returns whether the operation belongs to the latest run.
     fn take_message(&mut self, key: MessageKey) -> bool {
-        self.workflow.outbox.remove(&key).is_some() && key.0 == self.workflow.head.runs
+        let (run_number, _) = key;
+        self.workflow.outbox.remove(&key).is_some() && run_number == self.workflow.head.runs
     }
 
     /// Applies the result of the message `FindEndpoint`. It is a failure if the endpoint is missing or refuses the caller.
@@ -38,43 +39,51 @@ impl WorkflowTransition<'_> {
         if !self.take_message(key) {
             return;
         }
-        let Some(operation) = self.workflow.operations.get_mut(&key.1) else {
+        let (_, id) = key;
+        let Some(operation) = self.workflow.operations.get_mut(&id) else {
             return;
         };
+
         if let Ok(target) = target {
             operation.allow_namespace(&target.namespace);
         }
+        if operation.phase != NexusPhase::Resolving {
+            return;
+        }
+
         match target {
-            _ if operation.phase != NexusPhase::Resolving => {}
             Ok(target) => {
                 operation.target.clone_from(target);
-                self.workflow
-                    .set_phase(key.1, NexusPhase::Ready, self.now_ms);
+                self.workflow.set_phase(id, NexusPhase::Ready, self.now_ms);
             }
-            Err(failure) => self.fail_request(key.1, failure.clone()),
+            Err(failure) => self.fail_request(id, failure.clone()),
         }
     }
 
     /// Applies the result of the message `SignalWithStart`.
     pub fn confirm_system_operation(&mut self, key: MessageKey, answer: NexusAnswer) {
+        let (_, id) = key;
         if self.take_message(key) {
-            self.apply_answer(key.1, answer);
+            self.apply_answer(id, answer);
         }
     }
 
     /// Gives an operation's request to a worker. Returns `None` if it isn't ready. The caller must add the input.
     pub fn start_nexus_task(&mut self, scheduled_id: i64) -> Option<PollNexusTaskQueueResponse> {
-        self.workflow
-            .operations
-            .get(&scheduled_id)
-            .filter(|it| it.phase == NexusPhase::Ready)?;
+        if self.workflow.operations.get(&scheduled_id)?.phase != NexusPhase::Ready {
+            return None;
+        }
+
         self.observe_start(WorkflowTaskId::Nexus(scheduled_id));
         let operation = self.workflow.operations.get_mut(&scheduled_id)?;
         let scheduled_time = timestamp(operation.phase_ms);
-        (operation.phase, operation.phase_ms) = (NexusPhase::Running, self.now_ms);
+        operation.phase = NexusPhase::Running;
+        operation.phase_ms = self.now_ms;
         operation.dispatches += 1;
         let operation = self.workflow.operations.get(&scheduled_id)?;
-        let it = &operation.scheduled;
+        let scheduled = &operation.scheduled;
+
+        // The headers tell the handler how much time this request has left, and how much the whole operation has.
         let mut header = operation.scheduled.nexus_header.clone();
         let left_ms = |due_ms: u64| due_ms.saturating_sub(self.now_ms).max(1);
         let request_ms = operation
@@ -82,24 +91,27 @@ impl WorkflowTransition<'_> {
             .map_or(u64::MAX, |(due_ms, _)| left_ms(due_ms));
         let request_ms = request_ms.min(REQUEST_TIMEOUT_MS - ANSWER_MARGIN_MS);
         header.insert("request-timeout".to_owned(), format!("{request_ms}ms"));
-        let total_ms = optional_ms(&it.schedule_to_close_timeout)
+        let total_ms = optional_ms(&scheduled.schedule_to_close_timeout)
             .map(|ms| left_ms(operation.scheduled_ms + ms));
         let operation_ms = total_ms
             .into_iter()
-            .chain(optional_ms(&it.start_to_close_timeout))
+            .chain(optional_ms(&scheduled.start_to_close_timeout))
             .min();
-        if let Some(ms) = operation_ms.filter(|_| operation.started_ms.is_none()) {
+        if operation.started_ms.is_none()
+            && let Some(ms) = operation_ms
+        {
             header
                 .entry("operation-timeout".to_owned())
                 .or_insert_with(|| format!("{ms}ms"));
         }
+
         let request = nexus::Request {
             header,
             scheduled_time,
             capabilities: Some(request::Capabilities {
                 temporal_failure_responses: true,
             }),
-            endpoint: it.endpoint.clone(),
+            endpoint: scheduled.endpoint.clone(),
             variant: Some(self.request_of(scheduled_id, operation)),
         };
         let task_token = self.token(TokenTask::Nexus {
@@ -113,6 +125,7 @@ impl WorkflowTransition<'_> {
         })
     }
 
+    /// Returns the request that starts an operation, or cancels it if it has started.
     #[expect(deprecated, reason = "older SDKs read `operation_id`")]
     fn request_of(&self, scheduled_id: i64, pending: &PendingOperation) -> request::Variant {
         let service = pending.scheduled.service.clone();
@@ -128,6 +141,7 @@ impl WorkflowTransition<'_> {
             };
             return request::Variant::CancelOperation(cancel);
         }
+
         let caller = self.workflow.name.clone();
         let request_id = pending.scheduled.request_id.clone();
         request::Variant::StartOperation(nexus::StartOperationRequest {
@@ -148,14 +162,18 @@ impl WorkflowTransition<'_> {
             scheduled_id,
             dispatch,
         } = token.task
-            && let Some(it) = self.workflow.operations.get(&scheduled_id)
-            && (it.phase, it.dispatches, &token.run_id)
-                == (NexusPhase::Running, dispatch, &self.run().id)
-            && namespace.is_none_or(|namespace| namespace == it.target.namespace)
-            && it.timeout().is_none_or(|(due_ms, _)| self.now_ms < due_ms)
+            && let Some(operation) = self.workflow.operations.get(&scheduled_id)
+            && token.run_id == self.run().id
+            && operation.phase == NexusPhase::Running
+            && operation.dispatches == dispatch
+            && namespace.is_none_or(|namespace| namespace == operation.target.namespace)
+            && operation
+                .timeout()
+                .is_none_or(|(due_ms, _)| self.now_ms < due_ms)
         {
             return Ok(scheduled_id);
         }
+
         Err(ApiError::not_found(
             "Nexus task not found or already expired",
         ))
@@ -183,7 +201,10 @@ impl WorkflowTransition<'_> {
     /// If the current request of an operation cancels it, returns the id of the event that has asked for this.
     fn cancel_event_id(&self, id: i64) -> Option<i64> {
         let operation = self.workflow.operations.get(&id)?;
-        Some(operation.started_ms.and(operation.cancel_event)?.0)
+        match operation.cancel_event {
+            Some((event_id, _)) if operation.started_ms.is_some() => Some(event_id),
+            _ => None,
+        }
     }
 
     fn apply_answer(&mut self, id: i64, answer: NexusAnswer) {
@@ -229,9 +250,11 @@ impl WorkflowTransition<'_> {
         };
         attempts.count = attempts.count.saturating_add(1);
         attempts.last_ms = Some(self.now_ms);
-        attempts.last_failure = failure.map(|it| Proto(limited(it, MAX_LAST_FAILURE_BYTES)));
+        attempts.last_failure =
+            failure.map(|failure| Proto(limited(failure, MAX_LAST_FAILURE_BYTES)));
     }
 
+    /// Ends an attempt with a failure. Retries if possible. Otherwise, the cancellation or the operation fails.
     fn fail_request(&mut self, id: i64, mut failure: Failure) {
         self.observe(WorkflowTaskId::Nexus(id), MetricEvent::TaskFailed);
         cut_causes(&mut failure);
@@ -262,7 +285,7 @@ impl WorkflowTransition<'_> {
             .workflow
             .operations
             .get(&id)
-            .filter(|it| it.started_ms.is_none())
+            .filter(|operation| operation.started_ms.is_none())
         else {
             return;
         };
@@ -288,10 +311,10 @@ impl WorkflowTransition<'_> {
             .workflow
             .operations
             .iter()
-            .find(|(_, it)| Some(&it.scheduled.request_id) == request_id);
+            .find(|(_, operation)| Some(&operation.scheduled.request_id) == request_id);
         match found {
-            Some((&id, it))
-                if it
+            Some((&id, operation))
+                if operation
                     .handler_namespaces
                     .iter()
                     .any(|allowed| allowed == namespace) =>
@@ -341,30 +364,26 @@ impl WorkflowTransition<'_> {
         let Some(operation) = self.workflow.operations.get(&id) else {
             return;
         };
+        if let Some((due_ms, kind)) = operation.timeout()
+            && due_ms <= self.now_ms
+        {
+            let cause = Failure {
+                source: String::new(),
+                ..timeout_failure("operation timed out", kind, None)
+            };
+            let outcome = NexusOutcome::TimedOut(Box::new(Proto(cause)));
+            return self.close_operation(id, outcome, Vec::new());
+        }
+
         let unanswered = handler_failure("UPSTREAM_TIMEOUT", "upstream timeout");
-        match (
-            operation
-                .timeout()
-                .filter(|(due_ms, _)| *due_ms <= self.now_ms),
-            operation.phase,
-        ) {
-            (Some((_, kind)), _) => {
-                let cause = Failure {
-                    source: String::new(),
-                    ..timeout_failure("operation timed out", kind, None)
-                };
-                self.close_operation(
-                    id,
-                    NexusOutcome::TimedOut(Box::new(Proto(cause))),
-                    Vec::new(),
-                );
-            }
-            (None, NexusPhase::Running) => self.fail_request(id, unanswered),
-            (None, NexusPhase::Ready) => {
+        match operation.phase {
+            NexusPhase::Running => self.fail_request(id, unanswered),
+            // No worker has taken the request. The endpoint may have changed meanwhile.
+            NexusPhase::Ready => {
                 self.end_nexus_attempt(id, Some(&unanswered));
                 self.workflow.find_endpoint(id);
             }
-            (None, _) => self.workflow.find_endpoint(id),
+            _ => self.workflow.find_endpoint(id),
         }
     }
 }
@@ -376,15 +395,15 @@ fn close_event(
     operation: &PendingOperation,
     outcome: NexusOutcome,
 ) -> (Status, Event) {
-    let it = &operation.scheduled;
+    let scheduled = &operation.scheduled;
     let request_id = operation.scheduled.request_id.clone();
     let wrap = |mut cause: Failure| {
         cut_causes(&mut cause);
         let info = FailureInfo::NexusOperationExecutionFailureInfo(NexusOperationFailureInfo {
             scheduled_event_id,
-            endpoint: it.endpoint.clone(),
-            service: it.service.clone(),
-            operation: it.operation.clone(),
+            endpoint: scheduled.endpoint.clone(),
+            service: scheduled.service.clone(),
+            operation: scheduled.operation.clone(),
             operation_id: operation.token.clone(),
             operation_token: operation.token.clone(),
         });
@@ -393,51 +412,38 @@ fn close_event(
             ..failure("nexus operation completed unsuccessfully", info)
         })
     };
-    macro_rules! closed {
-        ($status:ident, $kind:ident { $field:ident: $value:expr }) => {
-            (
-                Status::$status,
-                history::$kind {
-                    scheduled_event_id,
-                    request_id,
-                    $field: $value,
-                }
-                .into(),
-            )
-        };
-    }
     match outcome {
         NexusOutcome::Completed(result) => {
-            closed!(
-                Completed,
-                NexusOperationCompletedEventAttributes {
-                    result: result.map(|it| it.0)
-                }
-            )
+            let event = history::NexusOperationCompletedEventAttributes {
+                scheduled_event_id,
+                request_id,
+                result: result.map(|payload| payload.0),
+            };
+            (Status::Completed, event.into())
         }
         NexusOutcome::Failed(cause) => {
-            closed!(
-                Failed,
-                NexusOperationFailedEventAttributes {
-                    failure: wrap(cause.0)
-                }
-            )
+            let event = history::NexusOperationFailedEventAttributes {
+                scheduled_event_id,
+                request_id,
+                failure: wrap(cause.0),
+            };
+            (Status::Failed, event.into())
         }
         NexusOutcome::Canceled(cause) => {
-            closed!(
-                Canceled,
-                NexusOperationCanceledEventAttributes {
-                    failure: wrap(cause.0)
-                }
-            )
+            let event = history::NexusOperationCanceledEventAttributes {
+                scheduled_event_id,
+                request_id,
+                failure: wrap(cause.0),
+            };
+            (Status::Canceled, event.into())
         }
         NexusOutcome::TimedOut(cause) => {
-            closed!(
-                TimedOut,
-                NexusOperationTimedOutEventAttributes {
-                    failure: wrap(cause.0)
-                }
-            )
+            let event = history::NexusOperationTimedOutEventAttributes {
+                scheduled_event_id,
+                request_id,
+                failure: wrap(cause.0),
+            };
+            (Status::TimedOut, event.into())
         }
     }
 }

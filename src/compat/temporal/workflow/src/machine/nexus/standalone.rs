@@ -48,6 +48,7 @@ impl WorkflowTransition<'_> {
                 attribute_payload(IndexedValueType::Keyword, value),
             );
         }
+
         let start = rpc::StartWorkflowExecutionRequest {
             workflow_type: Some(WorkflowType {
                 name: request.operation.clone(),
@@ -132,7 +133,8 @@ impl WorkflowTransition<'_> {
             .next()
             .map(|(id, it)| it.info(*id))
             .unwrap_or_default();
-        (last.state, last.next_attempt_schedule_time) = (0, None);
+        last.state = 0;
+        last.next_attempt_schedule_time = None;
         self.close_standalone(status, event, last.encode_to_vec());
     }
 }
@@ -183,37 +185,49 @@ pub fn describe_operation(
         let Some(attributes) = event.attributes else {
             continue;
         };
+
         match attributes {
-            Event::WorkflowExecutionStartedEventAttributes(it) => {
-                (info.identity, info.user_metadata) = (it.identity, event.user_metadata);
+            Event::WorkflowExecutionStartedEventAttributes(attributes) => {
+                info.identity = attributes.identity;
+                info.user_metadata = event.user_metadata;
             }
-            Event::NexusOperationScheduledEventAttributes(it) => {
-                (input, info.request_id, info.nexus_header) =
-                    (it.input, it.request_id, it.nexus_header);
+            Event::NexusOperationScheduledEventAttributes(attributes) => {
+                input = attributes.input;
+                info.request_id = attributes.request_id;
+                info.nexus_header = attributes.nexus_header;
             }
-            Event::WorkflowExecutionCancelRequestedEventAttributes(it) => reason = it.cause,
-            Event::MarkerRecordedEventAttributes(it) => {
-                let payload = it
+            Event::WorkflowExecutionCancelRequestedEventAttributes(attributes) => {
+                reason = attributes.cause
+            }
+            Event::MarkerRecordedEventAttributes(attributes) => {
+                let payload = attributes
                     .details
                     .get("")
                     .and_then(|details| details.payloads.first());
                 pending = payload.and_then(|payload| Message::decode(&payload.data[..]).ok());
             }
-            Event::NexusOperationCompletedEventAttributes(it) => {
-                outcome = Some(Outcome::Result(it.result.unwrap_or_default()));
+            Event::NexusOperationCompletedEventAttributes(attributes) => {
+                outcome = Some(Outcome::Result(attributes.result.unwrap_or_default()));
             }
-            Event::NexusOperationFailedEventAttributes(it) => outcome = cause(it.failure),
-            Event::NexusOperationCanceledEventAttributes(it) => outcome = cause(it.failure),
-            Event::NexusOperationTimedOutEventAttributes(it) => outcome = cause(it.failure),
-            Event::WorkflowExecutionTerminatedEventAttributes(it) => {
+            Event::NexusOperationFailedEventAttributes(attributes) => {
+                outcome = cause(attributes.failure)
+            }
+            Event::NexusOperationCanceledEventAttributes(attributes) => {
+                outcome = cause(attributes.failure)
+            }
+            Event::NexusOperationTimedOutEventAttributes(attributes) => {
+                outcome = cause(attributes.failure)
+            }
+            Event::WorkflowExecutionTerminatedEventAttributes(attributes) => {
                 outcome = Some(Outcome::Failure(terminated_failure(
-                    &it.reason,
-                    it.identity,
+                    &attributes.reason,
+                    attributes.identity,
                 )));
             }
             _ => {}
         }
     }
+
     let mut listed = listed_operation(run.workflow_execution_info.unwrap_or_default());
     listed.execution_duration = listed.execution_duration.or(duration(
         now_ms.saturating_sub(unix_ms(&listed.schedule_time)),
@@ -241,7 +255,11 @@ fn complete(
     pending: PendingNexusOperationInfo,
     reason: String,
 ) -> NexusOperationExecutionInfo {
-    let total_ms = duration_ms(&pending.schedule_to_close_timeout);
+    let mut expiration_time = None;
+    if pending.schedule_to_close_timeout.is_some() {
+        let total_ms = duration_ms(&pending.schedule_to_close_timeout);
+        expiration_time = timestamp(unix_ms(&listed.schedule_time) + total_ms);
+    }
     NexusOperationExecutionInfo {
         operation_id: listed.operation_id,
         run_id: listed.run_id,
@@ -250,8 +268,7 @@ fn complete(
         operation: listed.operation,
         status: listed.status,
         schedule_time: listed.schedule_time,
-        expiration_time: timestamp(unix_ms(&listed.schedule_time) + total_ms)
-            .filter(|_| pending.schedule_to_close_timeout.is_some()),
+        expiration_time,
         close_time: listed.close_time,
         execution_duration: listed.execution_duration,
         state_transition_count: listed.state_transition_count,
@@ -269,18 +286,18 @@ fn complete(
         last_attempt_complete_time: pending.last_attempt_complete_time,
         last_attempt_failure: pending.last_attempt_failure,
         next_attempt_schedule_time: pending.next_attempt_schedule_time,
-        cancellation_info: pending.cancellation_info.map(|it| {
+        cancellation_info: pending.cancellation_info.map(|cancellation| {
             NexusOperationExecutionCancellationInfo {
-                requested_time: it.requested_time,
-                state: it.state,
+                requested_time: cancellation.requested_time,
+                state: cancellation.state,
                 attempt: current_attempt(
-                    it.attempt,
-                    it.state == NexusOperationCancellationState::Scheduled as i32,
+                    cancellation.attempt,
+                    cancellation.state == NexusOperationCancellationState::Scheduled as i32,
                 ),
-                last_attempt_complete_time: it.last_attempt_complete_time,
-                last_attempt_failure: it.last_attempt_failure,
-                next_attempt_schedule_time: it.next_attempt_schedule_time,
-                blocked_reason: it.blocked_reason,
+                last_attempt_complete_time: cancellation.last_attempt_complete_time,
+                last_attempt_failure: cancellation.last_attempt_failure,
+                next_attempt_schedule_time: cancellation.next_attempt_schedule_time,
+                blocked_reason: cancellation.blocked_reason,
                 reason,
             }
         }),

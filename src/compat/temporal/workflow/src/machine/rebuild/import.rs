@@ -80,6 +80,9 @@ impl WorkflowTransition<'_> {
         } else if !self.workflow.is_held() || !(has_new_events || part.description.is_some()) {
             return Ok(self.workflow.import_progress());
         }
+
+        // The hold stores the last event that a description has confirmed. New events invalidate that, and any task that
+        // only the description has shown.
         self.workflow.hold.insert((), 0);
         self.run_mut()
             .task
@@ -88,6 +91,7 @@ impl WorkflowTransition<'_> {
         for event in part.events.iter().filter(|event| event.event_id > known_id) {
             self.import_event(part, event.0.clone())?;
         }
+
         require!(
             self.workflow.timers.len() <= MAX_PENDING_TIMERS,
             "it has more than {MAX_PENDING_TIMERS} pending timers"
@@ -100,11 +104,13 @@ impl WorkflowTransition<'_> {
 
     fn begin_import(&mut self, part: &RunImport) -> ApiResult<()> {
         checks::id("WorkflowId", &self.workflow.name.id)?;
-        checks::id("RunId", &part.run_id).and(checks::run_id(&part.run_id))?;
+        checks::id("RunId", &part.run_id)?;
+        checks::run_id(&part.run_id)?;
         require!(
             part.events.first().is_some_and(|event| event.event_id == 1),
             "its first event is missing"
         )?;
+
         // The previous run may have reached the end of its retention period.
         let run = self.run();
         let is_free = run.id.is_empty() || (run.id == part.previous_run_id && !run.is_running());
@@ -141,8 +147,8 @@ impl WorkflowTransition<'_> {
             None => self.replay(event),
         }
         if is_first {
-            (self.run_mut().started_ms, self.run_mut().execution_ms) =
-                (part.started_ms, part.execution_ms);
+            self.run_mut().started_ms = part.started_ms;
+            self.run_mut().execution_ms = part.execution_ms;
         }
         Ok(())
     }
@@ -169,7 +175,8 @@ impl WorkflowTransition<'_> {
         }
         self.workflow.update_pause_attribute();
         let extended = original.workflow_extended_info.as_ref();
-        let expires_ms = extended.and_then(|it| optional_unix_ms(&it.execution_expiration_time));
+        let expires_ms =
+            extended.and_then(|extended| optional_unix_ms(&extended.execution_expiration_time));
         let run = self.run_mut();
         run.expires_ms = expires_ms.or(run.expires_ms);
         run.failed_tasks = 0;
@@ -177,11 +184,16 @@ impl WorkflowTransition<'_> {
         run.versions.revision_number = info
             .versioning_info
             .as_ref()
-            .map_or(0, |it| it.revision_number);
-        if let (Some(task), false) = (&original.pending_workflow_task, run.has_task()) {
+            .map_or(0, |versioning| versioning.revision_number);
+
+        // A task that has no event yet is only in the description.
+        if let Some(task) = &original.pending_workflow_task
+            && !run.has_task()
+        {
             run.failed_tasks = task.attempt.max(1) - 1;
             self.schedule_task_of_kind(WorkflowTaskKind::Speculative);
         }
+
         self.workflow
             .hold
             .insert((), info.history_length.cast_unsigned());
@@ -193,13 +205,14 @@ impl WorkflowTransition<'_> {
             .workflow
             .activities
             .iter()
-            .find(|(_, it)| it.id == original.activity_id);
+            .find(|(_, activity)| activity.id == original.activity_id);
         let (&id, scheduled) = found.ok_or_else(|| disagreement("pending activities"))?;
         let mut activity = scheduled.clone();
         if let Some(options) = &original.activity_options {
             activity.set_options(options);
             activity.priority = activity.priority.or_else(|| scheduled.priority.clone());
         }
+
         restore_attempt(&mut activity, original, self.run().started_ms);
         self.workflow.activity_extras.change(id, |extras| {
             extras.pause = original.pause_info.clone().map(Proto);
@@ -231,6 +244,7 @@ impl WorkflowTransition<'_> {
             );
             return Err(ApiError::new(ApiCode::Aborted, reason));
         }
+
         let max_events = workflow.limits.events as i64;
         let max_bytes = workflow.limits.history_bytes as u64;
         require!(
@@ -240,11 +254,11 @@ impl WorkflowTransition<'_> {
             run.history_bytes
         )?;
         let versioning = |info: &WorkflowExecutionInfo| {
-            let it = info.versioning_info.clone().unwrap_or_default();
+            let versioning = info.versioning_info.clone().unwrap_or_default();
             (
-                it.behavior,
-                it.deployment_version,
-                it.versioning_override.is_some(),
+                versioning.behavior,
+                versioning.deployment_version,
+                versioning.versioning_override.is_some(),
             )
         };
         let rebuilt = workflow
@@ -265,10 +279,12 @@ impl WorkflowTransition<'_> {
             ),
             ("worker version", versioning(&rebuilt) == versioning(info)),
         ];
-        agreements
-            .into_iter()
-            .find(|(_, agrees)| !agrees)
-            .map_or(Ok(()), |(what, _)| Err(disagreement(what)))
+        for (what, agrees) in agreements {
+            if !agrees {
+                return Err(disagreement(what));
+            }
+        }
+        Ok(())
     }
 
     /// Lets a held run continue. Does nothing for other runs.
@@ -278,6 +294,7 @@ impl WorkflowTransition<'_> {
         };
         require!(described_id > 0, "the run is only partly imported")?;
         self.workflow.activities.touch(|_| true);
+
         // Temporal gives a reset run no results of children that had closed before the reset.
         let run = self.run();
         let since_ms = if run.started_ms > run.original_started_ms {
@@ -328,6 +345,7 @@ fn status_after(event: &Event) -> Option<Status> {
     })
 }
 
+/// Copies the state of an activity's current attempt, which has no events, from its description.
 fn restore_attempt(
     activity: &mut PendingActivity,
     original: &PendingActivityInfo,
@@ -348,7 +366,8 @@ fn restore_attempt(
     } else {
         ActivityPhase::Ready
     };
-    (activity.attempt, activity.is_paused) = (original.attempt.max(1), original.paused);
+    activity.attempt = original.attempt.max(1);
+    activity.is_paused = original.paused;
     activity.identity.clone_from(&original.last_worker_identity);
     activity.heartbeat_ms = unix_ms(&original.last_heartbeat_time);
     activity.heartbeat_details = original.heartbeat_details.clone().map(Proto);

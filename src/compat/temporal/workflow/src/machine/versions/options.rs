@@ -54,6 +54,7 @@ fn merged(
             }
         }
     }
+
     if sets_override {
         options.versioning_override = new.versioning_override;
     }
@@ -64,10 +65,10 @@ impl WorkflowTransition<'_> {
     /// Checks that the version of an override has workers for a queue.
     pub(crate) fn check_overriding_version(
         &self,
-        it: &Option<VersioningOverride>,
+        overriding: &Option<VersioningOverride>,
         queue: &str,
     ) -> ApiResult<()> {
-        let Some(version) = it.as_ref().and_then(override_version) else {
+        let Some(version) = overriding.as_ref().and_then(override_version) else {
             return Ok(());
         };
         require!(
@@ -87,7 +88,11 @@ impl WorkflowTransition<'_> {
     ) -> ApiResult<WorkflowExecutionOptions> {
         self.check_running(run_id_in(&request.workflow_execution), "")?;
         let run = self.run();
-        let versioning_override = run.versions.overridden.as_ref().map(|it| it.0.clone());
+        let versioning_override = run
+            .versions
+            .overridden
+            .as_ref()
+            .map(|overridden| overridden.0.clone());
         let old = WorkflowExecutionOptions {
             versioning_override,
             priority: unwrapped(&run.priority),
@@ -107,12 +112,14 @@ impl WorkflowTransition<'_> {
             };
             pinned.version = Some(run.versions.pinned().ok_or_else(unpinned)?.message());
         }
+
         new.versioning_override
             .iter_mut()
             .try_for_each(check_override)?;
         if new.versioning_override != old.versioning_override {
             self.check_overriding_version(&new.versioning_override, &run.queue)?;
         }
+
         if new != old {
             let updated = WorkflowExecutionOptionsUpdatedEventAttributes {
                 versioning_override: new.versioning_override.clone(),
