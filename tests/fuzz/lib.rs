@@ -1,5 +1,5 @@
 //! The decoders of outside data, as functions of bytes. `scripts/fuzz` searches for input that makes one of them panic,
-//! hang or allocate too much memory. `corpus.rs` runs the inputs that the fuzzer has collected.
+//! hang or allocate too much memory. `corpus.rs` runs the seeds from which the fuzzer starts.
 //!
 //! Errors are the expected result for most inputs. Each function returns whether it has accepted its input.
 
