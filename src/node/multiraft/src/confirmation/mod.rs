@@ -251,6 +251,7 @@ impl Group {
             return Err(self.stopped(error));
         }
 
+        let token = leading_token(&metrics);
         let committed_index = metrics.local_committed.map_or(0, |log_id| log_id.index);
         // These may lack the newest change, but the majorities before and after a change always overlap.
         let membership = metrics.membership_config.membership();
