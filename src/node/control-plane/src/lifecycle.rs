@@ -373,7 +373,7 @@ impl NodeLifecycle {
         self.run(new, assignment.peers).await
     }
 
-    /// Prepares the data directory for its cluster. The identity is written last, so an interrupted call has no effect.
+    /// Prepares the data directory for its cluster. The identity is written last, so an interrupted call can be repeated.
     fn store_membership(&self, membership: Membership, assignment: &NodeAssignment) -> Result<()> {
         let supported = self.config.supported_versions();
         supported.check("this node", "the cluster", assignment.version)?;

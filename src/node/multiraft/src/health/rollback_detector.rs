@@ -52,7 +52,6 @@ impl LogWatermark {
     }
 }
 
-/// A stored value, with the cluster in which it was written.
 /// The marks in a Hello; see [`RollbackDetector::marks_for`].
 struct HelloMarks {
     sender: LogWatermark,
@@ -67,6 +66,7 @@ impl HelloMarks {
     }
 }
 
+/// A stored value, with the cluster in which it was written.
 #[derive(Serialize, Deserialize)]
 struct HealthRecord<T>(ClusterId, T);
 
