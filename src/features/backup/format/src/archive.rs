@@ -18,7 +18,7 @@ use ring::digest::{Context, Digest, SHA256};
 use crate::bolt;
 use crate::envelope::{damaged, seal, unseal};
 use crate::file::{
-    BLOCK_BYTES, CHECKSUM_BYTES, MAX_PART_BYTES, UntrustedFile, encode_numbers, numbers,
+    BLOCK_BYTES, CHECKSUM_BYTES, FilePart, MAX_PART_BYTES, UntrustedFile, encode_numbers, numbers,
 };
 use crate::manifest::{MANIFEST, Manifest};
 use kvorum_types::{Error, Result, Timestamp};
@@ -75,8 +75,8 @@ pub struct ArchiveReader {
     file: UntrustedFile,
     /// The id of the backup.
     pub id: String,
-    /// The offset and the size of each file.
-    parts: BTreeMap<String, (u64, u64)>,
+    /// The position of each file, by its name.
+    parts: BTreeMap<String, FilePart>,
 }
 
 impl ArchiveReader {
@@ -99,10 +99,14 @@ impl ArchiveReader {
             return Err(damaged("its checksum is wrong"));
         }
         let manifest = Manifest::decode(&unseal(file.read(offset, size_bytes)?, MANIFEST, None)?)?;
-        let mut parts = BTreeMap::from([(MANIFEST.to_owned(), (offset, size_bytes))]);
+        let mut parts = BTreeMap::from([(MANIFEST.to_owned(), FilePart { offset, size_bytes })]);
         let mut next = HEADER_BYTES;
         for data in &manifest.files {
-            parts.insert(data.name(), (next, data.size_bytes));
+            let part = FilePart {
+                offset: next,
+                size_bytes: data.size_bytes,
+            };
+            parts.insert(data.name(), part);
             next = next.saturating_add(data.size_bytes);
         }
         Ok(Self {
@@ -116,7 +120,7 @@ impl ArchiveReader {
     pub fn get(&self, name: &str) -> Result<Option<Bytes>> {
         self.parts
             .get(name)
-            .map(|(offset, size_bytes)| self.file.read(*offset, *size_bytes))
+            .map(|part| self.file.read(part.offset, part.size_bytes))
             .transpose()
     }
 }

@@ -47,12 +47,14 @@ pub struct BoltReader {
 
 impl BoltReader {
     pub fn open(file: UntrustedFile) -> Result<Self> {
-        let first @ [.., page_bytes] = read_meta(&file, 0)?;
-        let [_, root, _] = first.max(read_meta(&file, page_bytes)?);
+        // Transactions write the two meta pages in turn.
+        let first = read_meta(&file, 0)?;
+        let second = read_meta(&file, first.page_bytes)?;
+        let newest = first.max(second);
         Ok(Self {
             file,
-            page_bytes,
-            root,
+            page_bytes: first.page_bytes,
+            root: newest.root,
         })
     }
 
@@ -116,16 +118,27 @@ impl BoltReader {
     }
 }
 
-/// Returns the transaction id, the root and the page size.
-fn read_meta(file: &UntrustedFile, offset: u64) -> Result<[u64; 3]> {
+/// The fields of a meta page that a reader needs. The page of a later transaction is greater.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct MetaPage {
+    transaction: u64,
+    root: u64,
+    page_bytes: u64,
+}
+
+fn read_meta(file: &UntrustedFile, offset: u64) -> Result<MetaPage> {
     let meta = file.read(offset + HEADER_BYTES as u64, META_BYTES as u64 + 8)?;
     let [magic, version, page_bytes, _, root, .., transaction] = numbers(&meta, 0, META_FIELDS)?;
-    if (magic, version) != (MAGIC, VERSION) || meta[META_BYTES..] != fnv(&meta[..META_BYTES]) {
+    if magic != MAGIC || version != VERSION || meta[META_BYTES..] != fnv(&meta[..META_BYTES]) {
         return Err(damaged(
             "it doesn't begin with the meta pages of etcd's database",
         ));
     }
-    Ok([transaction, root, page_bytes])
+    Ok(MetaPage {
+        transaction,
+        root,
+        page_bytes,
+    })
 }
 
 fn visit_leaf(page: &Bytes, offset: u64, visit: &mut RowVisitor<'_>) -> Result<()> {

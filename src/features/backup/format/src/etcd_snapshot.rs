@@ -17,7 +17,7 @@ use ring::digest::{Context, SHA256};
 use crate::archive::is_archive;
 use crate::bolt::{BoltReader, BoltRow};
 use crate::envelope::damaged;
-use crate::file::{CHECKSUM_BYTES, UntrustedFile};
+use crate::file::{CHECKSUM_BYTES, FilePart, UntrustedFile};
 use kvorum_protocol::v1::{BackupReply, BackupRow};
 use kvorum_types::{Error, KeyRange, Result, Timestamp, limits};
 
@@ -60,8 +60,8 @@ pub struct EtcdSnapshotFile {
     /// The granted time to live of each lease. etcd doesn't store the remaining time.
     pub lease_ttls_s: BTreeMap<u64, u64>,
     pub users: u64,
-    /// The offset and the size of the newest row of each key in `indexed`.
-    index: BTreeMap<Bytes, (u64, u64)>,
+    /// The newest row of each key in `indexed`.
+    index: BTreeMap<Bytes, FilePart>,
     indexed: KeyRange,
     pub(crate) max_index_bytes: usize,
 }
@@ -96,7 +96,7 @@ impl EtcdSnapshotFile {
         }
         let mut rows = Vec::new();
         let mut page_bytes = 0;
-        for (key, (offset, size_bytes)) in self.index.range(from.clone()..) {
+        for (key, part) in self.index.range(from.clone()..) {
             if page_bytes >= PAGE_BYTES {
                 return Ok(BackupReply {
                     rows,
@@ -104,8 +104,8 @@ impl EtcdSnapshotFile {
                     ..Default::default()
                 });
             }
-            page_bytes += *size_bytes as usize + ENTRY_BYTES;
-            let row = EtcdKeyRow::decode(self.database.file.read(*offset, *size_bytes)?)
+            page_bytes += part.size_bytes as usize + ENTRY_BYTES;
+            let row = EtcdKeyRow::decode(self.database.file.read(part.offset, part.size_bytes)?)
                 .map_err(damaged)?;
             rows.push(BackupRow {
                 key: row.key,
@@ -138,7 +138,10 @@ impl EtcdSnapshotFile {
             max_index_bytes,
             ..
         } = self;
-        (*index, indexed.end) = (BTreeMap::new(), Some(Bytes::new()));
+        // If the pass fails, no key counts as indexed.
+        index.clear();
+        indexed.end = Some(Bytes::new());
+
         let mut range = KeyRange::new(from.clone(), None);
         let mut size_bytes = 0;
         database.visit("key", &mut |row| {
@@ -151,10 +154,11 @@ impl EtcdSnapshotFile {
             }
             if is_put {
                 // Copy the key, because it would keep its whole page in memory.
-                index.insert(
-                    Bytes::copy_from_slice(&key),
-                    (row.value_offset, row.value.len() as u64),
-                );
+                let part = FilePart {
+                    offset: row.value_offset,
+                    size_bytes: row.value.len() as u64,
+                };
+                index.insert(Bytes::copy_from_slice(&key), part);
                 size_bytes += key.len() + ENTRY_BYTES;
             }
             while size_bytes > *max_index_bytes
@@ -198,7 +202,8 @@ fn read_revision(database: &BoltReader) -> Result<u64> {
         if row.key <= previous {
             return Err(damaged("its revisions are not in order"));
         }
-        (revision, previous) = (parse_revision(&row.key)?, row.key);
+        revision = parse_revision(&row.key)?;
+        previous = row.key;
         Ok(())
     })?;
     // A compaction removes deletions, even the newest ones.

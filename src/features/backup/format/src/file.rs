@@ -14,6 +14,13 @@ pub const BLOCK_BYTES: u64 = 512;
 pub const CHECKSUM_BYTES: u64 = 32;
 pub const MAX_PART_BYTES: u64 = 256 * 1024 * 1024;
 
+/// The position of some bytes in a file.
+#[derive(Clone, Copy)]
+pub struct FilePart {
+    pub offset: u64,
+    pub size_bytes: u64,
+}
+
 pub struct UntrustedFile {
     file: File,
     size_bytes: u64,

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use futures::{StreamExt, TryStreamExt};
-use itertools::{Either, Itertools};
 
 use crate::location::{BackupLocation, ManifestFile, PROGRESS};
 use kvorum_backup_format::manifest::{BackupKind, MANIFEST, Manifest, parse_id};
@@ -59,53 +58,89 @@ impl BackupEntry {
 ///
 /// `Denied` or `Invalid` if the credentials or the settings of the storage are wrong. `Unavailable` if it fails.
 pub async fn list(location: &BackupLocation) -> Result<Vec<BackupEntry>> {
-    Ok(list_with_discarded(location).await?.0)
+    Ok(read_catalogue(location).await?.entries)
 }
 
-/// Also returns the timestamps and ids of the discarded backups.
-async fn list_with_discarded(
-    location: &BackupLocation,
-) -> Result<(Vec<BackupEntry>, Vec<(Timestamp, String)>)> {
-    let directories = location.directories().await?.into_iter();
-    let mut ids: Vec<_> = directories
-        .filter_map(|id| Some((parse_id(&id)?, id)))
-        .collect();
-    ids.sort();
-    let read = async |((ts, kind), id): ((Timestamp, BackupKind), String)| {
-        let state = match location.read_manifest(&id, MANIFEST).await? {
-            Ok(ManifestFile::Present(manifest)) => Some(BackupState::Complete(manifest)),
-            Ok(ManifestFile::Missing) => unfinished_state(location, &id).await?,
-            Ok(ManifestFile::Discarded) => return Ok(Some(Either::Right((ts, id)))),
-            Err(error) => Some(BackupState::Unreadable(error)),
-        };
-        Ok::<_, Error>(state.map(|state| {
-            Either::Left(BackupEntry {
+/// A backup of which only a mark must remain. The mark keeps stalled commands from finishing the backup.
+struct DiscardedBackup {
+    id: String,
+    ts: Timestamp,
+}
+
+/// The backups in a location, oldest first.
+#[derive(Default)]
+struct Catalogue {
+    entries: Vec<BackupEntry>,
+    discarded: Vec<DiscardedBackup>,
+}
+
+async fn read_catalogue(location: &BackupLocation) -> Result<Catalogue> {
+    let mut backups = Vec::new();
+    for id in location.directories().await? {
+        if let Some((ts, kind)) = parse_id(&id) {
+            backups.push(BackupEntry {
                 id,
                 ts,
                 kind,
-                state,
-            })
-        }))
-    };
-    let found: Vec<_> = futures::stream::iter(ids)
-        .map(read)
+                state: BackupState::Incomplete(None),
+            });
+        }
+    }
+    backups.sort_by_key(|backup| (backup.ts, backup.kind));
+
+    let reads = backups
+        .iter()
+        .map(|backup| read_directory(location, &backup.id));
+    let contents: Vec<DirectoryContent> = futures::stream::iter(Vec::from_iter(reads))
         .buffered(MANIFESTS_AT_A_TIME)
         .try_collect()
         .await?;
-    Ok(found.into_iter().flatten().partition_map(|either| either))
+
+    let mut catalogue = Catalogue::default();
+    for (backup, content) in backups.into_iter().zip(contents) {
+        match content {
+            DirectoryContent::Backup(state) => {
+                catalogue.entries.push(BackupEntry { state, ..backup });
+            }
+            DirectoryContent::Discarded => catalogue.discarded.push(DiscardedBackup {
+                id: backup.id,
+                ts: backup.ts,
+            }),
+            DirectoryContent::Empty => {}
+        }
+    }
+    Ok(catalogue)
 }
 
-/// Returns the state of a backup without a manifest, or `None` if it has no files. A bucket with versioning still lists
-/// a directory after all of its files have been deleted.
-async fn unfinished_state(location: &BackupLocation, id: &str) -> Result<Option<BackupState>> {
-    if location.file_names(id).await?.is_empty() {
-        return Ok(None);
-    }
-    Ok(Some(match location.read_manifest(id, PROGRESS).await? {
+enum DirectoryContent {
+    Backup(BackupState),
+    Discarded,
+    /// A bucket with versioning still lists a directory after all of its files have been deleted.
+    Empty,
+}
+
+async fn read_directory(location: &BackupLocation, id: &str) -> Result<DirectoryContent> {
+    let state = match location.read_manifest(id, MANIFEST).await? {
+        Ok(ManifestFile::Present(manifest)) => BackupState::Complete(manifest),
+        Ok(ManifestFile::Discarded) => return Ok(DirectoryContent::Discarded),
+        Ok(ManifestFile::Missing) => {
+            if location.file_names(id).await?.is_empty() {
+                return Ok(DirectoryContent::Empty);
+            }
+            unfinished_state(location, id).await?
+        }
+        Err(error) => BackupState::Unreadable(error),
+    };
+    Ok(DirectoryContent::Backup(state))
+}
+
+/// Returns the state of a backup that has files, but no manifest.
+async fn unfinished_state(location: &BackupLocation, id: &str) -> Result<BackupState> {
+    Ok(match location.read_manifest(id, PROGRESS).await? {
         Ok(ManifestFile::Present(progress)) => BackupState::Incomplete(Some(progress)),
         Ok(_) => BackupState::Incomplete(None),
         Err(error) => BackupState::Unreadable(error),
-    }))
+    })
 }
 
 /// Returns a backup and those on which it depends, starting with the full backup.
@@ -245,19 +280,26 @@ pub async fn prune(
     oldest: Timestamp,
     dry_run: bool,
 ) -> Result<Vec<String>> {
-    let (entries, discarded) = list_with_discarded(location).await?;
+    let Catalogue { entries, discarded } = read_catalogue(location).await?;
     let ids: Vec<String> = obsolete(&entries, oldest)
         .into_iter()
         .map(|entry| entry.id.clone())
         .collect();
-    // The marks of newer backups stay, because stalled commands may still try to finish them.
-    let base_ts = oldest_base(&entries, oldest).map(|base| entries[base].ts);
-    let marks = discarded
-        .iter()
-        .filter(|(ts, _)| Some(*ts) <= base_ts)
-        .map(|(_, id)| id);
-    for id in ids.iter().chain(marks).filter(|_| !dry_run) {
+    if dry_run {
+        return Ok(ids);
+    }
+
+    for id in &ids {
         location.delete_backup(id).await?;
+    }
+
+    // The marks of newer backups stay, because stalled commands may still try to finish them.
+    if let Some(base) = oldest_base(&entries, oldest) {
+        for backup in discarded {
+            if backup.ts <= entries[base].ts {
+                location.delete_backup(&backup.id).await?;
+            }
+        }
     }
     Ok(ids)
 }

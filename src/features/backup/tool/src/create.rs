@@ -93,30 +93,54 @@ pub(crate) async fn create_protected(
         .run()
         .await
     };
-    let last = (options.at.unwrap_or(Timestamp::MAX), options.kind);
-    let mut earlier = entries
-        .iter()
-        .filter(|entry| (entry.ts, entry.kind) <= last);
-    // A full backup makes earlier incremental ones unnecessary, but not the reverse.
-    let newest = earlier.rfind(|entry| {
-        entry.kind == options.kind || (entry.kind == BackupKind::Full && entry.manifest().is_ok())
-    });
-    if let Some(BackupEntry {
-        state: BackupState::Incomplete(Some(manifest)),
-        ..
-    }) = newest
-    {
-        match copy(manifest.clone()).await {
-            Err(error) if matches!(error.kind, ErrorKind::TooOld | ErrorKind::Conflict) => {}
-            copied => {
-                return copied.map(|manifest| CreatedBackup {
+
+    if let Some(interrupted) = interrupted_backup(&entries, options) {
+        match copy(interrupted.clone()).await {
+            Ok(manifest) => {
+                return Ok(CreatedBackup {
                     manifest,
                     was_resumed: true,
                 });
             }
+            // Its data or its files are gone, so begin a new backup.
+            Err(error) if matches!(error.kind, ErrorKind::TooOld | ErrorKind::Conflict) => {}
+            Err(error) => return Err(error),
         }
     }
-    let series = series_of(&entries).unwrap_or_else(rand::random);
+
+    let manifest = new_manifest(source, &entries, options).await?;
+    Ok(CreatedBackup {
+        manifest: copy(manifest).await?,
+        was_resumed: false,
+    })
+}
+
+/// Returns the progress of the interrupted backup that a command with these options continues.
+fn interrupted_backup(entries: &[BackupEntry], options: BackupOptions) -> Option<&Manifest> {
+    // The entries are sorted by these pairs.
+    let last = (options.at.unwrap_or(Timestamp::MAX), options.kind);
+    let mut earlier = entries
+        .iter()
+        .filter(|entry| (entry.ts, entry.kind) <= last);
+
+    // A full backup makes earlier incremental ones unnecessary, but not the reverse.
+    let newest = earlier.rfind(|entry| {
+        let is_complete_full = entry.kind == BackupKind::Full && entry.manifest().is_ok();
+        entry.kind == options.kind || is_complete_full
+    })?;
+    match &newest.state {
+        BackupState::Incomplete(progress) => progress.as_ref(),
+        BackupState::Complete(_) | BackupState::Unreadable(_) => None,
+    }
+}
+
+/// Chooses the timestamp of a new backup, and returns its first progress.
+async fn new_manifest(
+    source: BackupSource<'_>,
+    entries: &[BackupEntry],
+    options: BackupOptions,
+) -> Result<Manifest> {
+    let series = series_of(entries).unwrap_or_else(rand::random);
     if options.kind == BackupKind::Full
         && options.at.is_none()
         && let Some(mut protection) = source.protection(series, options.kind)
@@ -128,32 +152,26 @@ pub(crate) async fn create_protected(
         None => source.timestamp().await?,
     };
     let has_all_keys = check_no_restore(source, ts, options.allow_unfinished).await?;
-    let (previous, mark, resume) = match options.kind {
-        BackupKind::Full => (None, None, ResumePoint::Snapshot(Vec::new())),
-        BackupKind::Incremental => {
-            let base = base_of_incremental(&entries, ts)?;
-            (
-                Some(base.id.clone()),
-                base.manifest()?.mark,
-                ResumePoint::ChangesAfter(base.ts),
-            )
-        }
+    let base = match options.kind {
+        BackupKind::Full => None,
+        BackupKind::Incremental => Some(base_of_incremental(entries, ts)?.manifest()?),
     };
-    let manifest = Manifest {
+    let resume = match base {
+        None => ResumePoint::Snapshot(Vec::new()),
+        Some(base) => ResumePoint::ChangesAfter(base.ts),
+    };
+
+    Ok(Manifest {
         // Read after `ts` was chosen, so that no row has a newer format.
         cluster_version: source.cluster_version().await?,
         cluster_id: source.cluster_id(),
         ts,
-        previous,
+        previous: base.map(Manifest::id),
         files: Vec::new(),
         resume: Some(resume),
-        mark,
+        mark: base.and_then(|base| base.mark),
         series,
         lacks_keys: !has_all_keys,
-    };
-    copy(manifest).await.map(|manifest| CreatedBackup {
-        manifest,
-        was_resumed: false,
     })
 }
 
@@ -184,17 +202,24 @@ async fn check_no_restore(
 
 /// Checks that all backups in a location are of this cluster, and have the same key.
 pub(crate) fn check_location(entries: &[BackupEntry], cluster_id: &str) -> Result<()> {
-    entries.iter().try_for_each(|entry| match &entry.state {
-        BackupState::Complete(manifest) | BackupState::Incomplete(Some(manifest)) if manifest.cluster_id != cluster_id => {
-            Err(Error::invalid(format!(
-                "the location contains backups of cluster {}, but this is cluster {cluster_id}. Nothing was written: \
-                 use another location",
-                manifest.cluster_id
-            )))
+    for entry in entries {
+        match &entry.state {
+            BackupState::Complete(manifest) | BackupState::Incomplete(Some(manifest))
+                if manifest.cluster_id != cluster_id =>
+            {
+                return Err(Error::invalid(format!(
+                    "the location contains backups of cluster {}, but this is cluster {cluster_id}. Nothing was \
+                     written: use another location",
+                    manifest.cluster_id
+                )));
+            }
+            BackupState::Unreadable(error) if error.kind == ErrorKind::Denied => {
+                return Err(error.clone());
+            }
+            _ => {}
         }
-        BackupState::Unreadable(error) if error.kind == ErrorKind::Denied => Err(error.clone()),
-        _ => Ok(()),
-    })
+    }
+    Ok(())
 }
 
 fn series_of(entries: &[BackupEntry]) -> Option<u64> {
@@ -236,10 +261,11 @@ impl BackupWriter<'_> {
             Err(error) if error.kind == ErrorKind::Conflict => Some(error),
             Err(error) => return Err(error),
         };
-        let decided = self
-            .location
-            .conclude(&id, failure.is_none().then_some(&self.manifest))
-            .await?;
+        let proposed = match failure {
+            None => Some(&self.manifest),
+            Some(_) => None,
+        };
+        let decided = self.location.conclude(&id, proposed).await?;
         let Some(manifest) = decided else {
             self.source.release(&self.manifest).await?;
             return Err(failure.unwrap_or_else(|| self.discarded()));

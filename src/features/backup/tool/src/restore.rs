@@ -83,23 +83,13 @@ pub async fn restore(
     let mut writer = RestoreWriter::open(client, options.prefix.as_ref()).await?;
     let interrupted = interrupted_restore(&writer, &options).await?;
     let has_data = interrupted.is_some();
+
+    // An interrupted restore continues with its backups, even if there are newer ones.
     let chain = match &interrupted {
         None => catalogue::chain_for(&entries, options.at)?,
         Some(state) => {
             options.at = state.options.at;
-            let is_last = |entry: &&BackupEntry| {
-                entry.id == state.backup
-                    && entry
-                        .manifest()
-                        .is_ok_and(|manifest| manifest.cluster_id == state.cluster_id)
-            };
-            catalogue::chain(
-                &entries,
-                entries
-                    .iter()
-                    .find(is_last)
-                    .ok_or_else(|| other_restore(state))?,
-            )?
+            chain_of_interrupted(&entries, state)?
         }
     };
     let last = *chain
@@ -107,6 +97,7 @@ pub async fn restore(
         .ok_or_else(|| Error::corrupt("no backup was chosen"))?;
     check_version(client, last).await?;
     let at = *options.at.get_or_insert(last.ts);
+
     let state = match interrupted {
         Some(state) if state.target_id != client.connection().cluster_id() => {
             return Err(Error::invalid(
@@ -123,6 +114,7 @@ pub async fn restore(
     } else {
         writer.begin(&state, checked_ts).await?;
     }
+
     let backups = chain.iter().map(|one| one.id()).collect();
     let at_or_before = chain.iter().rfind(|manifest| manifest.ts <= at);
     let may_lack_keys = last.lacks_keys || at_or_before.is_some_and(|manifest| manifest.lacks_keys);
@@ -142,7 +134,9 @@ pub async fn restore(
         parallelism: parallelism.max(1),
         progress,
     };
+
     if let Err(error) = running.prepare(&files, &entries).await {
+        // Leave no record of a restore that has written nothing, and can never finish.
         let is_permanent = matches!(
             error.kind,
             ErrorKind::Corrupt | ErrorKind::Invalid | ErrorKind::Denied
@@ -153,6 +147,22 @@ pub async fn restore(
         return Err(error);
     }
     running.run(&files).await
+}
+
+/// Returns the backups that an interrupted restore has chosen.
+fn chain_of_interrupted<'a>(
+    entries: &'a [BackupEntry],
+    state: &RestoreProgress,
+) -> Result<Vec<&'a Manifest>> {
+    for entry in entries {
+        if entry.id == state.backup
+            && let Ok(manifest) = entry.manifest()
+            && manifest.cluster_id == state.cluster_id
+        {
+            return catalogue::chain(entries, entry);
+        }
+    }
+    Err(other_restore(state))
 }
 
 /// Checks that all nodes can read the rows of a backup, and of the backups before it.
@@ -257,11 +267,8 @@ impl RunningRestore<'_> {
         let location = self.location;
         let all = files.iter().map(|needed| needed.file).collect();
         let mut count = file_counter(self.progress, "verifying", all, self.state.files_verified);
-        for step in files
-            .get(self.state.files_verified..)
-            .unwrap_or_default()
-            .chunks(self.parallelism)
-        {
+        let unverified = files.get(self.state.files_verified..).unwrap_or_default();
+        for step in unverified.chunks(self.parallelism) {
             let checks = step.iter().map(|needed| async {
                 location
                     .check_file(&needed.backup.id(), needed.file)
@@ -274,6 +281,7 @@ impl RunningRestore<'_> {
                 count(needed.file);
             }
         }
+
         let client = self.writer.client;
         if self.state.is_target_untouched {
             // The verification may have taken long, so check the target again.
@@ -291,12 +299,14 @@ impl RunningRestore<'_> {
         let all = files.iter().map(|needed| needed.file).collect();
         let mut count = file_counter(self.progress, "restoring", all, self.state.files_done);
         let files = files.get(self.state.files_done..).unwrap_or_default();
-        let (data, system) =
-            files.split_at(files.partition_point(|needed| needed.file.section != Section::System));
+        let data_files = files.partition_point(|needed| needed.file.section != Section::System);
+        let (data, system) = files.split_at(data_files);
+
         self.writer.discard_history(&self.state).await?;
         self.write_data(data, &mut count).await?;
         // The snapshots during the restore are incomplete. This precedes the indexes, which read the changelog.
         self.writer.discard_history(&self.state).await?;
+
         // These files don't count as done, because a command that continues needs the users from them.
         let mut users = None;
         for NeededFile { backup, file } in system {
@@ -330,13 +340,14 @@ impl RunningRestore<'_> {
             let writes = try_join_all(contents.iter().map(|rows| self.writer.write(rows)));
             let (_, next_contents) = try_join(writes, self.read_step(next_step)).await?;
             self.state.files_done += step.len();
+
             let has_changes = step[0].file.section == Section::Changes;
-            if has_changes
-                || (self.state.files_done - saved_files) * MAX_SNAPSHOT_CHECKPOINTS >= files.len()
-            {
+            let unsaved_files = self.state.files_done - saved_files;
+            if has_changes || unsaved_files * MAX_SNAPSHOT_CHECKPOINTS >= files.len() {
                 self.writer.store(&self.state).await?;
                 saved_files = self.state.files_done;
             }
+
             for (needed, rows) in step.iter().zip(contents) {
                 if needed.file.section != Section::Sagas {
                     self.report.writes += rows.len() as u64;
@@ -388,22 +399,20 @@ impl RunningRestore<'_> {
 
     async fn create_index(&mut self, record: &[u8]) -> Result<()> {
         let index: CatalogueEntry = codec::decode(record, "an index in the backup")?;
+        if index.dropped {
+            return Ok(());
+        }
         let was_active = index.active.is_some();
-        let Some(version) = index.active.or(index.building).filter(|_| !index.dropped) else {
+        let Some(version) = index.active.or(index.building) else {
             return Ok(());
         };
+
         // Stop here if the restore was abandoned.
         self.writer.store(&self.state).await?;
         let mut spec = convert::index_spec_to_proto(&version.spec);
         if version.spec.kind != IndexKind::Unique || !was_active {
-            self.report.indexes.push(
-                self.writer
-                    .client
-                    .connection()
-                    .create_index(spec)
-                    .await?
-                    .name,
-            );
+            let created = self.writer.client.connection().create_index(spec).await?;
+            self.report.indexes.push(created.name);
             return Ok(());
         }
         // Applications rely on a unique index as soon as the restore has ended.
@@ -418,10 +427,11 @@ impl RunningRestore<'_> {
             self.writer.store(&self.state).await?;
             client.connection().drop_index(&spec.name).await?;
             spec.kind = IndexKind::Value.name().into();
+            let name = client.connection().ensure_index(spec).await?.name;
             warning = format!(
-                "index {0} was restored with the kind value, because its rows have duplicates: list them with `kvorum \
-                 query {0} --duplicates`, correct them, and run `kvorum index create` with `--kind unique --if-changed`",
-                client.connection().ensure_index(spec).await?.name
+                "index {name} was restored with the kind value, because its rows have duplicates: list them with \
+                 `kvorum query {name} --duplicates`, correct them, and run `kvorum index create` with `--kind unique \
+                 --if-changed`"
             );
         }
         self.report.index_warnings.push(warning);
@@ -437,12 +447,11 @@ async fn collisions(client: &Client, users: &BackupRow) -> Result<NameCollisions
             codec::decode(value, "the record of users and roles")
         })
     };
-    let existing = decode(
-        read_value(client, &users.key, Timestamp::ZERO)
-            .await?
-            .as_deref(),
-    )?;
-    Ok(existing.merge(decode(users.value.as_deref())?)?.1)
+    let existing = read_value(client, &users.key, Timestamp::ZERO).await?;
+    let existing = decode(existing.as_deref())?;
+    let restored = decode(users.value.as_deref())?;
+    let (_, collisions) = existing.merge(restored)?;
+    Ok(collisions)
 }
 
 /// Divides `items` into at most `runs` runs, and returns the first item of each run, then the second one, and so on.
@@ -504,44 +513,60 @@ async fn interrupted_restore(
 ) -> Result<Option<RestoreProgress>> {
     let client = writer.client;
     check_no_overlap(client, options).await?;
-    let mut has_data = has_rows(client, [key_range(options.prefix.as_ref())]).await?;
-    if !has_data && options.prefix.is_none() {
-        has_data = has_rows(client, [keyspace::saga_range(), keyspace::saga_records()]).await?
-            || client
-                .connection()
-                .indexes()
-                .await?
-                .iter()
-                .any(|index| !index.dropped);
-    }
-    match writer
+    let has_data = has_restorable_data(client, options).await?;
+    let stored = writer
         .progress()?
-        .filter(|stored| !stored.is_target_untouched)
-    {
-        Some(stored) if stored.is_abandoned => Err(Error::invalid(
+        .filter(|stored| !stored.is_target_untouched);
+    if stored.as_ref().is_some_and(|stored| stored.is_abandoned) {
+        return Err(Error::invalid(
             "an earlier restore was abandoned, but not all of its data was deleted. Nothing was written: repeat \
              `kvorum backup abandon-restore`",
-        )),
-        _ if !has_data => Ok(None),
-        Some(stored)
-            if stored.options
-                == (RestoreOptions {
-                    at: options.at.or(stored.options.at),
-                    ..options.clone()
-                }) =>
-        {
-            Ok(Some(stored))
-        }
-        Some(stored) => Err(other_restore(&stored)),
-        None if options.prefix.is_some() => Err(Error::invalid(
+        ));
+    }
+    if !has_data {
+        return Ok(None);
+    }
+    let Some(stored) = stored else {
+        return Err(target_not_empty(options));
+    };
+
+    // Without --at, a command continues at the timestamp of the first one.
+    let continued = RestoreOptions {
+        at: options.at.or(stored.options.at),
+        ..options.clone()
+    };
+    if stored.options != continued {
+        return Err(other_restore(&stored));
+    }
+    Ok(Some(stored))
+}
+
+/// Returns whether the cluster has anything that a restore with these options would write, other than users.
+async fn has_restorable_data(client: &Client, options: &RestoreOptions) -> Result<bool> {
+    if has_rows(client, [key_range(options.prefix.as_ref())]).await? {
+        return Ok(true);
+    }
+    if options.prefix.is_some() {
+        return Ok(false);
+    }
+    if has_rows(client, [keyspace::saga_range(), keyspace::saga_records()]).await? {
+        return Ok(true);
+    }
+    let indexes = client.connection().indexes().await?;
+    Ok(indexes.iter().any(|index| !index.dropped))
+}
+
+fn target_not_empty(options: &RestoreOptions) -> Error {
+    if options.prefix.is_some() {
+        return Error::invalid(
             "the cluster already has keys with this prefix. Nothing was written: first delete them with `kvorum delete \
              --prefix`",
-        )),
-        None => Err(Error::invalid(
-            "the cluster already has keys, indexes or sagas. Nothing was written: restore into a new cluster, or restore \
-             only some keys with --prefix",
-        )),
+        );
     }
+    Error::invalid(
+        "the cluster already has keys, indexes or sagas. Nothing was written: restore into a new cluster, or restore \
+         only some keys with --prefix",
+    )
 }
 
 #[cfg(test)]

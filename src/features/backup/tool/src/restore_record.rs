@@ -5,7 +5,6 @@
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
-use itertools::Itertools;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
@@ -96,29 +95,29 @@ pub(crate) async fn unfinished_restores(client: &Client) -> Result<Vec<RestorePr
 /// Fails if an unfinished restore with another prefix overlaps this one. Finishing or abandoning it later would destroy the
 /// keys of this one.
 pub(crate) async fn check_no_overlap(client: &Client, options: &RestoreOptions) -> Result<()> {
-    let overlaps = |other: &&RestoreProgress| {
-        let [own, other] = [options, &other.options].map(|options| options.prefix.as_ref());
-        own != other && key_range(own).intersect(&key_range(other)).is_some()
-    };
-    unfinished_restores(client)
-        .await?
-        .iter()
-        .find(overlaps)
-        .map_or(Ok(()), |other| Err(other_restore(other)))
+    let own_keys = key_range(options.prefix.as_ref());
+    for other in unfinished_restores(client).await? {
+        let other_keys = key_range(other.options.prefix.as_ref());
+        if other.options.prefix != options.prefix && own_keys.intersect(&other_keys).is_some() {
+            return Err(other_restore(&other));
+        }
+    }
+    Ok(())
 }
 
-pub(crate) fn other_restore(
-    RestoreProgress {
+pub(crate) fn other_restore(other: &RestoreProgress) -> Error {
+    let RestoreProgress {
         backup, cluster_id, ..
-    }: &RestoreProgress,
-) -> Error {
-    let (what, source) = match backup.as_str() {
-        IMPORT => ("import", cluster_id.clone()),
-        _ => (
-            "restore",
-            format!("backup {backup} of cluster {cluster_id}"),
-        ),
-    };
+    } = other;
+    let what;
+    let source;
+    if backup == IMPORT {
+        what = "import";
+        source = cluster_id.clone();
+    } else {
+        what = "restore";
+        source = format!("backup {backup} of cluster {cluster_id}");
+    }
     Error::invalid(format!(
         "another {what}, from {source}, is unfinished. Nothing was written: rerun that {what} with its original \
          location and options, or delete its data with `kvorum backup abandon-restore`"
@@ -228,20 +227,21 @@ fn batches(rows: &[BackupRow]) -> Vec<&[BackupRow]> {
     let mut batches = Vec::new();
     for mut rest in rows.chunk_by(|a, b| partition(a) == partition(b)) {
         while !rest.is_empty() {
-            let mut size_bytes = 0;
-            let has_capacity = |row: &&BackupRow| {
-                size_bytes += row.encoded_len();
-                size_bytes < BATCH_BYTES
-            };
-            let (batch, after) = rest.split_at(
-                rest.iter()
-                    .take(BATCH_ROWS)
-                    .take_while_inclusive(has_capacity)
-                    .count(),
-            );
+            let (batch, after) = rest.split_at(batch_length(rest));
             batches.push(batch);
             rest = after;
         }
     }
     batches
+}
+
+/// Returns the number of rows in the next transaction. It ends with the row that reaches a limit.
+fn batch_length(rows: &[BackupRow]) -> usize {
+    let mut length = 0;
+    let mut size_bytes = 0;
+    while length < rows.len() && length < BATCH_ROWS && size_bytes < BATCH_BYTES {
+        size_bytes += rows[length].encoded_len();
+        length += 1;
+    }
+    length
 }

@@ -102,13 +102,17 @@ impl BackupSource<'_> {
     pub(crate) async fn divide(self, kind: BackupKind) -> Result<Vec<SnapshotPart>> {
         let mut parts = Vec::new();
         for (section, mut range) in kind.sections() {
-            let (Self::Cluster(client), Section::Keys | Section::Sagas) = (self, section) else {
-                parts.push(SnapshotPart {
-                    section,
-                    rest: range,
-                    rest_bytes: 0,
-                });
-                continue;
+            // The system records are small, and only a running cluster can estimate sizes.
+            let client = match self {
+                Self::Cluster(client) if section != Section::System => client,
+                _ => {
+                    parts.push(SnapshotPart {
+                        section,
+                        rest: range,
+                        rest_bytes: 0,
+                    });
+                    continue;
+                }
             };
             while !range.is_empty() {
                 for part in client.connection().divide_for_backup(&range).await? {

@@ -135,10 +135,11 @@ pub async fn mark(
             );
             return Err(Error::new(kvorum_types::ErrorKind::TooOld, message));
         }
-        marks.extend(Some(mark.id).filter(|id| !marks.contains(id)));
-        Ok(Some(BackupMarks(
-            marks.split_off(marks.len().saturating_sub(MAX_MARKS)),
-        )))
+        if !marks.contains(&mark.id) {
+            marks.push(mark.id);
+        }
+        let newest = marks.split_off(marks.len().saturating_sub(MAX_MARKS));
+        Ok(Some(BackupMarks(newest)))
     };
     let system = rows.system()?;
     let records = rows.records(&system, deadline);
@@ -190,13 +191,12 @@ pub async fn transaction(
     restored: v1::RestoreWrite,
     deadline: Instant,
 ) -> Result<TxnCommit> {
-    if let Some(guard) = restored
-        .guard
-        .as_ref()
-        .filter(|key| !key.starts_with(keyspace::RESTORE_PROGRESS))
+    if let Some(guard) = &restored.guard
+        && !guard.starts_with(keyspace::RESTORE_PROGRESS)
     {
         return Err(not_in_backups(guard));
     }
+
     // Indexes are created again instead, because their rows are not in backups.
     let writable: Vec<KeyRange> = accessible_ranges()
         .filter(|range| *range != keyspace::index_records())
@@ -221,30 +221,33 @@ pub async fn transaction(
         }
         part.writes.push(write(row, id.seen_ts)?);
     }
+
     let users = part
         .writes
         .iter_mut()
         .find(|write| write.key() == keyspace::ACCESS_RULES);
     if let Some(TxnWrite::Put { key, value }) = users {
-        let (_, mut found) = rows
-            .read(
-                std::slice::from_ref(key),
-                ReadAt::Snapshot(id.seen_ts),
-                deadline,
-            )
-            .await?;
-        let existing = found
-            .pop()
-            .flatten()
-            .map(|record| codec::decode::<AccessRules>(&record.value, ACCESS_RECORD));
-        let (merged, _) = existing
-            .transpose()?
-            .unwrap_or_default()
-            .merge(codec::decode(value, ACCESS_RECORD)?)?;
-        *value = codec::encode(&merged).into();
+        *value = with_existing_users(rows, value, id.seen_ts, deadline).await?;
         part.reads.push(key.clone());
     }
     TxnCommit { id, part }.normalise_internal()
+}
+
+/// Returns the record with the cluster's users and roles at `at`, and those of the `restored` record.
+async fn with_existing_users(
+    rows: &InternalRows,
+    restored: &[u8],
+    at: Timestamp,
+    deadline: Instant,
+) -> Result<Bytes> {
+    let keys = [Bytes::from_static(keyspace::ACCESS_RULES)];
+    let (_, mut found) = rows.read(&keys, ReadAt::Snapshot(at), deadline).await?;
+    let existing: AccessRules = match found.pop().flatten() {
+        Some(record) => codec::decode(&record.value, ACCESS_RECORD)?,
+        None => AccessRules::default(),
+    };
+    let (merged, _) = existing.merge(codec::decode(restored, ACCESS_RECORD)?)?;
+    Ok(codec::encode(&merged).into())
 }
 
 fn write(row: v1::BackupRow, start_ts: Timestamp) -> Result<TxnWrite> {
@@ -259,9 +262,9 @@ fn write(row: v1::BackupRow, start_ts: Timestamp) -> Result<TxnWrite> {
         ..
     } = row;
     let user_key = keyspace::strip_user(&key);
-    user_key
-        .iter()
-        .try_for_each(|user_key| validate::key(user_key))?;
+    if let Some(user_key) = &user_key {
+        validate::key(user_key)?;
+    }
     let Some(value) = value else {
         return Ok(TxnWrite::Delete { key });
     };
@@ -392,9 +395,8 @@ fn replace_token_keys(key: &[u8], value: Bytes, new_key: impl Fn() -> TokenKey) 
         return Ok(value);
     }
     let mut rules: AccessRules = codec::decode(&value, ACCESS_RECORD)?;
-    rules
-        .users
-        .values_mut()
-        .for_each(|user| user.token_key = new_key());
+    for user in rules.users.values_mut() {
+        user.token_key = new_key();
+    }
     Ok(codec::encode(&rules).into())
 }

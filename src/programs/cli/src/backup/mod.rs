@@ -44,11 +44,13 @@ backups contain, and the settings for object storage.";
 #[command(after_help = EXAMPLES)]
 pub enum Command {
     /// Back up the whole cluster at one timestamp, while clients continue to write.
+    ///
+    /// A protected timestamp keeps the data for the backup while it runs, and for a day after an interruption.
     Create {
         #[command(flatten)]
         location: LocationArgs,
         /// Store only the changes since the previous backup. That backup must be within the changelog retention
-        /// period.
+        /// period, unless a schedule protects the changes since then.
         #[arg(long)]
         incremental: bool,
         /// The maximum size of each file before compression, in MiB.
@@ -110,6 +112,8 @@ pub enum Command {
         dry_run: bool,
     },
     /// Create and prune backups regularly, until this process is stopped.
+    ///
+    /// A protected timestamp keeps the changes since the last backup, so every moment since the first one can be restored.
     Schedule(schedule::Args),
     /// Write a new encryption key to a file. Without this file, encrypted backups can't be restored.
     CreateKey {
