@@ -24,19 +24,27 @@ const TABLE_FORMAT: i32 = 5;
 /// more, the filter has at least 10 bits for each row.
 const MEMTABLE_FILTER_SHARE: f64 = 0.015;
 
-/// Returns the default options for a family.
-///
-/// When a snapshot is released, RocksDB rewrites the files that overlap no older ones, only to reset their sequence
-/// numbers. For the shard history, this would double the writes (see findings/rocksdb-snapshots-rewrite-files.sh).
+/// Returns the default options for a family, with those that the bindings can set only from text.
 fn base_options(family: Family) -> Options {
+    // Most flushes contain a system row, such as the ceiling of the timestamps. A file with this row and the newest keys
+    // of an import or a restore overlaps all their earlier files, and can't move to the next level without a rewrite.
+    const FILES_BY_KEYSPACE: &str =
+        "sst_partitioner_factory={id=SstPartitionerFixedPrefixFactory;length=1}";
+    // When a snapshot is released, RocksDB rewrites the files that overlap no older ones, only to reset their sequence
+    // numbers. For the shard history, this would double the writes (see findings/rocksdb-snapshots-rewrite-files.sh).
     const THIRTY_DAYS: &str = "bottommost_file_compaction_delay=2592000";
-    match blocks_name(family) {
-        // RocksDB 7.8 doesn't have this option.
-        Some(_) => Options::default()
-            .get_options_from_string(THIRTY_DAYS)
-            .unwrap_or_default(),
-        None => Options::default(),
-    }
+
+    let text = if family == Family::Current {
+        FILES_BY_KEYSPACE
+    } else if blocks_name(family).is_some() {
+        THIRTY_DAYS
+    } else {
+        return Options::default();
+    };
+    // These options only save work, and RocksDB 7.8 doesn't have the delay.
+    Options::default()
+        .get_options_from_string(text)
+        .unwrap_or_default()
 }
 
 /// Returns the name of the column family for the blocks of a shard history.
@@ -270,6 +278,8 @@ mod tests {
     use super::*;
     use crate::database::Database;
     use kvorum_rows::engine::{ReadTier, not_cached};
+    use kvorum_types::KeyRange;
+    use kvorum_types::codec::keyspace;
 
     const FLUSHES: u64 = 160;
     const ROW_BYTES: usize = 1024;
@@ -353,6 +363,28 @@ mod tests {
             database.db.get_cf(table, &key).expect("reads"),
             Some(vec![128])
         );
+    }
+
+    #[test]
+    fn compactions_put_the_current_rows_of_each_keyspace_into_their_own_files() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let database = Database::open(dir.path(), &RocksOptions::default()).expect("opens");
+        let table = database.table(Family::Current.name()).expect("exists");
+        for flush in 1..=2 {
+            let mut batch = rocksdb::WriteBatch::default();
+            batch.put_cf(table, [keyspace::SYSTEM, flush], "value");
+            batch.put_cf(table, [keyspace::USER, flush], "value");
+            database.write(batch).expect("writes");
+            database.flush().expect("flushes");
+        }
+        database
+            .compact(Family::Current.name(), &KeyRange::all())
+            .expect("compacts");
+
+        let files = database.db.live_files().expect("lists");
+        let mut last_keys: Vec<_> = files.into_iter().filter_map(|file| file.end_key).collect();
+        last_keys.sort_unstable();
+        assert_eq!(last_keys, [[keyspace::SYSTEM, 2], [keyspace::USER, 2]]);
     }
 
     #[test]
