@@ -26,6 +26,8 @@ const PING_INTERVAL: Duration = Duration::from_millis(1500);
 const PING_TIMEOUT: Duration = Duration::from_millis(1500);
 const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
+/// A node writes each frame of a large reply with its own system call. With HTTP/2's default of 16 KiB, a page needs 64.
+const MAX_FRAME_BYTES: u32 = 256 * 1024;
 
 /// The first call on a new connection.
 pub type NodeCall<'c, 'a, T> =
@@ -50,6 +52,7 @@ pub fn endpoint(addr: &str) -> Result<Endpoint> {
         .tcp_nodelay(true)
         .http2_keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
+        .max_frame_size(MAX_FRAME_BYTES)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES))
 }
