@@ -391,8 +391,8 @@ fn a_comparison_is_throttled_and_a_new_sender_repeats_at_most_a_tenth_of_it() {
             copy.total_bytes
         );
         assert!(copy.total_bytes >= SHARD_BYTES);
-        // A range that differs is read twice: for its hashes, and for its rows.
-        let limit_bytes = copy.total_bytes * 11 / 10 + 2 * copy.total_bytes / 32;
+        // The two changed ranges and the changelog are always read twice: for their hashes, and for their rows.
+        let limit_bytes = copy.total_bytes * 11 / 10 + 3 * copy.total_bytes / 32;
         assert!(read_bytes[0] + read_bytes[1] <= limit_bytes);
         assert!(read_bytes[2] <= limit_bytes);
         assert_eq!(

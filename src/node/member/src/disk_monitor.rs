@@ -200,6 +200,8 @@ fn measure(multiraft: &MultiRaft, data_dir: &Path, min_free_bytes: Option<u64>) 
     let log_bytes = multiraft.log_bytes();
     let replication_bytes = usage.map(|usage| usage.replication_bytes(log_bytes));
     let margin_bytes = usage.map_or(0, |usage| usage.margin_bytes(log_bytes));
+    // A compaction needs space for its new files before it can delete the old ones.
+    multiraft.set_disk_floor(usage.map_or(0, |usage| 2 * usage.table_file_bytes()));
     multiraft.set_disk_budget(replication_bytes, margin_bytes);
 
     if let Some(activity) = multiraft.store_activity() {

@@ -18,8 +18,6 @@ use kvorum_types::{Error, Result};
 
 /// Smaller appends are always accepted, so that elections, leases and administration work on a full disk.
 pub(crate) const SMALL_APPEND_BYTES: u64 = 64 * 1024;
-/// Entries that no shard is waiting for leave this much space, so that the node can still flush and compact.
-const FLOOR_BYTES: u64 = 4 << 20;
 /// A refusal is reported for this long. The leader repeats its request sooner.
 const REFUSAL_TTL: Duration = Duration::from_secs(3);
 
@@ -47,6 +45,8 @@ struct BudgetState {
     held_bytes: u64,
     /// The part of `left_bytes` that the backlog must leave.
     margin_bytes: u64,
+    /// The part of `left_bytes` that deletions must leave on an exhausted disk.
+    floor_bytes: u64,
     last_refusal: Option<SpaceRefusal>,
     installations: u64,
 }
@@ -128,10 +128,16 @@ impl DiskBudget {
             return false;
         }
         let size_bytes = 2 * entries.iter().map(counted_bytes).sum::<u64>();
-        self.0
-            .lock()
-            .take(size_bytes, size_bytes + FLOOR_BYTES)
-            .is_ok()
+        let mut state = self.0.lock();
+        let needed_bytes = size_bytes + state.floor_bytes;
+        let leaves_floor = state
+            .left_bytes
+            .is_none_or(|left_bytes| needed_bytes <= left_bytes);
+        leaves_floor && state.take(size_bytes, 0).is_ok()
+    }
+
+    pub fn set_floor(&self, floor_bytes: u64) {
+        self.0.lock().floor_bytes = floor_bytes;
     }
 
     /// The number of installations of snapshots that have ended since the node started.
@@ -330,11 +336,12 @@ mod tests {
             payload: EntryPayload::Blank,
         }];
         let budget = DiskBudget::default();
-        budget.set(Some(FLOOR_BYTES + 20 * counted_bytes(&entries[0])), 0);
+        budget.set(Some(5000 + 20 * counted_bytes(&entries[0])), 100);
+        budget.set_floor(5000);
         for _ in 0..10 {
             assert!(budget.admit_deletions(&entries));
         }
         assert!(!budget.admit_deletions(&entries));
-        assert_eq!(budget.left_bytes(), Some(FLOOR_BYTES));
+        assert_eq!(budget.left_bytes(), Some(5000));
     }
 }

@@ -18,6 +18,11 @@ impl MultiRaft {
         self.env.disk_budget.set(available_bytes, margin_bytes);
     }
 
+    /// Sets the part of the disk budget that deletions must leave on an [exhausted](DiskPressure::Exhausted) disk.
+    pub fn set_disk_floor(&self, floor_bytes: u64) {
+        self.env.disk_budget.set_floor(floor_bytes);
+    }
+
     pub fn set_disk_pressure(&self, pressure: DiskPressure) {
         self.env.disk_budget.set_pressure(pressure);
     }
