@@ -6,6 +6,9 @@
 //!
 //! A port calls [`admit`] before it reads the request. From then on, all memory of the call counts towards the caller's
 //! account.
+//!
+//! A *route* says who may make a call, and which limit counts it. A call is *relayed* if another node has passed it on
+//! for its client. `GatewayNode` is the interface through which all ports reach the node.
 
 use std::sync::Arc;
 
@@ -275,6 +278,7 @@ impl AdmittedCall {
             .denied(&self.caller, self.head.path(), error)
     }
 
+    /// Returns the account towards which the call's memory counts.
     fn account(&self) -> MemoryAccount {
         let memory = self.node.memory();
         match &self.caller.principal {

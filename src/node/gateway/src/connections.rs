@@ -1,5 +1,14 @@
-//! Accepts connections up to a limit. A connection is closed if the client doesn't send the HTTP/2 preface in
-//! time.
+//! Accepts connections up to a limit, and keeps the state of each connection.
+//!
+//! | Type | Purpose |
+//! | --- | --- |
+//! | `FileBudget` | derives the maximum number of connections from the limit on open files |
+//! | `ConnectionLimiter` | gives each accepted connection a *slot*, and reserves the memory for its buffers |
+//! | `IncomingConnection` | the socket that the HTTP server uses; shows all bytes to an `Http2Filter` |
+//! | `ConnectionInfo` | what the calls of a connection share: the peer, quotas, and memory for unread data |
+//!
+//! The *preface* is the first 24 bytes of an HTTP/2 connection. A connection is closed if they don't arrive in time, so
+//! that silent clients can't keep slots. With HTTP/1, any 24 bytes count.
 //!
 //! Connections and the files of the store share the process's limit on open files. If connections used up the
 //! whole limit, the node could no longer write. So part of the limit is reserved for the store, and excess
@@ -104,6 +113,7 @@ impl FileBudget {
 #[derive(Clone)]
 pub struct ConnectionLimiter {
     permits: Arc<Semaphore>,
+    /// The total number of permits, for the log.
     count: usize,
     /// `None` for the HTTP ports, which open before the node. Their few connections count towards no other limit.
     memory: Option<Arc<MemoryLimit>>,
@@ -120,6 +130,7 @@ impl ConnectionLimiter {
         }
     }
 
+    /// Takes a slot, or returns `None` if all are in use. A lack of memory never refuses a connection.
     fn take(&self) -> Option<ConnectionPermit> {
         let _permit = self.permits.clone().try_acquire_owned().ok()?;
         let _buffers = self.memory.as_ref().map(|memory| {
@@ -137,9 +148,11 @@ impl ConnectionLimiter {
     }
 }
 
+/// The slot and the memory of one connection. Dropping it frees them.
 struct ConnectionPermit {
     _permit: OwnedSemaphorePermit,
     _buffers: Option<Reservation>,
+    /// Becomes `ConnectionInfo::account`.
     account: Option<MemoryAccount>,
     warnings: Arc<WarningThrottles>,
 }
@@ -154,6 +167,7 @@ pub struct IncomingConnection {
 }
 
 impl IncomingConnection {
+    /// Creates the state that the calls of this connection share.
     pub fn info(&self, stream_window_bytes: usize) -> ConnectionInfo {
         ConnectionInfo {
             peer: self.stream.peer().clone(),
@@ -164,6 +178,7 @@ impl IncomingConnection {
         }
     }
 
+    /// Returns `result` unchanged. The TLS layer reports its errors as `InvalidData`.
     fn log_tls_error<T>(&self, result: io::Result<T>) -> io::Result<T> {
         result.inspect_err(|error| {
             if error.kind() == io::ErrorKind::InvalidData && self.slot.warnings.tls_errors.is_due() {
@@ -173,7 +188,7 @@ impl IncomingConnection {
     }
 }
 
-/// Limits how often clients can cause a warning.
+/// Limits how often clients can cause a warning. Contains the time of the last one.
 #[derive(Default)]
 struct WarningThrottle(Mutex<Option<Instant>>);
 
@@ -185,6 +200,7 @@ struct WarningThrottles {
 }
 
 impl WarningThrottle {
+    /// Returns whether to log a warning now. If so, the next one is due after `WARNING_INTERVAL`.
     fn is_due(&self) -> bool {
         let mut last = self.0.lock();
         let is_due = last.is_none_or(|last| last.elapsed() > WARNING_INTERVAL);
@@ -214,10 +230,12 @@ pub async fn accept(
             },
             Err(error) if is_connection_error(&error) => continue,
             Err(error) => {
+                // For example, there is no free file descriptor. An immediate retry would fail again.
                 sleep(Backoff::REQUEST.steady_delay()).await;
                 format!("the system can't accept connections: {error}")
             }
         };
+
         if slots.warnings.rejections.is_due() {
             tracing::warn!(
                 reason,
@@ -227,6 +245,7 @@ pub async fn accept(
     }
 }
 
+/// Wraps an accepted socket, and starts the timeout for its preface.
 fn connection(
     (stream, addr): (TcpStream, SocketAddr),
     (tls, version): (Option<&Acceptor>, HttpVersion),
@@ -236,6 +255,7 @@ fn connection(
     if let Err(error) = configure(&stream) {
         tracing::debug!(%error, "can't set the options of a socket");
     }
+
     // The HTTP port has its own copy of the certificates. The node reloads the same files every second, and logs a
     // warning if that fails.
     if matches!(version, HttpVersion::Http1)
@@ -243,6 +263,7 @@ fn connection(
     {
         tracing::debug!(%error, "using the previous certificates for HTTP");
     }
+
     let stream = ServerStream::new(stream, addr, tls, version);
     let preface = Some(Box::pin(sleep(preface_timeout)));
     IncomingConnection {
@@ -278,14 +299,15 @@ pub struct ConnectionInfo {
     pub(crate) account: Option<MemoryAccount>,
     /// Counts the connection towards the quota of each of its users.
     permits: Mutex<HashMap<String, QuotaPermit>>,
+    /// The flow-control *window* of a stream: the data that its client can send before the node reads it.
     stream_window_bytes: usize,
     windows: Mutex<ConnectionWindows>,
 }
 
-/// The memory for the data that a client can send while its streams are paused.
+/// The memory for the data that a client can send while the node doesn't read its streams.
 #[derive(Default)]
 struct ConnectionWindows {
-    /// The sum of the windows of the streams. The window of the connection may be smaller.
+    /// The sum of the windows of the streams with a `StreamWindow`. The window of the connection may be smaller.
     streams_bytes: usize,
     /// Counts towards the caller of the first of these streams.
     memory: Option<Reservation>,
@@ -323,7 +345,8 @@ impl ConnectionInfo {
         Ok(StreamWindow(self.clone()))
     }
 
-    /// If this is the first call of a user on the connection, keeps the result of `count` until the connection is closed.
+    /// Counts the connection towards the quota of `user`, unless an earlier call has done so. The permit from `count`
+    /// is kept until the connection is closed. Connections to the HTTP ports are not counted.
     pub(crate) fn count_once(
         &self,
         user: &str,
@@ -345,6 +368,7 @@ impl AsyncRead for IncomingConnection {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(context, buffer) else {
+            // There is no data. Until the preface is complete, also wait for its deadline.
             let Some(deadline) = &mut self.preface else {
                 return Poll::Pending;
             };
@@ -352,6 +376,8 @@ impl AsyncRead for IncomingConnection {
             let message = "the client did not send the HTTP/2 preface in time";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, message)));
         };
+
+        // The filter counts the bytes of the preface, and overwrites the values of `:authority` in the new bytes.
         self.filter.receive(&mut buffer.filled_mut()[before..]);
         if self.filter.preface_bytes == PREFACE_BYTES {
             self.preface = None;
@@ -376,7 +402,7 @@ impl AsyncWrite for IncomingConnection {
     ) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices));
 
-        // Show the filter only the bytes that were written.
+        // Show the filter only the bytes that were written. It reports streams that the server resets as malformed.
         let mut rest_bytes = *written.as_ref().unwrap_or(&0);
         for slice in slices {
             let sent = &slice[..rest_bytes.min(slice.len())];

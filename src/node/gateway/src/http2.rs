@@ -11,6 +11,9 @@
 //!
 //! No length changes, so nothing is buffered. Later requests may refer to the value by its position in HPACK's table.
 //! The decoded replacement is no longer than the address, so h2 keeps each entry for at least as long as the client.
+//!
+//! HPACK is HTTP/2's compression of headers (RFC 7541). Bytes arrive in arbitrary pieces, so two cursors keep the
+//! position between reads: `FrameCursor` finds the frames with headers, and `HpackCursor` the fields in them.
 
 use std::ops::Range;
 
@@ -40,6 +43,7 @@ pub struct Http2Filter {
     is_http1: bool,
     received: FrameCursor,
     sent: FrameCursor,
+    /// The padding at the end of the current frame with headers.
     padding_bytes: usize,
     fields: HpackCursor,
 }
@@ -152,6 +156,12 @@ impl FrameCursor {
 }
 
 /// The parts of a header field (RFC 7541, section 6). Each begins with a number.
+///
+/// ```text
+/// Index                    the whole field is in the table
+/// Index -> Value           only the name is in the table
+/// Index -> Name -> Value   the index is 0, and the name follows as text
+/// ```
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 enum HpackPart {
     #[default]
@@ -166,6 +176,7 @@ struct HpackCursor {
     part: HpackPart,
     /// The first byte of the part, which also contains its flags.
     first: u8,
+    /// The index, or the length of the name or value.
     number: usize,
     /// Set while the number has further bytes.
     shift: Option<u32>,
@@ -175,6 +186,7 @@ struct HpackCursor {
 }
 
 impl HpackCursor {
+    /// Consumes one byte, and overwrites it if it belongs to the value of `:authority`.
     fn advance(&mut self, byte: &mut u8) {
         if self.missing_bytes > 0 {
             self.advance_text(byte);
@@ -209,6 +221,7 @@ impl HpackCursor {
             self.number = self.number.saturating_add(bits);
             self.shift = (byte >= 0x80).then_some(shift.saturating_add(7));
         } else {
+            // The high bits of the first byte are flags. The remaining ones, its prefix, begin the number.
             let mask = match (self.part, byte) {
                 (HpackPart::Index, 0..=0x1f) => 0x0f,
                 (HpackPart::Index, 0x20..=0x3f) => 0x1f,
@@ -236,6 +249,7 @@ impl HpackCursor {
             };
             self.is_authority &= name.len() == self.number && name[offset] == *byte;
         } else if self.is_authority {
+            // The filler has three bytes. Each remaining byte becomes the 8-bit Huffman code of `X`.
             let filler_bytes = self.number / 3 * 3;
             *byte = if !is_huffman {
                 b'X'

@@ -2,6 +2,9 @@
 //!
 //! tonic's codec can't be used for this: it allocates the announced size without asking, and keeps the buffer of a
 //! stream's largest message until the stream ends.
+//!
+//! A *frame* here is one message with its header of five bytes. `MessageReader` reads frames, and fails if one arrives
+//! too slowly. `GrpcDialect` has the errors and settings that differ between kvorum's, etcd's and Temporal's API.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -268,6 +271,7 @@ impl MessageReader {
                 continue;
             }
 
+            // The message has made too little progress. A large one must give its memory back if others need it.
             let account = self.call.account();
             let blocks_others = size_bytes > MIN_PROGRESS_BYTES
                 && account.is_some_and(|account| account.is_memory_short());

@@ -88,10 +88,12 @@ pub fn serve(
     stopping: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
+        // `stopping` lets the calls of a connection finish, and `aborted` ends them. Dropping this future cancels both.
         let stopping = stopping.child_token();
         let aborted = CancellationToken::new();
         let _guards = (aborted.clone().drop_guard(), stopping.clone().drop_guard());
         let open = TaskTracker::new();
+
         let accept = || {
             connections::accept(
                 &listener,
@@ -111,6 +113,7 @@ pub fn serve(
                 aborted.clone(),
             ));
         }
+
         // Refuse new connections while the calls in progress end.
         drop(listener);
         open.close();
@@ -135,6 +138,7 @@ async fn serve_connection(
         };
         service.clone().call((Box::new(head), Body::new(body)))
     });
+
     let server = settings.server();
     let mut served = pin!(server.serve_connection(TokioIo::new(stream), service));
     let ended = tokio::select! {

@@ -3,6 +3,10 @@
 //! The HTTP server asks for the next part of a response only when it has room for it. So a stream that isn't read is
 //! paused. The server can't give back a part that it has taken, so it gets large messages in small pieces. The rest
 //! stays here, where it can be dropped together with the call.
+//!
+//! ```text
+//! Open ── unread for too long ──> Cancelled ── the server polls, and gets the error ──> Ended
+//! ```
 
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
@@ -101,6 +105,7 @@ impl InFlightResponses {
 }
 
 impl InFlightResponse {
+    /// Returns the next piece of the current message, or the next frame of the source if that message is complete.
     fn poll_piece(
         &mut self,
         context: &mut Context<'_>,

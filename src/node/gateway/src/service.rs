@@ -1,4 +1,7 @@
 //! Builds the methods of kvorum's own gRPC services from typed handlers.
+//!
+//! `GrpcService` wraps each handler: it decodes the request, encodes the replies, and ends a stream whose caller is no
+//! longer admitted. The module also has the errors of kvorum's API (`KVORUM_DIALECT`), and helpers for request ids.
 
 use std::sync::{Arc, LazyLock};
 

@@ -85,6 +85,8 @@ fn destination(core: &NodeLifecycle, head: &CallHead) -> Result<String> {
     }
     .check_cluster(member.cluster)?;
     let own = member.record.id;
+
+    // A call that was already relayed has reached the wrong node, and is not relayed again.
     if head.header(RELAYED_HEADER).is_some() {
         return Err(Error::unavailable(format!(
             "node {own} runs at the address of node {node}"

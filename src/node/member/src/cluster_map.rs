@@ -3,6 +3,9 @@
 //! The map is built from the shard catalogue in the system keyspace. If this node has a replica of a shard,
 //! the shard's entry is replaced with the data of that replica, which is usually newer. A node without a
 //! replica of the system shard requests the map from another node.
+//!
+//! In a merge, a shard is first *frozen*, and then *absorbed* by its left neighbour. Its entry can remain in the
+//! catalogue for some time. The module also reads the node registry, and other rows of the local system shard.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -95,6 +95,7 @@ impl DiskMonitor {
         }
     }
 
+    /// Measures the disk once, publishes the result, and resizes the reserve.
     async fn check(&mut self, context: &NodeContext) {
         let data_dir = self.data_dir.clone();
         let min_free_bytes = self.min_free_bytes;

@@ -1,5 +1,11 @@
 //! The free space of this node's disk, its reserve file, and the other nodes whose disks are full.
 //! [`kvorum_health::disk_space`] has the rules.
+//!
+//! The *reserve* is a file that only occupies space. The node shrinks it when it needs that space, for example to start
+//! on a full disk. *Spare* space is what the node can use, including the reserve.
+//!
+//! A write is refused if a shard has no majority without the full disks. Deletions need space only temporarily, so they
+//! continue on a full disk. They pause if they have used a quarter of its spare space, or if almost none is left.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -154,7 +160,9 @@ pub fn problem(usage: DiskUsage, level: DiskLevel) -> Option<Problem> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FullDisk {
     spare_bytes: u64,
+    /// The spare space at which the node accepts writes again.
     resume_bytes: u64,
+    /// Whether even deletions must wait until the node has freed space.
     pub pauses_deletions: bool,
 }
 

@@ -1,5 +1,8 @@
 //! Access to the internal rows of features. These rows are read from the replicas of this node, and
 //! written by transactions.
+//!
+//! A *feature* is a part of a node that is built on transactions, such as indexes or sagas. All keys here include their
+//! keyspace byte. Reads are never forwarded: they fail with `Moved` if this node has no replica of the shard.
 
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;

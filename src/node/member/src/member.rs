@@ -48,7 +48,7 @@ pub struct KnownRedundancy {
 pub struct KnownProtections {
     /// The record in this node's replica of the system shard, if it has one.
     pub applied: tokio::sync::watch::Sender<ProtectedTimestamps>,
-    /// The gaps that this node reports.
+    /// The times that scheduled backups have omitted, and that this node reports.
     pub gaps: parking_lot::Mutex<Vec<ScheduleGap>>,
     /// Held during a change of the record, because concurrent changes would conflict.
     pub changing: tokio::sync::Mutex<()>,

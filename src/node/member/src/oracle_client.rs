@@ -1,4 +1,10 @@
 //! The client of the timestamp oracle. The oracle runs on the leader of the system shard.
+//!
+//! A node with a replica of the system shard knows that leader, and asks only it. Other nodes try the node that has
+//! answered last, and then all others. The module also answers these requests if the oracle is on this node.
+//!
+//! A majority must confirm the leader after each allocation. A requesting node with a replica of the system shard is a
+//! *witness*: it counts towards this majority, by checking the leader's term when the reply arrives.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};

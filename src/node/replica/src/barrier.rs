@@ -96,7 +96,8 @@ impl ReadBarrier {
         self.collect(|batch| batch.first.is_none_or(|first| first <= ts))
     }
 
-    /// Returns the first open batch that will close `ts` if it has an entry.
+    /// Returns the first open batch at or above `ts`, if any. If it has a log entry, applying it closes `ts`: the
+    /// replica then has all changes up to `ts`.
     pub fn closing(&self, ts: Timestamp) -> BarrierWait {
         let open = self.open.lock();
         let later = open.iter().filter(|batch| batch.first >= Some(ts));
@@ -124,6 +125,7 @@ pub struct BarrierGuard {
     open: Arc<Mutex<Vec<OpenBatch>>>,
     /// Shared with the batch in `open`, and identifies it.
     shared_outcome: Arc<SetOnce<BatchOutcome>>,
+    /// The outcome that the waiting reads get when the guard is dropped.
     outcome: BatchOutcome,
 }
 

@@ -1,4 +1,13 @@
 //! Reads the changelog of a replica, and waits for new changes.
+//!
+//! ```text
+//! changes            one page up to a given timestamp; first waits until the replica has all writes up to it
+//! count_changes      the approximate number of changes after a timestamp
+//! wait_for_changes   a long poll: checks after entries are applied, until there is a change or the timeout passes
+//! ```
+//!
+//! A replica has all changes up to its *closed timestamp*. A page also ends before the lock of an unfinished
+//! transaction, which may still commit. During a long poll, a `ChangeDetector` avoids most reads of the changelog.
 
 use std::time::Duration;
 
@@ -186,6 +195,7 @@ impl Replica {
                 });
             }
 
+            // Wait for the next applied entry, but check at most once in each `CHECK_INTERVAL`.
             let next_apply = async {
                 if applied.changed().await.is_err() {
                     // The Raft group was restarted, so this channel reports no more progress. Wait for the

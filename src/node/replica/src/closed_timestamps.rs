@@ -166,6 +166,7 @@ impl TimestampAges {
 pub struct ClosedTimestamps {
     /// Held until a leader has replied to this node's request for updates, so that it is not asked again.
     pub requests: KeyedLocks<NodeId>,
+    /// The timestamp at which all replicas of this node can be read without finding locks.
     node_wide: AtomicU64,
     /// The number of further updates for which `node_wide` counts as used.
     wanted_updates: AtomicU64,

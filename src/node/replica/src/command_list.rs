@@ -10,6 +10,7 @@
 //! ```
 //!
 //! The items that only carry out a decision are combined into one *cleanup* command.
+//! A *place* remembers the position of an item in the list, and what must be done when its outcome is known.
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -57,6 +58,7 @@ struct CommandPlace<'a> {
     admission: Option<Box<Admission<'a>>>,
 }
 
+/// The permit with which a command has passed the unreplicated locks. It is ended with the command's outcome.
 struct Admission<'a> {
     permit: WritePermit<'a>,
     operation: Operation,
@@ -75,7 +77,7 @@ fn stores_commit(command: &TxnCommand) -> bool {
     )
 }
 
-/// The sequencer sets the timestamp.
+/// Creates the command for an operation. The sequencer sets its timestamp.
 fn command_of(txn: TxnId, operation: Operation) -> ShardCommand {
     ShardCommand {
         budget: initial_budget(&operation),
@@ -192,6 +194,7 @@ impl Replica {
         })
     }
 
+    /// Returns the reply to an item of the cleanup. A `committed` transaction no longer needs its unreplicated locks.
     fn end_cleanup(&self, committed: Option<TxnId>, outcome: TxnOutcome) -> ItemReply {
         if let Some(txn) = committed
             && self.unreplicated_locks.is_used()

@@ -7,6 +7,9 @@
 //! A command without locks of its own can wait for anyone. A transaction that holds locks in other shards could
 //! deadlock, so it waits only *briefly* for a younger transaction. After that, it tells the shard that it can't wait, and
 //! the shard aborts it if the lock is still there.
+//!
+//! The *holder* is the transaction that has the lock. A waiter reports it, so that its coordinator *expedites* it: the
+//! coordinator then releases the locks at once, instead of deferring this to a later message.
 
 use std::time::Duration;
 
@@ -33,6 +36,7 @@ const MAX_BRIEF_WAIT: Duration = Duration::from_secs(1);
 pub struct LockDeadlines {
     /// The command stops waiting for locks at this time.
     pub lock: Instant,
+    /// The deadline of the whole command.
     pub command: Instant,
 }
 
@@ -163,6 +167,8 @@ impl Replica {
             let has_turn = self
                 .wait_for_turn(&mut waiter, lock.as_ref(), until)
                 .await?;
+
+            // Handle a timeout. A command that has only waited behind other waiters is executed anyway.
             if !has_turn {
                 if risks_deadlock {
                     // This may be a deadlock. From now on, the command waits only for older transactions.

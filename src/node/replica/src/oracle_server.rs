@@ -74,7 +74,8 @@ impl OracleServer {
         self.allocate_for(None, count).await?.accept(None)
     }
 
-    /// Like [`allocate`](Self::allocate). `witness` is the requesting node, if it has a replica of the system shard.
+    /// Like [`allocate`](Self::allocate). `witness` is the requesting node, if it has a replica of the system shard. It
+    /// then counts towards the majority, and must check the leader's term when it accepts the reply.
     pub async fn allocate_for(
         &self,
         witness: Option<NodeId>,
@@ -251,6 +252,7 @@ impl OracleServer {
         }
     }
 
+    /// Returns the oracle's clock. It runs with the monotonic clock, and jumps ahead to the time of the majority.
     fn now(&self) -> PhysicalMs {
         let agreed = self.peer_clocks.compare().majority_time();
         let mut clock = self.clock.lock();

@@ -7,6 +7,11 @@
 //! ```
 //!
 //! At a closed timestamp, neither has to wait. A *hold* keeps garbage collection from removing the versions that a read needs.
+//!
+//! The *closed timestamp* is the one up to which a replica has all changes. A *read index* is the log position that a
+//! follower must apply before a read. This module also computes it on the leader, and finds the timestamp and the age
+//! for a bounded-staleness read. Locks are only returned here: the caller resolves them, and passes the outcomes of
+//! their transactions to the next attempt as `resolved`.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -451,7 +456,8 @@ impl Replica {
         let count = move || {
             let _hold = watermarks.protect(replica.group(), at)?;
 
-            // Spans that were counted earlier are brought up to date from the changelog, so its versions need a hold too.
+            // The replica remembers the counts of parts of the range, its spans. They are brought up to date from the
+            // changelog, so the versions since the oldest count need a hold too.
             let known = spans.lock().within(&range);
             let oldest_count = known.iter().map(|span| span.at).fold(at, Timestamp::min);
             let oldest = oldest_count.max(replica.state().truncated);

@@ -42,6 +42,7 @@ pub struct Replica {
     pub waits: Mutex<WaitForGraph>,
     pub context: ReplicaContext,
     pub(crate) closed_timestamp_tracker: Mutex<ClosedTimestampTracker>,
+    /// The numbers of keys that earlier counts have found in parts of the shard.
     pub(crate) counted_spans: Arc<Mutex<shard::CountedSpans>>,
     /// The reads of this replica. On the leader, this includes the reads for which followers request a read
     /// index.
@@ -162,6 +163,8 @@ impl Replica {
         let mut permit = None;
         if self.has_unreplicated_locks() {
             permit = Box::pin(self.wait_for_unreplicated_locks(txn, &operation, deadline)).await;
+
+            // If the wait has timed out, some commits may pass the locking reads of others.
             if permit.is_none() {
                 permit = self.unreplicated_locks.overtake(txn, &operation);
             }
@@ -290,7 +293,7 @@ impl Replica {
         shard::txn_status(&*view, &state, primary, txn)
     }
 
-    /// Returns the window of a transaction's lock on `key`, or `None` if it has not locked the key.
+    /// Returns the timestamps at which a transaction's lock on `key` allows a commit, or `None` if there is no lock.
     /// `at` has the same meaning as in [`txn_status`](Self::txn_status).
     ///
     /// # Errors

@@ -9,6 +9,9 @@
 //! A call that arrives after a request was sent is served by the next request. So a call always gets
 //! timestamps that are larger than all timestamps that were allocated before the call. For the same reason,
 //! unused timestamps and late replies are discarded.
+//!
+//! The batcher also remembers the newest reply, and estimates the oracle's clock from it. Timestamps can be ahead of
+//! this clock, by their *lead*: a new oracle starts above the *ceiling*, the limit that the previous one has stored.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -78,6 +81,7 @@ struct NewestTimestamp {
     received: Mutex<Option<ReceivedTime>>,
 }
 
+/// The oracle's clock in the newest allocation, and when this node received it.
 #[derive(Clone, Copy)]
 struct ReceivedTime {
     at: Instant,

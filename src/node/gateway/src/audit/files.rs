@@ -83,6 +83,7 @@ impl AuditFile {
     }
 }
 
+/// Runs the thread of one file, until its queue is closed. All waiting lines share one write and one sync.
 fn write_lines(
     file: &RotatingFile,
     queued: &mpsc::Receiver<AuditLine>,
@@ -97,10 +98,13 @@ fn write_lines(
             .into_iter()
             .chain(queued.try_iter().take(QUEUE_LINES))
             .collect();
+
         if is_last || Instant::now() >= summary_at {
             summary_at = Instant::now() + SUMMARY_INTERVAL;
             batch.extend(summary().map(|line| (line, None)));
         }
+
+        // `batch` is dropped after the write. That closes its channels, and so wakes the callers that wait for it.
         let text: String = batch.iter().map(|(line, _)| line.as_str()).collect();
         if !text.is_empty()
             && let Err(error) = file.append(text.as_bytes())

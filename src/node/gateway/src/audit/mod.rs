@@ -7,6 +7,9 @@
 //! | --- | --- | --- |
 //! | `audit.log` | actions and logins | are counted, and written to `audit-excess.log` |
 //! | `audit-denied.log` | denials | are only counted |
+//!
+//! A *budget* limits the bytes per second that a caller can add to a file. Once a minute, an entry `audit.omitted` has
+//! the counts of the entries over budget.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // Simulated nodes have no audit log.
 
@@ -142,6 +145,7 @@ impl AuditLog {
             target: target.borrow(),
             entry: Some(entry(caller, action, "")),
         };
+
         let result = run.await;
         let error = result.as_ref().err();
         // After `Moved`, the client repeats the request on another node, which logs it.

@@ -7,6 +7,9 @@
 //! All memory of a session counts towards the account of its caller. If the caller has used up its share, or has too
 //! many requests in progress, the session stops receiving messages until earlier requests have ended and their replies
 //! have been read. A client that reads slowly can therefore only block itself.
+//!
+//! A request starts when it has a *ticket*: its part of the message's memory, and a *slot*, which counts it towards the
+//! session's limit until its reply is sent.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -196,6 +199,7 @@ impl ServedSession {
                     let their_tickets = std::mem::take(&mut tickets);
                     self.start(earlier.into_iter(), their_tickets, shared_memory.clone());
 
+                    // The session reads nothing while it waits, but the client can still fill the stream's window.
                     let _window = self.memory.reserve_window()?;
                     let slot = slots.clone().acquire_owned().await;
                     slot.map_err(|_| Status::internal("the session is closed"))?
@@ -205,6 +209,7 @@ impl ServedSession {
             tickets.push(RequestTicket { slot, memory });
         }
 
+        // The rest of the message's memory stays reserved until all of its tasks have ended.
         shared_memory.get_or_init(|| memory);
         self.start(requests, tickets, shared_memory);
         Ok(())
@@ -262,7 +267,7 @@ impl ServedSession {
         let mut poll_message = |context: &mut Context<'_>| {
             let mut message = ReplyMessage::default();
             let has_more = loop {
-                // Without budget, Tokio would only make each of the remaining calls wait again.
+                // Tokio's cooperative budget for this task is used up, so every further poll would return `Pending`.
                 if !has_budget_remaining() {
                     break Poll::Ready(true);
                 }

@@ -85,16 +85,19 @@ impl SessionMemory {
             return Ok(None);
         };
 
+        // Reserve for the copies of the data, and receive it.
         let mut memory = self.account.reservation(Purpose::Requests);
         let copies_bytes = REQUEST_COPIES * header.size_bytes;
         self.grow(&mut memory, copies_bytes, 0).await?;
         let (encoded, mut memory) = messages.message(header, memory).await?;
 
+        // Reserve for the structs, and decode them.
         let encoded_bytes = encoded.len();
         let decoded_bytes = (KVORUM_DIALECT.decoded_bytes)(PATH, &encoded).map_err(status)?;
         self.grow(&mut memory, decoded_bytes, encoded_bytes).await?;
         let mut message = decode(encoded, decoded_bytes, MessageMemory(memory)).await?;
 
+        // Reserve for executing each request.
         let overhead_bytes = message.requests.len() * REQUEST_OVERHEAD_BYTES;
         let allocated_bytes = encoded_bytes + decoded_bytes;
         self.grow(&mut message.memory.0, overhead_bytes, allocated_bytes)

@@ -12,6 +12,8 @@
 //!
 //! Only requests for the status and the metrics fall back to the *last known* rules: the newer of this copy and the record
 //! in the node's own replica.
+//!
+//! The *rules* are all users and roles. The cache also verifies tokens against them, and keeps the renewals of tokens.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -42,6 +44,7 @@ const FALLBACK_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub struct RulesSnapshot {
+    /// The commit timestamp of the record. Zero if there is none.
     version: Timestamp,
     pub rules: AccessRules,
     pub users: HashMap<String, Arc<UserPermissions>>,

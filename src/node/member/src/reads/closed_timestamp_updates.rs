@@ -165,7 +165,8 @@ impl ClosedTimestampUpdater {
 
     /// Updates the timestamp at which all `replicas` can be read without finding locks.
     fn update_node_wide(&self, replicas: &[Arc<Replica>]) {
-        // A search for locks also steps over all that were released since the last compaction, so it must be worthwhile.
+        // A search for locks is slow, because it steps over all that were released since the last compaction. So skip
+        // it unless a read has recently used the result.
         let is_wanted = self.known.begin_update();
         let has_locks = |replica: &Arc<Replica>| replica.group().state().counts.locks > 0;
         if !is_wanted && replicas.iter().any(has_locks) {

@@ -34,6 +34,7 @@ pub struct RequestAdmission {
     pub dispatcher: Dispatcher,
     pub rules: Arc<RulesCache>,
     pub quotas: Quotas,
+    /// Limits the writes of clients that are in progress.
     writes: ConcurrencyLimit,
     slow_logged_at: Mutex<Option<Instant>>,
 }
@@ -110,6 +111,7 @@ impl RequestAdmission {
         mut request: Box<Request>,
         memory: &mut ReplyMemory,
     ) -> Result<Reply> {
+        // Administrative actions and denials go to the audit log. `action` is a name and a target.
         let feature = self.dispatcher.features.of_request(&request);
         let action = request_kind::administrative_action(&request)
             .or_else(|| feature?.administrative_action(&request));
@@ -129,7 +131,8 @@ impl RequestAdmission {
         }
         self.authorize(&user, &mut request).await.map_err(denied)?;
 
-        // A generic call may change data, so its reply must never be replaced with a denial.
+        // A request that only waits is authorised again afterwards. `Request::Feature` is excluded: it may change data,
+        // so its reply must never be replaced with a denial.
         let only_waits =
             request_kind::is_wait(&request) && !matches!(*request, Request::Feature(_));
         let to_check_again = only_waits.then(|| request.clone());

@@ -1,4 +1,17 @@
-//! Reads rows for backups, and converts the rows of a backup to writes. `kvorum_backup_tool` decides what to read and write.
+//! The node's side of backups and restores. `kvorum_backup_tool` decides what to read and write.
+//!
+//! | Work | Functions |
+//! | --- | --- |
+//! | reading rows for a backup | `divide`, `read`, `row` |
+//! | recording backups in the system shard | `mark`, `record_completion` |
+//! | writing restored rows | `transaction` |
+//! | reporting the last backup, unfinished restores and protected timestamps | `watch_records`, `unfinished_restore` |
+//!
+//! A *mark* is a random number that a backup stores in the cluster. If a later backup doesn't find it, the cluster's
+//! disks may have been put back to an earlier state, so the later backup can't build on the earlier one.
+//!
+//! A *restore record* exists while a restore is unfinished. Its key is `RESTORE_PROGRESS`, with a suffix if only a
+//! prefix of the keys is restored. All keys in this module are internal: they begin with their keyspace byte.
 
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
@@ -28,8 +41,10 @@ use kvorum_types::{
 
 const ACCESS_RECORD: &str = "the record of users and roles";
 const LAST_BACKUP_RECORD: &str = "the record of the last backup";
+/// How often `watch_records` checks whether the system shard has changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_PARTS_PER_SHARD: u64 = 16;
+/// The maximum total size of the start and the end of a range in `divide`.
 const MAX_DIVIDED_BOUNDS_BYTES: usize = 4 * limits::MAX_KEY_BYTES;
 
 /// Reads a page of rows.
@@ -75,6 +90,8 @@ pub async fn divide(rows: &InternalRows, range: v1::KeyRange) -> Result<v1::Back
             range.size_bytes()
         )));
     }
+
+    // Only the part of the range in its first shard is divided.
     let replica = rows.containing(&range.start)?;
     let here = first_part(
         &replica.group().state().descriptor.range,
@@ -82,6 +99,8 @@ pub async fn divide(rows: &InternalRows, range: v1::KeyRange) -> Result<v1::Back
         Direction::Forward,
     );
     let here = here.ok_or_else(|| replica.moved(None))?;
+
+    // The sizes are the storage engine's estimates. The target size of a part is at least one page.
     let engine = replica.group().engine().clone();
     let search = move || {
         let estimate = |keys: &KeyRange| mvcc::approximate_bytes(&*engine, keys);
@@ -100,6 +119,7 @@ pub async fn divide(rows: &InternalRows, range: v1::KeyRange) -> Result<v1::Back
     run_blocking("dividing a shard for a backup", search).await
 }
 
+/// Checks that a range is not empty, and is within one of the `accessible_ranges` or is the cluster version.
 fn check_readable(range: &KeyRange) -> Result<()> {
     let mut readable =
         accessible_ranges().chain([KeyRange::single(keyspace::CLUSTER_VERSION.into())]);
@@ -115,7 +135,7 @@ struct BackupMarks(Vec<u64>);
 
 kvorum_types::stored!(BackupMarks);
 
-/// Stores the mark of a backup.
+/// Stores the mark `mark.id`. If `mark.after` is set, the cluster must still have that earlier mark.
 ///
 /// # Errors
 ///
@@ -135,12 +155,15 @@ pub async fn mark(
             );
             return Err(Error::new(kvorum_types::ErrorKind::TooOld, message));
         }
+
+        // A retry finds its own mark. The oldest marks are dropped.
         if !marks.contains(&mark.id) {
             marks.push(mark.id);
         }
         let newest = marks.split_off(marks.len().saturating_sub(MAX_MARKS));
         Ok(Some(BackupMarks(newest)))
     };
+
     let system = rows.system()?;
     let records = rows.records(&system, deadline);
     records.check_leads()?;
@@ -164,6 +187,7 @@ pub async fn record_completion(rows: &InternalRows, ts: u64, deadline: Instant) 
         }
         Ok(old.max(Some(ts)))
     };
+
     let system = rows.system()?;
     let records = rows.records(&system, deadline);
     records.check_leads()?;
@@ -180,7 +204,7 @@ pub fn row(key: Bytes, record: Record) -> Result<v1::BackupRow> {
     Ok(backup_row(key, Record { value, ..record }))
 }
 
-/// Converts restored rows to a transaction.
+/// Converts restored rows to a transaction whose start timestamp is `id.seen_ts`.
 ///
 /// # Errors
 ///
@@ -191,6 +215,7 @@ pub async fn transaction(
     restored: v1::RestoreWrite,
     deadline: Instant,
 ) -> Result<TxnCommit> {
+    // The guard is the key of a restore record. The transaction reads it, and so fails if the record has changed.
     if let Some(guard) = &restored.guard
         && !guard.starts_with(keyspace::RESTORE_PROGRESS)
     {
@@ -209,8 +234,10 @@ pub async fn transaction(
         if !writable.iter().any(|range| range.contains(&row.key)) {
             return Err(not_in_backups(&row.key));
         }
+
+        // Deleting the restore record ends the restore.
         if row.key == keyspace::RESTORE_PROGRESS && row.value.is_none() {
-            // The lessor then starts a new term, in which all leases have their full time to live again.
+            // The lessor, which expires leases, then starts a new term. All leases get their full time to live again.
             part.writes.push(TxnWrite::Delete {
                 key: keyspace::LESSOR_EPOCH.into(),
             });
@@ -222,6 +249,7 @@ pub async fn transaction(
         part.writes.push(write(row, id.seen_ts)?);
     }
 
+    // Restored users and roles are merged with the existing ones. The read detects a concurrent change of these.
     let users = part
         .writes
         .iter_mut()
@@ -230,6 +258,7 @@ pub async fn transaction(
         *value = with_existing_users(rows, value, id.seen_ts, deadline).await?;
         part.reads.push(key.clone());
     }
+
     TxnCommit { id, part }.normalise_internal()
 }
 
@@ -250,6 +279,7 @@ async fn with_existing_users(
     Ok(codec::encode(&merged).into())
 }
 
+/// Converts one restored row to a write. `start_ts` is the start timestamp of its transaction.
 fn write(row: v1::BackupRow, start_ts: Timestamp) -> Result<TxnWrite> {
     let v1::BackupRow {
         key,
@@ -265,22 +295,30 @@ fn write(row: v1::BackupRow, start_ts: Timestamp) -> Result<TxnWrite> {
     if let Some(user_key) = &user_key {
         validate::key(user_key)?;
     }
+
     let Some(value) = value else {
         return Ok(TxnWrite::Delete { key });
     };
+
+    // An internal row keeps no metadata. Backups omit the keys for tokens, so restored users get new ones.
     let Some(user_key) = user_key else {
         let value = replace_token_keys(&key, value, new_token_key)?;
         return Ok(TxnWrite::put(key, value));
     };
+
     validate::value(&user_key, &value)?;
     let expiry = kvorum_protocol::convert::checked_expiry(Expiry::from_unix_ms(expires_unix_ms))?;
     let lease = (lease != 0).then(|| kvorum_types::PutLease::new(lease));
+
+    // Without a version, the key gets new metadata, as with an ordinary put.
     if version == 0 {
         return Ok(match lease {
             None => TxnWrite::expiring_put(key, value, expiry),
             Some(lease) => TxnWrite::leased_put(key, value, lease),
         });
     }
+
+    // Otherwise, it keeps its metadata, which must satisfy 1 <= create_ts <= original_ts <= start_ts.
     if ![1, create_ts, original_ts, start_ts.0].is_sorted() || version > Timestamp::MAX.0 {
         return Err(Error::invalid(format!(
             "the key {} can't have version {version}, created at {create_ts} and changed at {original_ts}, at the \
@@ -309,12 +347,15 @@ fn write(row: v1::BackupRow, start_ts: Timestamp) -> Result<TxnWrite> {
 /// replica, so that the system shard can hibernate.
 pub async fn watch_records(member: Weak<Member>) {
     let mut timer = AlignedTimer::new(CHECK_INTERVAL);
+
+    // The version of the system shard at the last successful read.
     let mut checked = None;
     loop {
         timer.tick().await;
         let Some(member) = member.upgrade() else {
             return;
         };
+
         let version = member.replicas().system_version();
         if version == checked {
             continue;
@@ -328,16 +369,19 @@ pub async fn watch_records(member: Weak<Member>) {
     }
 }
 
+/// Copies the records that `watch_records` watches from the local replica to `member`.
 async fn read_records(member: &Member) -> Result<()> {
     let restore = first_local_value(member, keyspace::RESTORE_PROGRESS).await?;
     member
         .is_restoring
         .store(restore.is_some(), Ordering::Relaxed);
+
     let last = first_local_value(member, keyspace::LAST_BACKUP).await?;
     let last = last
         .map(|value| codec::decode::<u64>(&value, LAST_BACKUP_RECORD))
         .transpose()?;
     *member.last_backup.lock() = last.map(Timestamp);
+
     if let Some(system) = member.replicas().of(ShardId::SYSTEM) {
         let applied = super::protections::read_applied(&system).await?;
         if *member.protections.applied.borrow() != applied {
@@ -347,6 +391,7 @@ async fn read_records(member: &Member) -> Result<()> {
     Ok(())
 }
 
+/// Returns the first value under `prefix` in this node's replica of the system shard. Without a replica, there is none.
 async fn first_local_value(member: &Member, prefix: &'static [u8]) -> Result<Option<Bytes>> {
     let Some(system) = member.replicas().of(ShardId::SYSTEM) else {
         return Ok(None);
@@ -369,6 +414,7 @@ pub fn unfinished_restore(member: &Member) -> Option<Problem> {
     })
 }
 
+/// Returns the ranges that backups may read. Restores may write all of them, except for the records of indexes.
 fn accessible_ranges() -> impl Iterator<Item = KeyRange> {
     let others = [
         keyspace::user_range(&KeyRange::all()),

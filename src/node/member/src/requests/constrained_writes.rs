@@ -9,6 +9,7 @@
 //!
 //! A key is *constrained* if a feature must check its new values, for example for a unique index.
 //! Each id follows from a recorded outcome, so a retry on any node follows the same chain to the same result.
+//! An id is a timestamp and a unique number `u`. `!u` is that number with all bits inverted.
 
 use std::collections::BTreeMap;
 
@@ -82,6 +83,8 @@ impl ConstrainedWrites {
         let _turn = self.wait_for_turn(replica, operation, deadline).await?;
 
         let mut backoff = Backoff::from_millis(1, 25);
+
+        // Whether an earlier transaction of this command has had a conflict.
         let mut has_lost = false;
         while Instant::now() < deadline {
             // Without locks, a stream of transactions that only write these keys would win every time.
@@ -111,8 +114,8 @@ impl ConstrainedWrites {
         Err(contended())
     }
 
-    /// Takes one turn among locking reads for both the command and its transaction. With two turns, others could always
-    /// write in between. Like other commands, it waits for only half of its time.
+    /// Takes unreplicated locks that last for both the command and its transaction. If each queued separately, others
+    /// could always write in between. After half of the remaining time, it continues without the missing locks.
     async fn lock_keys(
         &self,
         id: RequestId,
@@ -132,7 +135,7 @@ impl ConstrainedWrites {
         Ok(locks)
     }
 
-    /// Executes a command as a transaction on the snapshot at `id.seen_ts`.
+    /// Executes a command as a transaction on the snapshot at `id.seen_ts`. `succeeded` selects the branch of a batch.
     async fn commit(
         &self,
         id: RequestId,

@@ -2,7 +2,7 @@
 //!
 //! A consumer is a record in the system keyspace (see `system_records`). Opening a consumer increases its
 //! epoch, which fences off earlier processes: acknowledgements with an older epoch are rejected. The cursor
-//! moves backwards only if the consumer is opened with `reset`.
+//! moves backwards only if the consumer is opened with `reset`, or if it belongs to a sink (see `sinks`).
 //!
 //! ```text
 //! process A   open: epoch 5     acknowledge 100                               acknowledge 110: denied
@@ -35,6 +35,7 @@ struct ConsumerState {
     /// the request that opened the consumer, which may be empty.
     cursor: Bytes,
     created: Timestamp,
+    /// The time of the last acknowledgement, or of a sink's last report. Zero if there is none.
     acknowledged: Timestamp,
     /// The subscribed ranges of user keys. An empty list stands for all keys.
     ranges: Vec<KeyRange>,

@@ -46,7 +46,7 @@ use kvorum_types::{
 /// The maximum age of the timestamp in a request ID that this node creates. The node creates a request ID for
 /// each write that a client sends without one (rule R8 in docs/architecture/rules.md).
 const MAX_SEEN_AGE: Duration = Duration::from_secs(2);
-/// The part of a write's time that is left for its reply.
+/// A write stops waiting up to this long before its deadline, so that its reply still reaches the client.
 const MAX_REPLY_TIME: Duration = Duration::from_millis(250);
 
 /// Handles client requests with the replicas of this node.
@@ -188,7 +188,7 @@ impl Dispatcher {
         id: Option<RequestId>,
         deadline: Instant,
     ) -> Result<Reply> {
-        // A write that has only waited must say so before its client stops listening.
+        // Stop early, so that the client learns if nothing was done. After its own timeout, it couldn't know.
         let time_left = deadline.saturating_duration_since(Instant::now());
         let deadline = deadline - MAX_REPLY_TIME.min(time_left / 8);
         let replica = self.replica_for(&operation.keys())?;
@@ -513,6 +513,7 @@ impl Dispatcher {
             return Ok(Reply::ChangesPage(Box::new(reply)));
         };
 
+        // With an end, the request reads one page of the changes up to it.
         let guard = self.node.in_flight.begin_read()?;
         let (page, source) = replica
             .changes(&range, query.after, up_to, query.before_images, deadline)

@@ -7,6 +7,8 @@
 //! before the cluster's first timestamp    each node rejects them, with `check`
 //! before the end of a restore             each shard rejects them, after `discard`
 //! ```
+//!
+//! A restore also moves the cluster's time past that of its backup, with `advance`.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -82,7 +84,8 @@ impl HistoryStart {
 
     async fn find(&self, deadline: Instant) -> Result<Timestamp> {
         let system = self.context.multiraft().group(ShardId::SYSTEM);
-        // The system shard knows the start once its oracle has stored a ceiling.
+        // The system shard knows the start once its oracle has stored a ceiling, the limit for its timestamps.
+        // Otherwise, ask the oracle: advancing past zero only returns the start.
         let start = match system.map(|group| group.state()) {
             Some(state) if state.ceiling != Timestamp::ZERO => state.history_start,
             _ => advance_past(&self.context, Timestamp::ZERO, deadline).await?,

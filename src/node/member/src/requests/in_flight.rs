@@ -17,6 +17,7 @@ const MAX_WAITS: u32 = 8192;
 pub struct InFlightGuard<'a>(&'a AtomicU32);
 
 impl InFlightGuard<'_> {
+    /// Returns the number of requests of the same kind in progress, including this one.
     pub fn load(&self) -> u32 {
         self.0.load(Ordering::Relaxed)
     }

@@ -2,6 +2,9 @@
 //! locks](kvorum_replica::sequencer::UnreplicatedLocks) on single keys or ranges.
 //!
 //! The *owner* of a lock is the unique part of its transaction's id. The *holder* is the owner for which a request waits.
+//!
+//! The locks exist only in the leader's memory. A value is *provisional* if the previous owner is still committing it.
+//! A *round* numbers an owner's locks between two releases, so that a delayed request can't take a released lock again.
 
 use std::time::Duration;
 
@@ -156,6 +159,8 @@ impl LockAcquirer<'_> {
         // The first attempt doesn't wait, so that a deadlock is found at once.
         let mut wake_at = Instant::now();
         let mut reported_holder = None;
+
+        // The number of checks since the last new holder. It determines the next pause.
         let mut searches = 0;
         loop {
             let options = LockOptions {
@@ -196,7 +201,7 @@ impl LockAcquirer<'_> {
     }
 }
 
-/// Reads a page without the keys that others have locked, and locks its keys.
+/// Reads a page without the keys that others have locked, and locks its keys, like SQL's `FOR UPDATE SKIP LOCKED`.
 pub async fn scan(
     reader: &ReplicaReader<'_>,
     owner: u128,
@@ -206,7 +211,7 @@ pub async fn scan(
     reader.replica.group().mark_used();
     reader.replica.check_leads()?;
 
-    // Read so many rows that enough of them are free.
+    // Read an extra row for each existing lock, because locked rows are dropped from the page.
     let locks = &reader.replica.unreplicated_locks;
     let max_keys = request.max_rows;
     let direction = request.direction;
@@ -232,6 +237,7 @@ pub async fn scan(
         });
     }
 
+    // `owned` has a flag for each examined row. Keep the rows that the owner has locked.
     let mut owned = owned.into_iter();
     page.rows.retain(|_| owned.next() == Some(true));
     Ok(response)

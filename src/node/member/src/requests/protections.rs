@@ -114,7 +114,7 @@ pub async fn handle(
     Ok(reply)
 }
 
-/// Carries out the action of a request, and records its gap if it has one.
+/// Carries out the action of a request, and records its *gap* if it has one: a time that a schedule's backups omit.
 fn apply(
     all: &mut ProtectedTimestamps,
     request: &v1::ProtectionRequest,

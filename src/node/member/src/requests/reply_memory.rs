@@ -3,6 +3,10 @@
 //!
 //! If there is no memory for a reply, it is dropped. A read then fails as overloaded. A change has taken effect by
 //! then, so it may exceed its caller's share, and beyond that fails as undetermined.
+//!
+//! ```text
+//! ReplyEstimate::of -> ReplyMemory::reserve -> the request runs -> ReplyMemory::settle
+//! ```
 
 use std::time::Duration;
 
@@ -32,6 +36,7 @@ const PAGE_BYTES: usize =
 pub struct ReplyEstimate {
     /// The memory to reserve in advance. It is 0 if the reply is usually small.
     reserved_bytes: usize,
+    /// Whether the request changes nothing, so that it can fail as overloaded after it has run.
     is_read: bool,
     /// For a request that waits for new changes: the timestamp after which they begin.
     awaited_after_ts: Option<u64>,
@@ -171,6 +176,7 @@ impl ReplyMemory {
         Err(error)
     }
 
+    /// Reserves `size_bytes` for the reply to a request that may have taken effect, even beyond the caller's share.
     fn keep_reply_of_change(
         &mut self,
         reply: &Reply,

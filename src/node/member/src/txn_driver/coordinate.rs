@@ -1,5 +1,13 @@
 //! Commits clients' transactions. The coordinator of a transaction runs on the node that leads the shard of
 //! the smallest written key.
+//!
+//! ```text
+//! check constraints -> check disk space -> try one local command -> otherwise, start a coordinator in the driver
+//!
+//! time:  start ---------- give_up ---------- reply ---------------------- end
+//!                         roll back if       the client's                 recovery takes over
+//!                         undecided          deadline                     the remaining locks
+//! ```
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -102,6 +110,8 @@ async fn commit_checked(
     let attempt = router
         .commit_here(&commit, deadlines.give_up)
         .instrument(span.clone());
+
+    // `was_sent` means that the command may have taken effect, so no later error may claim that nothing was done.
     let was_sent = match attempt.await {
         Some(Ok(Outcome::Txn(TxnOutcome::Committed { commit_ts }))) => return Ok(commit_ts),
         Some(Ok(Outcome::Txn(TxnOutcome::Aborted { reason }))) => {
@@ -214,7 +224,8 @@ fn unknown_outcome() -> Error {
     )
 }
 
-/// Requests that find a lock expedite its transaction at the leader of the primary key.
+/// Whether this node leads the shard of the primary key. Only then may a coordinator defer its cleanup, because
+/// requests that wait for its locks ask that leader to end the delay.
 fn leads_primary(context: &NodeContext, commit: &TxnCommit) -> bool {
     let Some(primary) = commit.primary() else {
         return false;

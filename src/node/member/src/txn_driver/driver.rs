@@ -9,7 +9,9 @@
 //! the timer ────┘                                └─ a single call, if a command must wait or is large
 //! ```
 //!
-//! A *job* is one coordinator or recovery. A *list* is one call with the commands of many jobs.
+//! A *job* is one coordinator or recovery. A *list* is one call with the commands of many jobs. The *cleanup* of a job
+//! is the commands that carry out its decision. It can be deferred to share a later list, unless the job is *expedited*
+//! because a request waits for its locks.
 //!
 //! TigerBeetle and FoundationDB's commit proxies work on batches in the same way. The loop itself never waits for a
 //! shard, so a slow shard or a blocked transaction delays no others.
@@ -49,7 +51,7 @@ const MAX_MESSAGES_PER_ROUND: usize = 1024;
 /// A list to another node waits for the network three times: for its call, for timestamps, and for replication.
 const ROUND_TRIPS_PER_LIST: u32 = 3;
 
-/// A transaction can have several state machines on one node, for example after its client has retried.
+/// Identifies a job. A transaction can have several on one node, for example after its client has retried.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct JobId {
     txn: TxnId,
@@ -143,10 +145,12 @@ struct EndedList {
 struct TxnDriver {
     router: TxnRouter,
     table: BTreeMap<JobId, RunningTxn>,
+    /// The `number` of the newest job.
     started_jobs: u64,
-    /// One entry for each job in the table.
+    /// One entry for each job in the table: when it must next resend, give up or stop.
     timers: BTreeSet<(Instant, JobId)>,
     outboxes: BTreeMap<ShardId, Outbox<OutgoingCommand>>,
+    /// The lists and single calls in flight.
     calls: FuturesUnordered<BoxFuture<'static, EndedCall>>,
     /// The beginning of the current round.
     now: Instant,
@@ -295,6 +299,7 @@ impl TxnDriver {
         self.execute(context, job, actions);
     }
 
+    /// Carries out the actions of a job. A command goes to its shard's outbox if possible, and otherwise is sent alone.
     fn execute(&mut self, context: &NodeContext, job: JobId, actions: Vec<TxnAction>) {
         for action in actions {
             failpoint::before(&action);
@@ -471,6 +476,7 @@ impl TxnDriver {
         };
 
         for (SentItem { job, call }, item) in list.items.into_iter().zip(reply.items) {
+            // Requests that wait for unreplicated locks never ask to expedite a transaction, so do it for them.
             if reply.has_waiters {
                 self.expedite(job.txn);
             }

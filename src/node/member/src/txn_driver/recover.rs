@@ -1,14 +1,20 @@
 //! Recovery of transactions that their coordinator did not complete, for example because its node crashed.
 //!
-//! Each leader regularly scans its shards for expired locks, and for COMMITTED records of transactions that
-//! may still hold locks (rules R5 and R11 in docs/architecture/rules.md). It then runs a [`Recovery`] for each
-//! transaction that it has found. The oracle's clock determines whether a lock has expired.
+//! Each leader regularly scans its shards for two signs of such a transaction (rules R5 and R11 in
+//! docs/architecture/rules.md), and runs a [`Recovery`] for each transaction that it finds:
+//!
+//! | Sign | Meaning | Scanned | The recovery |
+//! | --- | --- | --- | --- |
+//! | an expired lock | the outcome is unknown | every 500 ms | determines the outcome, and releases the locks |
+//! | a COMMITTED record | locks may remain | every 10 s, and by a new leader | releases the locks, deletes the record |
+//!
+//! A lock expires `LOCK_TTL_MS` after it was written, by the oracle's clock.
 //!
 //! When a node fails, all earlier locks count as expired, because it may have been their coordinator. Recovery is safe at
 //! any time: at worst, it aborts a transaction whose coordinator is still running.
 //!
 //! ```text
-//! run -> scan (each led shard) -> find_unfinished -> start_recovery -> a `Recovery` in the driver
+//! run -> scan -> scan_shard (each led shard) -> find_unfinished -> start_recovery -> run_in_driver
 //! ```
 //!
 //! The [parent module](super) shows what a recovery decides, for each moment at which a coordinator can die.
@@ -64,6 +70,7 @@ pub async fn run(router: TxnRouter) {
     let mut recoveries = Recoveries::new(router);
     let mut timer = AlignedTimer::new(SCAN_INTERVAL);
     loop {
+        // Wait for the next scan. For some time after a node has failed, scans are more frequent.
         recoveries.failure.take_if(|failure| failure.is_over());
         tokio::select! {
             () = timer.tick() => {}
@@ -81,20 +88,24 @@ pub async fn run(router: TxnRouter) {
     }
 }
 
+/// The state that `run` keeps between scans.
 struct Recoveries {
     router: TxnRouter,
+    /// The recoveries that run or wait for a permit. Each scan first removes the finished ones.
     running: HashMap<TxnId, JoinHandle<()>>,
+    /// Limits the running recoveries to `MAX_RECOVERIES`.
     permits: Arc<Semaphore>,
     /// The last scan of the COMMITTED records of each shard.
     last_record_scans: HashMap<ShardId, RecordScan>,
+    /// Selects the replicas to check. Most scans skip the idle ones.
     replicas: GroupScan,
     failure: Option<NodeFailure>,
 }
 
-/// The last failure of another node, until its locks have expired anyway.
+/// The last failure of another node. It is forgotten once all locks from before it have expired by age.
 struct NodeFailure {
     detected: Instant,
-    /// The first timestamp that a scan has got since then.
+    /// The timestamp that the first scan after the failure has taken. Later scans treat all locks before it as expired.
     timestamp: Option<Timestamp>,
 }
 
@@ -114,11 +125,14 @@ impl NodeFailure {
 
 /// A scan of the COMMITTED records of a shard.
 struct RecordScan {
+    /// The leader term of the scan. In another term, the next scan is due at once.
     leadership: Option<LeaderToken>,
     at: Instant,
+    /// The epoch of the shard in which `overcount` is valid.
     epoch: Epoch,
     /// The number by which `TxnCounts::committed` is too high, because a split copies this count to both
     /// shards. The number stays the same until the shard's epoch changes, for example with the next split.
+    /// Without it, a shard that has no records would be scanned for them again and again.
     overcount: u64,
 }
 
@@ -170,6 +184,7 @@ impl Recoveries {
 
     /// Returns the timestamp before which locks count as expired.
     async fn expiry_limit(&mut self, context: &NodeContext) -> Result<Timestamp> {
+        // The timestamps of a new oracle can be ahead of its clock. `now` omits this lead, so no lock expires early.
         let newest = context.timestamps.take(1).await?;
         let now = context.timestamps.reached(newest);
         let by_age = Timestamp::from_ms(now.ms().saturating_sub(limits::LOCK_TTL_MS));
@@ -180,7 +195,7 @@ impl Recoveries {
         match failure.timestamp {
             // The failed node may have coordinated any earlier lock.
             Some(failed_at) => Ok(by_age.max(failed_at)),
-            // Running coordinators have time to finish until the next scan.
+            // The first scan after the failure only records the time, so running coordinators can still finish.
             None => {
                 failure.timestamp = Some(newest);
                 Ok(by_age)
@@ -199,6 +214,8 @@ impl Recoveries {
         let is_record_scan_due = last.is_none_or(|last| {
             last.leadership != leadership || last.at.elapsed() >= RECORD_SCAN_INTERVAL
         });
+
+        // The shard's counters show whether there can be anything to find.
         let overcount = match last {
             Some(last) if last.epoch == epoch => last.overcount,
             _ => 0,
@@ -221,6 +238,7 @@ impl Recoveries {
         })
     }
 
+    /// Starts a recovery for each abandoned transaction in one shard.
     async fn scan_shard(
         &mut self,
         replica: &Arc<Replica>,
@@ -236,7 +254,8 @@ impl Recoveries {
         let last = self.last_record_scans.get(&shard);
         let is_same_leader = last.is_some_and(|last| last.leadership == plan.next.leadership);
         for (txn, target) in found.txns {
-            // The coordinator of a recent commit is usually on this node, and still running.
+            // Skip a recent commit: its coordinator is usually on this node, and still running. After a change of the
+            // leader, the coordinator may have died with the old one.
             if let RecoveryTarget::Committed(record) = &target
                 && record.commit_ts >= expired_before
                 && is_same_leader
@@ -246,6 +265,7 @@ impl Recoveries {
             self.start_recovery(txn, target).await?;
         }
 
+        // Remember the scan of the records, so that the next one waits for its interval.
         if plan.is_record_scan_due {
             let mut scan = plan.next;
             scan.at = Instant::now();
@@ -258,12 +278,15 @@ impl Recoveries {
         Ok(())
     }
 
+    /// Spawns a task that recovers `txn`, unless there already is one. Doesn't wait for the task.
     async fn start_recovery(&mut self, txn: TxnId, target: RecoveryTarget) -> Result<()> {
         if self.running.contains_key(&txn) {
             return Ok(());
         }
 
         let shards = self.router.shard_ranges(&[KeyRange::all()]).await?;
+
+        // The primary key, if the outcome is unknown. Only then could the recovery abort a running coordinator.
         let mut undecided_primary = None;
         let (recovery, first_actions) = match target {
             // The outcome is unknown, so the recovery begins by asking the primary's shard.
@@ -280,6 +303,7 @@ impl Recoveries {
             }
         };
 
+        // Wait for a permit in a separate task, so that the scan can continue.
         let router = self.router.clone();
         let permits = self.permits.clone();
         let task = task::spawn(async move {
@@ -299,8 +323,8 @@ impl Recoveries {
     }
 }
 
-/// Whether the coordinator is still sending a large commit, whose first locks can expire meanwhile. Without a reply, the
-/// coordinator counts as dead.
+/// Asks the leader of the primary key whether it still coordinates `txn` as a large commit. Sending such a commit can
+/// take so long that its first locks expire. Without a reply, the coordinator counts as dead.
 async fn is_large_commit_running(router: &TxnRouter, txn: TxnId, primary: &Bytes) -> bool {
     let reply = router
         .attempt(txn, primary, TxnRequest::IsCoordinating)
@@ -345,6 +369,7 @@ enum RecoveryTarget {
     Committed(shard::UnfinishedTxn),
 }
 
+/// The result of `find_unfinished`.
 #[derive(Default)]
 struct FoundTxns {
     txns: HashMap<TxnId, RecoveryTarget>,

@@ -1,5 +1,6 @@
 //! Routes the requests of transactions: finds the leader of a key's shard, and sends the request to that
-//! node.
+//! node. The router also finds the ranges of shards, commits transactions that need only one local command, and holds
+//! what all coordinators of a node share: their memory limit, and the checks of features for constrained keys.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -33,7 +34,7 @@ use kvorum_types::{
 
 /// The time limit for one attempt to send a request, which may try several nodes.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Enough for the three deferred commands of a transaction.
+/// How long a stopping node waits for its coordinators. It covers the three commands of a deferred cleanup.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// A command is repeated only if it should have arrived even at this rate. A second copy would slow the first one down.
 const MIN_BYTES_PER_S: usize = 128 * 1024;
@@ -77,6 +78,7 @@ pub struct TxnRouter {
     pub(super) stopping: CancellationToken,
     checks: Arc<OnceLock<WriteChecks>>,
     other_shards: Arc<ShardCache>,
+    /// Each running coordinator holds a token of this tracker.
     pub(super) coordinators: TaskTracker,
 }
 
@@ -121,6 +123,7 @@ impl TxnRouter {
         self.checks.get_or_init(|| checks);
     }
 
+    /// Returns the check of the feature whose keyspace contains `rule`, the key of a constraint's record.
     pub(super) fn write_check(&self, rule: &Bytes) -> Result<Arc<dyn WriteCheck>> {
         let mut checks = self.checks.get().into_iter().flatten();
         let found = checks.find(|(keyspace, _)| keyspace.contains(rule));
@@ -139,14 +142,14 @@ impl TxnRouter {
         let state = if ts <= replica.closed_ts() {
             group.state()
         } else if group.id() == ShardId::SYSTEM {
-            // The commands of later leaders have timestamps above the ceiling.
+            // The ceiling limits the timestamps of this leader's oracle. Later leaders only issue larger ones.
             group
                 .state_in_own_term()
                 .filter(|state| ts <= state.ceiling)?
         } else {
             return None;
         };
-        // Another shard may already have absorbed a frozen one.
+        // A frozen shard waits to be merged, and its neighbour may already have taken over its keys.
         let owns_key = state.descriptor.range.contains(key) && state.frozen.is_none();
         owns_key.then_some(state)
     }

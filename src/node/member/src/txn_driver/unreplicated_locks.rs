@@ -1,4 +1,7 @@
 //! Locks keys in any number of shards: see [`UnreplicatedLocks`](kvorum_replica::sequencer::UnreplicatedLocks).
+//!
+//! These locks exist only in the memory of leaders. They make conflicts less likely, but correctness never depends on
+//! them, so a transaction continues without a lock that it can't get. The leader of the system shard finds deadlocks.
 
 use std::collections::BTreeSet;
 

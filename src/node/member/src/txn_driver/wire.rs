@@ -1,5 +1,8 @@
-//! Messages of the commit protocol between nodes. They are sent over the internal connections, and never by
-//! clients.
+//! The messages of transactions between nodes, and their execution at the leader of a shard (`serve`). Besides the
+//! commit protocol, they cover unreplicated locks and write constraints. Clients never send them.
+//!
+//! A *list* is one message with the commands of many transactions. The *owner* of an unreplicated lock is the `unique`
+//! part of its transaction's id.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,6 +69,7 @@ pub enum TxnRequest {
     },
     /// Acquire an unreplicated lock for all transactions with the unique part of this id, or renew it.
     Lock(Vec<KeyRange>),
+    /// Release the unreplicated locks of this id's owner in the shard.
     Unlock,
     /// Record that the transaction waits for an unreplicated lock of this owner.
     WaitFor(u128),
@@ -101,15 +105,16 @@ pub enum TxnReply {
     Constraints(WriteConstraints),
     Outcome(Outcome),
     Status(TxnStatus),
-    /// The window of the lock. `None` if the transaction has not locked the key.
+    /// The timestamps at which the lock allows a commit. `None` if the transaction has not locked the key.
     LockStatus(Option<CommitWindow>),
     /// The unreplicated lock was acquired or released, the wait was recorded, or the transaction was expedited.
     Done,
-    /// The unreplicated lock of another transaction is still in the way. A command was not executed. A lock
-    /// learns the other owner.
+    /// An unreplicated lock is still in the way, so the command was not executed, or the lock was not acquired. Only
+    /// the reply to `Lock` names the other owner. It names none if the shard has too many locks.
     LockedByOther(Option<u128>),
     /// The wait would close a cycle.
     Deadlock,
+    /// The reply to `IsCoordinating`.
     Coordinating(bool),
     List(ListReply),
 }
@@ -240,6 +245,7 @@ pub async fn serve(host: &TxnHost, message: TxnMessage, deadline: Instant) -> Re
 
         // The questions of readers and recoveries that have found one of the transaction's locks.
         TxnRequest::Status { primary, at } => {
+            // Somebody has met the transaction's locks, so a coordinator on this node must not defer their release.
             host.driver.expedite(txn);
             let status = replica.txn_status(&primary, txn, at, deadline).await?;
             Ok(TxnReply::Status(status))

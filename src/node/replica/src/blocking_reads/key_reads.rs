@@ -93,6 +93,8 @@ impl KeyReads {
             ReadKeys::Latest(key) => (1, Some(key)),
             ReadKeys::Counted(count) => (count, None),
         };
+
+        // A short read tries the memory first. `None` means that it must run on another thread.
         let from_memory = match key_count {
             1 => self.try_memory(&read),
             2..=MAX_SHORT_READ_KEYS => {
@@ -142,8 +144,10 @@ impl KeyReads {
         result
     }
 
-    /// Reads on this thread if there are not enough slots. Waiting for them could take for ever, because their holders may
-    /// belong to a stream that nobody reads.
+    /// Queues a get for a thread for blocking work, and waits for its result.
+    ///
+    /// Reads on this thread if there are not enough slots. Waiting for them could take for ever, because their holders
+    /// may belong to a stream that nobody reads.
     async fn get_cold<T: Send + 'static>(
         self: &Arc<Self>,
         latest: Option<ReplicaKey>,
@@ -176,6 +180,8 @@ impl KeyReads {
 
         let aborted = |_| Error::unavailable("the read was aborted; try again");
         let (kept, read, _slot) = replied.await.map_err(aborted)?;
+
+        // `None` means that the value was dropped for lack of slots, and must be read again.
         match kept {
             Some((result, _slots)) => result,
             None => read(&own_view()),
@@ -192,6 +198,7 @@ impl KeyReads {
         }
     }
 
+    /// Divides the queued gets into groups, and runs each group on one thread.
     async fn run_queued(self: Arc<Self>) {
         let mut gets = std::mem::take(&mut *self.queue.lock()).into_iter();
         let per_thread = MAX_GROUP_GETS.min(gets.len().div_ceil(THREADS_PER_BURST));

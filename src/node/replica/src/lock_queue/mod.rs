@@ -34,11 +34,13 @@ use kvorum_types::{Operation, RequestId, TxnId};
 #[derive(Default)]
 pub struct LockQueue(Mutex<Queue>);
 
+/// The position of a command in the queue. Ranks are compared field by field, and lower ones go first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     id: RequestId,
     /// Whether `id` belongs to a lock holder, whose own commands come first.
     is_behind_holder: bool,
+    /// Orders commands whose other fields are equal.
     arrival: u64,
 }
 

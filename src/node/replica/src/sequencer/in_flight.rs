@@ -3,6 +3,10 @@
 //! A result may depend on the rows of earlier batches. It is valid once the batch's own entry has been applied: a
 //! replica applies an entry only on the state on which it was evaluated. A batch without an entry is a read. Its
 //! results are valid once the batch before it is valid, and the leader has confirmed that it still leads.
+//!
+//! The *pipeline* is the set of batches in flight. A batch that ends without becoming valid *breaks* it, because later
+//! batches may have read its rows. While a batch waits, *quorum checks* notice if the leader has lost its majority, so
+//! that its callers can try another node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,6 +49,7 @@ pub struct PipelineSlot {
     size_bytes: usize,
     pub validity: BatchValidity,
     is_valid: bool,
+    /// The time between proposing and applying the batch's entry, once it has been applied.
     duration: Option<Duration>,
 }
 

@@ -63,6 +63,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 pub struct Submission<'a> {
     pub id: RequestId,
     pub operation: &'a Operation,
+    /// Whether a transaction that holds locks in other shards may wait for a younger one, instead of being aborted.
     /// See [`ShardCommand::may_wait_for_younger`].
     pub may_wait_for_younger: bool,
 }

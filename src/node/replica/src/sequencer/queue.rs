@@ -2,6 +2,15 @@
 //!
 //! Commands with the small budget have their own queue, and each batch takes commands from both queues. So a small
 //! command waits for about one large command, however many of them are queued.
+//!
+//! A caller can give up while its command is queued. The caller and the sequencer then race to *claim* the command:
+//!
+//! ```text
+//! the caller is first      the command never runs      "nothing was done"
+//! the sequencer is first   the command is evaluated    its result, or "undetermined" at the deadline
+//! ```
+//!
+//! A *list* is several commands with one reply. Its commands can't be withdrawn by a claim.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -142,7 +151,7 @@ enum ReplyTarget {
         /// Set by the sequencer just before it evaluates the command, or by the caller when it gives up. The
         /// command is executed only if the sequencer sets the flag first.
         claimed: Arc<AtomicBool>,
-        /// The command's part of the node's allowance for rows.
+        /// For a large command: its part of the node's limit on the rows that are being written.
         _rows: Option<OwnedSemaphorePermit>,
     },
     /// The caller of a list never reports that nothing was done, so it needs no flag.

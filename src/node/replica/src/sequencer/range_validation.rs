@@ -1,4 +1,6 @@
-//! Runs the validations of long ranges: see [`RangeValidation`].
+//! Runs the validations of long ranges. A [`RangeValidation`] checks that no key in the ranges that a transaction has
+//! read has changed since its start. Reading a long range would block the sequencer, so the command's caller reads it
+//! page by page. Meanwhile, the sequencer checks new writes against the ranges.
 //!
 //! A coordinator repeats a command that takes longer than a few seconds. So a validation is kept for a short time after
 //! its caller has gone, and the next attempt continues it. No pages are read in between.

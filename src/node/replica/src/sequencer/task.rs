@@ -3,6 +3,13 @@
 //! To *evaluate* a batch is to compute its results and the rows that it writes. The evaluator keeps the rows of the batches
 //! in flight, so that the next batch can build on them. If one of these batches is not applied, the pipeline is *broken*:
 //! no batch begins until all have ended, and the evaluator has been reset.
+//!
+//! ```text
+//! wait_for_next_batch -> register at the read barrier -> take timestamps -> evaluate -> propose -> `InFlightBatch`
+//! ```
+//!
+//! A short batch is evaluated *inline*: on this task, and only from memory. A command that needs a row from the disk is
+//! queued again, and the next batches are *cold*: they run on a thread for blocking work.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -130,6 +137,8 @@ impl SequencerTask {
         let mut changes = self.pipeline.subscribe();
         let mut quorum_check = QuorumCheck::default();
         let mut next_check_at = None;
+
+        // Whether `forget_batches` has run. Once is enough, because no batch begins during this call.
         let mut has_forgotten = false;
         loop {
             while let Ok(next) = queue.try_recv() {
@@ -305,6 +314,7 @@ impl SequencerTask {
         self.pacing = BatchPacing::new(round_trip);
     }
 
+    /// Returns `count` consecutive timestamps for a batch. `newest_read` is the newest timestamp read at this leader.
     async fn take_timestamps(
         &mut self,
         token: LeaderToken,
@@ -332,6 +342,7 @@ impl SequencerTask {
         })
     }
 
+    /// Evaluates a batch, inline or on a thread for blocking work.
     async fn evaluate(
         &mut self,
         token: LeaderToken,
@@ -377,7 +388,8 @@ impl SequencerTask {
         Ok(evaluation)
     }
 
-    /// Handles the results that don't depend on other commands, and returns the others.
+    /// Returns the results that must wait until the batch is valid. The other commands had no effect: they are queued
+    /// again, or returned to their callers at once.
     fn sort_results(
         &mut self,
         commands: Vec<BoxedCommand>,

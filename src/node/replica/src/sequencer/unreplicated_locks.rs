@@ -19,6 +19,16 @@
 //! ```
 //!
 //! The table is one queue for all keys. Each entry has a *ticket*, and waits for the overlapping entries with smaller tickets.
+//! The *owner* of an entry is the unique part of its transaction's id. An entry is a lock or a waiting write:
+//!
+//! ```text
+//! lock    Unconfirmed ── its turn ──> Granted ── predictable commit ──> HandedOn
+//!              ^─────── a commit that was handed on fails ───────────────┘
+//! write   Write, until its `WritePermit` is dropped
+//! ```
+//!
+//! A lock leaves the table in any state when it is released or expires. A *round* numbers an owner's locks between two
+//! releases, so that a delayed request can't take a released lock again.
 //!
 //! These locks exist only in memory. Commits are validated as usual, so losing a lock can cause a conflict, but no wrong
 //! result.
@@ -258,16 +268,21 @@ impl LockTable {
     }
 }
 
+/// Who waits in the table.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WaiterKind {
+    /// A command, in `admit`.
     Write,
+    /// A transaction that this or another node runs itself, in `lock_ranges`.
     Ranges,
+    /// A client's locking read, in `lock_for_read`.
     LockingRead(LockOptions),
 }
 
 /// How a locking read waits.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct LockOptions {
+    /// Whether the wait may end with the value that the previous owner is still committing.
     pub takes_provisional: bool,
     /// See [`UnreplicatedLocks::release_round`]. Round 0 is never released.
     pub round: u32,
@@ -332,6 +347,7 @@ impl UnreplicatedLocks {
         .await
     }
 
+    /// Enters the queue, or keeps the place of an earlier call, and waits until the lock is granted or `deadline`.
     async fn acquire(
         &self,
         owner: u128,
@@ -348,6 +364,8 @@ impl UnreplicatedLocks {
             Ok(ticket) => ticket,
             Err(refusal) => return refusal,
         };
+
+        // A provisional value also grants the lock. After `BlockedBy`, the entry stays for the owner's next call.
         let result = self.wait(owner, ticket, &ranges, waiter, deadline).await;
         if !matches!(result, AcquireResult::BlockedBy(_))
             && let Some(own) = self.queue.lock().find(owner, &ranges)
@@ -395,7 +413,7 @@ impl UnreplicatedLocks {
         })
     }
 
-    /// Admits a commit that has waited in vain, if only locking reads are in its way, and it can't lock keys itself.
+    /// Admits a commit whose wait has timed out, if only locking reads are in its way, and its client takes no locks.
     /// Otherwise, it would never get a turn at a busy key.
     pub fn overtake(&self, id: RequestId, operation: &Operation) -> Option<WritePermit<'_>> {
         use TxnCommand::{Commit, CommitPrimary, Prepare};
@@ -406,7 +424,8 @@ impl UnreplicatedLocks {
         };
         let owner = id.unique;
         let ranges = blocked_ranges(operation);
-        // A lock that still waits behind a locking read loses nothing.
+
+        // Only a granted lock forbids this. One that still waits behind a locking read loses nothing.
         let forbids = |lock: &UnreplicatedLock| {
             !lock.is_locking_read
                 && lock.state == LockState::Granted
@@ -481,7 +500,8 @@ impl UnreplicatedLocks {
                 .iter()
                 .any(|lock| lock.owner == owner && lock.state != LockState::Write);
 
-            // A place keeps later locks behind this write. With places in several queues, it could become part of a deadlock.
+            // An entry in the table keeps later locks behind this write. A write that waits for several keys or ranges
+            // gets none, because it could become part of a deadlock.
             let ticket = queue.next_ticket;
             if ranges.len() == 1 {
                 permit.place = queue.push(owner, ranges.clone(), LockState::Write);
@@ -489,6 +509,7 @@ impl UnreplicatedLocks {
             ticket
         });
 
+        // Others may be waiting for this transaction, and no search would find that deadlock. So wait only briefly.
         if holds_locks || holds_locks_elsewhere(operation) {
             deadline = deadline.min(Instant::now() + HOLDER_TIMEOUT);
         }
@@ -528,6 +549,7 @@ impl UnreplicatedLocks {
             matches!(waiter, WaiterKind::LockingRead(options) if options.takes_provisional);
 
         let next_step = |queue: &mut LockTable| {
+            // Wait for the nearest blocking entry, so that a release wakes only the waiters directly behind it.
             let Some(last) = queue.locks.iter().rfind(blocks) else {
                 return WaitStep::Done(AcquireResult::Granted);
             };
@@ -582,7 +604,8 @@ impl Drop for WritePermit<'_> {
             self.locks
                 .update(|queue| queue.locks.retain(|lock| lock.ticket != place));
         }
-        // The commits that build on this one will fail too. Without this, they would hand on wrong values forever.
+        // The commit has failed, so the commits that use its provisional value will fail too. Reset their locks.
+        // Otherwise, they would hand on wrong values forever.
         if let Some(key) = &self.handed_on {
             for lock in &mut self.locks.queue.lock().locks {
                 if lock.state != LockState::Write && lock.overlaps(key) {
@@ -630,7 +653,8 @@ fn blocked_ranges(operation: &Operation) -> Vec<KeyRange> {
     })
 }
 
-/// Returns whether a transaction changes system rows, and otherwise only deletes keys in this shard.
+/// Returns whether a transaction looks like the end of a lease: its primary key is a system row, and in this shard it
+/// only deletes keys or writes system rows.
 fn ends_lease(primary: &[u8], writes: &[TxnWrite]) -> bool {
     let is_system = |key: &[u8]| key.first() == Some(&keyspace::SYSTEM);
     is_system(primary)

@@ -1,4 +1,8 @@
 //! The consumers of sinks. Each stores the last report of the sink's active process, which also serves as a lease.
+//!
+//! A *sink* copies changes to another system, its *target*. Several processes may run the same sink, but only one is
+//! active. Its *lease* lasts `lease_ms` from its last report. Until then, another process can open the consumer only
+//! with `reset`.
 
 use bytes::Bytes;
 use prost::Message;
@@ -30,7 +34,9 @@ impl ConsumerState {
         )))
     }
 
-    /// `now` is a new timestamp. Leases are compared with `reached`, which can be earlier.
+    /// Opens the consumer of a sink. Returns it unchanged for a retry, or if another process holds the lease and
+    /// `reset` is not set. `now` is a new timestamp. Leases are compared with `reached`, the oracle's clock, which can
+    /// be earlier.
     pub(super) fn open_sink(
         old: Option<Self>,
         open: &v1::OpenConsumer,
@@ -52,12 +58,15 @@ impl ConsumerState {
             if is_retry || (is_held && !open.reset) {
                 return Ok(old.clone());
             }
+
+            // A process that a reset replaces may keep sending events until its lease would have ended.
             let replaced_until = if is_held {
                 lease_end(&last, old.acknowledged)
             } else {
                 Timestamp::ZERO
             };
             report.replaced_until_ts = last.replaced_until_ts.max(replaced_until.0);
+
             // A rebuild can fail before it clears the target. Without the checkpoint, the next run would miss deletions.
             report.checkpoint = last.checkpoint;
             report.receipt = last.receipt;
@@ -79,6 +88,8 @@ impl ConsumerState {
         if !cursor.is_empty() {
             super::check_not_future(&Cursor::decode(cursor)?, now)?;
         }
+
+        // Ignore a report that is repeated, or arrives after a later one.
         let last = self.sink_report()?;
         if last
             .as_ref()
@@ -86,6 +97,8 @@ impl ConsumerState {
         {
             return Ok(self);
         }
+
+        // Only the node sets this field.
         let replaced_until_ts = last.map_or(0, |last| last.replaced_until_ts);
         let report = v1::SinkReport {
             replaced_until_ts,
@@ -98,6 +111,7 @@ impl ConsumerState {
         .with_report(&report, now)
     }
 
+    /// Validates and stores a report. Its lease begins at `now`.
     fn with_report(self, report: &v1::SinkReport, now: Timestamp) -> Result<Self> {
         if SinkState::from_name(&report.state).is_none() {
             let known = SinkState::ALL.map(SinkState::name).join(", ");
