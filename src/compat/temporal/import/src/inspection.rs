@@ -65,6 +65,7 @@ pub fn check_description(
     Ok(())
 }
 
+/// Fails with the first reason whose condition is true.
 fn first_obstacle(obstacles: &[(bool, &str)]) -> CopyResult<()> {
     let found = obstacles.iter().find(|(applies, _)| *applies);
     found.map_or(Ok(()), |(_, reason)| {
@@ -98,6 +99,7 @@ impl HistoryInspection {
             _ => {}
         }
 
+        // The events of workflow tasks, and the others that are listed here, need no further task.
         match event.event_type() {
             WorkflowTaskCompleted => self.has_news = false,
             WorkflowTaskScheduled
@@ -133,6 +135,8 @@ impl HistoryInspection {
                 "it has a child in another namespace, which kvorum doesn't support",
             ),
         ])?;
+
+        // A pending task that no event explains may be a speculative one, which delivers an update.
         let mut warnings = Vec::new();
         if description.pending_workflow_task.is_some() && !self.has_news {
             warnings.push(

@@ -1,4 +1,13 @@
 //! The phases of the import of one namespace.
+//!
+//! ```text
+//! check ──> copy ──> compare ──────> release
+//!           "copying"                "releasing", then "finished"     the phase that the namespace stores
+//! ```
+//!
+//! The *source* is the Temporal server, and the *target* is kvorum. To *visit* something is to check it or, from the
+//! copy on, to copy it. Copies are *held*, and do nothing, until the release. An *obstacle* is the reason why something
+//! can't be moved.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -54,6 +63,7 @@ pub struct NamespaceImport<'p> {
 }
 
 impl<'p> NamespaceImport<'p> {
+    /// Reads the namespace, and finds the obstacles. Writes nothing.
     pub async fn check(
         source: TemporalSource,
         target: TargetNamespace,
@@ -70,6 +80,8 @@ impl<'p> NamespaceImport<'p> {
             "{PHASE_PREFIX}{}",
             original.namespace_info.as_ref().map_or("", |info| &info.id)
         );
+
+        // Compute the settings that the namespace will have.
         let mut skipped = ImportedNamespace {
             namespace: name.clone(),
             ..Default::default()
@@ -92,6 +104,7 @@ impl<'p> NamespaceImport<'p> {
                 error.message
             ))
         })?;
+
         let mut others = settings
             .data
             .iter()
@@ -123,6 +136,7 @@ impl<'p> NamespaceImport<'p> {
             deployments,
             skipped,
         };
+
         if !import.is_copied() {
             import.visit_workflows("checking").await?;
             import.visit_schedules().await?;
@@ -139,10 +153,12 @@ impl<'p> NamespaceImport<'p> {
             .sum()
     }
 
+    /// Whether an earlier command has finished copying.
     fn is_copied(&self) -> bool {
         [RELEASING, FINISHED].contains(&self.earlier_phase.as_str())
     }
 
+    /// Adds the work and the settings that the import doesn't copy to the report.
     async fn find_skipped(&mut self) -> CopyResult<()> {
         let source = &self.copier.source;
         self.skipped.add_work(source).await?;
@@ -181,6 +197,7 @@ impl<'p> NamespaceImport<'p> {
             return Ok(());
         }
 
+        // Repeat until a pass finds no change by a client or a worker.
         for comparison in 1.. {
             sleep(LIST_DELAY).await;
             let Some(id) = self.visit_workflows("comparing").await? else {
@@ -268,6 +285,7 @@ impl<'p> NamespaceImport<'p> {
             Ok(())
         });
         listing.await?;
+
         let until = Instant::now() + copier.source.retry_timeout;
         let mut visits = Vec::new();
         for (id, known) in workflows.iter_mut() {
@@ -369,6 +387,7 @@ impl<'p> NamespaceImport<'p> {
         Ok(())
     }
 
+    /// Stores the deployments, and lets the held runs and schedules continue.
     pub async fn release(&self) -> CopyResult<()> {
         if self.earlier_phase == FINISHED {
             return Ok(());
@@ -379,6 +398,7 @@ impl<'p> NamespaceImport<'p> {
             self.copier.target.add_deployment(request.clone()).await?;
         }
         self.store_phase(RELEASING).await?;
+
         let RunCopier {
             target, settings, ..
         } = &self.copier;
@@ -469,8 +489,10 @@ async fn run_concurrently<E>(
     Ok(())
 }
 
-/// A parent and its pending children must be on the same server. Also adds the children that no list has shown yet.
+/// A parent and its pending children must be on the same server, so an obstacle of one becomes an obstacle of all.
+/// Also adds the children that no list has shown yet.
 fn keep_families_together(workflows: &mut BTreeMap<String, KnownWorkflow>) {
+    // For each workflow: its relatives, and the role that it has for each of them.
     let mut relatives = BTreeMap::<String, Vec<(String, &str)>>::new();
     for (parent, known) in &*workflows {
         for child in &known.children {
@@ -485,6 +507,7 @@ fn keep_families_together(workflows: &mut BTreeMap<String, KnownWorkflow>) {
         }
     }
 
+    // Spread the obstacles. Removing an entry of `relatives` ensures that each workflow is handled once.
     let mut staying = Vec::from_iter(relatives.keys().cloned());
     staying.retain(|id| workflows.entry(id.clone()).or_default().obstacle.is_some());
     while let Some(id) = staying.pop() {
@@ -575,6 +598,7 @@ fn merged_settings(
     }
 }
 
+/// Returns the request that gives an existing namespace the description, owner, data and retention of `settings`.
 fn update_to(settings: &Namespace) -> rpc::UpdateNamespaceRequest {
     let description = settings.description.clone();
     let owner_email = settings.owner.clone();

@@ -1,4 +1,8 @@
 //! Checks and copies the runs of one workflow id.
+//!
+//! The *source* is the Temporal server, and the *target* is kvorum. Runs are copied from the oldest to the latest, each
+//! in *parts* of its history. The target *holds* an open run, which does nothing until it is released. A *trial*
+//! rebuilds the run in memory instead. A workflow is *unsettled* while the source is in the middle of changing it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -43,6 +47,7 @@ pub struct KnownWorkflow {
     /// The workflow ids of the children to which a recently closed run has applied its close policy.
     pub orphans: Vec<String>,
     pub queues: BTreeSet<String>,
+    /// The reason why the workflow can't be moved.
     pub obstacle: Option<String>,
     pub warnings: Vec<String>,
     /// The warnings about closed runs, which a later run doesn't replace.
@@ -186,6 +191,7 @@ impl RunCopier {
 
     /// Adds a run, and those of its predecessors that no list has shown yet.
     async fn add_chain(&self, latest: &SourceRun, known: &mut KnownWorkflow) -> CopyResult<()> {
+        // Follow the first event of each new run to its predecessor, until a run is known or missing.
         let mut earlier = None;
         loop {
             let run: &SourceRun = earlier.as_ref().unwrap_or(latest);
@@ -224,6 +230,8 @@ impl RunCopier {
         {
             known.add(&run.info);
         }
+
+        // A held run comes from an import. Any other run must be a closed run of the source.
         if progress.is_held || (is_known(known) && !progress.is_running) {
             return Ok(progress);
         }

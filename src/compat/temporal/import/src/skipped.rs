@@ -32,7 +32,7 @@ macro_rules! for_each_listed {
 }
 
 impl ImportedNamespace {
-    /// Returns `None` if the server lacks a call. If it refuses the call, also adds a warning.
+    /// Returns `None` if the server lacks a call or refuses it. A refusal also adds a warning.
     pub(crate) fn optional<T>(&mut self, response: ApiResult<T>) -> ApiResult<Option<T>> {
         match response {
             Err(error) if error.code == ApiCode::Unimplemented => Ok(None),
@@ -59,6 +59,7 @@ impl ImportedNamespace {
         for_each_listed!(self, source, request, rpc::ListActivityExecutionsResponse, it in executions => {
             if unix_ms(&it.close_time) > 0 { closed += 1 } else { self.refuse("standalone activity", &it.activity_id, RUNNING) }
         });
+
         let request = rpc::ListNexusOperationExecutionsRequest {
             namespace: name.clone(),
             page_size,
@@ -67,6 +68,7 @@ impl ImportedNamespace {
         for_each_listed!(self, source, request, rpc::ListNexusOperationExecutionsResponse, it in operations => {
             if unix_ms(&it.close_time) > 0 { closed += 1 } else { self.refuse("Nexus operation", &it.operation_id, RUNNING) }
         });
+
         let request = rpc::ListBatchOperationsRequest {
             namespace: name.clone(),
             page_size,
@@ -75,6 +77,7 @@ impl ImportedNamespace {
         for_each_listed!(self, source, request, rpc::ListBatchOperationsResponse, it in operation_info => {
             if it.state() != BatchOperationState::Running { closed += 1 } else { self.refuse("batch operation", &it.job_id, RUNNING) }
         });
+
         if closed > 0 {
             let what =
                 "finished standalone activities, standalone Nexus operations and batch operations";
@@ -90,6 +93,8 @@ impl ImportedNamespace {
     /// Adds the work that clients have started since the last call of [`add_work`](Self::add_work).
     pub(crate) async fn add_new_work(&mut self, source: &TemporalSource) -> ApiResult<()> {
         self.add_work(source).await?;
+
+        // The second pass finds the earlier work again, so remove the duplicates.
         for findings in [&mut self.obstacles, &mut self.warnings] {
             let mut seen = BTreeSet::new();
             findings.retain(|finding| seen.insert(finding.clone()));

@@ -96,6 +96,7 @@ impl TemporalSource {
         Q: prost::Name + Clone + 'static,
         R: Message + Default + 'static,
     {
+        // The name of the request's type determines the gRPC path.
         let service = if Q::PACKAGE.contains("operatorservice") {
             "OperatorService"
         } else {
@@ -104,6 +105,7 @@ impl TemporalSource {
         let method = Q::NAME.trim_end_matches("Request");
         let path = PathAndQuery::try_from(format!("/{}.{service}/{method}", Q::PACKAGE))
             .map_err(|error| ApiError::invalid(error.to_string()))?;
+
         let until = Instant::now() + self.retry_timeout;
         let may_retry =
             |status: &Status| code_of(status) == ApiCode::Unavailable && Instant::now() < until;
@@ -275,6 +277,7 @@ pub struct SourceRun {
     pub description: rpc::DescribeWorkflowExecutionResponse,
 }
 
+/// Classifies an error of the source. Calls that fail with `Unavailable` are retried.
 fn code_of(status: &Status) -> ApiCode {
     match status.code() {
         Code::NotFound => ApiCode::NotFound,

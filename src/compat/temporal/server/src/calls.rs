@@ -154,6 +154,7 @@ pub enum WorkflowCall {
     DescribeActivity(Proto<rpc::DescribeActivityExecutionRequest>, u64),
     /// Contains the run id, and returns `Proto<PollActivityExecutionResponse>`.
     ActivityOutcome(String, u64),
+    /// Pauses the run if the flag is true, and otherwise unpauses it.
     SetPaused(bool, Proto<rpc::PauseWorkflowExecutionRequest>),
     UpdateOptions(Proto<rpc::UpdateWorkflowExecutionOptionsRequest>),
 }

@@ -99,6 +99,7 @@ impl EngineRouter {
     pub(crate) async fn namespace(&self, name: &str) -> ApiResult<Arc<Namespace>> {
         match self.namespaces.get(name) {
             None => self.current_namespace(name).await,
+            // The flag says whether the entry should be refreshed.
             Some((namespace, false)) => Ok(namespace),
             Some((old, true)) => match timeout(MAX_AGE / 4, self.current_namespace(name)).await {
                 Ok(Err(error)) if !error.is_temporary() => Err(error),
@@ -246,6 +247,8 @@ impl EngineRouter {
             prost::Message::decode(reply).map_err(|error| {
                 kvorum_types::Error::corrupt(format!("invalid reply of a workflow engine: {error}"))
             })?;
+
+        // The reply names the shard's partitions. Replace the boundaries that were known in this range.
         let partitions = reply.first_partition as u16..reply.end_partition as u16;
         let mut starts = self.starts.lock();
         starts.retain(|start| !partitions.contains(&u16::from(*start)));

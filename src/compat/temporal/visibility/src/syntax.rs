@@ -1,4 +1,12 @@
 //! Parses a query into a tree. The meaning of names and values is not checked here.
+//!
+//! ```text
+//! query        [disjunction] [GROUP BY name, ...] [ORDER BY name [ASC | DESC], ...]
+//! disjunction  conjunction OR ...
+//! conjunction  factor AND ...
+//! factor       NOT factor | ( disjunction ) | name comparison
+//! comparison   IS [NOT] NULL | symbol operand | [NOT] (IN | BETWEEN | STARTS_WITH | LIKE) operands
+//! ```
 
 use derive_more::Display;
 use winnow::ascii::{Caseless, digit0, digit1, multispace0};
@@ -133,7 +141,7 @@ fn factor(input: &mut &str, depth: usize) -> SyntaxResult<ConditionSyntax> {
     })
 }
 
-/// An operator and its operands.
+/// An operator and its operands. A `bool` beside it says whether the comparison is negated.
 type OperatorSyntax = (QueryOperator, Vec<QueryLiteral>);
 
 fn negation(input: &mut &str) -> SyntaxResult<bool> {

@@ -1,4 +1,4 @@
-//! The settings of a namespace, including its custom search attributes.
+//! The settings of a namespace, including its custom search attributes, and the checks of requests' search attributes.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -385,6 +385,7 @@ fn checked_retention_ms(retention: &Option<Duration>) -> ApiResult<u64> {
     retention_ms.ok_or_else(|| ApiError::invalid("A valid retention period is not set on request."))
 }
 
+/// Rejects the features that kvorum lacks. `archival` has the states for histories and for visibility.
 fn check_features(is_global: bool, archival: [ArchivalState; 2]) -> ApiResult<()> {
     if is_global {
         Err(ApiError::unimplemented("global namespaces"))

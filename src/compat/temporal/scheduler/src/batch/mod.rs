@@ -116,6 +116,7 @@ impl BatchOperationRecord {
         call_id: u128,
         now_ms: u64,
     ) -> ApiResult<Self> {
+        // Exactly one of these must select the workflows.
         let sources = [
             request.visibility_query.len(),
             request.executions.len(),
@@ -131,6 +132,8 @@ impl BatchOperationRecord {
             sources == 1,
             "visibility query, executions, and target executions are mutually exclusive"
         )?;
+
+        // Convert the deprecated list.
         request
             .target_executions
             .extend(request.executions.drain(..).map(|run| Execution {
@@ -170,6 +173,7 @@ impl BatchOperationRecord {
             )?;
         }
 
+        // Check the request that each workflow is going to receive.
         match record.effect(&WorkflowExecution::default())? {
             BatchOperationEffect::Signal(signal) => checks::signal(&signal)?,
             BatchOperationEffect::Terminate(termination) => checks::payloads(&termination.details)?,
@@ -197,6 +201,7 @@ impl BatchOperationRecord {
         ))
     }
 
+    /// Returns whether the operation applies to workflows or to standalone activities.
     pub fn target_kind(&self) -> ExecutionKind {
         use BatchOperationType::{CancelActivity, DeleteActivity, TerminateActivity};
         match self.kind().0 {
@@ -209,6 +214,7 @@ impl BatchOperationRecord {
     pub fn query(&self) -> Option<String> {
         use BatchOperationType::{DeleteActivity, DeleteWorkflow, ResetWorkflow};
         let query = Some(&self.request.visibility_query).filter(|query| !query.is_empty())?;
+        // Only deletions and resets apply to closed runs.
         Some(match self.kind().0 {
             DeleteWorkflow | DeleteActivity | ResetWorkflow => query.clone(),
             _ => format!("({query}) AND ExecutionStatus IN ('Running', 'Paused')"),

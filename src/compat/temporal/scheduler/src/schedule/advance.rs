@@ -1,4 +1,8 @@
-//! Turns the times that are due into planned starts, according to the overlap policy.
+//! Turns the times that are due into planned starts, according to the overlap policy. Also computes when a schedule
+//! next has work, and when it expires.
+//!
+//! An *action* is one start of the workflow. Its *nominal* time comes from the specification, and its *due* time adds
+//! the jitter. A *manual* action comes from a trigger or a backfill.
 
 use std::mem::take;
 
@@ -93,6 +97,7 @@ impl ScheduleRecord {
             .map_or(0, |action| unix_ms(&action.actual_time))
     }
 
+    /// Returns the next due time. If the search for it was interrupted, returns the time that the search has reached.
     fn next_due_ms(&self) -> Option<u64> {
         let compiled_spec = self.compiled_spec();
         let mut times = compiled_spec.after(self.handled_until_ms);
@@ -129,6 +134,7 @@ impl ScheduleRecord {
         let mut times = compiled_spec.after(self.handled_until_ms);
         let mut enqueued = 0;
         for time in times.by_ref() {
+            // `AllowAll` plans few starts per step. Leave further times for later, so that none is dropped.
             let is_backlogged = self.waiting.len() >= MAX_TIMES_PER_STEP
                 && self.definition.policies.overlap_policy() == AllowAll;
             if time.due_ms > now_ms || enqueued == MAX_TIMES_PER_STEP || is_backlogged {
@@ -172,6 +178,7 @@ impl ScheduleRecord {
                     backfill.handled_until_ms = searched_ms;
                     break;
                 }
+                // The backfill is finished.
                 _ => return,
             }
         }
@@ -182,6 +189,7 @@ impl ScheduleRecord {
     fn apply_overlap_policy(&mut self) {
         // The action that becomes the running workflow.
         let mut successor = None;
+        // Whether an action already waits for the running workflow. `BufferOne` allows no second one.
         let mut is_one_waiting = false;
         for action in take(&mut self.waiting) {
             if self.is_suspended(&action) {

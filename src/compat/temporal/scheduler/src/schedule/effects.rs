@@ -151,6 +151,8 @@ impl ScheduleRecord {
             ),
             (SCHEDULED_START_TIME.to_owned(), nominal_time),
         ]);
+
+        // The workflow id contains the nominal time. Only a trigger or a backfill may use such an id again.
         let reuse_policy = if start.action.is_manual {
             WorkflowIdReusePolicy::AllowDuplicate
         } else {
@@ -252,6 +254,8 @@ impl ScheduleRecord {
                 WorkflowExecutionStatus::Terminated
             }
         };
+
+        // Show the outcome in the list of recent actions.
         let first_run = execution(workflow_id, &running.first_run_id);
         if let Some(action) = self
             .recent_actions

@@ -1,4 +1,8 @@
 //! The stored state of a schedule.
+//!
+//! An *action* is one start of the schedule's workflow. Its *nominal* time comes from the specification, and its *due*
+//! time adds the jitter. A *backfill* requests the actions of a range of times, and a *trigger* requests a single one.
+//! The *overlap policy* decides what happens to an action while an earlier workflow is still running.
 
 use std::collections::VecDeque;
 
@@ -35,7 +39,9 @@ pub struct ScheduleRecord {
     /// All nominal times up to this one have been handled.
     pub(super) handled_until_ms: u64,
     pub(super) backfills: VecDeque<PendingBackfill>,
+    /// The actions that are due, and that the overlap policy has not let start yet.
     pub(super) waiting: Vec<WaitingAction>,
+    /// The starts that have been decided, and that the driver has yet to perform.
     pub(super) starting: VecDeque<PlannedStart>,
     /// The number of starts that were planned so far. It makes their request ids unique.
     pub(super) planned_count: u64,
@@ -62,8 +68,11 @@ pub(super) struct ScheduleDefinition {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ScheduleCounters {
     pub(super) started: i64,
+    /// The times that were older than the catch-up window.
     pub(super) missed: i64,
+    /// The actions that the overlap policy has discarded.
     pub(super) skipped: i64,
+    /// The actions that didn't fit into the buffer, or exceeded the limited number of actions.
     pub(super) dropped: i64,
 }
 
@@ -100,6 +109,7 @@ pub(super) struct PlannedStart {
     pub(super) action: WaitingAction,
     pub(super) workflow_id: String,
     pub(super) request_id: String,
+    /// Whether the workflow becomes the schedule's running workflow.
     pub(super) is_tracked: bool,
 }
 

@@ -93,6 +93,9 @@ impl ScheduleRecord {
         require!(is_current, precondition, "mismatched conflict token")?;
         check_labels(&request.memo, &mut request.search_attributes, namespace)?;
         let definition = definition(request.schedule.unwrap_or_default(), namespace)?;
+
+        // If the specification changes, or the schedule was inactive, its past times are skipped. The actions that are
+        // due under the old definition are enqueued first.
         let has_new_times = definition.spec != self.definition.spec || !self.is_active();
         if has_new_times && !definition.state.paused {
             self.check_overdue_actions_fit(now_ms)?;
@@ -150,6 +153,7 @@ impl ScheduleRecord {
             precondition,
             "a schedule can have at most {MAX_BACKFILLS} unfinished backfills"
         )?;
+
         if let Some(trigger) = patch.trigger_immediately {
             let time_ms = if trigger.scheduled_time.is_some() {
                 unix_ms(&trigger.scheduled_time)
@@ -174,6 +178,8 @@ impl ScheduleRecord {
                     overlap_policy: backfill.overlap_policy,
                 }),
         );
+
+        // A patch asks for a pause or an unpause by setting the notes for it.
         for (paused, notes) in [(true, patch.pause), (false, patch.unpause)] {
             if notes.is_empty() {
                 continue;
@@ -232,6 +238,7 @@ fn check_labels(
     Ok(())
 }
 
+/// Checks a requested schedule, and fills in its defaults.
 fn definition(schedule: Schedule, namespace: &Namespace) -> ApiResult<ScheduleDefinition> {
     checks::size("Schedule", schedule.encoded_len(), MAX_DEFINITION_BYTES)?;
     let spec = canonical_spec(schedule.spec.unwrap_or_default())?;

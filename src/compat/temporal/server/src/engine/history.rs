@@ -74,6 +74,8 @@ impl WorkflowEngine {
         if from > to {
             return Ok(Vec::new());
         }
+
+        // The recent events are enough if they reach back to `from`.
         let is_wanted = |event: &HistoryEvent| (from..=to).contains(&event.event_id);
         if run
             .recent
@@ -100,6 +102,7 @@ impl WorkflowEngine {
             }
         }
 
+        // Events are missing only if the history is being deleted.
         if events.first().is_some_and(|first| first.event_id == from) {
             Ok(events)
         } else {
@@ -142,6 +145,8 @@ impl WorkflowEngine {
             .min(run.run.last_event_id);
         let mut events = self.events(run, cursor.next_id, last_id, max).await?;
         cursor.next_id += events.len() as i64;
+
+        // More pages follow if events remain, or if the caller follows an open run.
         if cursor.next_id <= last_id || (cursor.last_id.is_none() && run.run.is_running()) {
             return Ok((History { events }, codec::encode_message(&cursor)));
         }
@@ -179,6 +184,7 @@ impl WorkflowEngine {
         Ok(())
     }
 
+    /// Adds the input and the header to an activity task. Only the event that has scheduled the activity stores them.
     pub(super) async fn add_input(
         &self,
         run: &RunSnapshot,

@@ -1,5 +1,7 @@
 //! Keeps the index of the listing rows up to date. [`kvorum_temporal_visibility::index`] describes it.
 //!
+//! A *mark* is a row which says that a part of a list has changed since it was indexed.
+//!
 //! Lists are exact without this work, so it waits until it can cover many changes with one commit. A partition is indexed
 //! by the next sweep if it has had many changes or a reader has found a mark, and otherwise after the retention pass.
 
@@ -105,6 +107,7 @@ impl WorkflowEngine {
         }
     }
 
+    /// Indexes the marked buckets of a partition, in several transactions. Recent marks are left for a later pass.
     async fn index_partition(&self, partition: u8) -> Result<()> {
         let mut rest = Some(marks_range(partition));
         while rest.is_some() {

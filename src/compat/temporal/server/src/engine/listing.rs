@@ -1,6 +1,9 @@
 //! Reads this shard's part of a list. Runs have an index. Schedules and batch operations are scanned.
 //!
-//! The position of a run or a schedule in its list is the part of its key after the namespace.
+//! The *position* of a run or a schedule in its list is the part of its key after the namespace.
+//!
+//! This file also counts runs. Both kinds of call have a time budget: they may stop early, and return the partition or
+//! the position at which the next call continues.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -80,7 +83,9 @@ fn run_query(scan: &ListScan) -> ApiResult<ListQuery> {
 
 /// Decides when a call leaves the remaining rows to the next call.
 struct RunListBudget {
+    /// When the call began.
     began: Instant,
+    /// When the call ends, if it has taken `min_steps` by then.
     until: Instant,
     steps: usize,
     min_steps: usize,
@@ -101,7 +106,7 @@ impl RunListBudget {
         }
     }
 
-    /// Counts a step that the next call would not have to repeat.
+    /// Counts a step that the next call would not have to repeat, and returns whether the call must end.
     fn is_spent(&mut self) -> bool {
         self.steps += 1;
         let until = if self.steps > self.min_steps {
@@ -114,6 +119,7 @@ impl RunListBudget {
 }
 
 /// Adds the runs of the first partitions to a page. Returns the first partition that is left to the next call.
+/// `on_marked` receives the partitions whose index is out of date.
 async fn add_runs(
     evaluations: &ComputeLimiter,
     page: &mut ListPage,
@@ -203,6 +209,8 @@ impl WorkflowEngine {
                 partitions.next()
             }
         };
+
+        // After this shard, the list continues in the next one. The last shard ends at 256, which becomes `None`.
         Ok((page, next.or(u8::try_from(self.partitions.end).ok())))
     }
 
@@ -226,6 +234,7 @@ impl WorkflowEngine {
                 namespace,
                 &scan.after,
             ));
+            // Each partition gets the minimum number of steps, so that the page advances.
             budget.steps = 0;
             while let Some(range) = rest {
                 let (rows, next) = snapshot.page(range, SCHEDULES_PER_READ).await?;

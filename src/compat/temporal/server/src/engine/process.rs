@@ -1,4 +1,5 @@
-//! Connects workflows to the driver.
+//! Connects workflows to the driver, which caches them, commits their changes, fires their timers and queues their
+//! tasks. The driver calls a workflow a *process*. Schedules, batch operations and namespaces are its *records*.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,6 +50,7 @@ impl ProcessEngine for WorkflowEngine {
     const RETENTION_INTERVAL: Duration = Duration::from_secs(60);
 
     fn timer(CachedWorkflow { workflow, .. }: &CachedWorkflow) -> Option<ProcessTimer> {
+        // A new leader must load a workflow with undelivered messages at once.
         if workflow.outbox().next().is_some() {
             return Some(ProcessTimer::urgent(workflow.due_ms()));
         }

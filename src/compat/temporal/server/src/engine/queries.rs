@@ -66,6 +66,7 @@ impl WorkflowEngine {
         }
 
         let run = self.wait_for_earlier_events(run, limit).await?;
+
         // The query is a task that exists only in memory, for as long as this call waits.
         let number = rand::random::<u64>() | FIRST_QUERY_ID;
         let (answer, answered) = oneshot::channel();
@@ -81,6 +82,8 @@ impl WorkflowEngine {
                 answer,
             },
         );
+
+        // Clean up before returning an error.
         let answer = self
             .ask_worker(&run, id, &task.queue, answered, limit)
             .await;
@@ -88,6 +91,7 @@ impl WorkflowEngine {
         self.driver
             .queues
             .remove(&workflow_key(name), number, &task);
+
         let answer = answer?;
         if answer.completed_type() != QueryResultType::Answered {
             let detail = QueryFailedFailure {
@@ -101,6 +105,7 @@ impl WorkflowEngine {
         })
     }
 
+    /// Returns the queues in which a query for the run waits. It has the highest priority.
     async fn ready_query(&self, run: &RunSnapshot) -> ApiResult<ReadyTask> {
         let namespace = self.routed_namespace(&run.name.namespace).await?;
         let version = run.run.target_version(&namespace.deployments, &run.name.id);
@@ -192,6 +197,7 @@ impl WorkflowEngine {
                 None => break,
             }
 
+            // The query waits in the queue of one version, which may no longer be the run's version.
             let current = self.find_run(&run.name, &run.run.id).await?;
             if self.ready_query(&current).await?.queue != queue {
                 return Err(ApiError::unavailable(
@@ -242,6 +248,8 @@ impl WorkflowEngine {
             query: Some(query),
             ..Default::default()
         };
+
+        // The worker of a sticky queue has the run in its cache, and needs no history.
         if !is_sticky {
             self.add_history(&run, &mut task, false).await?;
         }

@@ -220,6 +220,7 @@ impl WorkflowEngine {
             count = count.div_ceil(2);
         };
         events.reverse();
+
         let next_id = last_id - count as i64;
         let cursor = HistoryCursor {
             run_id: run.run.id,

@@ -93,6 +93,7 @@ impl WorkflowEngine {
             // The caller may have disconnected.
             let _ = sender.send(reply);
         }));
+
         let reply = match reply
             .await
             .map_err(|_| Error::undetermined("the workflow engine has failed"))?
@@ -102,6 +103,8 @@ impl WorkflowEngine {
             }
             reply => reply,
         };
+
+        // The sender learns the shard's boundaries from each reply, and so follows splits and merges.
         let first_partition = self.partitions.start.into();
         let end_partition = self.partitions.end.into();
         Ok(v1::WorkflowReply {
@@ -111,12 +114,14 @@ impl WorkflowEngine {
         })
     }
 
+    /// Dispatches a call. `deadline` is when the sender gives up, and `cancelled` ends the call's waits.
     async fn serve_call(
         &self,
         call: ShardCall,
         deadline: Instant,
         cancelled: CancellationToken,
     ) -> ApiResult<Bytes> {
+        // A split may have moved the partition to another shard.
         if call
             .partition()
             .is_some_and(|partition| !self.partitions.contains(&partition.into()))
@@ -124,6 +129,7 @@ impl WorkflowEngine {
             return Err(stopped().into());
         }
 
+        // `limit` bounds the time for which a call waits on purpose, such as a long poll.
         let until = Instant::now() + Duration::from_millis(wait_ms(&call).min(MAX_WAIT_MS));
         let limit = WaitDeadline { until, cancelled };
         match call {
@@ -365,6 +371,9 @@ impl WorkflowEngine {
             })
             .await?;
         let mut response = completion?;
+
+        // The commit has started further tasks for this worker. If their events can't be read, they become ready again,
+        // and the completion still succeeds.
         let added = async {
             if let Some(task) = &mut response.workflow_task {
                 self.add_history(&run, task, true).await?;

@@ -46,6 +46,7 @@ pub fn workflow_key(name: &ObjectName) -> Bytes {
     name.key(WORKFLOW_OPEN)
 }
 
+/// Returns the number by which the driver identifies a task of a workflow. Each kind of task has its own range.
 pub fn task_number(task: WorkflowTaskId) -> u64 {
     match task {
         WorkflowTaskId::Workflow => 0,
@@ -106,10 +107,12 @@ pub struct WaitingQuery {
     pub answer: oneshot::Sender<RespondQueryTaskCompletedRequest>,
 }
 
+/// What the calls that wait for a workflow learn about a committed transition.
 #[derive(Clone, Debug, Default)]
 pub struct ChangeNotification {
     /// The id of a run that has closed, and its last event. With these, the caller needs no read.
     pub close_event: Option<(String, Arc<HistoryEvent>)>,
+    /// The ids of the updates that a worker has rejected, each with its failure.
     pub rejections: Arc<[(String, Failure)]>,
 }
 
@@ -155,10 +158,12 @@ pub struct WorkflowEngine {
     pub(super) partitions: Partitions,
     /// For each partition, the changes of listing rows since it was last indexed.
     pub(super) unindexed_changes: [AtomicU32; codec::keyspace::SAGA_PARTITIONS],
+    /// Held while the lists are being indexed, so that only one pass runs at a time.
     pub(super) indexer: tokio::sync::Mutex<()>,
     /// Held while an endpoint changes, so that concurrent calls can't exceed the limit.
     pub(super) endpoint_changes: tokio::sync::Mutex<()>,
     pub(super) router: EngineRouter,
+    /// By namespace.
     pub(super) routings: Mutex<HashMap<String, ShardRouting>>,
     pub(super) waiters: ChangeWaiters<ChangeNotification>,
     pub(super) workers: RecentWorkers,
@@ -211,6 +216,8 @@ impl WorkflowEngine {
             } else {
                 &task.queue
             };
+
+            // A query that is offered again must not wait twice.
             self.driver
                 .queues
                 .remove(&workflow_key(name), id as u64, task);

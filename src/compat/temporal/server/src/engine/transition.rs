@@ -1,4 +1,13 @@
 //! Applies an operation to a workflow, and gives the tasks that it makes ready to waiting workers.
+//!
+//! ```text
+//! compute   applies the operation in memory, and starts tasks for the workers that are waiting
+//! commit    the driver stores the writes
+//! publish   notifies the waiting calls; then the started tasks are sent
+//! ```
+//!
+//! A *pin* ties a run to one version of its workers. If that version could be considered drained without this run, its
+//! deployment must record the pin first. The transition is then undone, and repeated afterwards.
 
 use std::sync::Arc;
 
@@ -168,6 +177,7 @@ impl WorkflowEngine {
                 Box::pin(self.record_pin(&name.namespace, &version)).await?;
                 recorded = Some(version);
             };
+
             // Only now may callers and workers see its effects.
             self.recheck_routes(&process.state.workflow);
             let run = match effects.change {
@@ -255,7 +265,7 @@ impl WorkflowEngine {
     }
 
     /// Hands a ready task to a waiting worker, which saves a commit and the rows of its queue. If there is none, a task
-    /// with a fairness key gets its finish tag.
+    /// with a fairness key gets its finish tag, which is its place in the queue's fair order.
     fn place(
         &self,
         transition: &mut WorkflowTransition<'_>,
@@ -301,8 +311,10 @@ impl WorkflowEngine {
             .recent
             .extend(change.events.into_iter().map(Arc::new));
         self.metrics.record(change.observations);
+        // Take the snapshot before trimming, so that it has all new events.
         let run = snapshot(process);
         trim(&mut process.state.recent);
+
         let mut close_event = None;
         if change.has_closed_run
             && !run.run.is_running()

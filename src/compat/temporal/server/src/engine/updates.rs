@@ -93,6 +93,7 @@ impl WorkflowEngine {
         request: &UpdateWorkflowExecutionRequest,
         limit: &WaitDeadline,
     ) -> ApiResult<UpdateWorkflowExecutionResponse> {
+        // Subscribe before the first read, so that no change is missed.
         let mut changes = self.waiters.subscribe(workflow_key(name), false);
         let id = update_id(request);
         let mut run_id = run_id_in(&request.workflow_execution).to_owned();
@@ -102,12 +103,15 @@ impl WorkflowEngine {
             .is_some_and(|request| request.input.is_some());
         let mut must_send = can_send;
         let mut notices = Vec::new();
+
+        // Read the update's progress again after each change of the workflow. Later reads stay with the same run.
         loop {
             let (progress, run) = self
                 .update_progress(name, request, &run_id, must_send)
                 .await?;
             run_id = run.run.id.clone();
             must_send = false;
+
             let request_id = request
                 .request
                 .as_ref()
@@ -140,6 +144,8 @@ impl WorkflowEngine {
                     None => return Err(ApiError::not_found(format!("update {id:?} not found"))),
                 },
             };
+
+            // At the time limit, there are no notices, and the caller gets the stage that has been reached.
             let wanted_stage = request
                 .wait_policy
                 .map_or(0, |policy| policy.lifecycle_stage);
@@ -216,6 +222,7 @@ impl WorkflowEngine {
         }
     }
 
+    /// Returns the stage that clients see, and the outcome of a completed update.
     async fn update_stage(
         &self,
         run: &RunSnapshot,
@@ -252,8 +259,10 @@ impl WorkflowEngine {
         if let Some(overriding) = &start.versioning_override {
             Box::pin(self.prepare_override(&name.namespace, overriding)).await?;
         }
+
         let mut changes = self.waiters.subscribe(workflow_key(name), false);
         let start_and_admit = self.change(name, |transition| {
+            // A repeated request must not start another run if the latest one already has the update.
             let workflow = transition.workflow();
             let is_known = match workflow.update(update_id(&update)) {
                 Some(UpdateProgress::Completed(_)) => true,
@@ -300,6 +309,7 @@ impl WorkflowEngine {
             }
             updated => updated?,
         };
+
         let responses = [
             response::Response::StartWorkflow(started),
             response::Response::UpdateWorkflow(updated),

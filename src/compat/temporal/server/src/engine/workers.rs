@@ -1,4 +1,4 @@
-//! The workers that have recently polled each queue.
+//! The workers that have recently polled each queue, and the keys by which the engine identifies queues.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -55,8 +55,11 @@ pub fn queue_labels(queue_key: &str) -> MetricLabels {
 }
 
 struct PolledQueue {
+    /// Until this time, the queue counts as having a running worker.
     active_until: Instant,
+    /// The latest rate limit from a worker, and when it was set.
     rate_per_s: Option<(f64, Instant)>,
+    /// The time of each worker's last poll, by identity.
     workers: HashMap<String, Instant>,
 }
 

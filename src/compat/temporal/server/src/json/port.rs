@@ -1,4 +1,6 @@
 //! Serves gRPC and JSON on one port.
+//!
+//! A JSON request is converted to a gRPC call, takes the same path as any other call, and its reply is converted back.
 
 use std::io;
 use std::net::IpAddr;
@@ -48,6 +50,7 @@ impl PortHandler for TemporalPort {
         head: Box<CallHead>,
         body: Body,
     ) -> BoxFuture<'static, Response<Body>> {
+        // Browsers send the header `Origin`. Such a call takes the JSON path, which refuses it.
         if head.is_grpc() && !head.http.headers.contains_key(header::ORIGIN) {
             return self.0.clone().handle(head, body);
         }
@@ -94,6 +97,7 @@ impl TemporalPort {
             ));
         };
 
+        // Convert the reply to JSON.
         let call = CallMemory::current();
         let output = route.method()?.output();
         let mut text = ReservedText {
@@ -208,6 +212,7 @@ async fn read_request(
 #[derive(Clone, Copy)]
 struct JsonStyle {
     is_pretty: bool,
+    /// Whether payloads are written as their plain JSON values, instead of metadata and Base64 data.
     has_shorthand: bool,
 }
 
@@ -234,6 +239,7 @@ impl JsonStyle {
         }
     }
 
+    /// Returns the JSON for an error: with its details if it has any, and otherwise only its code and message.
     fn error(self, status: &Status) -> Bytes {
         let mut text = Vec::new();
         if !status.details().is_empty()

@@ -1,4 +1,7 @@
 //! Converts the body and the URL of a request to protobuf.
+//!
+//! The body may use Temporal's *shorthand*, in which a payload is written as its plain JSON value. The parser rewrites
+//! it into the *long form* of protobuf's standard JSON, with metadata and Base64 data.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use prost::Message;
@@ -42,6 +45,7 @@ pub fn to_protobuf(
         body => body,
     };
     check_names(body).map_err(invalid)?;
+
     // Rewrite the body into protobuf's standard JSON. An error of the memory takes precedence over the parser's.
     let mut json = serde_json::Deserializer::from_slice(body);
     let mut reserved = Ok(());
@@ -58,6 +62,7 @@ pub fn to_protobuf(
     reserved?;
     let mut request = parsed.map_err(invalid)?;
     json.end().map_err(invalid)?;
+
     for (name, text) in parameters {
         // As in Temporal, unknown parameters are ignored.
         if name.split('.').count() <= MAX_PARAMETER_DEPTH {
@@ -110,6 +115,7 @@ fn set_parameter(
     Some(())
 }
 
+/// The place that a value has in its message.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SlotShape {
     /// A field with one value. `null` leaves it unset.

@@ -1,7 +1,8 @@
 //! The metrics by namespace, queue and type.
 //!
-//! Users choose these names, and the recorder never forgets a series. So a node keeps the labels of only the first 500
-//! combinations. Further ones are added up by namespace, and finally for all namespaces, under the label `(other)`.
+//! A *series* is a metric with one combination of labels. Users choose these names, and the recorder never forgets a
+//! series. So a node keeps the labels of only the first 500 combinations. Further ones are added up by namespace, and
+//! finally for all namespaces, under the label `(other)`.
 
 use std::collections::HashMap;
 
@@ -96,6 +97,7 @@ impl TaskSeries {
 struct BacklogSeries {
     tasks: Gauge,
     age: Gauge,
+    /// The sum over the shards while `set_backlogs` runs, and otherwise `None`.
     sum: Option<TaskStats>,
 }
 

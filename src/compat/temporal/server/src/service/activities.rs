@@ -1,4 +1,8 @@
 //! The calls with which clients start, inspect and change activities.
+//!
+//! A *standalone* activity has no workflow, and is identified by an empty workflow id. Starting, describing, listing,
+//! deleting, cancelling and terminating apply only to these. Pauses, resets and updates also apply to the activities of
+//! workflows.
 
 use std::time::Duration;
 
@@ -31,6 +35,7 @@ pub async fn start(
     let reuse = request.id_reuse_policy().into();
     let conflict = request.id_conflict_policy().into();
     checks::payloads(&request.input)?;
+
     let options = ActivityOptions {
         task_queue: request.task_queue,
         schedule_to_close_timeout: request.schedule_to_close_timeout,
@@ -49,6 +54,8 @@ pub async fn start(
     )?;
     scheduled.input = request.input;
     scheduled.header = request.header;
+
+    // A standalone activity is stored as a run, which this request starts.
     let mut run = rpc::StartWorkflowExecutionRequest {
         namespace: request.namespace,
         workflow_id: request.activity_id,

@@ -178,6 +178,7 @@ impl TemporalCall {
         Ok((token, namespace))
     }
 
+    /// Sends a call to the shard of a workflow. For a standalone activity, `NotFound` names the activity instead.
     pub async fn send<R: DeserializeOwned>(
         &self,
         name: &ObjectName,

@@ -1,4 +1,12 @@
-//! The calls that manage worker deployments and versioning overrides.
+//! The calls that manage worker deployments and versioning overrides, and the registration of polling workers.
+//!
+//! A *deployment* has several *versions* of the same workers, each named by a build id. New tasks go to its *current*
+//! version, except for a percentage that goes to its *ramping* version. A run that is *pinned* stays on one version.
+//! Each version has its own *internal queue* for each task queue that its workers poll.
+//!
+//! Deployments are stored in the namespace's record. That record doesn't know about pollers, backlogs or open runs, so
+//! the handlers here look them up first, and then send the change. A *conflict token* lets a client make a change
+//! conditional on the state that it has last seen.
 
 #![expect(
     deprecated,
@@ -43,6 +51,7 @@ fn check_request(request: &DeploymentRequest) -> ApiResult<()> {
     checks::length("Identity", &request.identity)
 }
 
+/// Builds a request that concerns a deployment as a whole, and none of its versions.
 fn for_deployment(
     deployment: &str,
     identity: String,
@@ -56,6 +65,7 @@ fn for_deployment(
     }
 }
 
+/// Returns the pollers and the statistics of the internal queue `name`.
 async fn report(
     call: &TemporalCall,
     namespace: &str,
@@ -70,6 +80,7 @@ async fn report(
     call.router.describe_queue(queue, true).await
 }
 
+/// Whether a worker polls any queue of the version.
 async fn has_pollers(
     call: &TemporalCall,
     namespace: &Namespace,
@@ -88,7 +99,8 @@ async fn has_pollers(
     Ok(false)
 }
 
-/// Whether an inactive version has open pinned runs. A reset or an import can pin a run before its version exists.
+/// Whether open runs are pinned to a version that has never been in use, so that its state doesn't show them. A reset
+/// or an import can pin a run before its version exists.
 async fn has_unrecorded_runs(
     call: &TemporalCall,
     namespace: &Namespace,
@@ -133,7 +145,7 @@ async fn add_version(
     change(call, &namespace.name, request).await
 }
 
-/// Adds a polled queue to the worker's version, and replaces it with the version's internal queue.
+/// Registers a polled queue with the worker's version, and renames `queue` to the version's internal queue.
 pub(super) async fn join_version(
     call: &TemporalCall,
     queue: &mut QueueName,
@@ -171,6 +183,7 @@ pub async fn create(
     call: &TemporalCall,
     mut request: rpc::CreateWorkerDeploymentRequest,
 ) -> ApiResult<rpc::CreateWorkerDeploymentResponse> {
+    // Loading the namespace authorizes the call.
     call.namespace(&request.namespace).await?;
     ensure_id("RequestId", &mut request.request_id)?;
     let name = &request.deployment_name;
@@ -233,6 +246,7 @@ pub async fn describe_version(
     let namespace = call.current_namespace(&request.namespace).await?;
     let version = WorkerVersion::requested(request.deployment_version.as_ref(), &request.version)?;
     let info = namespace.deployments.describe_version(&version)?;
+
     let mut version_task_queues = Vec::new();
     for queue in &info.task_queue_infos {
         let mut entry = VersionTaskQueue {
@@ -269,6 +283,8 @@ pub async fn list(
         .await?
         .deployments
         .list(&request.next_page_token);
+
+    // The token of the next page is the last name on this one.
     let rest = page.split_off(page_entries(request.page_size).min(page.len()));
     let next_page_token = match page.last() {
         Some(last) if !rest.is_empty() => last.name.clone().into_bytes(),
@@ -290,6 +306,8 @@ async fn route(
     let name = &request.deployment_name;
     let is_valid = ramp_percent.is_none_or(|percent| (0.0..=100.0).contains(&percent));
     require!(is_valid, "Percentage must be between 0 and 100 (inclusive)")?;
+
+    // The build id takes precedence over the deprecated text form. `None` stands for workers without versioning.
     let version = match (&*request.build_id, &*request.version) {
         ("", "" | UNVERSIONED) => None,
         ("", text) => Some(WorkerVersion::requested(None, text)?),
@@ -301,9 +319,12 @@ async fn route(
             .is_none_or(|version| version.deployment == *name),
         "the version belongs to another deployment",
     )?;
+
+    // With `allow_no_pollers`, the request creates the version if no worker has registered it yet.
     let may_add_version = version.is_some() && request.allow_no_pollers;
     let build_id = version.map(|version| version.build_id).unwrap_or_default();
-    // A queue that the version doesn't poll is only a problem if it is in use.
+
+    // The current version may have queues that the new one doesn't poll. That is only a problem if they are in use.
     let mut lacks_queues = false;
     if !request.ignore_missing_task_queues {
         for (queue, kind) in namespace.deployments.missing_queues(name, &build_id) {
@@ -328,6 +349,7 @@ async fn route(
     } else {
         change(call, &namespace.name, routing).await?
     };
+
     // Tell the shards now, so that the change usually applies when this call returns.
     let sent = tokio::time::timeout(
         PROPAGATION_TIMEOUT,
@@ -338,6 +360,7 @@ async fn route(
         tracing::debug!(?sent, "not all shards have received a new routing yet");
     }
 
+    // `namespace` was read before the change.
     let previous = namespace
         .deployments
         .get(name)
@@ -362,6 +385,7 @@ pub async fn set_ramping(
     call: &TemporalCall,
     request: rpc::SetWorkerDeploymentRampingVersionRequest,
 ) -> ApiResult<rpc::SetWorkerDeploymentRampingVersionResponse> {
+    // Apart from the percentage, the two requests have the same fields.
     let common = rpc::SetWorkerDeploymentCurrentVersionRequest {
         namespace: request.namespace,
         deployment_name: request.deployment_name,
@@ -397,6 +421,7 @@ pub async fn set_manager(
             ));
         }
     };
+
     checks::length("ManagerIdentity", &manager)?;
     let update = DeploymentChange::SetManager {
         manager,
@@ -408,6 +433,8 @@ pub async fn set_manager(
         for_deployment(name, request.identity, update),
     )
     .await?;
+
+    // `namespace` was read before the change.
     let previous = namespace
         .deployments
         .get(name)
@@ -449,6 +476,8 @@ pub async fn delete_version(
 ) -> ApiResult<()> {
     let namespace = call.current_namespace(&request.namespace).await?;
     let version = WorkerVersion::requested(request.deployment_version.as_ref(), &request.version)?;
+
+    // The change itself refuses a version that is current, ramping or draining. Only a count finds other pinned runs.
     let is_unused =
         request.skip_drainage || !has_unrecorded_runs(call, &namespace, &version).await?;
     require!(
@@ -456,6 +485,7 @@ pub async fn delete_version(
         precondition,
         "version '{version}' cannot be deleted since open runs are pinned to it"
     )?;
+
     let has_pollers = has_pollers(call, &namespace, &version).await?;
     let deletion = DeploymentChange::DeleteVersion {
         skips_drainage: request.skip_drainage,
@@ -484,6 +514,7 @@ pub async fn delete(
     change(call, &request.namespace, deletion).await.map(drop)
 }
 
+/// Changes the options of one workflow, such as its versioning override.
 pub async fn update_options(
     call: &TemporalCall,
     request: rpc::UpdateWorkflowExecutionOptionsRequest,

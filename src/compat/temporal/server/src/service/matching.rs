@@ -21,6 +21,7 @@ use kvorum_types::codec::keyspace::SAGA_PARTITIONS;
 /// The longest wait at a shard. This limits how long a poll can be stuck on a partitioned leader.
 const SHARD_WAIT: Duration = Duration::from_secs(10);
 
+/// What this node knows about one shard's part of a queue.
 #[derive(Default)]
 struct ShardTasks {
     /// The number of tasks that the shard is believed to have.
@@ -33,9 +34,11 @@ struct ShardTasks {
 struct WatchedQueue {
     /// By the first partition of the shard.
     shards: BTreeMap<u8, ShardTasks>,
+    /// The shard that was polled last. The next poll goes to a later one, in a circle.
     last_shard: u8,
-    /// The identity of each waiting poll.
+    /// The worker's identity for each waiting poll, by the id of the poll.
     workers: HashMap<u128, String>,
+    /// Wakes the waiting polls when a call to a shard has ended.
     changed: Arc<Notify>,
 }
 
@@ -59,6 +62,7 @@ impl TaskMatcher {
         poll: TaskPoll,
         until: Instant,
     ) -> ApiResult<Option<DispatchedTask>> {
+        // The search runs in a task of its own, so that it can return a task that arrives after the worker has gone.
         let (caller, result) = oneshot::channel();
         let search = PendingPoll {
             matcher: self.clone(),
@@ -212,6 +216,7 @@ impl PendingPoll {
         }
     }
 
+    /// Waits at the only shard, for at most `SHARD_WAIT`.
     async fn wait_at_shard(&mut self, shard: u8) -> ApiResult<Option<DispatchedTask>> {
         let wait = self
             .until
@@ -222,6 +227,8 @@ impl PendingPoll {
             wait_ms,
             ..self.poll.clone()
         });
+
+        // If the worker goes, cancel the poll, but still wait for its reply: it may already contain a task.
         let cancel = async {
             self.caller.closed().await;
             if let Err(error) = self

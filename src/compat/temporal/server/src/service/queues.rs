@@ -71,6 +71,7 @@ fn pollers(version: Option<&WorkerVersion>, report: &QueueReport) -> Vec<PollerI
     pollers.collect()
 }
 
+/// Describes a queue. In the *enhanced mode*, which `api_mode` selects, the response has an entry for each version.
 #[expect(deprecated, reason = "the CLI still uses the enhanced mode")]
 pub async fn describe(
     call: &TemporalCall,

@@ -37,6 +37,7 @@ pub async fn add_to_commit(router: &EngineRouter, builder: &mut CommitBuilder) -
     }
 
     for (number, (name, operations)) in (0_u128..).zip(by_workflow) {
+        // The seed determines new run ids. It is the same for each attempt to commit, and differs between workflows.
         let seed = id.unique ^ (u128::from(id.seen_ts.0) << 64) ^ (number << 120);
         let call = WorkflowCall::Prepare(TxnOperations {
             start_ts: id.seen_ts,
@@ -51,6 +52,7 @@ pub async fn add_to_commit(router: &EngineRouter, builder: &mut CommitBuilder) -
     Ok(())
 }
 
+/// Checks an operation, and returns it together with its workflow.
 async fn convert(
     router: &EngineRouter,
     operation: v1::WorkflowOperation,

@@ -199,6 +199,7 @@ pub async fn complete_task(
     }
 
     resolve_endpoints(call, &mut request.commands).await?;
+
     // An invalid search attribute doesn't fail this call. The workflow's shard records it as a failure of the task.
     let mut rejection = None;
     for command in request
@@ -300,7 +301,8 @@ fn failure_report(
     ))
 }
 
-/// Defines the two handlers of a report about an activity: one takes a task token, and the other takes ids.
+/// Defines the two handlers of a report about an activity: one takes a task token, and the other takes ids. The closure
+/// builds the report. Each `field: flag` after it copies a flag of the activity's status to the response.
 macro_rules! activity_handlers {
     (
         $by_token:ident($token_request:ident) -> $token_response:ident,
@@ -365,6 +367,7 @@ pub async fn reset_sticky_queue(
     .await
 }
 
+/// Closes a stopping worker's sticky queue on all shards.
 pub async fn shut_down(call: &TemporalCall, request: rpc::ShutdownWorkerRequest) -> ApiResult<()> {
     let namespace = call.namespace(&request.namespace).await?;
     record_attached(call, &namespace, Vec::from_iter(request.worker_heartbeat)).await;

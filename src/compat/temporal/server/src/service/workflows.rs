@@ -22,6 +22,7 @@ use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, 
 const LONG_POLL: Duration = Duration::from_secs(20);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Authorizes and checks a start, fills in its defaults, and returns the name of the workflow.
 pub(super) async fn check_start(
     call: &TemporalCall,
     request: &mut rpc::StartWorkflowExecutionRequest,
@@ -323,6 +324,7 @@ pub async fn update_with_start(
         ));
     };
 
+    // An error names the operation that has caused it: 0 is the start, and 1 is the update.
     start.namespace = request.namespace;
     let checked = async {
         require!(
@@ -342,6 +344,7 @@ pub async fn update_with_start(
     let name = checked
         .await
         .map_err(|error| multi_operation_error(0, error))?;
+
     let checked = require!(
         update.workflow_execution == execution(&name.id, ""),
         "WorkflowId is not consistent with previous operation(s).",

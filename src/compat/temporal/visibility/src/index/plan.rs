@@ -1,4 +1,9 @@
 //! Chooses the parts of the index that contain all runs which match a query.
+//!
+//! The index has a *posting*, a list of runs, for each *term*: a value of an attribute, or a *group* such as the runs
+//! with one status. A plan narrows the search in three ways: by the terms of attributes (*lookups*), by status, and by
+//! time (*spans* of sort keys). The *age* of a run is the distance between the time under which it is listed and its
+//! start or execution time.
 
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
@@ -58,6 +63,7 @@ pub struct ListPlan<'q> {
     closed_ms: RangeInclusive<u64>,
     /// The bounds for the start time or for the execution time.
     began_ms: RangeInclusive<u64>,
+    /// Whether the query is small enough to be evaluated for the runs in postings.
     is_cheap: bool,
     /// Whether postings contain all attributes of the query.
     is_covered: bool,
@@ -172,9 +178,12 @@ impl<'q> ListPlan<'q> {
 
     /// Returns groups that contain all runs, or `None` if it is cheaper to read the listing rows.
     pub(super) fn groups(&self, totals: &ListTotals) -> Option<Vec<u8>> {
+        // Without a bound on the start, the postings only help if they can answer the query without listing rows.
         if self.began_ms == ANY_TIME {
             return self.is_covered.then(|| vec![ALL_RUNS]);
         }
+
+        // Each age group has its own maximum age, and so its own narrow spans.
         Some(
             totals
                 .0
@@ -185,7 +194,8 @@ impl<'q> ListPlan<'q> {
         )
     }
 
-    /// Returns whether a run matches, or `None` if only its listing row can tell. `holds` is true for the run.
+    /// Returns whether a run that is listed at `at` matches, or `None` if only its listing row can tell. The comparison
+    /// `holds` is known to be true for the run.
     pub(super) fn evaluate(
         &self,
         at: SortKey,
@@ -348,6 +358,7 @@ fn equal_values(test: &AttributePredicate) -> Option<TermChoice<'_>> {
         Selectivity::Value
     };
     let lookups = test.operands.iter().flat_map(|value| {
+        // Different id attributes share their terms, and so do large integers. Such a term doesn't prove a match.
         let is_exact = selectivity != Selectivity::Id && has_own_term(value);
         let holds = is_exact.then_some(test);
         value_terms(name, test.value_type, value)

@@ -1,5 +1,8 @@
 //! The keys and values of the index.
 //!
+//! A *bucket* holds the runs of about 16 seconds of a list. Its *mark* says that it has changed since it was indexed. A
+//! *posting* lists the runs of a bucket that have one *term*, such as a value of an attribute.
+//!
 //! ```text
 //! 03 PARTITION 2f 00 LIST                 the totals of the list
 //! 03 PARTITION 2f 00 LIST BUCKET [HASH]   a mark, without a value
@@ -168,6 +171,7 @@ pub struct ListPartition<'n> {
 }
 
 impl<'n> ListPartition<'n> {
+    /// Parses the key of a listing row into its list and its sort key.
     pub fn of_listing(key: &'n [u8]) -> Option<(Self, SortKey)> {
         let [SAGA, partition, WORKFLOW_LISTING, rest @ ..] = key else {
             return None;
@@ -185,6 +189,7 @@ impl<'n> ListPartition<'n> {
         ))
     }
 
+    /// Parses the key of a mark into its list and its bucket. Returns `None` for other keys, including the totals.
     pub fn of_mark(key: &'n [u8]) -> Option<(Self, SortKey)> {
         let [SAGA, partition, WORKFLOW_LIST_INDEX, HEADS, kind, rest @ ..] = key else {
             return None;
@@ -232,6 +237,7 @@ impl<'n> ListPartition<'n> {
         namespace_prefix(self.partition, WORKFLOW_LISTING, self.namespace).freeze()
     }
 
+    /// Whether a listing row belongs to this kind of execution.
     pub fn owns(&self, listing_key: &[u8]) -> bool {
         ListPartition::of_listing(listing_key).is_some_and(|(part, _)| part.kind == self.kind)
     }

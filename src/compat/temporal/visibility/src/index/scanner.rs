@@ -1,15 +1,22 @@
 //! Finds the runs that may match a query, in the order of the list.
 //!
-//! A scanner has a queue of steps, sorted by the lowest sort key that each can lead to. So the first page of a list reads
-//! little more than the first posting of each partition.
+//! - A *listing row* describes one run. Its *position* in the list begins with a *sort key*: open runs come first,
+//!   and newer runs before older ones. A *span* is a range of sort keys, and a *bucket* a span of about 16 seconds.
+//! - A *term* is a value of an attribute, or a *group*: all runs, those with one status, those of a similar age, or
+//!   those with unindexed attributes. A *posting* lists the runs of one bucket that have one term.
+//! - The *totals* are the number of indexed runs in each group of a partition.
+//! - A *mark* is a row which says that a bucket has changed since it was indexed.
+//!
+//! A scanner has a queue of steps, sorted by the lowest sort key that each can lead to. So the first page of a list
+//! reads little more than the first posting of each partition.
 //!
 //! ```text
 //! read marks ──────> read the listing rows of a marked bucket
 //! read postings ───> visit a sort key: read its listing rows, or count its runs
 //! ```
 //!
-//! A partition never returns to positions that it has passed. A marked bucket is read before its sort keys are visited, so
-//! its outdated postings have no effect.
+//! The scan of a partition never returns to positions that it has passed. A marked bucket is read before its sort keys
+//! are visited, so its outdated postings have no effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -47,22 +54,30 @@ const READ_AHEAD_ROWS: usize = 16;
 const VERY_RARE: i64 = 256;
 
 enum ScanStep<'q> {
+    /// Reads further marks from this range.
     Marks(KeyRange),
     Postings(PostingCursor<'q>),
-    /// Reads the listing rows before a sort key, with a number of rows for the next read.
+    /// Reads the listing rows from the step's sort key up to this one (exclusive), at most this number in one read.
     Listing(SortKey, usize),
     /// The runs with one sort key, by ordinal. A run has its status if it is known to match.
     Visit(BTreeMap<u32, Option<i32>>),
 }
 
+/// The progress of reading the postings of one term.
 struct PostingCursor<'q> {
+    /// The keys of the postings that have not been read yet.
     keys: KeyRange,
+    /// The length of the part of a key that precedes the bucket.
     prefix_bytes: usize,
+    /// Runs outside this span are ignored. The first and the last posting can contain some.
     span: Range<SortKey>,
+    /// A comparison of the query that is true for all runs with the term.
     holds: Option<&'q AttributePredicate>,
     max_rows: usize,
 }
 
+/// The order of steps with the same sort key. The numbers only keep the keys of the queue unique. `Visit` has none, so
+/// a run that is in several postings is visited once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum StepOrder {
     Index(usize),
@@ -74,6 +89,7 @@ enum StepOrder {
 struct PartitionCursor {
     /// The first listing key that has not been passed.
     next_key: Bytes,
+    /// The number of visits that have needed listing rows.
     visits: usize,
 }
 
@@ -90,12 +106,14 @@ pub struct ListScanner<'q, S> {
     plan: &'q ListPlan<'q>,
     snapshot: &'q S,
     is_count: bool,
+    /// The queue. The last part of a key is the partition.
     steps: BTreeMap<(SortKey, StepOrder, u8), ScanStep<'q>>,
     added_steps: usize,
     partitions: BTreeMap<u8, PartitionCursor>,
     /// The sort key at which the scan begins.
     first: SortKey,
-    /// False once a range of values has turned out to be too large. Partitions resemble each other.
+    /// Whether to read the terms of attributes. Once a range of values is too large in one partition, it is not tried
+    /// in the others, because partitions resemble each other.
     uses_lookups: bool,
     /// The partitions in which marks were found.
     pub marked: BTreeSet<u8>,
@@ -151,7 +169,8 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         self.steps.insert((sort_key, order, partition), step);
     }
 
-    /// Adds the runs of a partition that follow a position. If they can be counted at once, returns their numbers instead.
+    /// Queues the steps for the runs of a partition that follow the position `after`. If the totals can answer a count,
+    /// returns that count instead. Otherwise the result is empty.
     pub async fn open(&mut self, partition: u8, after: &[u8]) -> Result<RunCounts> {
         let plan = self.plan;
         let part = self.part(partition);
@@ -187,6 +206,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         }
 
         self.first = sort_key_in(after, 0);
+        // The zero byte makes this the first key after the position.
         let next_key = [&part.listing()[..], after, &[0]].concat().into();
         self.partitions.insert(
             partition,
@@ -200,7 +220,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         Ok(RunCounts::default())
     }
 
-    /// Returns `None` if the marked buckets are too large to be read at once.
+    /// Counts the runs of a partition from its totals. Returns `None` if the marked buckets have too many rows.
     async fn count_by_status(
         &self,
         part: ListPartition<'_>,
@@ -245,12 +265,14 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         Ok(Some(counts))
     }
 
+    /// Returns the parts of `within`, from the start of the scan on, where matching runs up to an age can be listed.
     fn spans(&self, within: &Range<SortKey>, max_age_ms: u64) -> Vec<Range<SortKey>> {
         self.plan
             .spans(self.first.max(within.start)..within.end, max_age_ms)
     }
 
-    /// Adds the steps for the buckets without a mark.
+    /// Adds the steps for the buckets without a mark. The open and the closed runs are each found through the first of
+    /// these that applies: the postings of rare statuses, of attributes, or of other groups, or else the listing rows.
     async fn add_index(&mut self, part: ListPartition<'_>, totals: &ListTotals) -> Result<()> {
         let oldest_ms = totals
             .0
@@ -260,7 +282,8 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
             .max()
             .unwrap_or(0);
 
-        // A count prefers the terms of attributes, because it then needs no listing rows.
+        // `rest` is the part of the list that the rare statuses don't cover. A count prefers the terms of attributes,
+        // because it then needs no listing rows.
         let rarity = if self.is_count { i64::MAX } else { VERY_RARE };
         let (mut statuses, mut rest) = self.plan.rare_statuses(totals, rarity);
         if self.uses_lookups && !rest.is_empty() {
@@ -269,8 +292,8 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
                 .await?;
         }
 
-        // The terms of attributes miss the runs whose attributes are not indexed. Without these terms, a less rare status
-        // is useful too.
+        // Choose the groups to read in `rest`, or `None` for its listing rows. The terms of attributes miss the runs
+        // whose attributes are not indexed. Without these terms, a less rare status is useful too.
         let groups = if !self.uses_lookups {
             (statuses, rest) = self.plan.rare_statuses(totals, self.plan.useful_rarity());
             self.plan.groups(totals)
@@ -302,13 +325,16 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         }
     }
 
-    /// Returns false, and adds nothing, if the ranges of values have too many runs.
+    /// Adds the steps for the terms of attributes. Returns false, and adds nothing, if the ranges of values have too
+    /// many postings or runs.
     async fn add_lookups(
         &mut self,
         part: ListPartition<'_>,
         spans: &[Range<SortKey>],
     ) -> Result<bool> {
         let plan = self.plan;
+
+        // Read the ranges first, so that nothing has been added if one is too large.
         let mut found = Vec::new();
         for lookup in &plan.lookups {
             let TermLookup::Between(first, last) = lookup else {
@@ -340,7 +366,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         Ok(true)
     }
 
-    /// Adds the steps that read the postings of a term. `holds` is true for all of its runs.
+    /// Adds the steps that read the postings of a term. The comparison `holds` is true for all runs with the term.
     fn add_term(
         &mut self,
         part: ListPartition<'_>,
@@ -387,6 +413,8 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
             if matches == Some(false) {
                 continue;
             }
+
+            // Several postings can contain the run. It is known to match if one of them proves it.
             let step = self.steps.entry((sort_key, StepOrder::Visit, partition));
             if let ScanStep::Visit(runs) = step.or_insert(ScanStep::Visit(BTreeMap::new())) {
                 let status = runs.entry(run.ordinal).or_default();
@@ -405,6 +433,8 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
             let bucket = sort_key_in(key, prefix.len());
             self.add_listing(part.partition, bucket..bucket + BUCKET_MS);
         }
+
+        // Further marks only matter in the part of the list that can match.
         if let (Some(rest), Some(first), Some(last)) = (rest, spans.first(), spans.last())
             && let Some(rest) = rest.intersect(&keys_in(&prefix, bucket_of(first.start)..last.end))
         {
@@ -478,6 +508,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
                         found.counted.add(status, 1);
                     }
                 } else {
+                    // After many visits, read on beyond this sort key, which can save the reads of later visits.
                     scanned.visits += usize::from(!is_known);
                     let limit = if scanned.visits > MANY_VISITS {
                         ALL_SORT_KEYS.end
@@ -503,6 +534,8 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
     ) -> Result<ListRows> {
         let prefix = part.listing();
         let scanned = self.partitions.entry(part.partition).or_default();
+
+        // Skip the rows that an earlier read has returned.
         let start = key_at(&prefix, span.start).max(scanned.next_key.clone());
         let end = key_at(&prefix, limit);
         if start >= key_at(&prefix, span.end) {
@@ -523,6 +556,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
             );
         }
 
+        // All kinds of executions share the listing rows. Keep this kind, and reduce each key to its position.
         let own = rows.into_iter().filter(|(key, _)| part.owns(key));
         Ok(own
             .map(|(key, row)| (key.slice(prefix.len()..), row))
@@ -530,6 +564,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
     }
 }
 
+/// Returns each posting with the first sort key of its bucket.
 fn decode_postings(rows: &ListRows) -> Result<Vec<(SortKey, ListPosting)>> {
     let bucket = |key: &Bytes| sort_key_in(key, key.len().saturating_sub(SORT_KEY_BYTES));
     rows.iter()

@@ -1,5 +1,9 @@
 //! The terms under which runs are indexed. They are part of the stored format. No term is a prefix of another.
 //!
+//! A term is a value of an attribute, or a *group*: all runs, the unindexed runs, those with one status, or those of a
+//! similar age. The *age* of a run is the distance between the time under which it is listed and its start or execution
+//! time, whichever is larger.
+//!
 //! ```text
 //! 00 GROUP                          the totals count the runs of each group
 //! 01 HASH-OF-NAME-AND-TYPE VALUE    the terms of an attribute are sorted by value
@@ -96,6 +100,8 @@ pub fn sortable(value: &AttributeValue) -> Vec<u8> {
         // The addition turns -0 into 0.
         AttributeValue::Float(number) => number + 0.0,
     };
+
+    // Flip the bits so that their order as unsigned numbers is the order of the floats.
     let bits = if number.is_sign_negative() {
         !number.to_bits()
     } else {

@@ -1,4 +1,8 @@
 //! Computes the transaction that indexes marked buckets.
+//!
+//! A *bucket* holds the runs of about 16 seconds of a list, and has a *mark* if it has changed since it was indexed.
+//! The transaction rebuilds its *postings* (the runs with each term) from the listing rows, writes those that differ,
+//! corrects the totals of the partition, and deletes the mark.
 
 use std::collections::BTreeMap;
 
@@ -42,6 +46,8 @@ pub async fn update_index(snapshot: &impl ListSnapshot, marks: &[Bytes]) -> Resu
     let stored: ListTotals = read_or_default(snapshot, part.head()).await?;
     let mut totals = stored.clone();
     let mut runs = 0;
+
+    // A bucket can have several marks, because transactions across shards write their own.
     let buckets: Vec<&[Bytes]> = marks
         .chunk_by(|a, b| ListPartition::of_mark(a) == ListPartition::of_mark(b))
         .collect();
@@ -89,10 +95,12 @@ fn put_or_delete<T: codec::Stored + Default + PartialEq>(key: Bytes, value: &T) 
     }
 }
 
+/// The postings of one bucket, while they are built from its listing rows.
 #[derive(Default)]
 struct BucketPostings {
     totals: ListTotals,
     postings: BTreeMap<Bytes, ListPosting>,
+    /// The sum of the lengths of all postings.
     entries: usize,
     previous: Option<PostedRun>,
 }
@@ -138,6 +146,7 @@ impl BucketPostings {
             status: run.status,
             ages_ms: (age_ms(&run.start_time), age_ms(&run.execution_time)),
         };
+
         let has_capacity =
             self.postings.len() < MAX_BUCKET_TERMS && self.entries < MAX_BUCKET_ENTRIES;
         let terms = if has_capacity { run_terms(run) } else { None };
@@ -176,6 +185,8 @@ impl BucketPostings {
             .keys()
             .filter(|term| !self.postings.contains_key(*term));
         writes.extend(gone.map(|term| TxnWrite::Delete { key: key(term) }));
+
+        // The summary has a hash of each stored posting, so unchanged ones are neither read nor written.
         let mut new = BucketSummary {
             totals: self.totals,
             postings: BTreeMap::new(),

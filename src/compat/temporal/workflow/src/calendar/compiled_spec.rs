@@ -81,6 +81,7 @@ impl CompiledSpec {
         }
     }
 
+    /// Returns the first time of a source at or after `from_s`.
     fn first_from(&self, source: &TimeSource, from_s: i64) -> Option<i64> {
         match source {
             TimeSource::Calendar(pattern) => {
@@ -135,6 +136,7 @@ impl ActionTimes<'_> {
         self.candidates_s.iter().flatten().min().copied()
     }
 
+    /// Delays a time by a pseudo-random amount, which is less than the jitter and than the gap to the next time.
     fn with_jitter(&mut self, nominal_s: i64) -> ActionTime {
         let CompiledSpec {
             jitter_ms,

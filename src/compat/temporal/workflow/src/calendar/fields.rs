@@ -89,6 +89,7 @@ impl CalendarField {
         Ok(ranges)
     }
 
+    /// Parses `*`, `a` or `a-b`, each optionally followed by `/step`. `a/step` continues to the field's maximum.
     fn parse_range(&self, item: &str) -> Result<Range, String> {
         let Self { name, min, max, .. } = *self;
         let (bounds, step) = match item.split_once('/') {
@@ -129,6 +130,7 @@ impl CalendarField {
         })
     }
 
+    /// Parses a number or a name. Returns `None` if it is not a value of this field.
     fn value(&self, text: &str) -> Option<i32> {
         let text = text.to_ascii_lowercase();
         let abbreviates =

@@ -1,4 +1,7 @@
 //! The requests that change a deployment. Repeating one has no further effect.
+//!
+//! New tasks go to the *current* version, or in part to the *ramping* one. A version that has lost its role *drains*
+//! until a count finds no open run that is pinned to it.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -114,6 +117,7 @@ fn check_limit(what: &str, value: usize, limit: usize) -> ApiResult<()> {
     Err(ApiError::new(ApiCode::ResourceExhausted, message))
 }
 
+/// Fails with `AlreadyExists` unless the request is the one that has created the object.
 fn check_repeated(stored_id: &str, request_id: &str, what: &str) -> ApiResult<()> {
     if stored_id == request_id {
         Ok(())
@@ -169,13 +173,15 @@ impl Deployments {
             },
         };
         deployment.apply(request, now_ms)?;
+
         match request.change {
             Change::Delete => {
                 self.by_name.remove(name);
                 return Ok(self);
             }
             _ if self.by_name.get(name) == Some(&deployment) => return Ok(self),
-            // The shards only look for misplaced tasks in the queues of versions that are in use.
+            // The shards only look for misplaced tasks in the queues of versions that are in use. So a version must
+            // stay in use until all shards have applied the last routing.
             Change::DeleteVersion {
                 skips_drainage: true,
                 ..
@@ -195,6 +201,7 @@ impl Deployments {
             _ => {}
         }
 
+        // Check the limits.
         let adds_data = matches!(
             request.change,
             Change::AddQueue { .. } | Change::SetMetadata { .. } | Change::Import(_)
@@ -215,7 +222,7 @@ impl Deployments {
             MAX_ENTRIES,
         )?;
 
-        // A rollback must also work at the limit.
+        // Only growth is limited, so that a rollback also works at the limit.
         if has_grown {
             let size_bytes = codec::encode_message(&self).len();
             check_limit(
@@ -490,6 +497,8 @@ impl Deployment {
             not_found,
             "build ID '{build_id}' not found in Worker Deployment '{name}'"
         )?;
+
+        // A version that is already ramping may change its percentage even if it lacks queues.
         if change.lacks_queues && (is_current || !self.is_ramping(build_id)) {
             let role = if is_current { "current" } else { "ramping" };
             return Err(ApiError::precondition(format!(

@@ -1,4 +1,7 @@
-//! What a run remembers about the versions of its workers.
+//! What a run remembers about the versions of its workers, and what its children and successors inherit.
+//!
+//! A *pinned* run stays on one version. Any other run follows the routing of its deployment. The worker reports which
+//! of the two applies, and an *override* from a client takes precedence.
 
 use serde::{Deserialize, Serialize};
 

@@ -3,6 +3,9 @@
 //! A deployment has several versions of the same workers. Tasks that are not pinned go to its *current* version, except
 //! for a percentage that goes to its *ramping* version. A version that has lost both roles is *draining* until no open run
 //! is pinned to it. It is then *drained*.
+//!
+//! A *pinned* run stays on one version. A periodic *count* of these runs decides when a version is drained. A version
+//! has its own *internal queue* for each task queue that its workers poll.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,11 +45,15 @@ pub struct Deployment {
     pub(super) current_changed_ms: Option<u64>,
     pub(super) ramping_changed_ms: Option<u64>,
     pub(super) percent_changed_ms: Option<u64>,
+    /// The number of routing changes so far. Clients see it as the revision number.
     pub(super) routing_changes: i64,
     /// The revision of the namespace's deployments at the last change of this one.
     pub(super) revision: u64,
+    /// Increases when the routing or the manager changes. A request with an older token fails.
     pub(super) conflict_token: u64,
+    /// The identity of the client that has made the last change.
     pub(super) modifier: String,
+    /// If not empty, only the client with this identity may change the routing or delete versions.
     pub manager: String,
 }
 
@@ -60,17 +67,22 @@ pub struct VersionState {
     /// The values are encoded payloads.
     pub(super) metadata: BTreeMap<String, Bytes>,
     pub(super) modifier: String,
+    /// When the version last received or lost a role.
     pub(super) routed_ms: Option<u64>,
+    /// When the version first became current or ramping.
     pub(super) activated_ms: Option<u64>,
     pub(super) last_current_ms: Option<u64>,
     pub(super) deactivated_ms: Option<u64>,
+    /// `None` while the version is current or ramping, or if it has never been used.
     pub(super) drainage: Option<Drainage>,
 }
 
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) struct Drainage {
     pub is_drained: bool,
+    /// When `is_drained` last changed.
     pub changed_ms: u64,
+    /// The time from which the interval until the next count runs.
     pub checked_ms: u64,
 }
 
@@ -156,6 +168,7 @@ impl Deployment {
         })
     }
 
+    /// Whether the version is current or ramping.
     pub(super) fn is_routed(&self, build_id: &str) -> bool {
         self.current == build_id || self.is_ramping(build_id)
     }

@@ -1,4 +1,4 @@
-//! The beginning and the end of a run.
+//! The end of a run, the beginning of its successor, and the limits that terminate a run.
 //!
 //! A run that continues as new, is retried, or has a cron schedule is followed by a successor in the same transition.
 //! The parent is informed only when the last run of such a chain closes.
@@ -262,7 +262,7 @@ impl WorkflowTransition<'_> {
         next
     }
 
-    /// Returns the next run of the cron schedule, if the workflow has one.
+    /// Returns the next run of the cron schedule, if the workflow has one. `outcome` is this run's result or failure.
     fn cron_successor(
         &mut self,
         outcome: Result<&Option<Payloads>, &Option<Failure>>,
@@ -290,7 +290,8 @@ impl WorkflowTransition<'_> {
         ))
     }
 
-    /// Returns the run that follows a failure: another attempt, or else the next run of the cron schedule.
+    /// Returns whether the failed run is retried or why not, and the run that follows it: another attempt, or else the
+    /// next run of the cron schedule.
     fn successor_of_failure(
         &mut self,
         failure: &Option<Failure>,
@@ -359,6 +360,8 @@ impl WorkflowTransition<'_> {
             TimeoutType::StartToClose,
             None,
         ));
+
+        // Once the whole chain has timed out, neither a retry nor a cron run follows.
         let has_expired = self
             .run()
             .expires_ms

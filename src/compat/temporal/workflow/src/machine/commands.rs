@@ -1,4 +1,7 @@
-//! The commands with which a worker completes a workflow task. Each command becomes an event.
+//! The commands with which a worker completes a workflow task. Each command is checked, and becomes an event.
+//!
+//! The event then changes the state in `tracking`. A command that closes the run also closes it here. Throughout,
+//! `task_id` is the id of the `WorkflowTaskCompleted` event, to which the events of all commands refer.
 
 use prost::Message;
 
@@ -45,10 +48,12 @@ impl BadCommand {
 
 type CommandCheck<T> = Result<T, BadCommand>;
 
+/// Returns a function that converts an error to a task failure with this cause.
 pub fn bad(cause: Cause) -> impl Fn(ApiError) -> BadCommand {
     move |error| BadCommand::new(cause, error.message)
 }
 
+/// Checks the size of a payload. A payload that is too large terminates the run.
 fn check_size(cause: Cause, field: &str, size_bytes: usize) -> CommandCheck<()> {
     if size_bytes <= MAX_PAYLOAD_BYTES {
         return Ok(());
@@ -64,6 +69,7 @@ fn check_field(cause: Cause, field: &str, value: &Option<impl Message>) -> Comma
     check_size(cause, field, value.as_ref().map_or(0, Message::encoded_len))
 }
 
+/// Checks that there is room for one more pending item.
 fn check_count(cause: Cause, what: &str, count: usize, limit: usize) -> CommandCheck<()> {
     if count < limit {
         return Ok(());
@@ -276,6 +282,7 @@ impl WorkflowTransition<'_> {
         Ok(scheduled.into())
     }
 
+    /// Returns the event that requests the cancellation of an activity.
     fn cancel_activity(
         &mut self,
         scheduled_event_id: i64,
@@ -288,6 +295,7 @@ impl WorkflowTransition<'_> {
             .get(&scheduled_event_id)
             .map(|activity| activity.phase)
         {
+            // The worker learns of the request from the response to a heartbeat.
             Some(ActivityPhase::Running(_)) => {}
             // No worker has the activity, so it is cancelled at once.
             Some(ActivityPhase::Ready | ActivityPhase::BackingOff) => {
@@ -300,6 +308,7 @@ impl WorkflowTransition<'_> {
                 }));
             }
             None => {
+                // The activity may have closed during this task, which the workflow's code could not know.
                 let mut closed = self.workflow.buffered_events().filter_map(closed_activity);
                 let has_just_closed = closed.any(|id| id == scheduled_event_id);
                 require!(
@@ -394,6 +403,7 @@ impl WorkflowTransition<'_> {
             .versioning_override
             .iter_mut()
             .try_for_each(check_override)?;
+
         let timeouts = [
             attributes.workflow_execution_timeout,
             attributes.workflow_run_timeout,
@@ -405,6 +415,7 @@ impl WorkflowTransition<'_> {
         let [execution_ms, run_ms, task_ms] = timeouts.map(|timeout| duration_ms(&timeout));
         let (workflow_run_timeout, workflow_task_timeout) =
             run_timeouts(execution_ms, run_ms, task_ms);
+
         let (namespace, namespace_id) = self.own_namespace(&attributes.namespace)?;
         let initiated = history::StartChildWorkflowExecutionInitiatedEventAttributes {
             namespace,
@@ -416,6 +427,7 @@ impl WorkflowTransition<'_> {
             workflow_execution_timeout: attributes.workflow_execution_timeout,
             workflow_run_timeout,
             workflow_task_timeout,
+            // In both policies, `max` replaces the unspecified value 0 with the default.
             parent_close_policy: attributes
                 .parent_close_policy
                 .max(ParentClosePolicy::Terminate.into()),
@@ -543,6 +555,8 @@ impl WorkflowTransition<'_> {
     ) -> ApiResult<()> {
         let run = self.run();
         let upgrade = attributes.initial_versioning_behavior();
+
+        // The type, the timeouts and the queue default to those of this run.
         let workflow_type = attributes
             .workflow_type
             .filter(|kind| !kind.name.is_empty())
@@ -563,6 +577,8 @@ impl WorkflowTransition<'_> {
                 .unwrap_or(0),
             optional_ms(&attributes.workflow_task_timeout).unwrap_or(run.task_timeout_ms),
         );
+
+        // A short run delays its successor, so that a loop of continuations can't run at full speed.
         let delay_ms = duration_ms(&attributes.backoff_start_interval)
             .max((run.started_ms + MIN_RUN_MS).saturating_sub(self.now_ms));
         let base = history::WorkflowExecutionStartedEventAttributes {
@@ -582,6 +598,7 @@ impl WorkflowTransition<'_> {
             ..Default::default()
         };
         let next = self.successor(ContinueAsNewInitiator::Workflow, upgrade, delay_ms, base);
+
         let continued = history::WorkflowExecutionContinuedAsNewEventAttributes {
             new_execution_run_id: next.original_execution_run_id.clone(),
             workflow_type: next.workflow_type.clone(),

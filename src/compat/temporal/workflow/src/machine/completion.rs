@@ -1,6 +1,9 @@
 //! The result of a workflow task.
 //!
 //! The commands take effect together or not at all. If one of them is invalid, the task fails instead.
+//!
+//! A *speculative* task only delivers updates, and is not in the history yet. If the worker rejects all of them, the
+//! task is *dropped*, and leaves no events. An *eager* activity goes to the same worker in the response.
 
 use serde::{Deserialize, Serialize};
 
@@ -56,6 +59,7 @@ impl WorkflowTransition<'_> {
             is_ordered,
             "invalid command sequence: a command that closes the workflow must be the last command.",
         )?;
+
         let completed = match rejection {
             Some(CommandRejection(message)) => {
                 Err(BadCommand::new(Cause::BadSearchAttributes, message))
@@ -110,12 +114,15 @@ impl WorkflowTransition<'_> {
         } else {
             self.record_completion(task, start, request)
         };
+
         let run = self.run_mut();
         run.task = None;
         run.failed_tasks = 0;
         run.sticky = sticky_queue(request);
         run.completed_tasks += 1;
         self.clear_problems();
+
+        // If a command has closed the run, nothing remains to be scheduled.
         let mut eager_ids = self.apply_commands(request, task_id)?;
         let has_next_run = self.workflow.head.runs != run_number;
         if has_next_run || !self.run().is_running() {
@@ -291,6 +298,7 @@ impl WorkflowTransition<'_> {
             }
         }
 
+        // Messages to which no command refers come after the commands.
         for message in messages {
             self.apply_update_message(message).map_err(&bad_message)?;
         }

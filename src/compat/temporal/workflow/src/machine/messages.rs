@@ -113,6 +113,7 @@ impl WorkflowTransition<'_> {
                 self.check_sender(from, *child_only)?;
                 let signal = history::WorkflowExecutionSignaledEventAttributes {
                     identity: SERVER_IDENTITY.to_owned(),
+                    // This id lets the receiver recognize a repeated delivery.
                     request_id: format!("{}/{}", from.run_id, from.initiated_id),
                     external_workflow_execution: from.execution(),
                     ..signal.0.clone()
@@ -131,6 +132,7 @@ impl WorkflowTransition<'_> {
                 first_run_id,
                 terminates,
             } => {
+                // The id may have been reused by a workflow that is not this parent's child.
                 let run = self.run();
                 let is_child = run.is_running()
                     && (run.parent.as_ref() == Some(from) || run.first_id == *first_run_id);
@@ -236,6 +238,7 @@ impl WorkflowTransition<'_> {
             return;
         };
 
+        // Convert the child's last event to the parent's event. All kinds share these fields.
         let namespace = self.workflow.name.namespace.clone();
         let started_event_id = child.started_id;
         let namespace_id = namespace_id(&namespace);
@@ -278,11 +281,14 @@ impl WorkflowTransition<'_> {
 
     /// Removes a delivered message from the outbox, and records its outcome. `message` is what was delivered.
     pub fn confirm(&mut self, key: MessageKey, message: &OutboxMessage, receipt: &MessageReceipt) {
+        // Ignore a repeated confirmation, and one for another message that had the same key.
         let stored = self.workflow.outbox.get(&key);
         if stored.is_none_or(|stored| stored.from != message.from || stored.nexus().is_some()) {
             return;
         }
         self.workflow.outbox.remove(&key);
+
+        // Only the run that has sent the message records an outcome, and only while it is open.
         if message.from.run_id != self.run().id || !self.run().is_running() {
             return;
         }
@@ -319,6 +325,7 @@ fn outcome(namespace: &str, message: &OutboxMessage, error: Option<&ApiError>) -
         };
     }
     let target = |run_id| execution(&message.to, run_id);
+    // `error` is `None` if the message was applied. `confirm` has handled the successful start of a child.
     match (&message.body, error) {
         (
             MessageBody::StartChild { request, .. }

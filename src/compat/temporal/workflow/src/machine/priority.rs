@@ -1,7 +1,7 @@
-//! The priorities and fairness keys of tasks.
+//! The priorities and fairness keys of tasks, and the labels of their metrics.
 //!
-//! A task with a fairness key gets a *finish tag* from its queue if it has to wait. The workflow stores the tag, because it is
-//! part of the key of the task's row.
+//! A task with a fairness key gets a *finish tag* from its queue if it has to wait. The tag is the task's place in the
+//! queue's fair order. The workflow stores it, because it is part of the key of the task's row.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 

@@ -32,6 +32,7 @@ impl WorkflowTransition<'_> {
         request: &StartWorkflowExecutionRequest,
         signal: Option<&SignalWorkflowExecutionRequest>,
     ) -> ApiResult<StartWorkflowExecutionResponse> {
+        // A repeated request gets the run that it has started or signalled before.
         if self.is_repeated_start(request) {
             return Ok(self.start_response(true));
         }
@@ -43,6 +44,7 @@ impl WorkflowTransition<'_> {
         if request.on_conflict_options.is_some() && self.knows_request(&request.request_id) {
             return self.attach(request);
         }
+
         if self.run().is_running() && request.workflow_id_conflict_policy() == Conflict::UseExisting
         {
             let Some(signal) = signal else {
@@ -76,6 +78,7 @@ impl WorkflowTransition<'_> {
         !request.request_id.is_empty() && self.run().request_id == request.request_id
     }
 
+    /// Describes the latest run. `started` is whether the request has started it.
     pub fn start_response(&self, started: bool) -> StartWorkflowExecutionResponse {
         let run = self.run();
         StartWorkflowExecutionResponse {
@@ -151,6 +154,7 @@ impl WorkflowTransition<'_> {
             .try_for_each(check_override)?;
         let queue = request.task_queue.unwrap_or_default().name;
         self.check_overriding_version(&request.versioning_override, &queue)?;
+
         let execution_ms = duration_ms(&request.workflow_execution_timeout);
         let (workflow_run_timeout, workflow_task_timeout) = run_timeouts(
             execution_ms,
@@ -208,6 +212,8 @@ impl WorkflowTransition<'_> {
         if let Some((_, _, Some(versions))) = parent {
             versions.add_to(&mut started);
         }
+
+        // The new chain doesn't inherit the request ids of the previous one.
         self.workflow.request_ids.clear();
         self.replace_run(run_id, request.request_id);
         self.check_callback_limit(&started.completion_callbacks)?;
@@ -219,6 +225,7 @@ impl WorkflowTransition<'_> {
         Ok(())
     }
 
+    /// Fails unless the request's policies allow a new run with this id. Terminates the open run if they say so.
     fn free_id(&mut self, request: &StartWorkflowExecutionRequest) -> ApiResult<()> {
         let (state, policy) = match (self.run().status(), request.workflow_id_reuse_policy()) {
             (Status::Running | Status::Paused, _)
@@ -239,6 +246,7 @@ impl WorkflowTransition<'_> {
             ),
             _ => return Ok(()),
         };
+
         let run = self.run();
         let id = &self.workflow.name.id;
         let start_request_id = run.request_id.clone();
@@ -269,12 +277,14 @@ impl WorkflowTransition<'_> {
         })
     }
 
+    /// Whether a request with this id has already taken effect.
     pub(super) fn knows_request(&self, request_id: &str) -> bool {
         self.workflow
             .request_ids
             .contains_key(&xxh3_128(request_id.as_bytes()))
     }
 
+    /// Remembers a request id, so that a repetition has no effect. Fails if the workflow has too many.
     pub(super) fn record_request(&mut self, request_id: &str) -> ApiResult<()> {
         // The map also contains the ids of the previous run.
         let has_capacity = self.workflow.request_ids.len() < self.workflow.limits.signals + 10_000;
@@ -342,6 +352,7 @@ impl WorkflowTransition<'_> {
         self.add_cancel_request(run_id, &request.first_execution_run_id, event)
     }
 
+    /// Delivers a cancellation request, unless the run already has one or has closed.
     pub(super) fn add_cancel_request(
         &mut self,
         run_id: &str,

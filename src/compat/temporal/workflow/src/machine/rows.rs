@@ -1,4 +1,7 @@
-//! Converts a workflow to rows and back. [`keys`](crate::keys) describes the rows.
+//! Converts a workflow to rows and back, and defines the result of a transition.
+//!
+//! A workflow is stored as a *head*, which contains its latest run, and as *parts*: a row for each entry of its maps,
+//! such as a pending activity. [`keys`](crate::keys) describes the rows.
 
 use std::collections::BTreeMap;
 
@@ -119,7 +122,7 @@ impl Workflow {
 /// The rows that a transition writes, other than the head and the parts. `None` deletes a row.
 pub type RowChanges = BTreeMap<Bytes, Option<Bytes>>;
 
-/// Each row has the encoding of a `History` message.
+/// Packs events into rows. Each row has the encoding of a `History` message, and the id of its last event in its key.
 pub fn add_history(
     rows: &mut RowChanges,
     name: &ObjectName,

@@ -1,4 +1,9 @@
-//! The stored state of a workflow. Add variants only at the end of an enum, and don't change the fields of a struct.
+//! The stored state of a workflow, and what follows from it: which tasks are ready, and when the next timeout is due.
+//!
+//! The state consists of the *head*, which contains the latest run, and of maps with a row for each pending activity,
+//! timer, child and so on. A map with the key `()` has at most one entry.
+//!
+//! This is a stored format. Add variants only at the end of an enum, and don't change the fields of a struct.
 
 use std::sync::Arc;
 
@@ -49,8 +54,9 @@ pub struct Workflow {
     pub(super) callbacks: TrackedMap<u64, AttachedCallback>,
     /// The type and the id of the event that a request has caused, if links refer to the request.
     pub(super) request_events: TrackedMap<String, (u64, i64)>,
-    /// In the order of arrival.
+    /// The events that have arrived during the running workflow task, in the order of arrival.
     pub(super) buffered: TrackedMap<u64, BufferedEvent>,
+    /// The messages to other workflows that have not been delivered yet.
     pub(super) outbox: TrackedMap<MessageKey, OutboxMessage>,
     pub(super) updates: TrackedMap<String, UpdateProgress>,
     /// The hashed ids of requests that have taken effect, each with the number of its run.
@@ -67,6 +73,7 @@ pub struct Workflow {
     pub(super) finish_tags: TrackedMap<i64, StoredFinishTag>,
 }
 
+/// The place of a waiting task in the fair order of its queue.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct StoredFinishTag {
     pub number: u64,
@@ -114,6 +121,7 @@ pub struct WorkflowRun {
     pub last_event_id: i64,
     pub(super) history_bytes: u64,
     pub(super) buffered_bytes: usize,
+    /// The number of stored changes of this run.
     pub transitions: u64,
     pub(super) signals: u32,
     pub(super) is_cancel_requested: bool,
@@ -238,6 +246,13 @@ kvorum_types::stored!(
     PendingActivity
 );
 
+/// The phase of an activity's current attempt.
+///
+/// ```text
+/// Ready ── a worker takes it ──> Running ── fails, may be retried ──> BackingOff
+///   ^                                                                     │
+///   └─────────────────────── `ready_ms` is reached ───────────────────────┘
+/// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum ActivityPhase {
     #[default]
@@ -387,6 +402,7 @@ impl WorkflowRun {
             .is_some_and(|task| task.started.is_some())
     }
 
+    /// Returns when the run times out: by its own timeout or by that of its chain, whichever is earlier.
     pub(super) fn run_expires_ms(&self) -> Option<u64> {
         let own_ms = self
             .run_timeout_ms
@@ -433,8 +449,8 @@ impl PendingActivity {
         (self.schedule_to_close_ms > 0).then_some(self.scheduled_ms + self.schedule_to_close_ms)
     }
 
-    /// Returns the earliest timeout of the current attempt. Within one millisecond, the timeout that
-    /// began first expires first.
+    /// Returns when the earliest timeout of the current attempt expires, and its type. Within one millisecond, the
+    /// timeout that began first expires first.
     pub fn timeout(&self) -> Option<(u64, TimeoutType)> {
         // Temporal needs about a second to notice a shorter timeout. Activities that succeed there must not fail here.
         const MIN_TIMEOUT_MS: u64 = 1_000;
@@ -451,6 +467,8 @@ impl PendingActivity {
             self.schedule_to_start_ms,
             TimeoutType::ScheduleToStart,
         );
+
+        // Of equal timeouts, the first in the array wins.
         let timeouts = match self.phase {
             ActivityPhase::Running(started_ms) => [
                 total,
@@ -476,6 +494,7 @@ impl PendingActivity {
         Some((from_ms + timeout_ms.max(MIN_TIMEOUT_MS), kind))
     }
 
+    /// Returns when the activity times out or its backoff ends, whichever is earlier.
     pub fn due_ms(&self) -> Option<u64> {
         let retry_ms =
             (self.phase == ActivityPhase::BackingOff && !self.is_paused).then_some(self.ready_ms);
@@ -575,6 +594,7 @@ impl Workflow {
                 .any(|activity| matches!(activity.phase, ActivityPhase::Running(_)))
     }
 
+    /// Returns the messages to deliver. A run that is being imported sends none.
     pub fn outbox(&self) -> impl Iterator<Item = (&MessageKey, &OutboxMessage)> {
         let sendable = if self.is_held() {
             None

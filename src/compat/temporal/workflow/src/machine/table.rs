@@ -13,7 +13,7 @@ use kvorum_types::{Result, TxnWrite, codec};
 pub struct TrackedMap<K, V> {
     #[deref]
     entries: BTreeMap<K, V>,
-    /// The stored value of each entry that has changed.
+    /// The stored value of each entry that has changed, or `None` if the entry is new.
     before: BTreeMap<K, Option<V>>,
 }
 

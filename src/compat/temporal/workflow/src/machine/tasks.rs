@@ -1,6 +1,13 @@
 //! Workflow tasks: scheduling, starting, failures and timeouts. `completion` handles their results.
 //!
 //! A run has at most one workflow task at a time.
+//!
+//! ```text
+//! none ── schedule ──> scheduled ── a worker takes it ──> started ── completes, fails or times out ──> none
+//! ```
+//!
+//! The events of a *recorded* task are in the history. Those of a *transient* task (a retry) and of a *speculative*
+//! task (which only delivers updates) are only shown to the worker, until the task turns out to have an effect.
 
 use super::state::{
     PendingWorkflowTask, UpdateProgress, WorkflowTaskId, WorkflowTaskKind, WorkflowTaskStart,
@@ -84,6 +91,7 @@ impl WorkflowTransition<'_> {
             self.schedule_task();
         }
 
+        // A task that was taken from the normal queue ends the run's tie to its previous worker.
         if !is_sticky {
             self.run_mut().sticky = None;
         }
@@ -295,6 +303,8 @@ impl WorkflowTransition<'_> {
             let started_id = task.started.as_ref().map_or(0, |started| started.event_id);
             self.record(event(task.scheduled_id, started_id));
         }
+
+        // The next task only repeats this one if no new events have arrived.
         let is_repeated = task.started.is_some() && !self.workflow.has_buffered_events();
         let run = self.run_mut();
 

@@ -1,4 +1,5 @@
-//! The effect of each event on the pending activities, timers, children, messages and updates.
+//! The effect of each event on the pending activities, timers, children, messages and updates. Also maintains the
+//! search attributes that the server sets.
 //!
 //! New events and the events that a reset or an import copies take the same path, which rebuilds the state from the history.
 
@@ -30,6 +31,8 @@ impl Workflow {
         let id = event.event_id;
         let at_ms = unix_ms(&event.event_time);
         self.track_nexus(event, attributes);
+
+        // Remove whatever the event ends.
         if let Some(scheduled_id) = closed_activity(attributes) {
             self.activity_extras.remove(&scheduled_id);
             if self
@@ -111,6 +114,7 @@ impl Workflow {
         self.track_versions(event, attributes);
     }
 
+    /// Initializes the run from its first event.
     fn track_start(
         &mut self,
         event: &HistoryEvent,
@@ -135,6 +139,7 @@ impl Workflow {
         );
         run.root = started.root_workflow_execution.clone().map(Proto);
         run.priority = started.priority.clone().map(Proto);
+
         run.started_ms = unix_ms(&event.event_time);
         run.original_started_ms = run.started_ms;
         run.execution_ms = run.started_ms + duration_ms(&started.first_workflow_task_backoff);
@@ -149,6 +154,8 @@ impl Workflow {
         run.expires_ms = started
             .workflow_execution_expiration_time
             .map(|time| unix_ms(&Some(time)));
+
+        // A retry or the next cron run is started from a copy of this event.
         if started.retry_policy.is_some() || !started.cron_schedule.is_empty() {
             self.restart.insert((), Proto(started.clone()));
         }
@@ -265,6 +272,7 @@ impl Workflow {
         }
     }
 
+    /// Handles the events about children and other workflows. An event that initiates something sends a message.
     fn track_messages(&mut self, event: &HistoryEvent, attributes: &Event) {
         let id = event.event_id;
         match attributes {
@@ -326,6 +334,7 @@ impl Workflow {
         }
     }
 
+    /// Adds a pending child, and the message that starts it.
     fn track_child(
         &mut self,
         event: &HistoryEvent,
@@ -341,6 +350,8 @@ impl Workflow {
             started_id: 0,
         };
         self.children.insert(id, pending);
+
+        // The request id is derived from the event, so a repeated delivery doesn't start a second child.
         let run = self.run();
         let request = StartWorkflowExecutionRequest {
             workflow_id: child.workflow_id.clone(),
@@ -362,6 +373,8 @@ impl Workflow {
             priority: run.inherited_priority(child.priority),
             ..Default::default()
         };
+
+        // A run without a root is itself the root of its tree.
         let own = || {
             Proto(WorkflowExecution {
                 workflow_id: self.name.id.clone(),
@@ -383,7 +396,8 @@ impl Workflow {
         self.send(id, child.workflow_id, id, start);
     }
 
-    /// Adds a message to the outbox. `position` orders the messages of a run.
+    /// Adds a message for the workflow `to` to the outbox. `position` orders the messages of a run. `initiated_id` is
+    /// the event that has caused the message, or that has initiated the child.
     pub(super) fn send(&mut self, position: i64, to: String, initiated_id: i64, body: MessageBody) {
         let from = ParentRun {
             workflow_id: self.name.id.clone(),

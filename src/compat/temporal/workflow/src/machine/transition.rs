@@ -33,8 +33,11 @@ pub struct WorkflowTransition<'w> {
     pub(super) workflow: &'w mut Workflow,
     pub(super) now_ms: u64,
     seed: u128,
+    /// The number of random values that have been derived from `seed`.
     ids: u64,
+    /// The head before the transition, to which `undo` returns.
     stored_head: WorkflowHead,
+    /// The key of that head. If the key changes, the old row must be deleted.
     stored_head_key: Option<Bytes>,
     pub(super) rows: RowChanges,
     /// The result so far. Its events are not in `rows` yet, and it has no writes and tasks until the end.
@@ -82,6 +85,7 @@ impl WorkflowTransition<'_> {
     }
 
     pub(super) fn new_uuid(&mut self) -> String {
+        // A version 7 UUID needs 10 random bytes.
         let [bytes @ .., _, _, _, _, _, _] = self.random().to_be_bytes();
         uuid::Builder::from_unix_timestamp_millis(self.now_ms, &bytes)
             .into_uuid()
@@ -120,7 +124,7 @@ impl WorkflowTransition<'_> {
         event_at(0, self.now_ms, attributes.into())
     }
 
-    /// Appends an event to the history, and returns its id.
+    /// Applies an event to the state, appends it to the history, and returns its id.
     pub(super) fn append(&mut self, mut event: HistoryEvent) -> i64 {
         event.event_id = self.run().last_event_id + 1;
         self.workflow.track(&event);
@@ -131,6 +135,7 @@ impl WorkflowTransition<'_> {
         self.append(self.event(attributes))
     }
 
+    /// Appends an event that already has its id, without applying it to the state.
     fn push(&mut self, event: HistoryEvent) -> i64 {
         let run = self.run_mut();
         run.last_event_id = event.event_id;
@@ -145,6 +150,8 @@ impl WorkflowTransition<'_> {
             self.buffer(event);
             return 0;
         }
+
+        // The event takes the id that a speculative task has reserved, unless that task is recorded first.
         if self
             .run()
             .task
@@ -156,6 +163,7 @@ impl WorkflowTransition<'_> {
         self.append(event)
     }
 
+    /// Applies an event to the state now, but keeps it out of the history until the workflow task ends.
     pub(super) fn buffer(&mut self, event: HistoryEvent) {
         self.workflow.track(&event);
         self.run_mut().buffered_bytes += event.encoded_len();
@@ -183,6 +191,9 @@ impl WorkflowTransition<'_> {
 
         self.workflow.buffered.clear();
         self.run_mut().buffered_bytes = 0;
+
+        // A result refers to its started event, which had no id if it was buffered too. This maps the id of a scheduled
+        // or initiated event to the id that its started event receives here.
         let mut started_ids = BTreeMap::new();
         for mut event in events.into_iter().chain(results) {
             let id = self.run().last_event_id + 1;
@@ -313,6 +324,7 @@ impl WorkflowTransition<'_> {
     }
 
     fn finish_and_store(mut self, must_store: bool) -> WorkflowChange {
+        // The listing row of an open run is only rewritten if a listed field has changed.
         let run = self.run();
         let old = &self.stored_head.run;
         let is_new = (&run.id, run.status, &run.queue, run.execution_ms)

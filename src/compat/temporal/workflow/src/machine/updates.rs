@@ -55,6 +55,8 @@ impl WorkflowTransition<'_> {
     pub fn admit_update(&mut self, request: &UpdateWorkflowExecutionRequest) -> ApiResult<()> {
         let id = update_id(request);
         let updates = &self.workflow.updates;
+
+        // A known update is not an error even if its run has closed, so that the caller can get its outcome.
         match self.check_running(
             run_id_in(&request.workflow_execution),
             &request.first_execution_run_id,
@@ -91,6 +93,7 @@ impl WorkflowTransition<'_> {
             )));
         }
 
+        // Limit the size of the requests that wait for a worker, and the number of unfinished updates.
         let waiting_bytes = updates.values().map(|update| match update {
             UpdateProgress::Admitted {
                 request: Some(request),
@@ -122,6 +125,7 @@ impl WorkflowTransition<'_> {
         Ok(())
     }
 
+    /// Whether a workflow task has an update request to deliver.
     pub(super) fn has_waiting_updates(&self) -> bool {
         self.workflow.updates.values().any(|update| {
             matches!(

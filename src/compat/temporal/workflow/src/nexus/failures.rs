@@ -77,6 +77,7 @@ pub fn is_retryable(failure: &Failure) -> bool {
 
 /// Converts a failure in the format of the Nexus specification, which older SDKs send.
 pub fn from_nexus(old: nexus::Failure) -> Failure {
+    // Estimate the number of values before parsing them.
     let values = old
         .details
         .iter()
@@ -87,6 +88,8 @@ pub fn from_nexus(old: nexus::Failure) -> Failure {
     } else {
         Value::Null
     };
+
+    // The details either encode a Temporal failure, or are wrapped into an application failure.
     let base = match old.metadata.get("type").map(String::as_str) {
         Some("temporal.api.failure.v1.Failure") => from_json(&details),
         _ if old.metadata.is_empty() && old.details.is_empty() => Failure::default(),

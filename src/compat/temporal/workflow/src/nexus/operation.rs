@@ -33,7 +33,9 @@ pub struct PendingOperation {
     /// Without the input.
     pub scheduled: Proto<NexusOperationScheduledEventAttributes>,
     pub scheduled_ms: u64,
+    /// When the handler reported that the operation has started. From then on, a request is one to cancel.
     pub started_ms: Option<u64>,
+    /// The handler's token for the started operation.
     pub token: String,
     /// The namespaces whose callbacks can complete the operation.
     pub handler_namespaces: Vec<String>,
@@ -58,6 +60,7 @@ pub enum NexusPhase {
     Ready,
     Running,
     BackingOff,
+    /// No request is pending: the operation has started, and waits for its callback.
     Idle,
 }
 

@@ -113,6 +113,7 @@ impl WorkflowEngine {
             return Ok(Err(handler_failure("UNAUTHORIZED", &message)));
         }
 
+        // The caller's workflow id selects the version of the handler's workers.
         let routing = namespace
             .deployments
             .routing(&worker.task_queue, TaskQueueType::Nexus);
@@ -167,6 +168,7 @@ impl WorkflowEngine {
             .check_attributes(&namespace, &mut start.search_attributes)
             .await?;
         let response = self.router.signal_with_start(start, signal).await?;
+
         let metadata = [
             ("encoding".to_owned(), b"binary/protobuf".to_vec()),
             (

@@ -70,6 +70,8 @@ impl WorkflowEngine {
         let Some(batch) = &mut loaded.value else {
             return Ok(());
         };
+
+        // A batch operation is deleted together with its namespace.
         let Some(namespace) =
             ignore_not_found(self.router.current_namespace(&name.namespace).await)?
         else {
@@ -120,6 +122,8 @@ impl WorkflowEngine {
                 (runs.filter_map(|run| run.execution).collect(), next_token)
             }
         };
+
+        // The size of the record is an estimate for the size of each request.
         let request_bytes = encode(&*batch).len().max(1);
         let concurrent = (CONCURRENT_BYTES / request_bytes).clamp(1, CONCURRENT_WORKFLOWS);
         let requests = stream::iter(runs).map(|run| self.perform_for_batch(batch, run));

@@ -1,7 +1,7 @@
 //! Stores the namespaces. Only the engine of the first partition receives these calls.
 //!
-//! A deleted namespace is first only marked. Its row is removed after its schedules, batch operations and runs
-//! have been deleted. Until then, the name can't be registered again.
+//! A deleted namespace first only gets a `deleted_ms`. Its row is removed after its schedules, batch operations and
+//! runs have been deleted. Until then, the name can't be registered again.
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -85,6 +85,8 @@ impl WorkflowEngine {
         let _permit = self.limits.scans.acquire(&CallMemory::current()).await;
         let at = self.store.now().await?;
         let mut page = ListPage::new(max_entries);
+
+        // The default namespace may have no row. If it has one, that replaces this entry.
         if DEFAULT_NAMESPACE.as_bytes() > after {
             page.insert(
                 DEFAULT_NAMESPACE.into(),
@@ -144,12 +146,15 @@ impl WorkflowEngine {
             drop(loaded);
             return self.tick_deployments(&namespace).await;
         }
+
         let Some(namespace) = &loaded.value else {
             return Ok(());
         };
         let Some(deleted_ms) = namespace.deleted_ms else {
             return Ok(());
         };
+
+        // The row is removed once a pass finds nothing left to delete.
         let due_ms = deleted_ms + DELETION_DELAY_MS;
         if due_ms <= self.clock.now_ms() && self.delete_contents(namespace).await? == 0 {
             loaded.value = None;
@@ -173,6 +178,7 @@ impl WorkflowEngine {
             ShardCall::Schedule(name(&schedule.schedule_id), Box::new(ScheduleCall::Delete))
         });
         let mut count = self.send_deletions(schedules.collect()).await?;
+
         let (batches, _) = self
             .router
             .list::<BatchOperationInfo>(scan(ListKind::Batches))
@@ -181,6 +187,7 @@ impl WorkflowEngine {
             ShardCall::Batch(name(&batch.job_id), Box::new(BatchOperationCall::Delete))
         });
         count += self.send_deletions(batches.collect()).await?;
+
         for kind in [
             ExecutionKind::Workflow,
             ExecutionKind::Activity,

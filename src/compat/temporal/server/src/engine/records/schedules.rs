@@ -1,4 +1,7 @@
-//! Drives schedules. [`kvorum_temporal_scheduler::schedule`] makes all decisions, and describes the steps.
+//! Drives schedules: serves their calls, and starts and stops their workflows.
+//! [`kvorum_temporal_scheduler::schedule`] makes all decisions, and describes the steps.
+//!
+//! A *held* schedule is being imported. It takes no actions, and rejects updates and patches.
 
 use std::time::Duration;
 
@@ -161,6 +164,7 @@ impl WorkflowEngine {
         }
 
         self.driver.save_record(loaded).await?;
+
         // Start and stop workflows, and store the result of each step.
         while let Some(schedule) = &mut loaded.value
             && let Some(effect) = schedule.next_effect()
@@ -210,6 +214,7 @@ impl WorkflowEngine {
         }
     }
 
+    /// Starts or stops a workflow, and records the result in the schedule. After an error, the effect remains pending.
     async fn perform_for_schedule(
         &self,
         schedule: &mut ScheduleRecord,

@@ -1,4 +1,8 @@
 //! Keeps the routing of this shard current, and moves waiting tasks when it changes.
+//!
+//! The *routing* says which version of the workers receives the tasks of each queue. It is part of a namespace's
+//! deployments, and each change increases their *revision*. To move the tasks of a queue, the engine *wakes* it: it
+//! runs a transition for each workflow with a task there, and each transition routes its tasks again.
 
 use std::sync::Arc;
 use std::time::Duration;

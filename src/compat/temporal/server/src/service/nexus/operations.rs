@@ -116,6 +116,7 @@ pub async fn describe(
         &request.run_id,
     )
     .await?;
+    // Without a token, any number of transitions exceeds -1, so the call returns at once.
     let (seen, wait_ms) = if request.long_poll_token.is_empty() {
         (-1, 0)
     } else {

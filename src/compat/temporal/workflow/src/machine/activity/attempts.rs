@@ -1,6 +1,15 @@
 //! Activities: attempts, heartbeats, retries and timeouts.
 //!
 //! Retries add no events. `ActivityTaskStarted` is recorded together with the result, and describes the last attempt.
+//!
+//! ```text
+//! Ready ── start_activity ──> Running ── result, or a final failure ──> closed
+//!   ^                            │ a failure or timeout that is retried
+//!   └────── tick_activity ── BackingOff
+//! ```
+//!
+//! Here, `id` is the id of the event that has scheduled the activity. A *standalone* activity has no workflow, and is
+//! stored as a run of its own. This file also takes back tasks of any kind that didn't reach their workers.
 
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -60,7 +69,8 @@ impl PendingActivity {
 }
 
 impl ActivityReport {
-    /// Replaces an oversized report with a permanent failure.
+    /// Replaces an oversized report with a permanent failure. A failure whose heartbeat details are too large only
+    /// loses them. `other_heartbeats_bytes` returns the size of the details of the run's other activities.
     fn within_limits(self, other_heartbeats_bytes: impl Fn() -> usize) -> Self {
         let is_too_large = |payloads: &Option<Proto<Payloads>>| is_oversized(payloads.as_deref());
         let is_too_much = |details: &Option<Proto<Payloads>>| {
@@ -111,6 +121,7 @@ impl WorkflowTransition<'_> {
         activity.starts += 1;
         activity.phase = ActivityPhase::Running(self.now_ms);
         activity.identity = identity.to_owned();
+
         let activity = self.workflow.activities.get(&scheduled_id)?;
         let run = self.run();
         let name = &self.workflow.name;
@@ -172,6 +183,7 @@ impl WorkflowTransition<'_> {
         let activities = &self.workflow.activities;
         let is_running = |activity: &PendingActivity| activity.started_ms().is_some();
         let found = match &token.task {
+            // `start` counts the dispatches, so the token of an earlier attempt doesn't match.
             TokenTask::Activity {
                 scheduled_id,
                 start,
@@ -216,6 +228,7 @@ impl WorkflowTransition<'_> {
             is_paused: activity.is_paused,
             is_reset: activity.is_reset,
         };
+
         let others_bytes = || {
             let others = self
                 .workflow
@@ -225,6 +238,7 @@ impl WorkflowTransition<'_> {
             let details = others.filter_map(|(_, other)| other.heartbeat_details.as_deref());
             details.map(Message::encoded_len).sum()
         };
+
         match report.within_limits(others_bytes) {
             ActivityReport::Heartbeat(details) => {
                 self.change_activity(id, |activity| {
@@ -236,6 +250,7 @@ impl WorkflowTransition<'_> {
                 }
             }
             ActivityReport::Completed(result) => {
+                // A client can complete a waiting activity by its id. The history still needs a started event.
                 self.change_activity(id, |activity| {
                     if activity.started_ms().is_none() {
                         activity.phase = ActivityPhase::Running(now_ms);
@@ -282,6 +297,7 @@ impl WorkflowTransition<'_> {
         Ok(status)
     }
 
+    /// Changes a pending activity, if it exists. The run of a standalone activity mirrors the change.
     pub(crate) fn change_activity(&mut self, id: i64, change: impl FnOnce(&mut PendingActivity)) {
         let is_standalone = self.workflow.is_standalone_activity();
         let Some(activity) = self.workflow.activities.get_mut(&id) else {
@@ -357,6 +373,7 @@ impl WorkflowTransition<'_> {
             }
             delay_ms => (next, delay_ms?),
         };
+
         let started_ms = if is_standalone {
             activity.started_ms()
         } else {
@@ -433,6 +450,8 @@ impl WorkflowTransition<'_> {
         let Some(activity) = self.workflow.activities.get(&id) else {
             return;
         };
+
+        // If no timeout has expired, it is the backoff that has ended.
         let Some((_, kind)) = activity
             .timeout()
             .filter(|(due_ms, _)| *due_ms <= self.now_ms)
@@ -493,6 +512,8 @@ impl WorkflowTransition<'_> {
             TokenTask::Nexus { .. } => return self.return_nexus_task(token),
             _ => {}
         }
+
+        // The activity never ran, so it is cancelled at once if that was requested, and otherwise keeps its attempt.
         let (id, activity) = self.activity_of(token, false)?;
         if activity.cancel_event_id > 0 {
             return self

@@ -97,6 +97,7 @@ impl ActivityAction {
         })
     }
 
+    /// Fails if the state of a standalone activity doesn't allow the action.
     fn check_standalone(&self, activity: &PendingActivity, now_ms: u64) -> ApiResult<()> {
         let is_running = activity.started_ms().is_some();
         let state = match self {

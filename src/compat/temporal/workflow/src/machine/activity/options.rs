@@ -17,6 +17,7 @@ use crate::time::{duration, duration_ms};
 pub enum OptionsUpdate {
     /// Sets the fields with these paths, which are in lower case and have no underscores.
     Fields(Box<Proto<ActivityOptions>>, Vec<String>),
+    /// Restores the options with which the activity was scheduled.
     Original,
 }
 
@@ -66,6 +67,7 @@ impl OptionsUpdate {
     }
 }
 
+/// Copies the option that a normalized path names. Fails for an unknown path.
 fn copy_field(to: &mut ActivityOptions, from: &ActivityOptions, path: &str) -> ApiResult<()> {
     macro_rules! copy {
         ($message:ident.$field:ident) => {
@@ -124,6 +126,7 @@ fn checked(
         "a valid StartToCloseTimeout or ScheduleToCloseTimeout must be set on the activity. ActivityId={id} \
          ActivityType={type_name}"
     )?;
+
     let total_ms = capped(total_ms, run_timeout_ms);
     let running_ms = capped(running_ms, total_ms);
     checks::retry_policy(options.retry_policy.get_or_insert_default())?;

@@ -111,6 +111,7 @@ impl WorkflowTransition<'_> {
         let (status, failure, retry_state) = match result {
             Event::ActivityTaskCompletedEventAttributes(attributes) => {
                 self.change_activity(SCHEDULED_ID, |activity| {
+                    // Despite its name, this field is shown as the end of the last attempt.
                     activity.failed_ms = now_ms;
                     activity.identity = attributes.identity;
                 });
@@ -131,6 +132,7 @@ impl WorkflowTransition<'_> {
             }
             _ => return,
         };
+
         if let Some(failure) = failure
             .as_ref()
             .filter(|failure| belongs_to_attempt(failure))
@@ -148,7 +150,8 @@ impl WorkflowTransition<'_> {
         self.close_with_description(status, self.event(failed), None);
     }
 
-    /// `failure` is only needed if `event` doesn't contain it.
+    /// Closes the run, and stores the activity's final description in a marker event. `failure` is only needed if
+    /// `event` doesn't contain it.
     fn close_with_description(
         &mut self,
         status: Status,
@@ -185,6 +188,7 @@ fn outcome(value: Value, retry_state: i32) -> Option<ActivityExecutionOutcome> {
     })
 }
 
+/// Whether a failure has ended a running attempt, unlike a schedule-to-start or schedule-to-close timeout.
 fn belongs_to_attempt(failure: &Failure) -> bool {
     let Some(FailureInfo::TimeoutFailureInfo(info)) = &failure.failure_info else {
         return true;

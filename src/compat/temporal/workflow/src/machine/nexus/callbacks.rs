@@ -1,4 +1,10 @@
-//! The handler's side: attaches callbacks, and sends an outcome to them.
+//! The handler's side of Nexus operations: attaches callbacks, and sends an outcome to them.
+//!
+//! A callback belongs to a run or to one of its updates. An empty `update_id` stands for the run.
+//!
+//! ```text
+//! Standby (waiting) ── the outcome is in the outbox ──> Scheduled ── delivered ──> Succeeded or Failed
+//! ```
 
 use prost::Message;
 
@@ -93,6 +99,7 @@ impl WorkflowTransition<'_> {
         }
 
         match self.workflow.update(id) {
+            // Admission has no event. The callbacks enter the history with the event that accepts the update.
             Some(UpdateProgress::Admitted { .. }) => {
                 self.check_callback_limit(callbacks)?;
                 self.workflow
@@ -150,6 +157,8 @@ impl WorkflowTransition<'_> {
                 });
             }
         }
+
+        // The new run doesn't know some of the updates, so their callbacks would wait forever.
         self.abandon_update_callbacks(|progress| progress.is_none());
     }
 

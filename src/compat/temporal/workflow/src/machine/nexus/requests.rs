@@ -1,4 +1,16 @@
-//! The caller's side: gives requests to handlers, and applies their answers, callbacks and timeouts.
+//! The caller's side of Nexus operations: gives requests to handlers, and applies answers, callbacks and timeouts.
+//!
+//! An operation has one request at a time: first the one that starts it, and later perhaps one that cancels it. Each
+//! attempt of a request goes through these phases:
+//!
+//! ```text
+//! Resolving ── endpoint found ──> Ready ── a worker takes it ──> Running ── answer ──> Idle, or closed
+//!     ^                                                             │ retryable failure
+//!     └──────────────────────────── BackingOff <────────────────────┘
+//! ```
+//!
+//! An `Idle` operation has started, and waits for the callback with its outcome. Here, `id` is the id of the event that
+//! has scheduled the operation.
 
 use crate::api::common::Link;
 use crate::api::enums::WorkflowExecutionStatus as Status;
@@ -44,6 +56,7 @@ impl WorkflowTransition<'_> {
             return;
         };
 
+        // The handler's namespace may send the callback, even if the operation no longer waits for this lookup.
         if let Ok(target) = target {
             operation.allow_namespace(&target.namespace);
         }
@@ -207,6 +220,7 @@ impl WorkflowTransition<'_> {
         }
     }
 
+    /// Applies a handler's answer. It must fit the request, which either starts the operation or cancels it.
     fn apply_answer(&mut self, id: i64, answer: NexusAnswer) {
         match (answer, self.cancel_event_id(id)) {
             (NexusAnswer::HandlerFailed(failure), _) => self.fail_request(id, *failure),
@@ -239,6 +253,7 @@ impl WorkflowTransition<'_> {
         }
     }
 
+    /// Counts a finished attempt of the current request, and remembers its failure.
     fn end_nexus_attempt(&mut self, id: i64, failure: Option<&Failure>) {
         let Some(attempts) = self
             .workflow
@@ -312,6 +327,7 @@ impl WorkflowTransition<'_> {
             .operations
             .iter()
             .find(|(_, operation)| Some(&operation.scheduled.request_id) == request_id);
+        // Only a namespace in which the operation may be handled can complete it.
         match found {
             Some((&id, operation))
                 if operation
@@ -319,6 +335,7 @@ impl WorkflowTransition<'_> {
                     .iter()
                     .any(|allowed| allowed == namespace) =>
             {
+                // The callback can arrive before the answer to the request that started the operation.
                 self.record_operation_start(
                     id,
                     receiver.token.clone(),

@@ -29,6 +29,7 @@ use crate::machine::transition::WorkflowTransition;
 use crate::nexus::failures::terminated_failure;
 use crate::time::{duration, duration_ms, timestamp, unix_ms};
 
+/// The id of the event that schedules the operation.
 const SCHEDULED_ID: i64 = 2;
 /// The search attributes by which lists find an operation's endpoint and service.
 const HIDDEN_ATTRIBUTES: [&str; 2] = ["Endpoint", "Service"];
@@ -57,12 +58,15 @@ impl WorkflowTransition<'_> {
             request_id: request.request_id,
             // The policies of operations have the same numbers as the first policies of workflows.
             workflow_id_reuse_policy: request.id_reuse_policy,
+            // 2 is `UseExisting`, so no value can terminate an existing operation.
             workflow_id_conflict_policy: request.id_conflict_policy.min(2),
             search_attributes: Some(attributes),
             user_metadata: request.user_metadata,
             links: request.links,
             ..Default::default()
         };
+
+        // Schedule the operation only if this has created a run.
         let runs = self.workflow.head.runs;
         let run_id = self.start(&start, None)?.run_id;
         let started = self.workflow.head.runs != runs;
@@ -174,6 +178,7 @@ pub fn describe_operation(
     events: Vec<HistoryEvent>,
     now_ms: u64,
 ) -> rpc::DescribeNexusOperationExecutionResponse {
+    // Collect the fields that come from events. After the close, the marker replaces the pending operation.
     let mut info = NexusOperationExecutionInfo::default();
     let mut pending = run.pending_nexus_operations.pop();
     let mut input = None;

@@ -1,4 +1,7 @@
-//! The effect of each event on the pending operations, the callbacks, and the ids of requests.
+//! The effect of each event on the pending Nexus operations, the callbacks, and the ids of requests.
+//!
+//! A *callback* is attached to a run or to one of its updates, and receives the outcome. An empty `update_id` stands
+//! for the run.
 
 use crate::api::common::{Callback, Link};
 use crate::api::enums::{CallbackState, EventType};
@@ -68,6 +71,8 @@ impl Workflow {
                 for namespace in event.links.iter().filter_map(namespace_of) {
                     operation.allow_namespace(namespace);
                 }
+
+                // A cancellation can only be sent once the operation has started. If one is waiting, send it now.
                 if operation.cancel_event.is_some() {
                     self.find_endpoint(attributes.scheduled_event_id);
                 }
@@ -123,6 +128,8 @@ impl Workflow {
                 ..Default::default()
             },
         );
+
+        // The server itself handles the system endpoint, so it needs no lookup.
         if is_system {
             let link = Proto(event_link(
                 &self.name,
@@ -242,6 +249,7 @@ impl Workflow {
         })
     }
 
+    /// Attaches callbacks, except for those that are attached already.
     fn add_callbacks(
         &mut self,
         callbacks: &[Callback],

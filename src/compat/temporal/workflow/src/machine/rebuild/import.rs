@@ -8,6 +8,9 @@
 //! A *held* run can be read, but has no timers and no tasks, sends no messages, and rejects all changes. Its history is
 //! therefore always a prefix of the original, and the import can continue it at any time. The runs of a workflow id are
 //! imported from the oldest to the latest. An event that closes a run also ends the hold.
+//!
+//! The *original* is the run on the other server. Its *description* supplies the state that no event shows, such as the
+//! attempts of activities, and is compared with the state that the events have rebuilt.
 
 use serde::{Deserialize, Serialize};
 
@@ -102,6 +105,7 @@ impl WorkflowTransition<'_> {
         Ok(self.workflow.import_progress())
     }
 
+    /// Begins an imported run, in place of the previous run of its workflow id.
     fn begin_import(&mut self, part: &RunImport) -> ApiResult<()> {
         checks::id("WorkflowId", &self.workflow.name.id)?;
         checks::id("RunId", &part.run_id)?;
@@ -121,6 +125,7 @@ impl WorkflowTransition<'_> {
         Ok(())
     }
 
+    /// Appends the next event of the original.
     fn import_event(&mut self, part: &RunImport, event: HistoryEvent) -> ApiResult<()> {
         let id = event.event_id;
         let is_first = matches!(
@@ -139,6 +144,7 @@ impl WorkflowTransition<'_> {
             ))
         };
         let attributes = event.attributes.as_ref().ok_or_else(unknown)?;
+
         if let Event::WorkflowExecutionSignaledEventAttributes(signal) = attributes {
             self.record_request(&signal.request_id)?;
         }
@@ -155,6 +161,7 @@ impl WorkflowTransition<'_> {
 
     /// Closes the run without any effect on other workflows. Their own copies have these effects.
     fn import_close(&mut self, status: Status, event: HistoryEvent) {
+        // The run must get its original close time.
         let now_ms = std::mem::replace(&mut self.now_ms, unix_ms(&event.event_time));
         self.end_run(status, event, &[]);
         self.now_ms = now_ms;
@@ -174,6 +181,7 @@ impl WorkflowTransition<'_> {
             self.restore_activity(pending)?;
         }
         self.workflow.update_pause_attribute();
+
         let extended = original.workflow_extended_info.as_ref();
         let expires_ms =
             extended.and_then(|extended| optional_unix_ms(&extended.execution_expiration_time));
@@ -194,12 +202,14 @@ impl WorkflowTransition<'_> {
             self.schedule_task_of_kind(WorkflowTaskKind::Speculative);
         }
 
+        // The run is now complete, and may be released.
         self.workflow
             .hold
             .insert((), info.history_length.cast_unsigned());
         Ok(())
     }
 
+    /// Copies an activity's current options and attempt from its description.
     fn restore_activity(&mut self, original: &PendingActivityInfo) -> ApiResult<()> {
         let found = self
             .workflow
@@ -226,6 +236,7 @@ impl WorkflowTransition<'_> {
         Ok(())
     }
 
+    /// Fails if the run has undelivered messages, exceeds the limits, or disagrees with the original's description.
     fn check_rebuilt(
         &self,
         original: &DescribeWorkflowExecutionResponse,
@@ -253,6 +264,7 @@ impl WorkflowTransition<'_> {
             run.last_event_id,
             run.history_bytes
         )?;
+
         let versioning = |info: &WorkflowExecutionInfo| {
             let versioning = info.versioning_info.clone().unwrap_or_default();
             (
@@ -293,6 +305,8 @@ impl WorkflowTransition<'_> {
             return Ok(());
         };
         require!(described_id > 0, "the run is only partly imported")?;
+
+        // No task was ready during the hold. Marking the activities as changed puts them into their queues.
         self.workflow.activities.touch(|_| true);
 
         // Temporal gives a reset run no results of children that had closed before the reset.

@@ -4,6 +4,9 @@
 //! base run   1 2 3 4 5 ... signal ...                  reset to the task that ends with event 4
 //! new run    1 2 3 WorkflowTaskFailed, signal, WorkflowTaskScheduled
 //! ```
+//!
+//! The *base run* is the run whose events are copied. Signals and updates after the reset point are *reapplied* to the
+//! new run, unless the request excludes them.
 
 use prost::Message;
 
@@ -50,7 +53,9 @@ pub struct ResetSource {
     size_bytes: usize,
     /// The run whose events are being added.
     run_id: String,
+    /// The id of the last added event. If the run has newer ones at the time of the reset, this source is outdated.
     last_event_id: i64,
+    /// The run in which `run_id` has continued as new.
     next_run_id: Option<String>,
 }
 
@@ -105,6 +110,7 @@ impl ResetSource {
         Some(self.run_id.clone())
     }
 
+    /// Whether the new run may need an event that follows the reset point.
     fn needs_later(&self, request: &ResetWorkflowExecutionRequest, event: &HistoryEvent) -> bool {
         // If the event answers a command of the workflow, find the event of this command.
         let mut cause_id = None;
@@ -133,6 +139,7 @@ impl WorkflowTransition<'_> {
         if self.run().reset_request_id == request.request_id {
             return Ok(Some(self.run().id.clone()));
         }
+
         let base = &source.base;
         let is_latest = self.run().id == source.run_id;
         if is_latest && self.run().last_event_id != source.last_event_id {
@@ -194,6 +201,7 @@ impl WorkflowTransition<'_> {
         }
 
         self.adopt_callbacks(callbacks);
+        // The results of children may have gone to the base run after it had closed.
         if !base.is_running() {
             self.ask_children(0);
         }

@@ -1,4 +1,7 @@
 //! The effect of events on the versions of a run, on its search attributes, and on its reset points.
+//!
+//! A *reset point* is the first workflow task that a build of the workers has completed. Also applies changes of the
+//! run's priority, because they share an event with changes of its versioning override.
 
 use serde_json::Value;
 

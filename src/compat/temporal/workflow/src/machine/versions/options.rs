@@ -21,6 +21,7 @@ pub fn check_options(request: &OptionsRequest) -> ApiResult<()> {
     merged(WorkflowExecutionOptions::default(), request).map(drop)
 }
 
+/// Returns `options` with the fields that the request's mask selects replaced by those of the request.
 fn merged(
     mut options: WorkflowExecutionOptions,
     request: &OptionsRequest,
@@ -99,6 +100,8 @@ impl WorkflowTransition<'_> {
             ..Default::default()
         };
         let mut new = merged(old.clone(), request)?;
+
+        // A pinned override without a version means the version to which the run is already pinned.
         if let Some(VersioningOverride {
             r#override: Some(Override::Pinned(pinned)),
             ..

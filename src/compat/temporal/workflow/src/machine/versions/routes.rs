@@ -1,4 +1,8 @@
-//! Chooses the version for each waiting task.
+//! Chooses the version for each waiting task, and decides which tasks may bypass their queues.
+//!
+//! A task's *route* is the version to whose queue it was sent. A *pinned* run stays on one version, and other runs
+//! follow the routing of their deployment. An *eager* task goes directly to a worker, in the response to its call.
+//! The version `None` stands for workers without versioning.
 
 use std::collections::BTreeMap;
 
@@ -75,7 +79,7 @@ impl Workflow {
         }
     }
 
-    /// An activity follows its run if the run's version polls its queue.
+    /// Chooses the route of an activity on `queue`. It follows a pinned run if the run's version polls that queue.
     fn activity_route(&self, queue: &str) -> Option<TaskRoute> {
         let all = &self.settings.deployments;
         let run = self.run();
