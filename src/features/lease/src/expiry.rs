@@ -1,5 +1,8 @@
 //! The lessor's background tasks: they start the timers of stored leases, delete expired leases, and remove outdated
 //! attachments. Without leases, they only read the local replica, so that the system shard can hibernate.
+//!
+//! The *lessor* is the leader of the system shard. An *attachment* is a row that says that a key was written with a
+//! lease. It is outdated once the key has been deleted, or written without this lease.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,6 +73,7 @@ impl LeaseFeature {
             == Ok(false)
     }
 
+    /// Starts the missing timers after a change of the lessor, and from time to time if the system shard has changed.
     async fn search(&self) {
         let mut timer = AlignedTimer::new(TICK);
         // The lessor's epoch, the version of the system shard, and the time of the last search.
@@ -114,6 +118,7 @@ impl LeaseFeature {
         Ok(())
     }
 
+    /// Deletes the leases whose timers have run out, several at a time.
     async fn expire(&self) {
         let mut timer = AlignedTimer::new(TICK);
         let mut ending = FuturesUnordered::new();
@@ -126,6 +131,7 @@ impl LeaseFeature {
             let count = term.as_ref().map_or(0, |term| term.timers.lock().count()) as f64;
             // Only the leader of the system shard knows the number.
             metrics::gauge!("kvorum_leases").set(self.led_version().map_or(f64::NAN, |_| count));
+
             let Some(term) = term else { continue };
             let has_due = term.timers.lock().has_due(term.now_ms());
             if !has_due || (ending.is_empty() && !self.may_expire().await) {
@@ -153,6 +159,8 @@ impl LeaseFeature {
                     },
                 )
                 .await;
+
+            // If another node has become the lessor, this term's timers are outdated.
             if ended.is_err()
                 && self.rows(&client).read(id, ReadAt::Latest).await?.epoch != Some(term.epoch)
             {
@@ -171,6 +179,7 @@ impl LeaseFeature {
         }
     }
 
+    /// Calls `sweep_once` regularly, unless the system shard is unchanged since the last sweep.
     async fn sweep(&self) {
         let mut pause = SWEEP_INTERVAL;
         let mut swept = None;

@@ -1,4 +1,7 @@
-//! Handles requests about leases on the leader of the system shard.
+//! Handles requests about leases on the leader of the system shard, the *lessor*.
+//!
+//! A new lessor first stores a random *epoch*. A former lessor that reads another epoch than its own knows that its
+//! timers are outdated.
 
 use std::sync::Arc;
 
@@ -70,6 +73,7 @@ impl LeaseFeature {
         if let Some(term) = self.current_term() {
             return Ok(term);
         }
+
         let leadership = self.system()?.leader_token()?;
         let epoch = rand::random::<u128>();
         let put = Operation::Put {
@@ -86,6 +90,7 @@ impl LeaseFeature {
             // The caller's request has not had an effect, even if the outcome of this write is unknown.
             _ => return Err(not_lessor()),
         }
+
         let term = Arc::new(LessorTerm {
             leadership,
             epoch,
@@ -165,6 +170,7 @@ impl LeaseFeature {
     }
 }
 
+/// One request about the lease `id`.
 struct LessorCall<'a> {
     lessor: &'a LeaseFeature,
     term: Arc<LessorTerm>,
@@ -196,6 +202,7 @@ impl LessorCall<'_> {
                 MAX_LEASES
             )));
         }
+
         let is_anonymous = self.user.is_empty() && !self.lessor.node.security.uses_tls();
         let owner = if is_anonymous {
             lease::SHARED_OWNER
@@ -286,6 +293,7 @@ impl LessorCall<'_> {
                     return Ok(reply(Some(describe(self.id, &record, record.ttl_ms)), at));
                 }
                 LeaseRenewal::Expired => return Ok(reply(None, at)),
+                // The lease may have expired since its record was read, so read it again.
                 LeaseRenewal::Started => {}
             }
         }
@@ -331,6 +339,7 @@ impl LessorCall<'_> {
         let Some(mut lease) = record.and_then(|record| self.running(self.id, &record)) else {
             return Ok(reply(None, at));
         };
+
         let mut rest = with_keys.then(|| KeyRange::prefix(keyspace::attachment(self.id, b"")));
         let mut permit = None;
         while let Some(range) = rest {

@@ -1,4 +1,7 @@
 //! Reads the rows of leases, and commits the transactions that delete them.
+//!
+//! An *attachment* is a row that says that a key was written with a lease. It is *current* if the key still has this
+//! lease. A `grant` tells apart leases that had the same id, and an `epoch` identifies the term of a lessor.
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
@@ -210,6 +213,8 @@ impl LeaseRows<'_> {
                 reads: vec![keyspace::lease_record(id)],
                 ..TxnPart::default()
             };
+
+            // Check that the reason applies to the stored lease. Otherwise, there is nothing left to do.
             match (cause, &lease.record) {
                 (DeletionReason::Orphaned, None) => {}
                 (DeletionReason::Revoked { grant, .. }, Some(record))
@@ -235,6 +240,8 @@ impl LeaseRows<'_> {
                 }
                 _ => return Ok(lease.at),
             }
+
+            // After a conflict, only mark the lease as ending, so that new keys can't cause further conflicts.
             let only_marks = had_conflict
                 && lease
                     .record
@@ -244,6 +251,7 @@ impl LeaseRows<'_> {
                 && self
                     .delete_keys(id, lease.at, &mut part, &mut permit)
                     .await?;
+
             let key = keyspace::lease_record(id);
             if !is_last && let Some(mut record) = lease.record {
                 record.is_ending = true;
@@ -252,6 +260,7 @@ impl LeaseRows<'_> {
             } else {
                 part.writes.push(TxnWrite::Delete { key });
             }
+
             match self.rows.commit_part(lease.at, part, self.deadline).await {
                 Ok(commit_ts) if is_last => return Ok(commit_ts),
                 Ok(_) => {}

@@ -1,4 +1,4 @@
-//! Leases: their records, and the timers that decide when they expire.
+//! Leases: their records, the rows that attach keys to them, and the timers that decide when they expire.
 //!
 //! The record of a lease is stored, but its timer is not. The leader of the system shard keeps the timers in memory,
 //! and a new leader starts all of them again. So a lease can expire late, but never early:

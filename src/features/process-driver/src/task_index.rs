@@ -191,6 +191,7 @@ pub fn partition(process: &[u8]) -> u8 {
     process[1]
 }
 
+/// Returns the part of a head's key after the keyspace, the partition and the kind.
 fn name(process: &[u8]) -> &[u8] {
     &process[3..]
 }
@@ -251,6 +252,7 @@ impl ProcessRows {
         new: &IndexEntries,
         writes: &mut Vec<TxnWrite>,
     ) {
+        // Keep only the rows that differ. A row that is merely overwritten needs no deletion.
         let [old, new] =
             [(old, new), (new, old)].map(|(own, other)| self.differing_rows(process, own, other));
         writes.extend(

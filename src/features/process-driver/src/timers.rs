@@ -144,6 +144,8 @@ impl Timers {
                 if inner.first_ms() > now_ms {
                     return Ok(None);
                 }
+
+                // A transient timer is taken if it is the first of all timers, or if it is due and there are many.
                 let until_ms = if inner.transient.len() < MANY_TRANSIENT {
                     inner.first_ms()
                 } else {
@@ -158,6 +160,8 @@ impl Timers {
                     inner.set(&key, None);
                     return Ok(Some(key));
                 }
+
+                // The first timer is a stored one. If it is not in memory, read the partitions that may have due rows.
                 if let Some((position, entry)) = inner.stored.pop() {
                     let (_, name) = parse_timer(&position);
                     return Ok(Some(row_key(entry.partition, &[self.head_kind], name)));

@@ -43,6 +43,7 @@ pub type PartitionCursors = BTreeMap<u8, Bytes>;
 /// The entries that were read from a partition, and its new cursor.
 pub struct WindowPage {
     partition: u8,
+    /// The position of each entry, and the size of its task's message.
     entries: Vec<(Bytes, u64)>,
     next: Option<Bytes>,
 }
@@ -52,6 +53,7 @@ pub struct PrefetchWindow {
     entries: BTreeMap<Bytes, WindowEntry>,
     /// Partitions without further rows have no cursor. Queues share the initial value.
     cursors: Arc<PartitionCursors>,
+    /// The lowest of `cursors`.
     first_cursor: Option<Bytes>,
     /// The first entries that were dropped since the last read began. That read may not have seen their rows.
     dropped: PartitionCursors,
@@ -66,6 +68,7 @@ fn entry_bytes(position: &[u8], entry: WindowEntry) -> usize {
     }
 }
 
+/// Moves the cursor of a partition back to `position`, unless it is there or earlier already.
 fn lower(cursors: &mut PartitionCursors, partition: u8, position: &Bytes) {
     if cursors
         .get(&partition)
@@ -87,6 +90,7 @@ impl PrefetchWindow {
         }
     }
 
+    /// Changes the cursors, but keeps them at or before the dropped entries.
     fn change_cursors(&mut self, change: impl FnOnce(&mut PartitionCursors)) {
         let cursors = Arc::make_mut(&mut self.cursors);
         change(cursors);

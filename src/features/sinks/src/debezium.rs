@@ -100,6 +100,8 @@ impl Envelope {
     }
 }
 
+/// Returns an event without rows. `op` is `c` (create), `u` (update), `d` (delete), `r` (a row of a snapshot) or `t`
+/// (truncate).
 fn payload(op: &str, name: &str, ts: Timestamp) -> Value {
     let snapshot = (op == "r").to_string();
     let ts_ms = ts.unix_ms();
@@ -122,6 +124,7 @@ fn snapshot_row(
     payload
 }
 
+/// `order` is the position of the change in its transaction, from 1.
 fn change(name: &str, ts: Timestamp, change: &Change, order: u64, is_last: bool) -> Value {
     let op = match (&change.value, &change.before) {
         (None, _) => "d",

@@ -1,4 +1,7 @@
 //! Ties a checkpoint in the source cluster to the destination that has received the events before it.
+//!
+//! A *receipt* describes a target after its last write, and is stored with such a checkpoint. It begins with the
+//! fingerprint of the destination.
 
 use kvorum_types::Result;
 use xxhash_rust::xxh3::xxh3_64;

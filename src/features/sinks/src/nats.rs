@@ -96,6 +96,7 @@ impl Nats {
                 }
                 std::future::ready(())
             });
+
         let needs_tls =
             self.options.tls.is_some() || self.servers.iter().any(ServerAddr::tls_required);
         let options = if needs_tls {
@@ -114,6 +115,7 @@ impl Nats {
             (None, Some(token)) => options.token(token),
             (_, None) => options,
         };
+
         let client = options
             .connect(self.servers.clone())
             .await
@@ -124,6 +126,7 @@ impl Nats {
                 ConnectErrorKind::Tls => Error::denied(format!("can't connect to NATS: {error}")),
                 _ => errors::connection_failed("NATS", &error),
             })?;
+
         let server_version = client.server_info().version;
         let mut jetstream = jetstream::new(client);
         jetstream.set_timeout(REQUEST_TIMEOUT);
@@ -328,6 +331,8 @@ impl Target for Nats {
         self.session = None;
         let mut session = self.connect(sink).await?;
         let name = self.options.stream.as_ref().unwrap_or(&sink.name);
+
+        // The receipt of the last checkpoint has the stream's last sequence number at that time.
         let sequence = destination::check(
             &sink.receipt,
             &session.fingerprint,
@@ -347,6 +352,8 @@ impl Target for Nats {
                 )));
             }
         };
+
+        // Check that the stream can take messages, and that its contents match the checkpoint.
         let info = stream.cached_info();
         session.check_config(&info.config)?;
         if info.config.num_replicas > 1
@@ -373,6 +380,7 @@ impl Target for Nats {
                 sink.cluster
             )));
         }
+
         session.stored = session.last_position(&stream, sink).await?;
         self.session = Some(session);
         Ok(TargetState::Untracked)

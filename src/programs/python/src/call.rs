@@ -1,4 +1,5 @@
-//! A running operation, and the two ways to wait for it.
+//! A running operation, and the two ways to wait for it: a thread blocks in `wait`, whereas an asyncio event loop calls
+//! `poll`, and watches the socket of a `CallNotifier`.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, RawFd};
@@ -27,6 +28,7 @@ type PolledCall = PyResult<Option<(DeferredObject,)>>;
 
 type CallTask = AbortOnDropHandle<Result<DeferredObject>>;
 
+/// The task of an operation. `None` after its result was taken or the call was cancelled.
 #[pyclass(frozen, name = "Call", module = "kvorum._native")]
 pub struct NativeCall(InRuntime<Mutex<Option<CallTask>>>);
 

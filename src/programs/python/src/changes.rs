@@ -15,9 +15,10 @@ use crate::convert::{PythonExpiry, RangeTuple, exception};
 use crate::runtime::InRuntime;
 use crate::stream::NativeStream;
 
-/// The fields of Python's `Event`.
+/// The fields of Python's `Event`: the kind, the timestamp, the changes, and the cursor.
 type EventTuple = (&'static str, u64, Vec<ChangeTuple>, Bytes);
 /// The fields of Python's `Change`.
+/// They are the key, the value (`None` for a deletion), the lease, and the expiry.
 type ChangeTuple = (Bytes, Option<Bytes>, Option<u64>, Option<PythonExpiry>);
 
 fn start(since: &Bound<'_, PyAny>) -> PyResult<Since> {

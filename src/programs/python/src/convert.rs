@@ -115,7 +115,7 @@ pub fn expiry(expiry: ExpiryTuple) -> Expiry {
     }
 }
 
-/// The fields of Python's `Record`.
+/// The fields of Python's `Record`: key, value, commit timestamp, creation timestamp, version, lease, and expiry.
 pub type RecordTuple = (
     Bytes,
     Bytes,

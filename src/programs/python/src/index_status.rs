@@ -10,7 +10,7 @@ use crate::call::NativeCall;
 use crate::connection::{ClientHandle, closed_error};
 use crate::stream::NativeStream;
 
-/// The fields of Python's `DeadLetter`.
+/// The fields of Python's `DeadLetter`, a row that can't be indexed: its key, its commit timestamp, and the reason.
 type DeadLetterTuple = (Bytes, u64, String);
 
 /// The fields of Python's `IndexProgress`.

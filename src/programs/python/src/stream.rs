@@ -40,6 +40,7 @@ impl StreamItems {
             .ok()
     }
 
+    /// Waits for one item, and adds those that have already arrived. Empty at the end of the stream.
     async fn batch(&mut self, max_items: usize) -> Result<Vec<DeferredObject>> {
         let first = std::future::poll_fn(|context| self.0.poll_next_unpin(context))
             .await

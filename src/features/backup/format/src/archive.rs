@@ -48,6 +48,7 @@ pub fn trailer(manifest: &Manifest) -> Result<Vec<u8>> {
             "the backup is too large for one file: use `kvorum backup create`",
         ));
     }
+
     trailer.resize((end - offset - POSITION_BYTES) as usize, 0);
     trailer.extend(encode_numbers([offset, size_bytes], [8, 8]));
     let checksum = checksum(&header(manifest.ts), &trailer);
@@ -88,6 +89,7 @@ impl ArchiveReader {
                 "is not a snapshot of kvorum. For a snapshot of etcd, use `kvorum import --from-etcd-snapshot`",
             ));
         }
+
         let end = file.content_bytes()?;
         let [offset, size_bytes] =
             numbers(&file.read(end - POSITION_BYTES, POSITION_BYTES)?, 0, [8, 8])?;
@@ -99,6 +101,8 @@ impl ArchiveReader {
             return Err(damaged("its checksum is wrong"));
         }
         let manifest = Manifest::decode(&unseal(file.read(offset, size_bytes)?, MANIFEST, None)?)?;
+
+        // The data files follow the header without gaps, in the order of the manifest.
         let mut parts = BTreeMap::from([(MANIFEST.to_owned(), FilePart { offset, size_bytes })]);
         let mut next = HEADER_BYTES;
         for data in &manifest.files {

@@ -60,6 +60,7 @@ impl BoltReader {
 
     /// Visits the rows of a bucket in order. Returns whether the bucket exists.
     pub fn visit(&self, name: &str, visit: &mut RowVisitor<'_>) -> Result<bool> {
+        // The root bucket has one row for each bucket.
         let mut bucket = None;
         let mut unread_bytes = self.file.content_bytes()?;
         self.visit_tree(self.root, 0, &mut unread_bytes, &mut |row| {
@@ -76,6 +77,8 @@ impl BoltReader {
         else {
             return Ok(false);
         };
+
+        // The value begins with the id of the bucket's root page. 0 means that the page is inline.
         match numbers(&value, 0, [8, 8])? {
             [0, _] => visit_leaf(
                 &value.slice(HEADER_BYTES..),
@@ -106,6 +109,7 @@ impl BoltReader {
         if more_pages > 0 {
             page = self.file.read(offset, size_bytes)?;
         }
+
         if kind != BRANCH_PAGE {
             return visit_leaf(&page, offset, visit);
         }
@@ -177,6 +181,7 @@ pub type BoltPair = (Vec<u8>, Vec<u8>);
 
 /// Returns a database of four pages. The buckets and their rows must be sorted, and must fit into one page.
 pub fn encode(buckets: &[(&str, Vec<BoltPair>)]) -> Vec<u8> {
+    // The root bucket is on page 3, the free list on page 2, and there are four pages.
     let meta = |id| {
         let fields = encode_numbers(
             [MAGIC, VERSION, PAGE_BYTES as u64, 0, 3, 0, 2, 4, id],
@@ -190,6 +195,8 @@ pub fn encode(buckets: &[(&str, Vec<BoltPair>)]) -> Vec<u8> {
         ]
         .concat()
     };
+
+    // All buckets are inline: a header of zeros, followed by a leaf page.
     let buckets: Vec<BoltPair> = buckets
         .iter()
         .map(|(name, rows)| {
@@ -200,6 +207,7 @@ pub fn encode(buckets: &[(&str, Vec<BoltPair>)]) -> Vec<u8> {
         })
         .collect();
     let free_list = encode_numbers([2, FREE_LIST_PAGE, 0, 0], PAGE_FIELDS);
+
     let mut file = Vec::new();
     for page in [
         meta(0),

@@ -61,8 +61,9 @@ pub struct EtcdSnapshotFile {
     /// The granted time to live of each lease. etcd doesn't store the remaining time.
     pub lease_ttls_s: BTreeMap<u64, u64>,
     pub users: u64,
-    /// The newest row of each key in `indexed`.
+    /// The position of the newest row of each existing key in `indexed`.
     index: BTreeMap<Bytes, FilePart>,
+    /// The keys that the last pass has covered.
     indexed: KeyRange,
     pub(crate) max_index_bytes: usize,
 }
@@ -131,6 +132,7 @@ impl EtcdSnapshotFile {
         })
     }
 
+    /// Passes over all changes, and indexes as many keys from `from` on as fit into `max_index_bytes`.
     fn build_index(&mut self, from: &Bytes) -> Result<()> {
         let Self {
             database,
@@ -150,6 +152,8 @@ impl EtcdSnapshotFile {
             if !range.contains(&key) {
                 return Ok(());
             }
+
+            // A later change of a key replaces the earlier one.
             if index.remove(&key).is_some() {
                 size_bytes -= key.len() + ENTRY_BYTES;
             }
@@ -162,6 +166,8 @@ impl EtcdSnapshotFile {
                 index.insert(Bytes::copy_from_slice(&key), part);
                 size_bytes += key.len() + ENTRY_BYTES;
             }
+
+            // Leave the largest keys to a later pass.
             while size_bytes > *max_index_bytes
                 && index.len() > 1
                 && let Some((last, _)) = index.pop_last()

@@ -61,7 +61,7 @@ pub async fn list(location: &BackupLocation) -> Result<Vec<BackupEntry>> {
     Ok(read_catalogue(location).await?.entries)
 }
 
-/// A backup of which only a mark must remain. The mark keeps stalled commands from finishing the backup.
+/// A backup whose manifest file only says "discarded". This marker keeps stalled commands from finishing the backup.
 struct DiscardedBackup {
     id: String,
     ts: Timestamp,
@@ -180,6 +180,7 @@ pub struct RestoreGap {
 
 /// Returns the gaps between the backups from [`list`], oldest first. Only the manifests count.
 pub fn gaps(entries: &[BackupEntry]) -> Vec<RestoreGap> {
+    // Collect the period of each backup whose chain back to a full backup is complete.
     let mut restorable = BTreeSet::new();
     let mut covered = Vec::new();
     for entry in entries {
@@ -193,6 +194,7 @@ pub fn gaps(entries: &[BackupEntry]) -> Vec<RestoreGap> {
             covered.push(manifest.first_ts()..=entry.ts);
         }
     }
+
     covered.sort_by_key(|period| *period.start());
     let mut gaps = Vec::new();
     let mut covered_through = None;
@@ -293,7 +295,7 @@ pub async fn prune(
         location.delete_backup(id).await?;
     }
 
-    // The marks of newer backups stay, because stalled commands may still try to finish them.
+    // The markers of newer discarded backups stay, because stalled commands may still try to finish them.
     if let Some(base) = oldest_base(&entries, oldest) {
         for backup in discarded {
             if backup.ts <= entries[base].ts {

@@ -49,6 +49,7 @@ pub(crate) struct RowCopier<'a> {
 /// The state that the workers share.
 struct CopyState<'m> {
     manifest: &'m mut Manifest,
+    /// Keeps the cluster from discarding the history that the backup reads. `None` if the source doesn't change.
     protection: Option<HistoryProtection>,
     /// The number of files in the stored progress.
     saved_files: usize,
@@ -95,6 +96,7 @@ impl RowCopier<'_> {
             manifest,
         };
         state.renew_protection().await?;
+
         if let Some(ResumePoint::ChangesAfter(after)) = state.manifest.resume {
             self.copy_changes(&mut state, after).await?;
         }
@@ -116,6 +118,7 @@ impl RowCopier<'_> {
         if let Some(error) = state.failure {
             return Err(error);
         }
+
         assert!(
             state.parts().iter().all(|part| part.rest.is_empty()),
             "a complete backup has all parts"
@@ -126,6 +129,7 @@ impl RowCopier<'_> {
         Ok(())
     }
 
+    /// One worker: takes the next free part and copies it, until none is left.
     async fn copy_parts(&self, shared: &Mutex<CopyState<'_>>) -> Result<()> {
         let mut buffer = BytesMut::new();
         loop {
@@ -227,6 +231,7 @@ impl RowCopier<'_> {
         Ok(())
     }
 
+    /// Writes a file with the changes up to `through`. Returns its buffer for reuse.
     async fn write_changes(
         &self,
         state: &mut CopyState<'_>,

@@ -1,4 +1,17 @@
 //! Creates backups. They read at one timestamp, so writes continue in the meantime.
+//!
+//! 1. Continue an interrupted backup if possible. Otherwise, choose a timestamp and begin a new manifest.
+//! 2. Copy the rows (see `copy`).
+//! 3. Store the manifest, or discard the backup. If several commands work on one backup, the first to do so decides.
+//!
+//! Terms:
+//!
+//! - A *protection* (protected timestamp) keeps the cluster from discarding the history that a backup reads.
+//! - The *series* is a random number that all backups of a location share. It identifies their protections.
+//! - A *mark* is a number that a backup stores both in the cluster and in its manifest.
+//!
+//! A cluster that was put back to an earlier state lacks the later marks. So it can't continue a backup that contains
+//! writes which it has lost.
 
 use crate::DEFAULT_PARALLELISM;
 use crate::catalogue::{self, BackupEntry, BackupState};
@@ -117,7 +130,7 @@ pub(crate) async fn create_protected(
 
 /// Returns the progress of the interrupted backup that a command with these options continues.
 fn interrupted_backup(entries: &[BackupEntry], options: BackupOptions) -> Option<&Manifest> {
-    // The entries are sorted by these pairs.
+    // The entries are sorted by timestamp and kind. Ignore those that sort after the requested backup.
     let last = (options.at.unwrap_or(Timestamp::MAX), options.kind);
     let mut earlier = entries
         .iter()
@@ -141,6 +154,8 @@ async fn new_manifest(
     options: BackupOptions,
 ) -> Result<Manifest> {
     let series = series_of(entries).unwrap_or_else(rand::random);
+
+    // Protect the history before the timestamp is chosen, so that it can't be discarded in between.
     if options.kind == BackupKind::Full
         && options.at.is_none()
         && let Some(mut protection) = source.protection(series, options.kind)
@@ -152,6 +167,7 @@ async fn new_manifest(
         None => source.timestamp().await?,
     };
     let has_all_keys = check_no_restore(source, ts, options.allow_unfinished).await?;
+
     let base = match options.kind {
         BackupKind::Full => None,
         BackupKind::Incremental => Some(base_of_incremental(entries, ts)?.manifest()?),
@@ -222,6 +238,7 @@ pub(crate) fn check_location(entries: &[BackupEntry], cluster_id: &str) -> Resul
     Ok(())
 }
 
+/// Returns the series of the newest readable backup, or `None` if there is none.
 fn series_of(entries: &[BackupEntry]) -> Option<u64> {
     entries.iter().rev().find_map(|entry| match &entry.state {
         BackupState::Complete(manifest) | BackupState::Incomplete(Some(manifest)) => {
@@ -231,6 +248,7 @@ fn series_of(entries: &[BackupEntry]) -> Option<u64> {
     })
 }
 
+/// Returns the newest backup before `ts` whose chain back to a full backup is complete.
 fn base_of_incremental(entries: &[BackupEntry], ts: Timestamp) -> Result<&BackupEntry> {
     let base = entries
         .iter()
@@ -243,6 +261,7 @@ fn base_of_incremental(entries: &[BackupEntry], ts: Timestamp) -> Result<&Backup
     })
 }
 
+/// One attempt to finish a new or interrupted backup.
 struct BackupWriter<'a> {
     source: BackupSource<'a>,
     location: &'a BackupLocation,
@@ -252,8 +271,11 @@ struct BackupWriter<'a> {
 }
 
 impl BackupWriter<'_> {
+    /// Copies the remaining rows, and completes or discards the backup. After a temporary error, it stays unfinished.
     async fn run(mut self) -> Result<Manifest> {
         let id = self.manifest.id();
+
+        // `Some` if the backup must be discarded.
         let failure = match self.copy_all().await {
             Ok(()) => None,
             // This command can never finish the backup, but another one may have finished it.
@@ -261,6 +283,8 @@ impl BackupWriter<'_> {
             Err(error) if error.kind == ErrorKind::Conflict => Some(error),
             Err(error) => return Err(error),
         };
+
+        // Proposing `None` discards the backup. The result is what this or an earlier command has decided.
         let proposed = match failure {
             None => Some(&self.manifest),
             Some(_) => None,
@@ -270,6 +294,8 @@ impl BackupWriter<'_> {
             self.source.release(&self.manifest).await?;
             return Err(failure.unwrap_or_else(|| self.discarded()));
         };
+
+        // The cluster shows the age of its last backup. One that lacks keys doesn't count.
         if !manifest.lacks_keys {
             self.source.record(&manifest).await?;
         }
@@ -316,8 +342,11 @@ impl BackupWriter<'_> {
         if exist { Ok(()) } else { Err(self.discarded()) }
     }
 
+    /// Copies the remaining rows, and checks that the result can be restored.
     async fn copy_all(&mut self) -> Result<()> {
+        // Fails if the cluster has lost the mark of the previous backup, or of the interrupted attempt.
         self.manifest.mark = self.source.mark(self.manifest.mark).await?;
+
         let copier = RowCopier {
             source: self.source,
             location: self.location,
@@ -326,6 +355,7 @@ impl BackupWriter<'_> {
             progress: self.progress,
         };
         copier.run(&mut self.manifest).await?;
+
         // Unlike the first mark, this one follows all writes that the backup contains.
         self.manifest.mark = self.source.mark(self.manifest.mark).await?;
         self.check_files_exist().await

@@ -56,6 +56,7 @@ impl<'a> ImportTarget<'a> {
         Ok(target)
     }
 
+    /// Checks that the import may write to the prefix, as described for `begin`.
     async fn check(&self, revision: u64, replaces: bool) -> Result<()> {
         let client = self.writer.client;
         let mut range = key_range(Some(&self.prefix));
@@ -63,6 +64,8 @@ impl<'a> ImportTarget<'a> {
         if replaces || !has_rows(client, [range.clone()]).await? {
             return Ok(());
         }
+
+        // The prefix has keys. They must come from an unfinished import of the same source.
         let stored = self.writer.progress()?.ok_or_else(|| {
             Error::invalid(
                 "the cluster already has keys with this prefix. Nothing was written: choose another --prefix, or add \
@@ -118,6 +121,8 @@ impl<'a> ImportTarget<'a> {
             .map(|next| self.stored_key(&next))
             .or(key_range(Some(&self.prefix)).end);
         let mut range = KeyRange::new(self.stored_key(from), end);
+
+        // Delete the stored keys that the page lacks, and don't rewrite those that are already equal.
         let mut puts = self.stored_rows(page.rows);
         while !range.is_empty() {
             let mut deletions = Vec::new();

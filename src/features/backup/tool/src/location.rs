@@ -66,12 +66,14 @@ impl BackupLocation {
         let unusable = |error: &dyn std::fmt::Display| {
             Error::invalid(format!("can't use {shown} for backups: {error}"))
         };
+
         let directory = location.strip_prefix("file://").unwrap_or(location);
         if !create && std::path::Path::new(directory).is_file() {
             let archive = ArchiveReader::open(directory.as_ref())
                 .map_err(|error| Error::new(error.kind, format!("the file {directory} {error}")))?;
             return Ok(Self::new(BackupMedium::Archive(archive), key));
         }
+
         if !directory.contains("://") {
             let exists = if create {
                 DirBuilder::new()
@@ -90,6 +92,7 @@ impl BackupLocation {
                 ..Self::new(medium, key)
             });
         }
+
         let url = Url::parse(location).map_err(|error| unusable(&error))?;
         if !["s3", "gs", "az"].contains(&url.scheme()) {
             return Err(unusable(
@@ -256,6 +259,8 @@ impl BackupLocation {
                 Err(error) => return Err(storage_error(&format!("create {id}/{MANIFEST}"))(error)),
             }
         }
+
+        // Another command may have created the file first, so read the decision back.
         let decided = match self.read_manifest(id, MANIFEST).await?? {
             ManifestFile::Present(manifest) => Some(manifest),
             ManifestFile::Discarded => None,

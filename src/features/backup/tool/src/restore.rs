@@ -239,6 +239,8 @@ async fn new_restore(
     Ok(state)
 }
 
+/// Whether the restore replaces all data: it has no prefix, or the backup is of another cluster and the target has no
+/// keys outside the prefix.
 async fn discards_history(client: &Client, state: &RestoreProgress) -> Result<bool> {
     let Some(prefix) = &state.options.prefix else {
         return Ok(true);
@@ -484,6 +486,8 @@ fn needed_files<'a>(
             .filter(move |file| file.section == section)
             .map(move |file| NeededFile { backup, file })
     };
+
+    // Files that are written in the same step come from different key ranges.
     let keys: Vec<_> = chain
         .iter()
         .flat_map(|one| files_of(one, Section::Keys))
@@ -493,6 +497,8 @@ fn needed_files<'a>(
     if options.prefix.is_some() {
         return Ok(files);
     }
+
+    // Sagas have no changelog, so their state is known only at the timestamps of backups.
     if !options.without_sagas {
         let has_sagas = chain
             .iter()

@@ -34,6 +34,7 @@ pub struct RestoreOptions {
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct RestoreProgress {
+    /// The cluster from which the backup was taken.
     pub cluster_id: String,
     /// The id of the last backup that the restore uses.
     pub backup: String,

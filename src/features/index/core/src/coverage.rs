@@ -44,6 +44,7 @@ pub(super) fn check<'d>(
         steps_left: MAX_SEARCH_STEPS,
     };
 
+    // Search for a row that matches the query and violates a condition of the index.
     let partial = definition.partial();
     for required in partial.filter.conjuncts() {
         let concerns_query = required
@@ -62,6 +63,7 @@ pub(super) fn check<'d>(
         }
     }
 
+    // The query must not match a row that is left out because it lacks a field.
     for field in required_fields(definition).filter(|field| is_asked(field)) {
         // A missing field counts as null, so all conditions on it are known.
         let without_field = |one: &FilterCondition| match find(&one.field) {
@@ -126,6 +128,7 @@ impl RowSearch<'_, '_> {
             }
         }
 
+        // When the steps are used up, assume that there is such a row.
         let steps: usize = chosen.iter().map(|one| 1 + listed(one).len()).sum();
         let Some(steps_left) = self.steps_left.checked_sub(steps + 1) else {
             return Ok(true);

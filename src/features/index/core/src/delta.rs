@@ -36,6 +36,7 @@ impl Delta {
     }
 }
 
+/// What the index stores for a user row before and after a change.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ContributionChange {
     before: RowContribution,
@@ -155,6 +156,8 @@ impl CombinedDeltas {
             Err(error) if definition.spec().on_error == RowErrorPolicy::Halt => return Err(error),
             Err(error) => delta.rejected = Some(error),
         }
+
+        // `add` takes the row's previous state from the batch.
         if self.rows.contains_key(key) {
             return Ok(delta);
         }
@@ -211,6 +214,8 @@ impl CombinedDeltas {
     pub fn groups(&self) -> Result<BTreeMap<Bytes, GroupChange>> {
         let overflow = || Error::invalid("the combined changes of an index group overflow");
         let mut groups = HashMap::with_hasher(RandomState::default());
+
+        // Each row leaves the groups of its old state, and joins those of its new state.
         let sides = self
             .rows
             .values()

@@ -57,7 +57,7 @@ impl ExpiryChanges {
             .any(|((ts, _), is_listed)| *ts == expiry && !is_listed)
     }
 
-    /// Returns the expiry in a stored key of the list, unless these changes remove it.
+    /// Returns the expiry in a stored key of the list, or `None` if these changes remove it.
     pub fn kept(&self, row: &Bytes) -> Result<Option<Timestamp>> {
         let Some(ts) = row.get(INDEX_HEADER_BYTES..).and_then(<[u8]>::first_chunk) else {
             return Err(Error::corrupt(format!(

@@ -127,6 +127,7 @@ pub(super) fn contribution(
     if spec.kind == IndexKind::Text {
         return row.document();
     }
+
     let mut fields = Vec::with_capacity(spec.on.len() + 1);
     for field in &spec.on {
         match row.extract(field)? {
@@ -136,6 +137,7 @@ pub(super) fn contribution(
             datum => fields.push(datum.unwrap_or(Datum::Null)),
         }
     }
+
     let mut sum = None;
     if let Some(measure) = &spec.measure {
         match row.extract(measure)? {
@@ -144,6 +146,8 @@ pub(super) fn contribution(
             Some(datum) => fields.push(datum),
         }
     }
+
+    // A row has one key, or one for each distinct element of a list.
     let keys = lists::key_fields(definition, fields);
     if spec.kind.has_entries() {
         return row.entries(keys);
@@ -234,6 +238,8 @@ impl UserRow<'_> {
             Ok(key) => return Ok(RowContribution::Entry { key: key?, value }),
             Err(keys) => keys,
         };
+
+        // The row has a list. Its entries share a large value, instead of each having a copy.
         let mut entries = Vec::new();
         if value.len() > lists::MAX_COPIED_BYTES {
             entries.push(RowContribution::Entry {
@@ -309,6 +315,7 @@ impl UserRow<'_> {
             ));
         };
         // A row without words still matches filters, and searches that only exclude words.
+        // Each word in `words` is followed by a space.
         if !words.contains(' ') && self.definition.spec().missing == MissingFieldPolicy::Skip {
             return Ok(RowContribution::Nothing);
         }

@@ -123,7 +123,7 @@ impl QueryPlan {
 /// A page of index rows, some of which may refer to shared values.
 #[derive(Debug)]
 pub struct ScannedRows {
-    /// Each row, and the key of its shared value.
+    /// The key and the value of each row, and the key of its shared value if it has one.
     rows: Vec<(Bytes, Bytes, Option<Bytes>)>,
     /// The position at which the scan continues, or `None` if it has no more rows.
     pub rest: Option<Bytes>,

@@ -68,6 +68,8 @@ impl PageToken {
         let read = || {
             let (body, digest) = token.split_last_chunk::<DIGEST_BYTES>()?;
             let mut input = body.strip_prefix(&[FORMAT])?;
+
+            // The id and the version of the index, and the digest of the query.
             let found = (
                 take_u64(&mut input)?,
                 input.try_get_u32().ok()?,
@@ -91,6 +93,7 @@ impl PageToken {
                 "is malformed, or was created by another version of kvorum".into(),
             ));
         };
+
         let name = definition.name();
         if id != definition.id() {
             return Err(invalid(format!("belongs to a different index than {name}")));

@@ -73,8 +73,8 @@ fn order_by(input: &mut &str) -> ParseResult<OrderBy> {
         keyword("desc").value(SortOrder::Desc),
     )))
     .parse_next(input)?;
-    // Check here that the item has ended. `list` checks this as well, but its error message does not mention
-    // asc and desc.
+    // Check here that the item has ended. `comma_list` checks this as well, but its error message does not mention asc
+    // and desc.
     let end = alt((eof.void(), ','.void()));
     cut_err(peek(preceded(multispace0, end)).context("asc, desc, a comma, or the end"))
         .parse_next(input)?;

@@ -75,12 +75,16 @@ pub fn plan(definition: &IndexDefinition, query: &Query) -> Result<QueryPlan> {
     let header = layout::header(definition);
     let columns = Columns::of(definition);
     let filter = resolve_filter(definition, &columns, &query.filter)?;
+
+    // Only conditions on key fields can narrow the ranges. `relaxed` replaces the others with "true".
     let on_keys = filter.relaxed(&|one| columns.key.iter().any(|field| field.name == one.field));
     let key_filter = match definition.list_column() {
         Some((_, list)) if aggregates.is_none() => lists::key_filter(&on_keys, &list.name),
         _ => on_keys,
     };
     let ranged = ranges::ranges(&columns.key, &header, &key_filter)?;
+
+    // Groups can be ordered only by the fields that identify them.
     let mut grouping = aggregates
         .map(|all| grouping(definition, query, &ranged.fixed, all))
         .transpose()?;
@@ -89,6 +93,7 @@ pub fn plan(definition: &IndexDefinition, query: &Query) -> Result<QueryPlan> {
         .map_or(columns.key.len(), |grouping| grouping.fields)];
     let required = direction(&columns, ordered, &ranged.fixed, query)?;
     let direction = choose_direction(required, grouping.as_mut());
+
     let mut plan = QueryPlan {
         definition: definition.clone(),
         header,
@@ -131,6 +136,7 @@ impl QueryPlan {
             .matches(|condition| self.meets(condition, key, stored))
     }
 
+    /// Like `matches`, but for one condition.
     pub(super) fn meets(
         &self,
         condition: &FilterCondition,
@@ -301,6 +307,7 @@ fn aggregates(definition: &IndexDefinition, query: &Query) -> Result<Option<Vec<
 
 /// Plans the groups. An index can only group rows by its leading fields. The query may leave out one of these
 /// fields if the filter restricts the field to a single value.
+/// `fixed` says this for each key field.
 fn grouping(
     definition: &IndexDefinition,
     query: &Query,
@@ -322,6 +329,8 @@ fn grouping(
     };
     shown.sort_unstable();
     shown.dedup();
+
+    // Each field before the last shown one must be shown too, or have a single value.
     let fields = shown.last().map_or(0, |last| last + 1);
     if let Some(missing) = (0..fields).find(|at| !shown.contains(at) && !fixed[*at]) {
         return Err(Error::invalid(format!(
@@ -397,6 +406,8 @@ fn direction(
     query: &Query,
 ) -> Result<Option<Direction>> {
     let mut direction = None;
+
+    // The position of the first key field that the order has not used yet.
     let mut next = 0;
     for OrderBy { field, order } in &query.order {
         let (at, indexed) = columns.find(field)?;
@@ -413,6 +424,8 @@ fn direction(
         if fixed[at] {
             continue;
         }
+
+        // The order may skip only fields with a single value, and all its fields must agree on the direction.
         let is_next = fixed
             .get(next..at)
             .is_some_and(|skipped| !skipped.contains(&false));

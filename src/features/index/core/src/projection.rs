@@ -62,6 +62,7 @@ pub struct ProjectionBatch {
     added_changes: usize,
     /// How often the size limits are halved.
     halvings: u32,
+    /// The changes of the current transaction that are not in `combined` yet.
     staged: StagedChanges,
 }
 

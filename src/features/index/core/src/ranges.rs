@@ -6,6 +6,17 @@
 //!
 //! A filter with `or` is expanded into its disjunctive normal form, and the ranges of all terms are merged. The ranges
 //! may contain more rows than needed, because the reader checks the whole filter on each row.
+//!
+//! ```text
+//! filter          a in (1, 2) and (b = 5 or b > 8)
+//! terms           a in (1, 2) and b = 5          a in (1, 2) and b > 8
+//! key prefixes    (1, 5), (2, 5)                 (1), (2)
+//! ranges          all keys with these prefixes   the keys with these prefixes and b > 8
+//! ```
+//!
+//! A *term* consists of conditions that are joined by `and`. Ranges *serve* a condition if all their keys meet it.
+//!
+//! The module also has `Columns`, which finds the fields of an index by name.
 
 use bytes::BytesMut;
 use itertools::Itertools;
@@ -24,7 +35,9 @@ const MAX_TERMS: usize = 64;
 /// The fields that a query can use. They are numbered from 0: first the key fields, then the covering fields.
 pub(super) struct Columns<'d> {
     pub key: Vec<&'d Field>,
+    /// The fields that are stored in the value of an entry.
     pub covering: &'d [Field],
+    /// The name of the index, for error messages.
     pub index: &'d str,
 }
 
@@ -38,6 +51,7 @@ impl<'d> Columns<'d> {
         }
     }
 
+    /// Returns the number and the definition of a field. Fails with `Invalid` if there is none with this name.
     pub(super) fn find(&self, name: &str) -> Result<(usize, &'d Field)> {
         let mut all = self.key.iter().copied().chain(self.covering);
         all.find_position(|field| field.is_called(name)).ok_or_else(|| {
@@ -74,6 +88,8 @@ pub(super) struct KeyRangePlan {
 /// For example, the key fields are `a`, `b` and `c`, and the filter is `a = 1 and b > 2 and c = 3`. The
 /// range then contains the rows with `a = 1` and `b > 2`, and `c = 3` must be checked on each of them.
 ///
+/// `key` has the key fields, and `header` is the prefix of all keys of the index.
+///
 /// # Errors
 ///
 /// `Invalid` if the values exceed the maximum length of a key.
@@ -85,6 +101,8 @@ pub(super) fn ranges(key: &[&Field], header: &[u8], filter: &FilterExpr) -> Resu
     // Use fewer fields until the number of ranges is within the limit.
     for field_count in (1..=key.len()).rev() {
         let key = &key[..field_count];
+
+        // Replace the conditions on other fields with "true". That can only add rows.
         let usable =
             filter.relaxed(&|condition| key.iter().any(|field| field.name == condition.field));
         let terms = normal_form(&usable);
@@ -153,11 +171,11 @@ fn normal_form(filter: &FilterExpr) -> Vec<Conjunction<'_>> {
     }
 }
 
-/// The keys to read for one term of a filter.
+/// The keys to read for one term of a filter: one range for each combination of `values`, narrowed by `bounds`.
 struct TermScan<'f> {
-    /// The possible values of each leading field.
+    /// The possible values of each leading key field, up to the first field that has no `=` or `in`.
     values: Vec<Vec<&'f Datum>>,
-    /// The comparisons of the field after them.
+    /// The comparisons, such as `>` or `prefix`, on the first field without a list of values.
     bounds: Conjunction<'f>,
     /// The conditions that all keys in the ranges meet.
     served: Conjunction<'f>,
@@ -169,12 +187,16 @@ impl<'f> TermScan<'f> {
             .iter()
             .map_while(|field| values(term, field))
             .collect_vec();
+
+        // Only the next field can narrow a range, because later ones are sorted only within each of its values.
         let column = |one: &FilterCondition| key.iter().position(|field| field.name == one.field);
         let bounds = term
             .iter()
             .copied()
             .filter(|one| column(one) == Some(values.len()) && !one.is_negated)
             .collect_vec();
+
+        // The listed values already meet all conditions on their fields.
         let exact = term
             .iter()
             .copied()
@@ -203,6 +225,8 @@ impl<'f> TermScan<'f> {
         if self.range_count() == 0 {
             return Ok(Vec::new());
         }
+
+        // A base is a key prefix: the header, followed by one value for each leading field.
         let mut bases = vec![BytesMut::from(header)];
         for (values, field) in self.values.iter().zip(key) {
             bases = extend(&bases, values, field.order)?;
@@ -268,6 +292,7 @@ pub(super) fn bound_range(
     order: SortOrder,
     predicate: &Predicate,
 ) -> Option<KeyRange> {
+    // `upwards`: the matching values are greater than `bound`. `inclusive`: `bound` itself matches.
     let (bound, upwards, inclusive) = match predicate {
         Predicate::Prefix(prefix) => return Some(string_prefix_range(base, order, prefix)),
         Predicate::Less(bound) => (bound, false, false),
@@ -283,12 +308,16 @@ pub(super) fn bound_range(
                 .try_fold(KeyRange::prefix(base.to_vec()), narrow);
         }
     };
+
+    // A comparison matches only values of the bound's type.
     let same_type = type_range(base, order, bound.datum_type()?);
     let mut key = BytesMut::from(base);
     bound.encode(order, &mut key);
     // The keys with exactly the value `bound` start with `key` and sort before `after`.
     let after = prefix_end(&key);
     let key = key.freeze();
+
+    // The first flag says whether the matching keys follow `key`. Descending order reverses that.
     let side = match (upwards == (order == SortOrder::Asc), inclusive) {
         (true, true) => KeyRange::new(key, None),
         (true, false) => KeyRange::new(after?, None),

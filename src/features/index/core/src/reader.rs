@@ -254,6 +254,8 @@ impl IndexReader {
             ),
             (None, _) => (range, None),
         };
+
+        // When the reader skips ahead, continue within these rows if possible, instead of starting a new scan.
         let mut needed = known.clone();
         for (key, value) in rows {
             if !needed.contains(&key) {
@@ -268,6 +270,7 @@ impl IndexReader {
                 },
             }
         }
+
         let ScanAction::SeekTo(next) = self.next_scan() else {
             return Ok(ScanAction::Done);
         };
@@ -347,6 +350,8 @@ impl IndexReader {
         {
             return Ok(ScanAction::Continue);
         }
+
+        // The key has only one element of a list, and a `nocase` field in folded form. Return the original values.
         let spec = self.plan.definition.spec();
         let mut fields = named_fields(&spec.on, &row.fields);
         let originals = layout::value_fields(&self.plan.definition)
@@ -359,6 +364,7 @@ impl IndexReader {
             measure: row.fields.get(spec.on.len()).map(Datum::to_json),
             covering: named_fields(&spec.covering, &covering),
         };
+
         let bound = match self.plan.direction {
             Direction::Forward => key_after(key),
             Direction::Reverse => key.clone(),
@@ -382,6 +388,8 @@ impl IndexReader {
         else {
             return self.push_entry(key, row, value);
         };
+
+        // The rows of a group are adjacent, so a new prefix completes the previous group.
         let prefix = key.slice(..row.ends[fields]);
         if self
             .group
@@ -393,6 +401,8 @@ impl IndexReader {
                 return Ok(ScanAction::Done);
             }
         }
+
+        // An entry counts as a group of one row.
         let on = self.plan.definition.spec().on.len();
         let kind = self.plan.definition.spec().kind;
         let (group, covering) = if kind.has_entries() {
@@ -409,6 +419,7 @@ impl IndexReader {
                 Vec::new(),
             )
         };
+
         let is_match = self.plan.matches(&row.fields, &covering);
         let is_left_out = duplicates && row.fields.contains(&Datum::Null);
         self.first_group.get_or_insert_with(|| prefix.clone());

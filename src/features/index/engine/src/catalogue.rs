@@ -186,6 +186,7 @@ fn change_existing(
     };
     let reason: String = version.reason.chars().take(MAX_REASON).collect();
     match what {
+        // A drop that names a version applies only if no version is active.
         What::Drop(_) if version.version != 0 && index.active.is_some() => {}
         What::Drop(_) => index.mark_dropped(),
         What::Built(_) => _ = index.mark_built(version.version),

@@ -57,8 +57,11 @@ async fn clear(store: &IndexStore, client: &Client, name: &str, id: IndexVersion
     store
         .commit(start, Vec::new(), fence, Instant::now() + TXN_TIMEOUT)
         .await?;
+
+    // A unique index must hand over its recovery marker, if it has one, and stop checking writes.
     crate::unique::pass_on_marker(store, client, name, id).await?;
     crate::unique::end(store, id).await?;
+
     let mut range = keyspace::index_version_range(id.0, id.1);
     loop {
         let deadline = Instant::now() + TXN_TIMEOUT;

@@ -1,4 +1,5 @@
-//! Registers indexes with a node.
+//! Registers indexes with a node, and serves its requests: those for the catalogue, and those for one version of an
+//! index, such as queries, progress, and an operator's commands.
 
 use std::sync::{Arc, Weak};
 
@@ -111,6 +112,7 @@ impl Feature for IndexFeature {
         _deadline: Instant,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
+            // A transaction that has found no row with a unique value must conflict if a row takes that value.
             let absent = std::mem::take(&mut builder.operations.absent_values);
             builder.has_internal_limits |= !absent.is_empty();
             builder
@@ -229,6 +231,7 @@ impl IndexFeature {
             }
             What::Progress(_) => Reply::Progress(self.progress(id, deadline).await?),
             What::Resume(resume) => {
+                // Without a halted row, only the duplicates in a unique index can have stopped the build.
                 let is_for_duplicates = resume.halted_key.is_empty();
                 self.projectors
                     .command(id, ProjectorCommand::Resume(resume), deadline)
@@ -293,6 +296,7 @@ impl IndexFeature {
     }
 }
 
+/// Returns the action and the index's name for a request that changes the catalogue.
 fn index_action(what: &index_catalogue_request::What) -> Option<(&'static str, String)> {
     use index_catalogue_request::What;
     let (action, name) = match what {

@@ -92,7 +92,9 @@ impl ChangeFeeds {
 /// A shared subscription. It ends after an error, at a transaction that is too large to share, or when no
 /// projector uses it any more.
 struct ChangeFeed {
+    /// `None` until the subscription has begun, and after it has ended.
     published: Arc<Mutex<Option<PublishedChanges>>>,
+    /// The highest timestamp for which a projector has requested a progress event.
     progress_target: watch::Sender<Timestamp>,
     task: AbortOnDropHandle<()>,
 }
@@ -166,6 +168,7 @@ async fn publish(
         batches,
         position: start,
     });
+
     let mut position = start;
     let mut previous_bytes = 0;
     let mut awaited = target.clone();
@@ -180,6 +183,8 @@ async fn publish(
                 Err(_) => return Ok(()),
             },
         };
+
+        // Add the events that have already arrived to the batch.
         let mut batch = Vec::new();
         let mut size_bytes = 0;
         let mut next = Some(first);
@@ -190,13 +195,14 @@ async fn publish(
             }
             size_bytes += event_bytes;
             batch.push(Arc::new(delivery));
-            // Ignore an error here, because the next call of `stream.next` fails too.
+            // Ignore an error here, because the next call of `stream.recv` fails too.
             next = if size_bytes < BATCH_BYTES {
                 stream.try_recv().and_then(Result::ok)
             } else {
                 None
             };
         }
+
         if let (Some(published), Some(last)) = (
             published.lock().as_mut(),
             batch.last().and_then(|last| position_of(last)),
@@ -206,6 +212,8 @@ async fn publish(
             // Ignore the error, which only means that there are no receivers at the moment.
             let _ = published.batches.send(Arc::new(batch));
         }
+
+        // After two small batches in a row, pause until more events have accumulated, or a caller waits.
         if size_bytes.max(previous_bytes) < BATCH_BYTES {
             // The loop continues after the timeout, and ends above if the feed was dropped.
             let _ = tokio::time::timeout(BATCH_PAUSE, awaited.wait_for(|ts| *ts > position)).await;
@@ -363,6 +371,7 @@ impl ProjectorStream {
         }
     }
 
+    /// Advances `position` past an event that is being returned.
     fn returned(&mut self, delivery: Arc<Delivery>) -> Arc<Delivery> {
         self.position = position_of(&delivery).unwrap_or(self.position);
         delivery

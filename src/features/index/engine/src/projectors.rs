@@ -1,5 +1,7 @@
-//! Starts and stops the projectors of this node. A projector keeps one version of an index up to date. It
-//! runs on the node that leads the first shard of this version.
+//! Starts and stops the projectors of this node. A projector keeps one version of an index up to date. It runs on the
+//! node that leads the first shard of this version.
+//!
+//! The module also passes requests to the projectors, measures their lag, and starts the deletion of old versions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -38,6 +40,7 @@ const MAX_COMMANDS: usize = 16;
 
 struct ProjectorHandle {
     definition: IndexDefinition,
+    /// The highest timestamp that the index should reach, because a caller waits for it.
     target: watch::Sender<Timestamp>,
     status: watch::Receiver<ProjectorStatus>,
     commands: mpsc::Sender<AwaitedCommand>,
@@ -216,12 +219,14 @@ impl Projectors {
                 deleted.insert((record.id, version), record.name.clone());
             }
         }
+
         projected.retain(|id, _| leads(*id));
         self.running.retain(|id| projected.contains_key(id));
         for (id, definition) in projected {
             self.running
                 .start(id, None, || self.start(&client, definition))?;
         }
+
         deleted.retain(|id, _| leads(*id));
         self.clearing.retain(|id| deleted.contains_key(id));
         for (id, name) in deleted {

@@ -64,15 +64,20 @@ impl VersionReader<'_> {
             self.stored_checkpoint(at).await?;
         }
         let plan = plan?;
+
         // Read all pages at the timestamp of the first page, which the page token contains.
         let at = plan
             .snapshot()
             .map_or(at, |(read_ts, _)| ReadAt::Snapshot(read_ts));
         let (read_ts, checkpoint) = self.checkpoint(at).await?;
+
+        // The watermark advances without a new checkpoint while the index doesn't change. So the request or the page
+        // token may know a later one.
         let watermark_hint = plan
             .snapshot()
             .map_or(Timestamp(request.watermark), |(_, watermark)| watermark);
         let watermark = checkpoint.watermark.max(watermark_hint);
+
         let explain = if request.explain {
             plan.explain()
         } else {
@@ -257,6 +262,7 @@ impl VersionReader<'_> {
             };
             return Box::pin(driver.page()).await;
         }
+
         let direction = plan.direction();
         let mut results = PageResults::new();
         let (mut reader, mut next) = IndexReader::start(plan);
@@ -267,6 +273,8 @@ impl VersionReader<'_> {
                 .store
                 .page(range.clone(), direction, at, batch_rows, self.deadline)
                 .await?;
+
+            // The entries for a long list refer to a shared value, which needs a second read.
             let rows = page
                 .rows
                 .into_iter()
@@ -278,6 +286,7 @@ impl VersionReader<'_> {
                 .await?;
             let rest = scanned.rest.clone();
             let rows = scanned.resolve(&shared)?;
+
             results.rows_read += rows.len();
             batch_rows = (rows.len() * 4).clamp(INITIAL_ROWS, limits::MAX_PAGE_ROWS);
             next = reader.push_page(range, rows, rest)?;

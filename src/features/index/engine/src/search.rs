@@ -27,11 +27,14 @@ pub struct SearchDriver<'a> {
 impl<'a> SearchDriver<'a> {
     /// Returns a page with only its items, its token and the number of hits.
     pub async fn page(mut self) -> Result<v1::IndexPage> {
+        // Search the segments. Hits appear only after all matches have been ranked.
         let mut hits = Vec::new();
         let mut permit = None;
         while hits.is_empty() && !self.reader.is_done() {
             hits = self.step(&mut permit).await?;
         }
+
+        // Add hits, and read further ones, until the page is large enough.
         let mut results = PageResults::new();
         let mut last = None;
         while !hits.is_empty() {
@@ -50,6 +53,7 @@ impl<'a> SearchDriver<'a> {
         })
     }
 
+    /// Reads the rows that the reader needs next, and pushes them. Acquires `permit` once the search is large.
     async fn step(&mut self, permit: &mut Option<SemaphorePermit<'a>>) -> Result<Vec<SearchHit>> {
         let store = self.store;
         let keys = self.reader.keys();
@@ -97,6 +101,7 @@ impl<'a> SearchDriver<'a> {
         hits: &mut Vec<SearchHit>,
         results: &mut PageResults,
     ) -> Result<Option<SearchHit>> {
+        // Excerpts need the user rows. The read may return only the first of them.
         let mut rows = vec![None; hits.len()];
         let mut last = None;
         if self.reader.needs_highlights() {

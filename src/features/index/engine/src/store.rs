@@ -196,6 +196,8 @@ impl IndexStore {
         deadline: Instant,
     ) -> Result<R> {
         let mut cause = "the deadline has passed".to_owned();
+
+        // Try the cached locations first, and then current ones.
         for max_age in [MAX_MAP_AGE, Duration::ZERO] {
             let nodes = replicas_to_ask(&self.shards_in(range, max_age).await?, direction);
             let candidates = Candidates {
@@ -207,7 +209,7 @@ impl IndexStore {
                 let reply = call.send(self.multiraft(), node, request, timeout);
                 async move {
                     match reply.await {
-                        // All other replicas would return the same error.
+                        // All other replicas would return the same error. The inner `Err` ends the attempts.
                         Err(error)
                             if matches!(error.kind, ErrorKind::TooOld | ErrorKind::Invalid) =>
                         {

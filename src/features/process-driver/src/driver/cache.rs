@@ -1,4 +1,4 @@
-//! The copies of processes in memory.
+//! The copies of processes in memory. A process's *head* is the row that each of its transitions reads and writes.
 
 use std::ops::{Deref, DerefMut};
 
@@ -41,6 +41,7 @@ pub struct LockedProcess<'d, E: ProcessEngine> {
 }
 
 impl<E: ProcessEngine> LockedProcess<'_, E> {
+    /// Applies the cache policy and the memory budget. Returns whether the copy stays in memory.
     fn stays(&mut self) -> bool {
         let Some(process) = self.slot.as_mut() else {
             return false;
@@ -51,6 +52,8 @@ impl<E: ProcessEngine> LockedProcess<'_, E> {
         {
             return false;
         }
+
+        // A copy that exceeds the budget loses its reservation. If it is pinned, a shrunk rest of it stays.
         process
             .memory
             .take_if(|memory| !memory.resize(E::size_bytes(&process.state)));

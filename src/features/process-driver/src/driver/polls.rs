@@ -73,6 +73,7 @@ impl<E: ProcessEngine> Driver<E> {
                 .queues
                 .poll(queue, worker, max, Instant::now() < limit.until)?
             {
+                // No task is ready, and the poll may not wait.
                 PollResult::Ready(tasks) if tasks.is_empty() => break,
                 PollResult::Ready(tasks) => {
                     let mut received = receive(self.dispatch_all(tasks, queue, worker));
@@ -83,7 +84,7 @@ impl<E: ProcessEngine> Driver<E> {
                 }
                 PollResult::Wait(polled) => {
                     let mut received = receive(polled);
-                    // A cancelled poll ends like one that has timed out.
+                    // Wait for the first task. A cancelled poll ends like one that has timed out.
                     let first = limit
                         .wait(received.polled.tasks.recv())
                         .await
@@ -91,6 +92,8 @@ impl<E: ProcessEngine> Driver<E> {
                         .flatten()
                         .flatten();
                     received.tasks.extend(first);
+
+                    // Accept no further tasks, but collect those that are already being dispatched.
                     self.queues.end_poll(queue, &received.polled);
                     let _is_late = timeout(DISPATCH_TIMEOUT, received.receive_all()).await;
                     return Ok(std::mem::take(&mut received.tasks));

@@ -34,6 +34,8 @@ impl<E: ProcessEngine> Driver<E> {
 
     pub async fn load_record<T: codec::Stored>(&self, key: Bytes) -> Result<LoadedRecord<T>> {
         let mut memory = self.caches.work_memory(WorkKind::Coordination);
+
+        // If there is no memory for the row, drop it, wait for memory, and read it again.
         let (as_of, stored) = loop {
             let (as_of, row) = self
                 .store()

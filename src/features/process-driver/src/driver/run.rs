@@ -1,4 +1,9 @@
-//! The background work of a driver: the takeover of its shard, timers, and changes that others have made.
+//! The background work of a driver: the takeover of its shard, timers, changes that others have made, matching tasks
+//! with workers, and cleaning up.
+//!
+//! A *head* is the row that each transition of a process writes. An *input* is a row that another writer leaves for a
+//! process. A *record* is a single row with background work, such as a schedule. To *wake* a process or a record is to
+//! continue its work in the background.
 
 use std::sync::Arc;
 
@@ -31,6 +36,7 @@ impl<E: ProcessEngine> Driver<E> {
             let has_rows = Backoff::REQUEST
                 .until_ok("take over a shard", || self.take_over())
                 .await;
+
             let mut loops = vec![
                 self.run_timers().boxed(),
                 self.run_records().boxed(),
@@ -55,6 +61,7 @@ impl<E: ProcessEngine> Driver<E> {
                         .boxed(),
                 );
             }
+
             tokio::select! {
                 () = self.receive_changes() => {}
                 _ = join_all(loops) => {}
@@ -75,6 +82,8 @@ impl<E: ProcessEngine> Driver<E> {
         let mut rest = self.shard.keys.intersect(&saga_range());
         let first = self.store().next_page(&mut rest, at, 1).await?;
         let has_rows = rest.is_some() || first.is_some_and(|rows| !rows.is_empty());
+
+        // Lists that are known to be empty needn't be read.
         if !has_rows {
             self.timers.skip_initial_read();
             self.queues.skip_initial_read(Subqueue::Unkeyed);
@@ -86,6 +95,7 @@ impl<E: ProcessEngine> Driver<E> {
         Ok(has_rows)
     }
 
+    /// Wakes all stored inputs and records, because the driver has no other notice of those from before its start.
     async fn wake_inputs_and_records(self: &Arc<Self>) -> Result<()> {
         let at = self.store().now().await?;
         for kind in [E::INPUT_KINDS, E::RECORD_KINDS].concat() {

@@ -1,4 +1,4 @@
-//! The fields of a driver.
+//! The state of a driver, and how it is created, connected to its engine, and stopped.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock, Weak};
@@ -57,13 +57,14 @@ pub struct Driver<E: ProcessEngine> {
     pub(super) delivering: Mutex<HashSet<Bytes>>,
     /// The processes that have work to do now. Only tracked if the clock skips waiting times.
     pub(super) busy: Mutex<HashSet<Bytes>>,
-    /// The changes of open heads, inputs and records. `run` takes the stream.
+    /// The changed keys of open heads, inputs and records, each with true if it was deleted. `run` takes the stream.
     pub(super) changes: Mutex<Option<BoxStream<'static, (Bytes, bool)>>>,
     /// Cancelled once the driver knows the time, and that no backup is being restored.
     pub(super) starting: CancellationToken,
     engine: OnceLock<Weak<E>>,
 }
 
+/// Whether the driver must learn of changes to this key: that of an open head, an input or a record.
 fn is_watched<E: ProcessEngine>(key: &[u8]) -> bool {
     let [SAGA, _, kind, ..] = key else {
         return false;

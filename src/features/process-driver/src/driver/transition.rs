@@ -7,6 +7,10 @@
 //!     +-- committed: update the timers and the queues, and deliver the outbox
 //!     +-- conflict:  a user's transaction or another driver has changed the process; start over
 //! ```
+//!
+//! The *head* is the row that each transition reads and writes. The *guards* are the keys that it reads: the head, and
+//! the rows in which others can leave input. The *index entries* are the stored timer and the ready tasks of a process.
+//! To *publish* them is to pass them to the timers and queues in memory.
 
 use std::sync::Arc;
 
@@ -121,7 +125,7 @@ impl<E: ProcessEngine> Driver<E> {
         Ok(Some(result))
     }
 
-    /// Returns a usable copy of a process, and whether it is known to be current.
+    /// Returns a usable copy of a process, and whether it is known to be current. A copy without `memory` is outdated.
     async fn prepare<'s>(
         &self,
         key: &Bytes,
@@ -158,6 +162,8 @@ impl<E: ProcessEngine> Driver<E> {
             slot.as_ref().map(|before| &before.state),
             self.clock.now_ms(),
         );
+
+        // Remove the timer and the obsolete tasks of the outdated copy.
         if let Some(before) = slot {
             self.timers
                 .move_stored(key, before.index_entries.timer_ms, None);
@@ -229,20 +235,25 @@ impl<E: ProcessEngine> Driver<E> {
         guards: Vec<Bytes>,
         mut writes: Vec<TxnWrite>,
     ) -> Result<()> {
+        // Wait for other commits if the shard is busy. `step` is about the time since this process's last commit.
         let step = process.stored_ts.map(|_| process.checked_at.elapsed());
         let _member = self.commits.join(step, E::MAX_COMMIT_DELAY).await;
         self.engine()?
             .extend_writes(&process.state, &mut writes)
             .await?;
+
+        // The driver is notified of each write of an open head. It must not mistake its own for another writer's.
         let is_watched = writes.iter().any(|write| write.key() == key);
         if is_watched {
             self.own_writes.begin(key);
         }
+
         let checked_at = Instant::now();
         let committed = self.store().commit(process.as_of, guards, writes).await;
         if is_watched && committed.is_err() {
             self.own_writes.failed(key);
         }
+
         let commit_ts = committed?;
         self.clock.observe(commit_ts);
         process.stored_ts = Some(commit_ts);
@@ -260,6 +271,7 @@ impl<E: ProcessEngine> Driver<E> {
             .unwrap_or(&task.queue)
     }
 
+    /// Removes the tasks from their queues that are in `old`, but are missing or different in `new`.
     fn withdraw_tasks(&self, key: &Bytes, old: &IndexEntries, new: &IndexEntries) {
         for (number, task) in &old.tasks {
             if new.tasks.get(number) != Some(task) {
@@ -268,7 +280,7 @@ impl<E: ProcessEngine> Driver<E> {
         }
     }
 
-    /// Sets the timer of a process, queues its tasks, and delivers its outbox.
+    /// Sets the timer of a process, queues its tasks, and delivers its outbox. `changed_tasks` is `None` for all tasks.
     fn publish(
         self: &Arc<Self>,
         key: &Bytes,

@@ -11,6 +11,10 @@
 //!                                                                                ^
 //!  push(c, 0) ------------------------- match_pollers pairs them ----------------+
 //! ```
+//!
+//! The stored tasks of a queue form two *subqueues*: those with a fairness key, and those without. A *window* holds the
+//! first tasks of a subqueue in memory. `fairness` explains finish tags and virtual clocks, and `rate_limits` explains
+//! permits. A *watcher* waits until a task is available, but doesn't take it.
 
 mod fairness;
 mod rate_limits;
@@ -158,9 +162,9 @@ pub struct TaskQueues<M> {
 
 struct QueuesState<M> {
     queues: HashMap<String, TaskQueue<M>>,
-    /// The windows of a queue that is not in memory.
+    /// The windows with which a queue begins when it enters memory.
     initial: ReadyQueue,
-    /// By subqueue.
+    /// For each subqueue, whether tasks have ever been dropped from memory. Its rows must then be read again.
     has_dropped_tasks: [bool; 2],
     /// Whether the virtual clocks include the finish tags of all stored tasks.
     knows_finish_tags: bool,
@@ -169,6 +173,7 @@ struct QueuesState<M> {
     backlog_scan: BacklogScan,
     /// The total size of all windows.
     size_bytes: usize,
+    /// The number of queues at which the unused ones are removed.
     sweep_count: usize,
     is_closed: bool,
 }
@@ -218,9 +223,11 @@ impl<M> TaskQueues<M> {
                 permits: QueuePermits::default(),
             }),
         };
+
         inner.size_bytes -= queue.ready.size_bytes();
         let result = change(queue);
         inner.size_bytes += queue.ready.size_bytes();
+
         if inner.is_closed {
             queue.pollers.clear();
             queue.watchers.clear();
@@ -232,7 +239,9 @@ impl<M> TaskQueues<M> {
         result
     }
 
+    /// Limits the tasks, the fairness keys and the queues in memory.
     fn limit_memory(&self, inner: &mut QueuesState<M>) {
+        // Drop half of each window. The dropped tasks are still stored, so new queues can't be assumed to be empty.
         if inner.size_bytes > MAX_WINDOW_BYTES {
             inner.size_bytes = 0;
             inner.backlog_scan.is_current = false;
@@ -252,6 +261,8 @@ impl<M> TaskQueues<M> {
                 }
             }
         }
+
+        // Keep at most half of the allowed keys: those whose finish tags are furthest ahead.
         if inner.fairness_keys > MAX_FAIRNESS_KEYS {
             let mut virtual_clocks: Vec<_> = inner
                 .queues
@@ -273,6 +284,7 @@ impl<M> TaskQueues<M> {
             }
             inner.fairness_keys = virtual_clocks.iter().map(|clock| clock.key_count()).sum();
         }
+
         if inner.queues.len() >= inner.sweep_count {
             inner.queues.retain(|_, queue| queue.is_used());
             inner.sweep_count = SWEEP_QUEUES.max(2 * inner.queues.len());
@@ -380,6 +392,7 @@ impl<M> TaskQueues<M> {
             return Ok(());
         };
         let _guard = reading.lock().await;
+
         while let Some((subqueue, cursors)) = self.change(name, |queue| {
             queue.ready.unread_subqueue().map(|subqueue| {
                 (
@@ -399,6 +412,7 @@ impl<M> TaskQueues<M> {
                 queue.ready.subqueue(subqueue).finish_read(pages)
             });
         }
+
         if let Some(rate) = self.change(name, |queue| queue.missing_permits().cloned()) {
             let reserve = self.permit_source.get().ok_or_else(stopped)?;
             let wait = reserve(rate.clone()).await?;
@@ -432,6 +446,7 @@ impl<M> TaskQueues<M> {
                     Err(_) => break,
                 }
             }
+
             if !taken.is_empty() || !may_wait {
                 return Ok(PollResult::Ready(taken));
             }
@@ -508,6 +523,7 @@ impl<M> TaskQueues<M> {
         is_admitted.then(|| self.offer(Poller::direct(name, worker, send)))
     }
 
+    /// Pairs ready tasks with waiting workers, and notifies the watchers of queues that still have a task to take.
     pub(crate) fn match_pollers(&self) -> TaskMatches<M> {
         let inner = &mut *self.inner.lock();
         let mut matches = TaskMatches {
@@ -532,6 +548,8 @@ impl<M> TaskQueues<M> {
                 delay = queue.permits.delay();
             }
             inner.size_bytes += queue.ready.size_bytes();
+
+            // Tasks may be left. They wait for a read, for the rate limit, or for a worker.
             if !queue.ready.may_have_tasks() {
                 continue;
             }

@@ -46,6 +46,7 @@ pub type PermitSource =
 pub struct QueuePermits {
     rate: Option<QueueRate>,
     count: u32,
+    /// The rate of the limit when the permits were reserved.
     reserved_per_s: f64,
     /// When the permits may be used, or when the last delay ended.
     delayed_until: Option<Instant>,

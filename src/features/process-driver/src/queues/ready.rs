@@ -1,4 +1,6 @@
-//! The first ready tasks of a queue, merged from its two stored subqueues.
+//! The first ready tasks of a queue, merged from its two stored subqueues: the tasks with a fairness key, and those
+//! without. A *window* holds the first tasks of a subqueue in memory. Within a priority, the lowest *finish tag* goes
+//! first: see `fairness`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -165,6 +165,8 @@ impl<M: Send + 'static> TaskQueues<M> {
                 stopping.run_until_cancelled(queues.scan_backlogs()).await;
             });
         }
+
+        // A queue that is completely in memory has more recent numbers than the scan.
         let mut backlogs = backlog_scan.backlogs.clone().unwrap_or_default();
         // The queues that were counted together may be in memory by now, where their changes go unnoticed.
         backlog_scan.is_current &= !backlogs.contains_key("");

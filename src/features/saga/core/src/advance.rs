@@ -4,6 +4,9 @@
 //! After each event, [`advance`](SagaMachine::advance) makes transitions until the saga has to wait for a
 //! worker, a client, another saga or a timer. For example, the completion of the last task of a stage leads
 //! to the next stage, whose tasks become ready.
+//!
+//! The *pivot* is the step after which a saga can only go forward. Its *check* is a task that finds out whether it took
+//! effect.
 
 use bytes::Bytes;
 
@@ -52,6 +55,7 @@ impl SagaMachine<'_> {
                 _ => {}
             }
         }
+
         if !all_done {
             return false;
         }
@@ -86,12 +90,15 @@ impl SagaMachine<'_> {
         task.step(TaskEvent::Schedule);
         task.scheduled_ms = now_ms;
         self.change.must_store = true;
+
         let wait_ms = match step_kind {
             None | Some(StepKind::Task(_)) => return,
             Some(StepKind::Sleep { sleep_ms }) => *sleep_ms,
             Some(StepKind::Signal { timeout_ms, .. }) => timeout_ms.unwrap_or(u64::MAX),
             Some(StepKind::Child { .. }) => u64::MAX,
         };
+
+        // The step needs no worker, so its wait starts now, as an attempt with its own fencing token.
         task.step(TaskEvent::Dispatch);
         task.fence = fence;
         task.attempts = 1;
@@ -207,6 +214,7 @@ impl SagaMachine<'_> {
         }
     }
 
+    /// Records whether a pivot with an unknown outcome took effect. If so, it counts as done, with an empty output.
     pub(super) fn settle_pivot(&mut self, step: usize, took_effect: bool) {
         let at = TaskRef {
             step,

@@ -1,6 +1,9 @@
 //! Starts sagas and applies the events of workers, timers and other sagas.
 //!
 //! The automatic transitions after an event are in `advance` and `compensate`.
+//!
+//! Each attempt of a task has a *fencing token* (`fence`), which identifies it in the worker's reports, and a *lease*:
+//! the time until which the worker must report or send a heartbeat.
 
 use std::collections::BTreeMap;
 
@@ -188,6 +191,7 @@ impl<'d> SagaMachine<'d> {
                 self.state.status().name()
             )));
         }
+
         let fence = self.state.fence + 1;
         let now_ms = self.now_ms;
         let task = self.task_mut(at)?;
@@ -197,6 +201,7 @@ impl<'d> SagaMachine<'d> {
                 task.status.name()
             )));
         }
+
         task.attempts = task.attempts.saturating_add(1);
         task.fence = fence;
         task.started_ms = now_ms;
@@ -253,6 +258,8 @@ impl<'d> SagaMachine<'d> {
             check_result(at.kind, task_def, &output, self.state.carried_bytes())
                 .map_err(|why| TransitionError::InvalidResult { why })?;
         }
+
+        // Only a check has this output. It says whether the pivot took effect.
         let took_effect = &*output == b"true";
         self.complete_task(at, output);
         if at.kind == TaskKind::Check {
@@ -316,6 +323,7 @@ impl<'d> SagaMachine<'d> {
         Ok(())
     }
 
+    /// Ends a failed attempt. The task backs off before the next one, or fails permanently.
     fn end_attempt(&mut self, at: TaskRef, failure: Failure) {
         let Some(task_def) = task_definition(self.definition, at) else {
             return;
@@ -330,6 +338,8 @@ impl<'d> SagaMachine<'d> {
         // A transaction that was not committed had no effect, whatever its worker reports.
         task.outcome_unknown |=
             at.kind == TaskKind::Action && !failure.did_nothing && !task_def.is_txn;
+
+        // The next attempt is too late if it would begin after `schedule_to_close_ms`, not counting a current pause.
         let attempt_since_retry = task
             .attempts
             .saturating_sub(task.attempts_before_retry)
@@ -342,6 +352,7 @@ impl<'d> SagaMachine<'d> {
             .close_by_ms(&task_def.timeouts)
             .map(|at_ms| at_ms.saturating_add(paused_for_ms));
         let is_late = close_by_ms.is_some_and(|close_by_ms| close_by_ms <= due_ms);
+
         let is_final = failure.is_final
             || task_def.retry.final_kinds.contains(&failure.kind)
             || task.is_exhausted(&task_def.retry)
@@ -354,6 +365,7 @@ impl<'d> SagaMachine<'d> {
         if is_final || is_late {
             return self.fail_task(at, failure);
         }
+
         task.step(TaskEvent::FailAttempt);
         task.failure = Some(failure.clone());
         task.due_ms = due_ms;
@@ -416,6 +428,8 @@ impl<'d> SagaMachine<'d> {
         let is_late = task_def
             .and_then(|task_def| task.close_by_ms(&task_def.timeouts))
             .is_some_and(|close_by| close_by <= self.now_ms);
+
+        // A task without a definition is a wait: a sleep, a signal step or a child saga.
         match (task.status, task_def) {
             (TaskStatus::Running, Some(task_def)) if is_due => {
                 let failure = lease_expired(task, task_def, self.now_ms);
@@ -471,6 +485,7 @@ impl<'d> SagaMachine<'d> {
         }
     }
 
+    /// Gives running attempts another heartbeat interval, because the previous engine's heartbeats were not stored.
     fn taken_over(&mut self) -> Result<(), TransitionError> {
         let now_ms = self.now_ms;
         let running: Vec<_> = self.state.running(self.definition).collect();

@@ -58,6 +58,7 @@ impl SagaMachine<'_> {
         self.state
             .outbox
             .retain(|entry| entry.message != SagaMessage::StartChild { token });
+
         let total_bytes = self
             .state
             .carried_bytes()
@@ -73,6 +74,7 @@ impl SagaMachine<'_> {
             );
             self.fail_task(token.task, Failure::invalid_result(why));
         } else {
+            // A compensated or cancelled child has undone its steps. A terminated one has not.
             let did_nothing = outcome != SagaOutcome::Terminated;
             self.task_mut(token.task)?.outcome_unknown |= !did_nothing;
             let kind = outcome.name().to_owned();

@@ -86,6 +86,7 @@ impl SagaMachine<'_> {
         {
             return false;
         }
+
         if let Some(pivot) = self
             .definition
             .pivot()
@@ -101,6 +102,7 @@ impl SagaMachine<'_> {
                 return self.check_pivot(pivot);
             }
         }
+
         self.state.phase = SagaPhase::Compensating { then };
         let reason = self.state.reason.clone();
         self.record(None, HistoryEntryKind::Compensating { reason });
@@ -110,6 +112,7 @@ impl SagaMachine<'_> {
     /// Schedules the next compensation, moves on to the previous stage, or ends the compensation. If a
     /// compensation has failed, pauses the saga. Returns whether more transitions may follow.
     pub(super) fn compensate(&mut self, then: AfterCompensation) -> bool {
+        // Steps are compensated backwards to `last_stage`: all at once, or one stage at a time.
         let last_stage = match then {
             AfterCompensation::Fail | AfterCompensation::Cancel => 0,
             AfterCompensation::Reset { stage } => stage,
@@ -121,6 +124,7 @@ impl SagaMachine<'_> {
         } else {
             current
         };
+
         let mut is_any_open = false;
         for step in steps {
             let at = TaskRef {
@@ -143,6 +147,7 @@ impl SagaMachine<'_> {
                 TaskStatus::Idle | TaskStatus::Done | TaskStatus::Withdrawn => {}
             }
         }
+
         if is_any_open {
             return false;
         }
@@ -150,6 +155,7 @@ impl SagaMachine<'_> {
             self.state.stage -= 1;
             return true;
         }
+
         match then {
             AfterCompensation::Fail => self.close(SagaOutcome::Compensated),
             AfterCompensation::Cancel => self.close(SagaOutcome::Cancelled),
@@ -171,6 +177,7 @@ impl SagaMachine<'_> {
                 .is_some_and(|state| state.may_have_effect())
     }
 
+    /// Ends a reset: clears the steps from `stage` on, and runs forward again.
     fn restart_from(&mut self, stage: usize) {
         let first = self.definition.stage(stage).start;
         for step in self.state.steps.iter_mut().skip(first) {

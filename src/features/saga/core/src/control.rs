@@ -37,6 +37,8 @@ impl SagaMachine<'_> {
                 }
                 self.halt(AfterCompensation::Cancel, reason);
             }
+
+            // A reset is already undoing steps. Make it undo all of them, and end the saga.
             SagaPhase::Halting {
                 then: then @ AfterCompensation::Reset { .. },
             }
@@ -164,6 +166,7 @@ impl SagaMachine<'_> {
                 "nothing to retry: no task is backing off, and no failed task blocks the saga",
             ));
         }
+
         let now_ms = self.now_ms;
         for at in &retried {
             let is_wait = task_definition(self.definition, *at).is_none();
@@ -183,6 +186,7 @@ impl SagaMachine<'_> {
             }
             self.record(Some(at.step), HistoryEntryKind::RetryRequested);
         }
+
         if matches!(
             self.state.pause,
             Some(PauseCause::TaskFailed { .. } | PauseCause::PivotUnknown { .. })
@@ -218,6 +222,7 @@ impl SagaMachine<'_> {
         }
     }
 
+    /// Applies an operator's decision on a pivot with an unknown outcome, or on a failed task that blocks the saga.
     pub(super) fn resolve(&mut self, step: usize, is_done: bool) -> Result<(), TransitionError> {
         self.check_open()?;
         let state = self.state.steps.get(step).ok_or_else(no_such_step)?;
@@ -235,6 +240,7 @@ impl SagaMachine<'_> {
             self.settle_pivot(step, is_done);
             return self.continue_after(PauseCause::PivotUnknown { step });
         }
+
         let is_compensating = matches!(self.state.phase, SagaPhase::Compensating { .. });
         let (kind, failed) = if is_compensating {
             (TaskKind::Compensation, &state.compensation)
@@ -253,6 +259,7 @@ impl SagaMachine<'_> {
                 "the saga can't continue until the task is done: use `retry` to run it again",
             ));
         }
+
         self.task_mut(TaskRef { step, kind })?
             .step(TaskEvent::Resolve);
         if kind == TaskKind::Action {
@@ -271,6 +278,7 @@ impl SagaMachine<'_> {
         Ok(())
     }
 
+    /// Compensates the stage of `step` and all later ones, and then runs them again.
     pub(super) fn reset(&mut self, step: usize) -> Result<(), TransitionError> {
         self.check_open()?;
         let target = self.definition.step(step).ok_or_else(no_such_step)?;
@@ -292,6 +300,7 @@ impl SagaMachine<'_> {
                 "it is not known whether the pivot took effect: find out and use `resolve` first",
             ));
         }
+
         let then = AfterCompensation::Reset { stage };
         let reason = format!("reset to step {}", target.name);
         self.record(Some(step), HistoryEntryKind::ResetRequested);

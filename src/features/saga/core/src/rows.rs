@@ -305,6 +305,7 @@ pub fn transition_writes(
     } else {
         writes.push(put(open_key(id), new.encode()));
     }
+
     if !change.history.is_empty() {
         let first = new.history_len - change.history.len() as u64;
         writes.push(put(
@@ -319,12 +320,16 @@ pub fn transition_writes(
     {
         writes.push(put(output_key(id, *step), output.clone()));
     }
+
+    // Move the row that lists the saga by status, if the status has changed.
     let now = by_status_key(id, new);
     let before = old.map(|old| by_status_key(id, old));
     if before.as_ref() != Some(&now) {
         writes.extend(before.map(|key| TxnWrite::Delete { key }));
         writes.push(put(now, Bytes::new()));
     }
+
+    // Write the leases of new `txn` attempts, and delete those of the tasks that no longer have an attempt.
     let before = old
         .map(|old| old.txn_leases(definition))
         .unwrap_or_default();

@@ -67,7 +67,9 @@ impl SagaMachine<'_> {
             })
     }
 
+    /// Fails unless more steps still need a signal with this name than there are such signals stored.
     fn check_is_awaited(&self, name: &str) -> Result<(), TransitionError> {
+        // After a reset, the steps from this stage on run again, and need new signals even if they are done.
         let first_repeated_stage = match self.state.phase {
             SagaPhase::Halting {
                 then: AfterCompensation::Reset { stage },

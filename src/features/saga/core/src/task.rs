@@ -120,6 +120,7 @@ impl TaskState {
         }
     }
 
+    /// Returns the time by which all attempts together must have ended, if there is such a limit.
     pub(super) fn close_by_ms(&self, timeouts: &Timeouts) -> Option<u64> {
         timeouts
             .schedule_to_close_ms

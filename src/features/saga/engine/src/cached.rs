@@ -65,6 +65,7 @@ pub fn timer(state: &SagaState, definition: &Definition) -> Option<ProcessTimer>
     ))
 }
 
+/// A saga's new state, and the combined change of one or more events.
 pub struct Transition {
     pub state: SagaState,
     pub change: SagaChange,
@@ -185,10 +186,12 @@ impl CachedSaga {
                 );
             }
         }
+
         for event in injected_bugs::before(&transition.state, &self.definition, now_ms, event) {
             // If the event is not valid in this state, the injected bug has no effect.
             let _ = transition.apply(&self.definition, now_ms, event);
         }
+
         let event = injected_bugs::instead(&transition.state, event.clone());
         let error = transition
             .apply(&self.definition, now_ms, event.clone())

@@ -175,6 +175,7 @@ impl DefinitionCache {
         if let Some(known) = cached() {
             return Ok(known);
         }
+
         let requested_at = Instant::now();
         let reply = client
             .connection()
@@ -190,6 +191,7 @@ impl DefinitionCache {
                 .lock()
                 .insert(name.to_owned(), (newest, requested_at));
         }
+
         let wanted = if version == 0 {
             newest.unwrap_or_default()
         } else {

@@ -25,6 +25,7 @@ type QueueRates = HashMap<String, QueueRate>;
 pub struct SagaEngines {
     pub host: EngineHost<SagaEngine>,
     pub definitions: Arc<DefinitionCache>,
+    /// The current rate limits by queue, for the engines that start later.
     limits: Arc<Mutex<QueueRates>>,
     stored_limits: SystemCache<QueueRates>,
 }

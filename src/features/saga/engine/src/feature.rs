@@ -1,4 +1,5 @@
-//! Registers sagas with a node.
+//! Registers sagas with a node, and routes its requests: those for the catalogue of definitions, those for single
+//! sagas, and the parts of users' transactions that concern sagas.
 
 use std::sync::Arc;
 
@@ -219,6 +220,7 @@ fn defined_name(json: &str) -> String {
         .unwrap_or_default()
 }
 
+/// Returns the action and its subject for an administrative request, and `None` for other requests.
 fn saga_action(what: &saga_request::What) -> Option<(&'static str, String)> {
     use saga_request::What;
     Some(match what {

@@ -36,7 +36,9 @@ pub struct OutboxContext {
     created_ms: u64,
     /// The steps that are child sagas, each with the name and version of the child's definition.
     children: Vec<(usize, String, u32)>,
+    /// The saga's input, which its children receive too.
     input: Bytes,
+    /// The output of the last step that has one. The parent receives it.
     output: Bytes,
     priority: u8,
     parent: Option<ParentSaga>,

@@ -115,11 +115,13 @@ impl SagaAuthorizer<'_> {
         }
     }
 
+    /// Checks that the user may report on the task with this token.
     async fn task(self, token: &str) -> Result<()> {
         self.check.any_in(Write, Saga)?;
         self.existing(Write, &TaskToken::from_text(token)?.0).await
     }
 
+    /// Checks that the user has `level` for the definition of an existing saga.
     async fn existing(self, level: AccessLevel, id: &str) -> Result<()> {
         self.check.any_in(level, Saga)?;
         let permissions = &self.check.user.permissions;

@@ -1,4 +1,7 @@
-//! Connects sagas to the driver.
+//! Connects sagas to the driver, and deletes them when their retention time is over.
+//!
+//! For the driver, a saga is a *process*, its state row is the *head*, and a schedule is a *record*. The *inputs* are
+//! the rows that users' transactions write when they start a saga or complete a step.
 
 use std::slice;
 use std::sync::Arc;
@@ -73,6 +76,8 @@ impl ProcessEngine for SagaEngine {
             return CachePolicy::Evict;
         };
         let is_soon = |due_ms: u64| due_ms.saturating_sub(now_ms) <= CACHE_WINDOW_MS;
+
+        // Heartbeats extend the leases of running tasks only in memory, so such a saga must stay there.
         if state.has_running_task(definition) {
             CachePolicy::Pin
         } else if Self::is_busy(saga) || state.next_due_ms(definition).is_some_and(is_soon) {
@@ -86,6 +91,7 @@ impl ProcessEngine for SagaEngine {
         saga.as_ref().map_or(0, CachedSaga::size_bytes)
     }
 
+    /// Keeps only the state from before any unfinished commit, because `resume` needs its leases.
     fn shrink(saga: &mut Self::State) {
         *saga = saga.take().map(
             |CachedSaga {
@@ -153,6 +159,8 @@ impl ProcessEngine for SagaEngine {
                 saga.payloads =
                     read_payloads(&self.rows, &saga.id, &saga.state, at, TRANSITION_TIMEOUT)
                         .await?;
+
+                // The inputs are adjacent: the committed-start row precedes the committed-step rows.
                 let steps = saga_row_range(&saga.id, SAGA_COMMITTED_STEP);
                 let range = KeyRange::new(committed_start_key(&saga.id), steps.end);
                 let inputs = self
@@ -262,6 +270,7 @@ impl ProcessEngine for SagaEngine {
                     self.delete_sagas(&group).await
                 };
                 if let Err(error) = deleted.await {
+                    // The timers were removed from memory. Set them again for the next pass.
                     for closed_key in &group {
                         self.expiries.set_at_most(closed_key, 0);
                     }

@@ -160,11 +160,13 @@ impl SagaReader<'_> {
                 .await?;
             start = page.rows.into_iter().next().map_or(start, |(key, _)| key);
         }
+
         let range = KeyRange::new(start, whole.end);
         let page = self
             .rows
             .page(range, Direction::Forward, at, HISTORY_ROWS, self.deadline)
             .await?;
+
         let mut reply = v1::SagaHistoryEntries::default();
         let mut next = from;
         for (key, record) in page.rows {
@@ -212,6 +214,8 @@ impl SagaReader<'_> {
             page,
             budget,
         };
+
+        // A key's second byte is its partition.
         let first = start_key.get(1).copied().unwrap_or_default();
         let page_end = self.page_end();
         for partition in first..=u8::MAX {
@@ -292,6 +296,8 @@ impl SagaReader<'_> {
                     .schedules
                     .push(schedule_to_proto(&id_from_key(&key)?, &schedule));
             }
+
+            // A full page continues after this partition's schedules.
             let is_full =
                 reply.encoded_len() >= limits::MAX_PAGE_BYTES || Instant::now() >= page_end;
             let rest = range
@@ -362,6 +368,8 @@ impl SagaReader<'_> {
             .iter()
             .flat_map(|(_, id)| [open_key(id), closed_key(id)])
             .collect();
+
+        // Each saga has two records, for its open and its closed key. A read may return only the first keys.
         let mut records = VecDeque::new();
         for (nth, (index_key, id)) in listed.iter().enumerate() {
             if budget.is_spent() {

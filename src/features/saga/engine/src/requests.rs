@@ -100,6 +100,8 @@ pub async fn serve(
             let (sender, reply) = oneshot::channel();
             task::spawn(kvorum_memory::inherit(async move {
                 let reply = run_request(&engine, what, deadline).await;
+
+                // The caller has gone, so the task that the reply contains must become ready again.
                 if let Err(Ok(Reply::Update(v1::SagaUpdateReply {
                     next_task: Some(task),
                     ..
@@ -124,6 +126,7 @@ pub async fn serve(
 
 /// Serves a request that changes a saga or a schedule.
 async fn run_request(engine: &SagaEngine, what: What, deadline: Instant) -> Result<Reply> {
+    // Starts and schedules return early. All other requests become an event for the saga `id`.
     let mut next = None;
     let (id, event) = match what {
         What::Start(start) => {

@@ -155,12 +155,15 @@ impl SagaEngine {
                 advance,
             )
             .await?;
+
+            // Store the run before its saga is started, and the result afterwards.
             driver.save_record(&mut loaded).await?;
             if let Some(schedule) = &mut loaded.value {
                 self.start_run(name, schedule).await?;
             }
             driver.save_record(&mut loaded).await?;
         }
+
         if let Some(at_ms) = loaded
             .value
             .and_then(|schedule| schedule.next_check_ms(clock.now_ms()))
@@ -170,6 +173,7 @@ impl SagaEngine {
         Ok(())
     }
 
+    /// Starts the saga of the run in `schedule.starting`, if any, and records the result in `schedule`.
     async fn start_run(&self, name: &str, schedule: &mut Schedule) -> Result<()> {
         let (Some(run), spec) = (schedule.starting.clone(), &schedule.spec) else {
             return Ok(());

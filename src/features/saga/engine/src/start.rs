@@ -37,6 +37,8 @@ impl SagaEngine {
         let mut memory = self.driver.caches.work_memory(WorkKind::Coordination);
         memory.add(share_bytes(&definition))?;
         let id = request.id.as_str();
+
+        // Returns the change to commit, the reply, and the tasks that go straight to waiting workers.
         let mut operation = |saga: &mut Option<CachedSaga>| {
             if let Some(CachedSaga { state, .. }) = saga {
                 let reply = v1::SagaStarted {
@@ -46,6 +48,7 @@ impl SagaEngine {
                 let reply = check_same_start(request, parent.as_ref(), state).map(|()| reply);
                 return (ProcessChange::default(), (reply, Vec::new()));
             }
+
             let now_ms = self.driver.clock.now_ms();
             let (state, change) = start(
                 &definition,
@@ -72,6 +75,7 @@ impl SagaEngine {
                 definition.clone(),
                 payloads,
             ));
+
             let reply = v1::SagaStarted {
                 version: definition.version(),
                 already_started: false,
@@ -84,6 +88,7 @@ impl SagaEngine {
                 (Ok(reply), sync_matches),
             )
         };
+
         let ((reply, sync_matches), mut process) = self
             .driver
             .change(&open_key(id), Freshness::New, &mut operation)

@@ -75,6 +75,8 @@ pub async fn add_to_commit(
             &change,
             request.input.clone(),
         ));
+
+        // The driver doesn't commit this start, so also write the rows of the timer and the ready tasks.
         let index_entries =
             IndexEntries::new(timer(&state, &definition), ready_tasks(&state, &definition));
         SAGA_ROWS.write_index_entries(
@@ -85,6 +87,8 @@ pub async fn add_to_commit(
         );
         part.writes
             .push(TxnWrite::put(committed_start_key(id), Default::default()));
+
+        // The reads above don't detect a saga that already existed at `start_ts`, so ask its shard.
         let free = v1::SagaIdCheck {
             start: Some(request.clone()),
             at_ts: start_ts.0,
@@ -94,6 +98,7 @@ pub async fn add_to_commit(
             .saga_request(id, What::CheckId(free))
             .await?;
     }
+
     let Some(step) = builder.operations.step.take() else {
         return Ok(());
     };

@@ -84,8 +84,11 @@ impl SagaEngine {
                 let error = apply(&saga.state, &saga.definition, now_ms, event.clone()).err();
                 return rejected(error.unwrap_or(TransitionError::NoChange));
             }
+
             let (mut transition, error) = saga.prepare(event, now_ms);
             let sync_matches = self.dispatch_ready(&mut transition, &saga.definition, now_ms, next);
+
+            // A caller must not be told of a rejection that is based on an outdated copy.
             let may_be_stale = error.is_none() || !has_caller(event);
             (
                 ProcessChange {
@@ -96,6 +99,7 @@ impl SagaEngine {
                 (error, sync_matches),
             )
         };
+
         let ((error, sync_matches), mut process) = self
             .driver
             .change(&open_key(id), freshness, &mut operation)
@@ -162,6 +166,7 @@ impl SagaEngine {
         }
     }
 
+    /// Returns the reply to an event. `error` is why the event was rejected, if it was.
     async fn reply(
         &self,
         id: &str,

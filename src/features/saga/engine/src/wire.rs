@@ -220,6 +220,7 @@ pub(super) fn record_to_proto(
     }
 }
 
+/// Returns the name of the event, the kind of its task, the attempt (or 0), and a detail.
 fn history_text(what: HistoryEntryKind) -> (&'static str, Option<TaskKind>, u32, String) {
     let plain = |what| (what, None, 0, String::new());
     let why = |what, reason| (what, None, 0, reason);

@@ -51,6 +51,7 @@ impl Server {
         {
             config.password(password);
         }
+
         let is_local = config.get_hosts().iter().all(is_local)
             && config.get_hostaddrs().iter().all(IpAddr::is_loopback);
         // With libpq's default mode, `prefer`, an attacker could turn TLS off.
@@ -65,6 +66,7 @@ impl Server {
         } else {
             SslMode::Require
         });
+
         config.connect_timeout(
             config
                 .get_connect_timeout()
@@ -227,6 +229,7 @@ pub async fn within<T>(
 }
 
 /// Returns the reason if a row has caused the error: by its data, a constraint, a limit, or an exception in a trigger.
+/// These are the SQLSTATE codes 22, 23, 54 and P0001, in this order.
 pub fn refusal(error: &tokio_postgres::Error) -> Option<String> {
     let error = error.as_db_error()?;
     ["22", "23", "54", "P0001"]
@@ -252,6 +255,8 @@ fn convert(error: &tokio_postgres::Error) -> Error {
             .iter()
             .any(|class| error.code().code().starts_with(class))
     };
+
+    // Class 28 is a failed authentication, 42501 a missing privilege, and 42P01 a missing table.
     if is_any(&["28"]) {
         Error::denied(format!(
             "{}. Check the user in the URL, and {SECRET_HINT}",

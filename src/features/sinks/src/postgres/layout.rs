@@ -126,6 +126,7 @@ impl Layout {
             });
         }
         tables.sort_by(|left, right| left.keys.start.cmp(&right.keys.start));
+
         if !tables.iter().map(|table| &table.name).all_unique()
             || !tables.iter().map(|table| &table.keys.start).all_unique()
         {
@@ -141,6 +142,8 @@ impl Layout {
                 )));
             }
         }
+
+        // Each subscribed key needs a table.
         let covered = KeyRange::merge(tables.iter().map(|table| table.keys.clone()).collect());
         if let Some(rest) = ranges
             .iter()
@@ -152,6 +155,8 @@ impl Layout {
                 "there is no table for the key {key}: add a --table, or change --prefix"
             )));
         }
+
+        // Each column must name one of the tables. It may omit the name if there is only one.
         for Column { table, name, .. } in &options.columns {
             if !table.as_ref().map_or(tables.len() == 1, |name| {
                 tables.iter().any(|table| table.name == *name)

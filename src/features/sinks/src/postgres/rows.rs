@@ -111,6 +111,7 @@ async fn apply_in_valid_order(tables: &mut [(TableWriter<'_>, TableChanges<'_>)]
     }
 }
 
+/// Returns the last change of each key, for each table of the layout. Written rows keep the order of their events.
 fn group<'a>(layout: &Layout, events: &'a [SinkEvent]) -> Result<Vec<TableChanges<'a>>> {
     let mut tables = vec![TableChanges::default(); layout.tables.len()];
     let mut changed: HashSet<&[u8]> = HashSet::new();
@@ -201,6 +202,8 @@ impl<'a> TableWriter<'a> {
         if changes.written.is_empty() {
             return Ok(());
         }
+
+        // Note the referenced values, to check afterwards that no update has cascaded to other rows.
         let mut references = Vec::new();
         for foreign_key in &self.foreign_keys {
             if foreign_key.reacts_to_updates {
@@ -211,6 +214,7 @@ impl<'a> TableWriter<'a> {
                 ));
             }
         }
+
         changes.refused = self.write_accepted(&changes.written).await?;
         for (foreign_key, before) in references {
             foreign_key
@@ -326,6 +330,9 @@ impl<'a> TableWriter<'a> {
 
     async fn upsert(&self, rows: &[&SinkEvent]) -> Result<u64, tokio_postgres::Error> {
         let keys = keys_of(rows);
+
+        // `replaced` has a storable copy of each value that `jsonb` would refuse. `key_bytes` has each key that differs
+        // from its text.
         let mut replaced = Vec::new();
         let mut timestamps = Vec::new();
         let mut key_bytes = Vec::new();

@@ -23,6 +23,8 @@ pub async fn prepare(
         .run(&format!("SELECT pg_advisory_xact_lock({LOCK_CLASS}, 0)"))
         .await?;
     create_table(connection, "kvorum_sinks", SINK_COLUMNS).await?;
+
+    // Find out whether the stored checkpoint still applies to the tables. `damage` is the reason if it doesn't.
     let stored = read_sink(connection, sink).await?;
     let mut damage = stored.as_ref().and_then(|stored| stored.mismatch(layout));
     let mut has_rows = false;
@@ -36,11 +38,13 @@ pub async fn prepare(
             .value::<bool>(&format!("SELECT EXISTS (SELECT FROM {name})"), &[])
             .await?;
     }
+
     let description = match damage {
         Some(reason) if !sink.rebuild => return Err(errors::needs_rebuild(reason)),
         Some(_) => None,
         None => Some(layout.describe()),
     };
+
     if sink.rebuild {
         // A rebuild that can't clear the tables must fail before it replaces the checkpoint.
         connection.run("SAVEPOINT rehearsal").await?;
@@ -51,6 +55,8 @@ pub async fn prepare(
     } else {
         add_columns(connection, layout).await?;
     }
+
+    // Record that the tables belong to this sink.
     let names: Vec<&str> = layout
         .tables
         .iter()

@@ -16,6 +16,7 @@ use super::layout::Layout;
 use super::schema;
 use crate::key_text;
 
+/// Passes all rows of one snapshot of the tables to `comparison`, in key order.
 pub async fn compare(
     connection: &Connection,
     layout: &Layout,
@@ -34,6 +35,7 @@ pub async fn compare(
     comparison
         .start(stored.map(|stored| stored.checkpoint).as_deref())
         .await?;
+
     let query = all_rows(connection, layout).await?;
     let mut rows = pin!(
         within(
@@ -60,6 +62,8 @@ pub async fn compare(
     Ok(())
 }
 
+/// Returns a query for all rows in key order. Its columns are the key, the key as text, the index of the table, the
+/// value, and whether the typed columns match the value.
 async fn all_rows(connection: &Connection, layout: &Layout) -> Result<String> {
     let mut queries = Vec::new();
     for (index, table) in layout.tables.iter().enumerate() {

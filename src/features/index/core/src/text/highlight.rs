@@ -19,7 +19,7 @@ pub(super) fn excerpt(analyser: Analyser, search: &SearchPlan, texts: &[String])
         .map(|(_, html)| html)
 }
 
-/// Returns, for each word, a bit set of the phrases that it belongs to.
+/// Returns the *mark* of each word: a bit set of the required phrases that it belongs to, or 0 if it doesn't match.
 fn marks(search: &SearchPlan, words: &[String]) -> Vec<u32> {
     let mut marks = vec![0; words.len()];
     for (bit, phrase) in search.required.iter().enumerate() {
@@ -49,6 +49,8 @@ fn best_window(marks: &[u32], max_words: usize) -> Option<(u32, Range<usize>)> {
             .fold(0_u32, |all, mark| all | mark)
             .count_ones()
     };
+
+    // Start at the match that is followed by the most phrases. Then move half of the unused words to the front.
     let first = (0..marks.len())
         .filter(|at| marks[*at] != 0)
         .min_by_key(|at| Reverse(phrases(*at)))?;
@@ -57,6 +59,7 @@ fn best_window(marks: &[u32], max_words: usize) -> Option<(u32, Range<usize>)> {
     Some((phrases(first), start..start + size))
 }
 
+/// Formats the words in `window`. `ranges` has the position of each word in `text`.
 fn html(text: &str, ranges: &[Range<usize>], marks: &[u32], window: Range<usize>) -> String {
     let (mut done, before) = if window.start == 0 {
         (0, "")

@@ -32,6 +32,7 @@ pub(super) struct TextSegment {
     /// Identifies the rows of the segment, and is never reused.
     pub number: u64,
     pub first_document: u64,
+    /// The id of the last document, minus `first_document`.
     pub last_offset: u32,
     pub term_pages: u32,
     pub document_pages: u32,
@@ -115,7 +116,7 @@ impl TextManifest {
         output.0.into()
     }
 
-    /// Returns the runs of segments to replace with one segment each. Their live documents have at most `max_bytes`.
+    /// Returns the runs of segments to replace with one segment each. Together, they cost at most `max_bytes`.
     pub(super) fn merges(&self, max_bytes: u64) -> Vec<Range<usize>> {
         let mut runs = Vec::new();
         let mut start = 0;
@@ -151,6 +152,8 @@ fn mergeable(segments: &[TextSegment], max_bytes: u64) -> usize {
     let first = &segments[0];
     let mut cost_bytes = 0;
     let mut count = 0;
+
+    // Take segments while they fit into `max_bytes`, and their offsets into a `u32`.
     for segment in segments {
         let last_offset = segment
             .document_id(segment.last_offset)
@@ -161,6 +164,7 @@ fn mergeable(segments: &[TextSegment], max_bytes: u64) -> usize {
         cost_bytes += merge_cost_bytes(segment);
         count += 1;
     }
+
     if cost_bytes / MERGE_FACTOR >= merge_cost_bytes(first) {
         count
     } else {

@@ -1,4 +1,7 @@
-//! Finds the phrases of a search in one segment.
+//! Finds the phrases of a search in one segment, and limits the cost of a search.
+//!
+//! A *term* is a word in one field. Its *postings* list the documents that contain it, and its positions in them. A
+//! document is identified by its *offset* in the segment.
 
 use itertools::Itertools;
 
@@ -45,7 +48,7 @@ fn check(count: usize, unit: &str, max: usize) -> Result<()> {
     )))
 }
 
-/// Returns the sorted pages that can contain the terms of a search.
+/// Returns the sorted pages that can contain the terms of a search. `directory` has the lower bound of each page.
 pub(super) fn term_pages(search: &SearchPlan, directory: &[&[u8]]) -> Vec<u32> {
     let prefixes = search
         .phrases()
@@ -75,7 +78,9 @@ pub(super) fn seek<'s, T, K: Ord>(
 pub(super) struct PhraseMatcher<'m> {
     /// The contents of the [`term_pages`].
     pub terms: Vec<StoredTerm<'m>>,
+    /// The sorted offsets of the deleted documents.
     pub deleted: &'m [u32],
+    /// The weight of each field.
     pub weights: &'m [f64],
     pub cost: &'m mut SearchCost,
 }
@@ -83,6 +88,8 @@ pub(super) struct PhraseMatcher<'m> {
 impl<'m> PhraseMatcher<'m> {
     pub(super) fn frequencies(&mut self, phrase: &Phrase) -> Result<Frequencies> {
         let mut found = Frequencies::new();
+
+        // A single word needs no positions.
         if let [word] = &phrase.0[..] {
             for (field, postings) in self.postings(word)? {
                 let weight = self.weights[usize::from(field)];
@@ -99,17 +106,21 @@ impl<'m> PhraseMatcher<'m> {
                 starts.map(|(offset, field, _)| (offset, self.weights[usize::from(field)])),
             );
         }
+
+        // Add up the items of each document.
         found.dedup_by(|next, kept| {
             if next.0 == kept.0 {
                 kept.1 += next.1;
             }
             next.0 == kept.0
         });
+
         let mut deleted = self.deleted;
         found.retain(|(offset, _)| seek(&mut deleted, *offset, |deleted| *deleted).is_none());
         Ok(found)
     }
 
+    /// Returns the occurrences of the first word that are directly followed by the other words.
     fn phrase_starts(&mut self, phrase: &Phrase) -> Result<Vec<Occurrence>> {
         let mut starts = self.occurrences(&phrase.0[0])?;
         for (word, distance) in phrase.0[1..].iter().zip(1_u32..) {

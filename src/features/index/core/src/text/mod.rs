@@ -17,7 +17,7 @@
 //!
 //! A *document* is one state of a user row, and its *offset* is its id minus the first id of its segment. Each batch
 //! writes one new segment, records the replaced documents as deleted, and merges adjacent segments. A search reads the
-//! postings of its words in each segment, and ranks the matches by BM25.
+//! *postings* of its words (their documents and positions) in each segment, and ranks the matches by BM25.
 //!
 //! [Introduction to Information Retrieval]: https://nlp.stanford.edu/IR-book/
 

@@ -102,7 +102,8 @@ impl SearchPlan {
         Ok(Some(plan))
     }
 
-    /// Parses a search. Every text is valid.
+    /// Parses a search, such as `lamp "red desk" -used bright*`. A `-` excludes, and a `*` makes the last word a
+    /// prefix. Every text is valid.
     fn add_phrases(&mut self, analyser: Analyser, search: &str) {
         let mut add = |text: &str, is_excluded: bool, star_follows: bool| {
             let phrases = if is_excluded {
@@ -116,6 +117,8 @@ impl SearchPlan {
                 star_follows || text.trim_end().ends_with('*'),
             ));
         };
+
+        // Unquoted and quoted parts alternate.
         let mut parts = search.split(['"', '“', '”', '„']).peekable();
         while let Some(unquoted) = parts.next() {
             for term in unquoted.split_whitespace() {
@@ -170,6 +173,7 @@ fn phrase(analyser: Analyser, text: &str, is_prefix: bool) -> Option<Phrase> {
         .collect();
     let last = words.last_mut()?;
     if is_prefix {
+        // The prefix is not stemmed.
         let (_, prefix) = Analyser::default().words(text).pop()?;
         last.whole.take_if(|stem| stem.starts_with(&prefix));
         last.prefix = Some(prefix);

@@ -5,6 +5,8 @@
 //!                   ^──────── the next segments ────────┘
 //! ```
 //!
+//! The stages up to `Filter` work on a *window*: a group of segments of limited size.
+//!
 //! Scores are those of [`bm25()` in SQLite's FTS5](https://www.sqlite.org/fts5.html#the_bm25_function), but positive.
 //! Deleted documents count nowhere, so a score depends only on the user rows at the watermark.
 
@@ -78,11 +80,17 @@ impl SearchHit {
 /// The rows that a search needs next.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum SearchStage {
+    /// The list of segments.
     Manifest,
+    /// The directory of each segment's term pages, and its deleted documents.
     Directories,
+    /// The pages with the search's words, and their postings: the documents and positions at which they occur.
     Terms,
+    /// The number of words in each document, which the score needs.
     Lengths,
+    /// The covering fields of the matches. Skipped if the query has no filter.
     Filter,
+    /// The keys and covering fields of the best matches.
     Hits,
 }
 
@@ -92,7 +100,9 @@ struct MatchedDocument {
     offset: u32,
     /// The position of its first value in [`SegmentSearch::frequencies`].
     frequencies_at: u32,
+    /// The length of the document.
     words: u32,
+    /// The segment's page of documents that contains it.
     page: u32,
 }
 
@@ -213,6 +223,7 @@ impl<'p> SearchReader<'p> {
         if self.stage == SearchStage::Manifest {
             self.manifest = TextManifest::read(definition, stored)?;
         }
+
         for mut part in std::mem::take(&mut self.window) {
             let view = SegmentView {
                 definition,
@@ -229,6 +240,8 @@ impl<'p> SearchReader<'p> {
                 SearchStage::Lengths => self.add_lengths(&mut part, &view)?,
                 SearchStage::Filter => part.matches = self.filter(&part.matches, &view)?,
             }
+
+            // Drop segments without matches. A search that only excludes words finds its matches in `Lengths`.
             if self.stage == SearchStage::Directories
                 || self.search.required.is_empty()
                 || !part.matches.is_empty()
@@ -236,6 +249,7 @@ impl<'p> SearchReader<'p> {
                 self.window.push(part);
             }
         }
+
         self.stage = match self.stage {
             SearchStage::Directories => SearchStage::Terms,
             SearchStage::Terms => SearchStage::Lengths,
@@ -247,6 +261,7 @@ impl<'p> SearchReader<'p> {
         Ok(Vec::new())
     }
 
+    /// Moves on to the next segments, or ranks the matches if none are left. Returns the next stage.
     fn next_window(&mut self) -> SearchStage {
         self.searched.append(&mut self.window);
         let mut left_bytes = WINDOW_BYTES;
@@ -260,12 +275,15 @@ impl<'p> SearchReader<'p> {
         if !self.window.is_empty() {
             return SearchStage::Directories;
         }
+
+        // One extra match shows whether there is another page.
         self.ranked = self.best_matches(self.plan.limit + 1);
         self.has_next_page = self.ranked.len() > self.plan.limit;
         self.ranked.truncate(self.plan.limit);
         SearchStage::Hits
     }
 
+    /// Finds the documents of a segment that contain all required phrases.
     fn match_phrases(&mut self, part: &mut SegmentSearch, view: &SegmentView<'_>) -> Result<()> {
         let search = self.search;
         let terms = part
@@ -284,6 +302,7 @@ impl<'p> SearchReader<'p> {
             .phrases()
             .map(|phrase| matcher.frequencies(phrase))
             .collect::<Result<_>>()?;
+
         let (required, excluded) = all.split_at(search.required.len());
         for (total, documents) in self.phrase_documents.iter_mut().zip(required) {
             *total += documents.len();
@@ -291,6 +310,8 @@ impl<'p> SearchReader<'p> {
         part.skipped
             .extend(excluded.iter().flatten().map(|(offset, _)| *offset));
         part.skipped.sort();
+
+        // Intersect the sorted lists: walk the shortest one, and seek each of its documents in all of them.
         let mut cursors = required.iter().map(Vec::as_slice).collect_vec();
         for &(offset, _) in required
             .iter()
@@ -319,6 +340,7 @@ impl<'p> SearchReader<'p> {
     fn add_lengths(&mut self, part: &mut SegmentSearch, view: &SegmentView<'_>) -> Result<()> {
         let lengths = view.lengths()?;
         if self.search.required.is_empty() {
+            // The search only excludes words, so every document is a candidate.
             self.cost.add_postings(lengths.offsets.len())?;
             let all = lengths.offsets.iter().map(|&offset| MatchedDocument {
                 offset,
@@ -388,6 +410,8 @@ impl<'p> SearchReader<'p> {
                 part.segment.document_id(found.offset),
             )
         };
+
+        // The page token contains the rank of the previous page's last hit.
         let mut token = &self.search.resume_at[..];
         let after: Option<Rank> = take_u64(&mut token).map(Reverse).zip(take_u64(&mut token));
         let parts = self.searched.iter().enumerate();

@@ -139,6 +139,8 @@ impl<'v> SegmentView<'v> {
         let mut documents = pages.flatten_ok().collect::<Result<Vec<_>>>()?;
         documents.retain(|(offset, ..)| deleted.binary_search(offset).is_err());
         let offsets: Vec<u32> = documents.iter().map(|(offset, ..)| *offset).collect();
+
+        // Put each occurrence of each term back at its place: `texts[document][field][position]`.
         let mut texts = vec![vec![Vec::new(); self.definition.spec().on.len()]; documents.len()];
         for term in (0..self.segment.term_pages)
             .map(|page| self.terms(page))
@@ -159,6 +161,7 @@ impl<'v> SegmentView<'v> {
                 words[position as usize] = word;
             }
         }
+
         let restored = documents
             .into_iter()
             .zip(texts)
@@ -268,6 +271,7 @@ pub(super) fn build(
 
 /// Returns the directory and the pages.
 fn encode_terms(fields: usize, documents: &[(u32, &TextDocument)]) -> (Vec<u8>, Vec<Vec<u8>>) {
+    // Collect the offsets and positions of each word, for each field.
     let mut by_field = vec![HashMap::<&[u8], Vec<(u32, u32)>>::new(); fields];
     for (offset, document) in documents {
         for (words, line) in by_field.iter_mut().zip(document.words.lines()) {
@@ -282,6 +286,8 @@ fn encode_terms(fields: usize, documents: &[(u32, &TextDocument)]) -> (Vec<u8>, 
             .into_iter()
             .map(move |(word, occurrences)| ([word, &[0, field]].concat(), occurrences))
     });
+
+    // Write the terms to pages in sorted order.
     let [mut directory, mut item, mut postings] = <[TextEncoder; 3]>::default();
     let mut pages = Vec::new();
     let mut previous = Vec::<u8>::new();
@@ -291,6 +297,7 @@ fn encode_terms(fields: usize, documents: &[(u32, &TextDocument)]) -> (Vec<u8>, 
         item.bytes(&term);
         item.bytes(&postings.0);
         if move_to_page(&mut item, &mut pages) {
+            // The page's bound is the shortest prefix of its first term that sorts after the previous term.
             directory.bytes(
                 &term[..=term
                     .iter()

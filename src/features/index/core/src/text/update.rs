@@ -116,6 +116,7 @@ impl TextChanges<'_> {
             .map(|old| (old.entry_key(self.definition), None))
             .collect();
         self.delete_and_merge(&mut manifest, stored, &mut writes)?;
+
         let added: Vec<_> = (manifest.next_document..)
             .zip(self.added.iter().copied())
             .collect();
@@ -129,6 +130,7 @@ impl TextChanges<'_> {
             manifest.words += u64::from(document.word_count);
         }
         self.add_segment(&mut manifest, &added, &mut writes);
+
         writes.insert(
             manifest_key(self.definition),
             Some(manifest.encode(self.definition)),

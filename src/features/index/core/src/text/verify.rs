@@ -32,6 +32,8 @@ pub fn normalise_dump(
         .iter()
         .map(|(key, value)| ([&[INDEX], &key[..]].concat().into(), value.clone()))
         .collect();
+
+    // Replace each entry by its normalised form, which is computed from the segments. Then remove the segments.
     let manifest = TextManifest::read(definition, &rows)?;
     let mut documents = 0;
     let mut words = 0;
@@ -53,6 +55,7 @@ pub fn normalise_dump(
             rows.remove(&key);
         }
     }
+
     if (manifest.documents, manifest.words) != (documents, words) {
         return Err(malformed());
     }

@@ -293,12 +293,15 @@ impl OwnerAssignment {
     /// Returns the reads and writes that make each key the owner of its value, and the keys for which this is
     /// impossible. `others` contains the values of the [`other_owners`](Self::other_owners).
     pub fn assign(&self, others: &ValuesByKey) -> (TxnPart, Vec<DuplicateKeys>) {
+        // In this function, a `row` is the owner row of a value.
         let has = |key: &Bytes, row: &Bytes| {
             self.written
                 .get(key)
                 .or(others.get(key))
                 .is_some_and(|rows| rows.contains(row))
         };
+
+        // The owner rows that this transaction writes, each with its new owner.
         let mut taken = BTreeMap::new();
         let mut duplicates = Vec::new();
         let mut reads: BTreeSet<&Bytes> = self.written.values().flatten().collect();
@@ -321,6 +324,7 @@ impl OwnerAssignment {
                 }
             }
         }
+
         let writes = taken
             .into_iter()
             .map(|(row, key)| TxnWrite::put(row.clone(), key.clone()))

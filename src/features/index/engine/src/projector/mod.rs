@@ -133,7 +133,7 @@ impl Projector {
                 }
                 Err(StopReason::Failed(error)) => {
                     self.record_failure(&error);
-                    // A failure after a long run doesn't continue an earlier series.
+                    // After a long run, a failure starts the backoff from the beginning.
                     if began.elapsed() > MAX_BACKOFF {
                         backoff.reset();
                     }
@@ -221,7 +221,7 @@ impl Projector {
     }
 
     async fn report_built(&self) -> Result<()> {
-        // Its builder reports a unique index, once there are no duplicates.
+        // A unique index is reported by its `UniqueIndexBuilder` instead, once there are no duplicates.
         if self.definition.spec().kind != IndexKind::Unique {
             self.ask_catalogue(What::Built(self.version_ref())).await?;
         }

@@ -6,6 +6,10 @@
 //!                                                              blocked by duplicates
 //! ```
 //!
+//! The *constraint* subjects writes of the indexed keys to the check for duplicates. Each value has an *owner row*,
+//! which names the key that has it. The *scan* writes these for the existing rows. A *sweep* deletes those whose key no
+//! longer has the value.
+//!
 //! Each transaction reads the state, so it fails if another builder has advanced it, or if the version has ended.
 
 use std::time::Duration;
@@ -46,7 +50,9 @@ pub struct UniqueIndexBuilder {
     id: IndexVersionId,
     /// The rows for the next step. Smaller steps conflict less often with users' transactions.
     step_rows: usize,
+    /// Whether this builder has enforced the constraint.
     is_enforced: bool,
+    /// Whether this builder has reported the version to the catalogue as built.
     is_reported: bool,
     /// The next owner row of the running sweep, and the number of rows that it has kept.
     sweep: Option<(Bytes, u64)>,
@@ -91,7 +97,7 @@ impl UniqueIndexBuilder {
         }
     }
 
-    /// Returns the pause before the next step.
+    /// Does the next piece of work for the stored state. Returns the pause before the next step.
     async fn step(&mut self) -> Result<Duration> {
         let store = self.store.clone();
         let definition = self.definition.clone();
@@ -123,6 +129,8 @@ impl UniqueIndexBuilder {
                 self.commit(snapshot, TxnPart::default(), Some(self.new_scan()))
                     .await?;
             }
+
+            // The projector has not finished its own initial scan yet.
             Some(UniqueState::Complete { .. }) if checkpoint.watermark == Timestamp::ZERO => {
                 let is_building = checkpoint.state == IndexState::Building;
                 return Ok(if is_building {
@@ -191,11 +199,13 @@ impl UniqueIndexBuilder {
             count += rows.len();
             values.insert(key, rows);
         }
+
         let (part, duplicates) = snapshot.assign(values, &[]).await?;
         if let Some(write) = part.writes.first() {
             self.store.check_space(write.key()).await?;
         }
         found.record(duplicates);
+
         let state = match page.next {
             Some(next) => UniqueState::Scanning { next, found },
             None if found.count > 0 => UniqueState::Blocked(found),
@@ -226,6 +236,8 @@ impl UniqueIndexBuilder {
         ));
         let (next, mut kept) = self.sweep.clone().unwrap_or((all.start, 0));
         let page = self.page(snapshot, KeyRange::new(next, all.end)).await?;
+
+        // Find out which of these values their owners still have.
         let owners = page
             .rows
             .iter()
@@ -239,6 +251,7 @@ impl UniqueIndexBuilder {
             .map(|(row, record)| (row.clone(), record.value.clone()))
             .collect();
         let values = snapshot.values(&owners, &by_row).await?;
+
         let mut part = TxnPart::default();
         for (row, record) in page.rows {
             if values
@@ -247,10 +260,12 @@ impl UniqueIndexBuilder {
             {
                 kept += 1;
             } else {
+                // Reading the owner too makes the commit conflict if it takes the value back.
                 part.reads.extend([row.clone(), record.value]);
                 part.writes.push(TxnWrite::Delete { key: row });
             }
         }
+
         let outdated = part.writes.len() as u64;
         let sweep_at_changes = changed_rows + MIN_CHANGES_PER_SWEEP.max(kept / 2);
         let state = page
@@ -267,6 +282,7 @@ impl UniqueIndexBuilder {
         Ok(())
     }
 
+    /// Commits `part`, and the new state if there is one, unless the state has changed since the snapshot.
     async fn commit(
         &self,
         snapshot: &UniqueSnapshot<'_>,

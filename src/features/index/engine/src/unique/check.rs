@@ -67,12 +67,15 @@ async fn check_commit(
     Ok(added)
 }
 
+/// Like `check_commit`. `is_complete` says whether the existing rows are known to have no duplicates.
 async fn check_part(
     snapshot: &UniqueSnapshot<'_>,
     part: &TxnPart,
     is_complete: bool,
 ) -> Result<TxnPart> {
     let covered = keyspace::user_range(&snapshot.definition.spec().keys());
+
+    // The new content of each written key, and the owner rows of its unique values.
     let mut values = BTreeMap::new();
     let mut written = ValuesByKey::new();
     let mut reads = Vec::new();

@@ -61,12 +61,14 @@ pub async fn lookup(
         .await?
         .ok_or_else(not_in_use)?;
     let value = UniqueValue::parse(definition, &request.value_json)?;
+
     if !matches!(
         read_state(store, id, at, deadline).await?,
         Some(UniqueState::Complete { .. })
     ) {
         return Err(not_in_use());
     }
+
     let row = value.owner_row();
     let mut result = v1::UniqueLookupResult {
         at_ts: at.0,
@@ -77,6 +79,8 @@ pub async fn lookup(
         }),
         ..Default::default()
     };
+
+    // An owner row can be outdated, so check that its key still has the value.
     if let Some(owner) = snapshot.get(&row).await? {
         result.key = keyspace::strip_user(&owner).unwrap_or_default();
         if let (_, Some(record)) = store
@@ -89,6 +93,8 @@ pub async fn lookup(
             result.record = Some(convert::record_to_proto(record));
         }
     }
+
+    // Also hash the values of the transaction's own writes, so that the client can compare them with this one.
     for v1::StoredRow { key, value } in request.uncommitted {
         let rows = snapshot
             .owner_rows(&keyspace::user_key(&key), Some(value))

@@ -1,4 +1,6 @@
 //! Reads the state, the values and the owners of a unique index at one timestamp.
+//!
+//! A unique value is identified by the key of its *owner row*, which names the user key that last took the value.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,11 +44,13 @@ impl UniqueSnapshot<'_> {
         Ok(found.map(|record| record.value))
     }
 
-    /// For stored rows. One that can't be indexed has no unique value, and the projector reports it.
+    /// Returns the owner rows for the unique values of a stored row. A row that can't be indexed has none, and the
+    /// projector reports it.
     pub async fn owner_rows(&self, key: &Bytes, value: Option<Bytes>) -> BTreeSet<Bytes> {
         self.new_owner_rows(key, value).await.unwrap_or_default()
     }
 
+    /// Like `owner_rows`, but fails if the row can't be indexed.
     pub async fn new_owner_rows(
         &self,
         key: &Bytes,
@@ -93,8 +97,8 @@ impl UniqueSnapshot<'_> {
             .contains(row))
     }
 
-    /// Returns those stored values of user keys that they own according to `owners`, with about 1 MiB of rows in memory
-    /// at a time.
+    /// Reads `keys`, and returns those of their unique values that `owners` assigns to them. Has about 1 MiB of rows in
+    /// memory at a time.
     pub async fn values(
         &self,
         mut keys: &[Bytes],
