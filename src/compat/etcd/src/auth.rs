@@ -208,6 +208,8 @@ pub async fn user_grant_role(call: &EtcdCall, request: pb::AuthUserGrantRoleRequ
     if existing.users.iter().all(|user| user.name != request.user) {
         return Err(errors::user_not_found());
     }
+
+    // The role `root` is created when it is first granted.
     if existing.roles.iter().all(|role| role.name != request.role) {
         if request.role != ROOT {
             return Err(errors::role_not_found());
@@ -346,6 +348,8 @@ pub async fn role_grant_permission(
     } else {
         AccessLevel::Write
     };
+
+    // Choose the scope that can express the permission. A prefix has its own one.
     let (scope, target) = match kind {
         Type::Write => (GrantScope::WriteOnlyRange, Grant::range_target(&keys)),
         _ if keys == KeyRange::prefix(keys.start.clone()) => (GrantScope::Keys, keys.start),

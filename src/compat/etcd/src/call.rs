@@ -1,4 +1,7 @@
 //! The state of the etcd API of a node, and the context of one call.
+//!
+//! Before a call builds a large response, it reserves the *response memory*, for the response and its encodings. After
+//! encoding, only the size of the encoded bytes stays reserved.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -163,7 +166,8 @@ impl EtcdCall {
             .map_err(|rejection| to_status(rejection.into()))
     }
 
-    /// Checks that no activated alarm blocks a write.
+    /// Checks that no activated alarm blocks a write. Corruption blocks all writes, and other alarms only those that
+    /// need space.
     pub async fn check_alarms(&self, needs_space: bool) -> Result<(), Status> {
         let alarms = self.api.alarms.get(&*self.api.node).await;
         let status = match alarms

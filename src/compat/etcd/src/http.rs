@@ -1,4 +1,7 @@
 //! Serves gRPC and JSON on one port. A JSON request is converted, and then takes the same way as a gRPC call.
+//!
+//! The port also serves etcd's pages for versions, health and metrics, and checks the origins of requests from
+//! browsers.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -70,6 +73,7 @@ impl PortHandler for EtcdPort {
             return self.grpc.clone().handle(head, body);
         }
 
+        // This is an HTTP request, or a gRPC call that was refused above.
         Box::pin(async move {
             let served = match checked {
                 Ok(()) => self.serve_http(head, body).await,
@@ -85,6 +89,7 @@ impl PortHandler for EtcdPort {
                     Body::new(error_json(&status).to_string()),
                 ),
             };
+
             let mut response = Response::new(body);
             *response.status_mut() = code;
             let headers = response.headers_mut();

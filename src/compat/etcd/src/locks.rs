@@ -126,7 +126,8 @@ fn watch_all(
     )
 }
 
-/// Waits until the caller is the oldest contender. If the caller gives up, its key is deleted.
+/// Waits until the caller is the oldest contender, and returns its key. If the caller gives up, a key that this call
+/// has created is deleted.
 async fn acquire(
     call: &EtcdCall,
     name: Bytes,
@@ -216,6 +217,7 @@ async fn wait_for_predecessors(
     own: &LeaderKey,
 ) -> Result<Option<ResponseHeader>, Status> {
     loop {
+        // Find the newest contender that is older than the caller.
         let before = RangeRequest {
             max_create_revision: own.rev - 1,
             ..by_age(&own.name, SortOrder::Descend)
@@ -373,6 +375,7 @@ async fn leader_at(call: &EtcdCall, name: &[u8], at: i64) -> Result<pb::LeaderRe
 /// Reports each new leader, and each new value of the leader. While there is a leader, only its key is watched.
 pub fn observe(call: EtcdCall, request: pb::LeaderRequest) -> MessageStream<pb::LeaderResponse> {
     Box::pin(async_stream::try_stream! {
+        // The revision at which the leader is read. 0 is the current one.
         let mut at = 0;
         loop {
             let found = leader_at(&call, &request.name, at).await?;
@@ -385,6 +388,8 @@ pub fn observe(call: EtcdCall, request: pb::LeaderRequest) -> MessageStream<pb::
             if has_leader {
                 yield found;
             }
+
+            // Report the leader's new values until it is deleted. Without a leader, wait for the first contender.
             let changes = WatchCreateRequest { key, range_end, start_revision, fragment: true, ..Default::default() };
             let mut responses = watch_all(&call, vec![changes]);
             at = 'changes: loop {

@@ -1,4 +1,4 @@
-//! The table of all calls.
+//! The table of all calls, and the adapters that decode their requests and encode their responses.
 
 use std::sync::Arc;
 
@@ -52,7 +52,9 @@ pub static DIALECT: GrpcDialect = GrpcDialect {
 
 #[derive(Clone, Copy)]
 enum EtcdHandler {
+    /// One request, with one response or a stream of them.
     Single(fn(&EtcdCall, Bytes) -> BoxFuture<'_, Result<GrpcReplies, Status>>),
+    /// A stream in each direction.
     Duplex(fn(EtcdCall, MessageStream<Bytes>) -> GrpcReplies),
 }
 
@@ -199,6 +201,7 @@ const MOVE_LEADER: EtcdHandler =
 const DOWNGRADE: EtcdHandler =
     unsupported!("to keep a downgrade possible, start the nodes with --max-cluster-version");
 
+// Each line has the name of a method, its paths in the JSON gateway, its `CallRoute`, and its handler.
 macro_rules! methods {
     ($($service:literal { $($name:literal $json_paths:tt $route:ident $handler:expr;)* })*) => {
         &[$($(EtcdMethod {

@@ -5,6 +5,8 @@
 //!
 //! A program reads this file to find out whether it may touch the other files. So later releases may add fields, but
 //! must keep the existing ones, and the way in which the checksum is computed.
+//!
+//! The module also has the paths within a data directory, and helpers that write files and directories durably.
 
 use std::path::{Path, PathBuf};
 
@@ -134,8 +136,10 @@ pub fn read(data_dir: &Path, supported: SupportedVersions) -> Result<Option<Iden
     // A bad copy is replaced at the next start.
     let copy = read_file(&data_dir.join(COPY_NAME)).ok().flatten();
 
+    // Return a usable identity. Otherwise, describe what is wrong with `node.json`.
     let damage = match original {
         Ok(Some(mut identity)) => {
+            // Only a copy that shows a membership can prove that the original is outdated.
             let members_copy = copy.as_ref().filter(|copy| copy.membership.is_some());
             if !is_outdated(data_dir, &identity, members_copy)? {
                 // The versions differ after a crash between the two writes, or if one file was put back.

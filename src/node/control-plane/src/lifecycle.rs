@@ -8,6 +8,9 @@
 //! - `kvorum cluster init` on another node, which sends this node its assignment: [`NodeLifecycle::adopt`].
 //! - One of its `join` addresses belongs to a member of a cluster, which registers this node:
 //!   [`register`](crate::membership::registration::register).
+//!
+//! Once it is a member, `failed` runs the checks that can stop the node: for a failed disk, a rebuild, a removal, a
+//! duplicate of the node, and a foreign cluster.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};
@@ -63,6 +66,7 @@ pub struct NodeLifecycle {
     /// The registry record of this node, always with the ID 0. [`record`](Self::record) returns it with the
     /// assigned ID.
     own: NodeRecord,
+    /// `None` until the components of the member have been started.
     member: watch::Sender<Option<Arc<RunningMember>>>,
     /// Held while this node bootstraps or joins a cluster.
     membership_change: tokio::sync::Mutex<()>,
@@ -267,6 +271,7 @@ impl NodeLifecycle {
             plan
         };
 
+        // This node joins last. As a member, it would reject the repetition of a failed `init`.
         self.adopt(plan.own_assignment(self.own.store)?).await?;
         // Do this before waiting for the leaders, because the placement driver waits only a few seconds for
         // the settings.
@@ -421,6 +426,7 @@ impl NodeLifecycle {
             id: membership.node_id,
             ..self.own.clone()
         };
+        // Refuse to start if this data directory is a copy of a running node.
         addresses::claim(
             &self.security.connector,
             &self.config,
@@ -430,6 +436,7 @@ impl NodeLifecycle {
         .await?;
         peers.retain(|peer| peer.id != record.id);
 
+        // The node's internal clients call this node directly, and the others through gRPC.
         let node: Weak<dyn LocalNode> = Arc::<Self>::downgrade(self);
         let others = GrpcDialer::with_connector(self.security.connector.clone(), None);
         let own_addr = self.own.grpc_addr.clone();
@@ -464,6 +471,7 @@ impl NodeLifecycle {
         self.member.send_replace(Some(running.clone()));
         running.start_features(&self.stopping);
 
+        // Keep searching for the members to which this node has no connection.
         let connector = self.security.connector.clone();
         let join = self.config.join.clone();
         let search = addresses::search(connector, join, Arc::downgrade(&running.member));
@@ -517,6 +525,7 @@ impl NodeLifecycle {
             )));
         }
 
+        // Both nodes must support the cluster's version.
         let cluster = node.cluster_id.parse()?;
         let version = ClusterVersion(node.cluster_version);
         peer_client::check_version(addr, &node, version)?;
@@ -524,6 +533,7 @@ impl NodeLifecycle {
             .supported_versions()
             .check("this node", "the cluster", version)?;
 
+        // Register, and receive an ID. The placement driver adds the replicas later.
         let reply =
             peer_client::join(&self.security.connector, addr, &self.own, version, false).await?;
         let peers = reply

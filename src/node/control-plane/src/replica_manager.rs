@@ -2,6 +2,10 @@
 //!
 //! A new replica of an existing shard starts empty. It serves requests only after it has received its data
 //! from the shard's leader.
+//!
+//! A replica has two layers: its Raft `Group`, and the `Replica` that serves requests with it. The manager keeps both
+//! in step, and tells garbage collection which shards' rows must be kept. The lock `replica_changes` serializes all of
+//! this.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -175,6 +175,7 @@ impl RunningMember {
         if let Some(monitor) = monitor {
             running.spawn(monitor.run());
         }
+
         running.start_elections().await;
         running.start_tasks(&node);
 

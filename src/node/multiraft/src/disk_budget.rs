@@ -48,6 +48,7 @@ struct BudgetState {
     /// The part of `left_bytes` that the backlog must leave.
     margin_bytes: u64,
     last_refusal: Option<SpaceRefusal>,
+    /// The number of installations of snapshots that have ended.
     installations: u64,
 }
 
@@ -63,6 +64,8 @@ impl BudgetState {
         let Some(left_bytes) = self.left_bytes else {
             return Ok(());
         };
+
+        // The whole request must fit, and its committed part must also leave the margin.
         let mut needed_bytes = size_bytes;
         if backlog_bytes > 0 {
             needed_bytes = needed_bytes.max(backlog_bytes + self.margin_bytes);
@@ -109,6 +112,8 @@ impl DiskBudget {
             .filter(|entry| entry.log_id.index <= leader_commit)
             .map(counted_bytes)
             .sum();
+
+        // Each entry is written twice: to the log, and to the store.
         let mut state = self.0.lock();
         let Err(missing_bytes) = state.take(2 * size_bytes, 2 * backlog_bytes) else {
             return Ok(());

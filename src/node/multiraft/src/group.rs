@@ -57,7 +57,8 @@ pub struct Group {
     pub(super) crowded_at: Mutex<Option<u64>>,
     pub(super) space_backoff: Mutex<SpaceBackoff>,
     pub(super) incoming_copy: Mutex<IncomingCopy>,
-    /// The entries after this index are kept for replicas that are behind; see `log::catch_up`. 0 before the first check.
+    /// The entries after this index are kept for replicas that are down or behind. `None` if none are kept. Until the
+    /// first check, the index is 0, which keeps the whole log.
     pub(super) catch_up_after: Mutex<Option<u64>>,
     /// Cancelled when the node shuts down or is quarantined, or when this replica is removed.
     pub(super) closing: CancellationToken,
@@ -67,8 +68,10 @@ pub struct Group {
 
 /// Determines the leadership that a replica publishes.
 struct LeadershipSources {
+    /// The leadership that the core has last reported.
     in_raft: Leadership,
-    /// A leader that gives way no longer acts as the leader, even if Raft is stuck and can't step down.
+    /// A leader *gives way* if its disk is slow or full. It then no longer acts as the leader, even if Raft is stuck
+    /// and can't step down.
     gives_way: bool,
 }
 
@@ -101,6 +104,7 @@ impl Group {
             ended: CancellationToken::new(),
         });
 
+        // A delayed replica hibernates without a role, so a use or a message can wake it early.
         if !delay.is_zero() {
             group.activity.set_hibernating();
             Arc::clone(&group).wake_after(delay);
@@ -489,6 +493,7 @@ impl Group {
     /// Requests a transfer of the leadership to `to`, and returns when this replica no longer leads. Run this in
     /// its own task, so that it finishes even if the caller stops waiting.
     async fn release_leadership(self: Arc<Self>, core: Arc<RaftCore>, to: NodeId) -> Result<()> {
+        // An error below leaves the count raised. That is harmless, because the count ends with the stopped core.
         core.active_transfers.fetch_add(1, Ordering::SeqCst);
         core.raft
             .trigger()

@@ -9,6 +9,8 @@
 //! create_empty_replica   it joins a group         remove_leftover   this node will never apply the merge
 //! open_new_shard         a split has created it
 //! ```
+//!
+//! In a merge, the left shard *absorbs* its right neighbour: it takes over the rows, and the neighbour's group ends.
 
 use std::sync::Arc;
 use std::time::Duration;

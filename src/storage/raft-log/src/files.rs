@@ -1,6 +1,9 @@
 //! The files of the log's segments, on disk or in memory.
 //!
 //! A new segment is written under a temporary name, synced, and then renamed. So a crash never leaves half of one.
+//!
+//! A *sync mark* beside the directory records how far the log was synced. With it, recovery can tell a lost end from a
+//! write that a crash has interrupted.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind::{QuotaExceeded, StorageFull};

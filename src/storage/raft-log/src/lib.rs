@@ -74,7 +74,9 @@ pub struct LogSummary {
 struct Tail {
     number: u64,
     file: Arc<dyn SegmentFile>,
+    /// The random number in the segment's header. The checksums of its record headers depend on it.
     salt: u64,
+    /// The end of the last record.
     length: u64,
     /// The size of the file. It is larger than `length` if the file was recycled or padded.
     file_bytes: u64,
@@ -291,6 +293,8 @@ impl SegmentLog {
     /// `Unavailable` if the disk fails. All later writes return the same error.
     pub fn write(&self, changes: &[LogChange], sync: bool) -> Result<u64> {
         self.tail.lock().try_write(|tail| {
+            // A new segment may allow old ones to be deleted. Each write then does one step of this, until none is
+            // left.
             if tail.length >= self.segment_bytes {
                 self.start_segment(tail)?;
                 tail.cleans = true;
@@ -414,6 +418,7 @@ impl SegmentLog {
 
     /// Syncs the current segment, and starts a new one.
     fn start_segment(&self, tail: &mut Tail) -> Result<()> {
+        // Remove the padding or the recycled bytes, so that the finished segment ends with its last record.
         tail.file.trim()?;
         reached("segment_trimmed");
         self.set_file_bytes(tail, tail.length);
@@ -454,7 +459,10 @@ impl SegmentLog {
     }
 
     /// Deletes the oldest segment if its entries are no longer needed, unless it will be recycled. If few of them are
-    /// needed, or most of the log is unused, copies some to the end of the log. Returns whether there may be more to do.
+    /// needed, or most of the log is unused, copies some to the end of the log. Returns whether there may be more to
+    /// do.
+    ///
+    /// Nothing is copied unless the log has more than `min_segments`. With 0, no segment is kept for recycling either.
     fn clean(&self, tail: &mut Tail, min_segments: u64) -> Result<bool> {
         let oldest = self.oldest_segment(tail);
         if oldest == tail.number {

@@ -8,8 +8,11 @@
 //! body      changes: kind (1) | group (8) | length (4) | content
 //! ```
 //!
-//! Numbers are big-endian. A record is valid only at the position where it was written. A recycled file still
-//! contains old values of users, but these can't imitate a record, because the salt is random.
+//! Numbers are big-endian. The *mark* is a constant with which each record begins, and the *salt* is a random number
+//! for each segment.
+//!
+//! A record is valid only at the position where it was written. A recycled file still contains old values of users, but
+//! these can't imitate a record, because the salt is random.
 //!
 //! The synced length distinguishes incomplete writes from damaged data. A crash can damage only records that
 //! were not synced. So if a later record shows that a damaged record had been synced, the disk has lost data.

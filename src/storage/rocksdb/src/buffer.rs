@@ -60,10 +60,12 @@ struct BufferIndex {
     hasher: RandomState,
     /// The earlier writes.
     replaced: Vec<IndexedRow>,
-    /// Copies of the keys. They are close to each other in memory, so comparing them causes fewer cache misses.
+    /// Copies of the keys, for scans. They are close to each other in memory, so comparing them causes fewer cache
+    /// misses.
     sorted: BTreeSet<Bytes>,
     /// The first write of each key that is not in `sorted` yet.
     unsorted: Vec<IndexedRow>,
+    /// The total size of the keys in `sorted`.
     sorted_bytes: usize,
 }
 

@@ -1,5 +1,8 @@
 //! The calls to RocksDB. A *table* is a column family. Each [`Family`] has one, and those of the shard history
 //! have a second one for blocks.
+//!
+//! `Database` opens, writes, flushes and compacts the tables, and `TableReader` reads them. The functions at the end
+//! convert RocksDB's errors, and decide which of them mean damage.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -38,7 +41,8 @@ pub(super) struct Database {
     failed: OnceLock<Error>,
     /// Held during a flush. Syncs that wait for it together then need only one more flush.
     flushing: Mutex<()>,
-    /// The last mark of the manifest that this process has written; see `manifest`.
+    /// The end of RocksDB's list of files, as this process has last recorded it. A later start must find at least as
+    /// much.
     mark: Mutex<SyncMark>,
 }
 
@@ -337,7 +341,7 @@ const MAX_SKIPPED_ROWS: u64 = 1024;
 struct PendingReads<'a>(Option<&'a PendingOperations>);
 
 impl<'a> PendingReads<'a> {
-    /// The allowance includes one block for each key.
+    /// Registers a read of this number of keys. It may take as long as reading one block for each key.
     fn begin(self, keys: usize) -> Option<PendingOperation<'a>> {
         const BLOCK_BYTES: u64 = 16 * 1024;
         let pending = self.0?;

@@ -1,4 +1,8 @@
 //! RocksDB options for each family, with bounded memory.
+//!
+//! Each family is a *table*, which is a column family of RocksDB. Three families of the shard history have a second
+//! table, in which many rows are packed into one *block* (`has_blocks`). These are not the blocks of RocksDB's files
+//! and its block cache.
 
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
@@ -203,6 +207,7 @@ impl RocksOptions {
         options.set_max_compaction_bytes(12 * self.file_bytes);
     }
 
+    /// Returns the options of one table of a family. With `has_blocks`, this is its table for blocks.
     fn family(&self, family: Family, has_blocks: bool, cache: &Cache) -> Options {
         let mut blocks = table_format(family);
         blocks.set_block_cache(cache);

@@ -1,8 +1,8 @@
 //! Staged rows, such as a range of a received snapshot. They wait in table files next to the database.
 //!
-//! Each set of staged rows has a directory with a label, one file for each family, and a list of these files. The
-//! directory has its final name only after the files were synced, and until it is discarded.
-//! The label is deleted before the first file is ingested.
+//! Each set of staged rows has a directory with a *label*, in which the caller describes the rows, one file for each
+//! family, and a list of these files. The directory has its final name only after the files were synced, and until it
+//! is discarded. The label is deleted before the first file is ingested.
 //!
 //! ```text
 //! 7.unfinished/   being written; removed at the next start

@@ -8,6 +8,10 @@
 //! gets until the next one is frozen. If the active buffer fills while the frozen one is pending, writes wait.
 //!
 //! A sync usually writes the active buffer back without freezing it. Otherwise, a few new rows would displace all others.
+//!
+//! A view reads the active buffer, then the frozen one, and then a snapshot of RocksDB. There, the rows of shard
+//! histories are either *packed* into blocks, or *loose*, which means stored one by one. Batches that are large, or
+//! that delete ranges or possibly packed rows, bypass the buffers.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -40,11 +44,13 @@ const MAX_PREFETCHED_ROWS: usize = 256;
 #[derive(Clone, Default)]
 struct BufferPrefix {
     buffer: Arc<WriteBuffer>,
+    /// The batches from this position on were added later, and are not part of the prefix.
     end: BufferPosition,
     /// RocksDB has at least the batches before this position.
     written: BufferPosition,
 }
 
+/// The two buffers. A view has a copy of this, which fixes the batches that it sees.
 #[derive(Clone, Default)]
 struct RecentWrites {
     active: BufferPrefix,
@@ -232,6 +238,8 @@ impl BufferedDatabase {
         self.write_all(&self.writing.lock())?;
         reached("buffers_written");
 
+        // RocksDB's flush can return when an earlier flush has ended. Then stop its writes, and flush until none is
+        // left.
         self.database.flush()?;
         if self.database.is_flushing()? {
             // Without further writes, each call completes at least one of the few queued flushes.
@@ -242,6 +250,7 @@ impl BufferedDatabase {
         }
 
         reached("store_flushed");
+        // Record the end of the manifest, so that the next start notices if it was shortened.
         self.database.update_mark()
     }
 
@@ -286,6 +295,8 @@ impl BufferedDatabase {
         if is_pending {
             return self.write_pending(writing);
         }
+
+        // Freezing takes the deleted rows out of the scans; see `MAX_KEPT_DELETIONS`.
         if deletions > MAX_KEPT_DELETIONS {
             return self.write_both(writing);
         }
@@ -353,7 +364,7 @@ pub(super) struct BufferedView<'a> {
     database: &'a Database,
     recent: RecentWrites,
     reader: TableReader<'a>,
-    /// The period of the snapshot; see `empty_ranges`.
+    /// Identifies the time between two writes to RocksDB. Views of the same period share their known empty ranges.
     period: Option<WriteEpoch>,
     /// Readers of the changelog get many rows from the same block.
     last_block: RefCell<Option<CachedBlock>>,

@@ -12,6 +12,7 @@
 //!
 //! The feeds keep their newest revisions in [caches](super::watch_cache) of a fixed total size, and never wait for a client.
 //! Streams that need older revisions read them from the changelog, a few streams at a time.
+//! One such read is a *step* of catching up.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -61,6 +62,7 @@ pub struct WatchHub {
     /// The memory of all caches.
     memory: Mutex<Reservation>,
     max_cache_bytes: usize,
+    /// Limits the reads of the changelog for watchers that are behind, and for large revisions.
     catch_ups: FairSemaphore,
 }
 
@@ -133,7 +135,8 @@ impl WatchHub {
         }
     }
 
-    /// Passes the messages of [`EtcdNode::announce_list`] to the feeds that contain the listed prefix.
+    /// Passes the messages of [`EtcdNode::announce_list`] to the feeds that contain the listed prefix. Each says that a
+    /// client waits until its watcher of the prefix reaches a revision.
     fn listen_for_lists(self: &Arc<Self>) {
         let hub = Arc::downgrade(self);
         self.etcd
@@ -192,6 +195,7 @@ impl WatchHub {
     async fn subscribe(&self, client: &Client, feed: &ShardFeed) -> Result<Infallible> {
         let after = feed.cache().position;
         let mut changes = self.changes(client, vec![feed.shards.keys.clone()], after)?;
+        // Streams raise the target when they need a progress notification. A new subscription must request it, too.
         let mut target = feed.target.subscribe();
         target.mark_changed();
         loop {
@@ -209,7 +213,8 @@ impl WatchHub {
         }
     }
 
-    /// Changes the position or the revisions of a feed.
+    /// Changes the position or the revisions of a feed. Then wakes the streams that wait for progress, and adjusts the
+    /// reserved memory.
     fn update<T>(&self, feed: &ShardFeed, change: impl FnOnce(&mut WatchCache) -> T) -> T {
         let mut cache = feed.cache();
         let position = cache.position;

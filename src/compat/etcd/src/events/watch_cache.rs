@@ -9,6 +9,9 @@
 //!
 //! The cache knows only which keys a stream may need, in a few ranges, and not its watchers. So neither the memory for
 //! a stream nor the work for a revision depends on the number of watchers, or on how far a stream lags.
+//!
+//! An *index* of these ranges finds the streams that a new revision must wake. The cache also passes on *announced
+//! lists*: each says that a client waits until its watcher of a prefix reaches a revision.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -35,9 +38,11 @@ pub type StreamId = u64;
 struct StreamCursor {
     /// Contains the keys of all attached watchers, and possibly more.
     keys: RangeSet,
+    /// Whether `keys` are in the index. A stream that is not up to date needs no waking, and may be left out.
     is_indexed: bool,
     /// The first revision that the stream has to examine, or `None` if it is up to date.
     next: Option<i64>,
+    /// The number of revisions that have matched the stream since it last took any.
     ignored_revisions: usize,
     /// The prefixes and revisions of announced lists.
     lists: Vec<(Bytes, i64)>,
@@ -78,7 +83,9 @@ pub struct WatchCache {
     /// All revisions with events after `start`, up to and including `position`.
     revisions: VecDeque<Arc<RevisionEvents>>,
     pub size_bytes: usize,
+    /// The revisions up to and including this one are not in the cache.
     pub start: i64,
+    /// The feed has read the changelog up to this revision.
     pub position: i64,
     index: RangeIndex<StreamId>,
     streams: HashMap<StreamId, StreamCursor>,
@@ -176,6 +183,8 @@ impl WatchCache {
             return up_to_date;
         };
         cursor.ignored_revisions = 0;
+
+        // The stream's next revision has left the cache. All its watchers fall behind, so it has no keys any more.
         if next <= self.start {
             cursor.set_indexed(stream, &mut self.index, false);
             cursor.keys = RangeSet::default();
@@ -199,6 +208,7 @@ impl WatchCache {
             batch.push(revision.clone());
         }
 
+        // The stream is up to date, so the next revision with its keys must wake it.
         if cursor.next.is_none() {
             cursor.set_indexed(stream, &mut self.index, true);
         }
@@ -227,6 +237,7 @@ impl WatchCache {
         let examined = self
             .index
             .search(&new.events, event_key, |stream| found.push(stream));
+        // The keys of an omitted revision are unknown, so it may concern any stream.
         if new.is_omitted {
             found.extend(
                 self.streams

@@ -46,6 +46,7 @@ pub fn requests(
     let call = CallMemory::current();
     async_stream::try_stream! {
             let mut buffer = RequestBuffer::default();
+            // Whether a method with a single request has yet to receive it.
             let mut needs_request = !method.is_client_streaming();
             // The memory for the buffer, which grows by doubling.
             let mut memory = call.reservation(Purpose::Requests);
@@ -60,6 +61,7 @@ pub fn requests(
                     }
                     continue;
                 }
+
                 memory.grow(2 * data.len()).or_status()?;
                 buffer.extend(&data);
                 while let Some(request) = buffer.next_object(max_bytes)? {
@@ -115,6 +117,7 @@ impl RawRequest {
         memory.grow(self.parsing_bytes).or_status()?;
         let size_bytes = self.parsing_bytes;
         let held = memory.split_off(self.parsing_bytes);
+        // The closure owns `held`, so the memory stays reserved until the parsing ends, even if the call is cancelled.
         let parse = move || {
             (
                 self.into_protobuf(&method).map(|message| frame(&message)),

@@ -69,6 +69,7 @@ impl<'a> RangeCollector<'a> {
         }
     }
 
+    /// Whether another key could still change the response, apart from its count.
     pub fn needs_more(&self) -> bool {
         self.max_needed().is_none_or(|max| self.seen < max)
             && !(self.is_in_key_order() && self.matching > self.limit())
@@ -88,6 +89,7 @@ impl<'a> RangeCollector<'a> {
     pub fn add(&mut self, kv: &KeyValue, keep: fn(&KeyValue) -> KeyValue) {
         let is_needed = self.needs_more();
         self.seen += 1;
+
         let within =
             |revision, min, max| (min == 0 || revision >= min) && (max == 0 || revision <= max);
         if !is_needed
@@ -115,6 +117,8 @@ impl<'a> RangeCollector<'a> {
             value,
             ..kv.clone()
         };
+
+        // In key order, the first keys are the result.
         if self.is_in_key_order() {
             if self.matching <= self.limit() {
                 self.size_bytes += memory_bytes(&kv);
@@ -123,6 +127,8 @@ impl<'a> RangeCollector<'a> {
             return;
         }
 
+        // In any other order, keep the keys that sort first. At the limit, the new key replaces the last one, or is
+        // dropped.
         let is_descending = self.request.sort_order() == SortOrder::Descend;
         let new = SortedKey {
             kv,

@@ -5,6 +5,8 @@
 //! ```
 //!
 //! As in etcd, all comparisons see the state before the transaction, even those of nested transactions.
+//!
+//! A large range is not read completely. Its keys that the response can't contain are *omitted*: they are only counted.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -96,6 +98,7 @@ pub fn compared_ranges(txn: &TxnRequest) -> Vec<NeededRange> {
     ranges
 }
 
+/// Whether a comparison is true for all keys of its range.
 fn holds(compare: &Compare, kvs: &KeyValues, cost: &mut TxnCost) -> Result<bool, Status> {
     let operand_bytes = if let Some(TargetUnion::Value(value)) = &compare.target_union {
         value.len()
@@ -110,6 +113,8 @@ fn holds(compare: &Compare, kvs: &KeyValues, cost: &mut TxnCost) -> Result<bool,
         }
         is_empty = false;
     }
+
+    // As in etcd, a missing key has zero for all numbers, and fails every comparison of values.
     Ok(!is_empty
         || (compare.target() != CompareTarget::Value && holds_for(compare, &KeyValue::default())))
 }
@@ -249,6 +254,8 @@ impl ChosenBranch {
                 scanned.insert(range);
             }
         });
+
+        // A scan may return the new version of a key, which depends on the old one.
         let returned = plain_puts.into_iter().filter(|key| scanned.contains(key));
         keys.extend(returned.map(|key| NeededRange {
             range: KeyRange::single(key),
@@ -264,6 +271,7 @@ impl ChosenBranch {
         let mut deleted = RangeSet::default();
         let mut puts = 0;
         self.visit(&mut |operation| operations.push(operation));
+
         for (operation, chosen) in operations.into_iter().enumerate() {
             puts += i64::from(matches!(chosen, ChosenOperation::Put(_)));
             let (whole, deletes, selection) = match chosen {
@@ -281,6 +289,8 @@ impl ChosenBranch {
                 }
                 _ => continue,
             };
+
+            // Scan only the parts that no earlier operation has deleted. `needed_keys` covers the single keys.
             if !is_single(&whole) {
                 for range in deleted.missing_in(&whole) {
                     cost.examine(SCAN_COST_KEYS, 0)?;
@@ -370,10 +380,14 @@ fn header_at(revision: i64) -> Option<ResponseHeader> {
     })
 }
 
+/// Runs the operations of a branch in order.
 struct TxnExecutor<'a> {
+    /// The keys, including the changes of the operations so far.
     kvs: KeyValues,
     omitted: &'a OmittedKeys,
+    /// The position of the current operation, with the nested transactions flattened.
     operation: usize,
+    /// The responses to the remaining reads at earlier revisions.
     historical: std::slice::Iter<'a, RangeResponse>,
     revision: i64,
     writes: Vec<(Bytes, Option<KeyValue>)>,

@@ -49,6 +49,7 @@ pub async fn run(
     let unique = rand::random();
     let until = Instant::now() + RETRY_TIME;
     let mut backoff = Backoff::URGENT;
+    // `None` until the first conflict.
     let mut locks = None;
     loop {
         // Without reads, any recent start timestamp will do. This saves a round trip to the oracle.
@@ -68,6 +69,7 @@ pub async fn run(
             return evaluated.respond(call, start).await;
         }
 
+        // Commit. A conflict, or a reused timestamp that is too old, leads to another attempt.
         let leases = commit.writes.iter().filter_map(lease_of).collect();
         let id = RequestId {
             seen_ts: start,
@@ -112,6 +114,7 @@ pub async fn run(
     }
 }
 
+/// Whether a put has no lease, and doesn't keep the key's old value or lease.
 pub fn is_plain(put: &PutRequest) -> bool {
     put.lease == 0 && !put.ignore_value && !put.ignore_lease
 }
@@ -224,6 +227,7 @@ impl EvaluatedEtcdTxn {
     }
 }
 
+/// Builds the commit: the writes, the ranges to delete as a whole, and the reads to validate.
 fn commit_request(
     prefix: &KeyPrefix,
     snapshot: &TxnSnapshot,
@@ -231,7 +235,8 @@ fn commit_request(
 ) -> Result<v1::CommitRequest, Status> {
     let mut deleted = KeyRange::merge(snapshot.large_deletions.clone());
     if !deleted.is_empty() {
-        // A commit needs one written key, which stores its outcome.
+        // The deleted ranges replace the writes within them. But a commit needs one written key, which stores its
+        // outcome.
         let kept = writes.first().map(|(key, _)| KeyRange::single(key.clone()));
         deleted = deleted
             .iter()
@@ -265,6 +270,7 @@ fn commit_request(
         };
         v1::Write { write: Some(write) }
     };
+
     let stored = |range: &KeyRange| convert::range_to_proto(prefix.stored_range(range));
     let (keys, ranges): (Vec<_>, Vec<_>) = KeyRange::merge(snapshot.validated.clone())
         .into_iter()

@@ -46,6 +46,7 @@ impl From<Request> for RequestOp {
 }
 
 pub async fn put(call: &EtcdCall, put: pb::PutRequest) -> Result<pb::PutResponse, Status> {
+    // For a caller with write-only grants, the checks return a call with the node's permissions.
     let elevated = guard::check_write(call, true, || Request::RequestPut(put.clone())).await?;
     let call = elevated.as_ref().unwrap_or(call);
     semantics::check_put(&put)?;
@@ -100,6 +101,7 @@ pub async fn delete_range(
     }
 }
 
+/// Executes one operation as a transaction. Returns the header of the transaction, and the operation's response.
 async fn alone(
     call: &EtcdCall,
     request: Request,
@@ -131,6 +133,8 @@ async fn execute(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, St
     let request = Arc::new(request);
     request
         .visit(&mut |txn| operations += txn.compare.len() + txn.success.len() + txn.failure.len());
+
+    // Check the request, and the permissions for the keys of all branches.
     let checked = request.clone();
     let prefix = call.prefix().clone();
     let [reads, writes] = call
@@ -235,6 +239,7 @@ fn as_batch(prefix: &KeyPrefix, request: &TxnRequest) -> Option<Batch> {
     has_writes.then_some(batch)
 }
 
+/// Returns the condition of kvorum that is equivalent to a comparison, if there is one.
 fn expectation(compare: &Compare) -> Option<Expect> {
     use CompareResult::{Equal, Greater, NotEqual};
     use CompareTarget::{Create, Mod, Value, Version};
@@ -262,6 +267,7 @@ fn expectation(compare: &Compare) -> Option<Expect> {
     )
 }
 
+/// Whether the ranges start in the same shard, according to the client's cached map.
 fn is_in_one_shard(call: &EtcdCall, keys: &[KeyRange]) -> bool {
     let mut shards = keys
         .iter()
@@ -271,9 +277,11 @@ fn is_in_one_shard(call: &EtcdCall, keys: &[KeyRange]) -> bool {
         .is_none_or(|first| shards.all(|shard| shard == first))
 }
 
-/// A key, its expected state, and its new value.
+/// A key, its expected state, and its new value, which is `None` for a deletion.
 type CasOperation<'a> = (&'a Bytes, Expect, Option<Bytes>);
 
+/// Returns a transaction as a compare-and-swap, if it compares and writes one key, and otherwise only reads.
+///
 /// Unlike a batch, a successful compare-and-swap stores no outcome for retries, and its response needs no read.
 fn as_swap(request: &TxnRequest) -> Option<CasOperation<'_>> {
     let ([compare], [write]) = (&request.compare[..], &request.success[..]) else {
@@ -308,6 +316,8 @@ async fn run_swap(
         .compare_and_swap(call.prefix().stored(key), expect, value)
         .await
         .or_status()?;
+
+    // The response to the deletion only says that the key existed. So a placeholder for the key saves its read.
     if must_exist && matches!(result, CasResult::Deleted { .. }) {
         known.insert(
             key.clone(),

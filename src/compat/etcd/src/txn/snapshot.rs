@@ -1,4 +1,8 @@
 //! The keys that an attempt of a transaction has read, and the budgets for them.
+//!
+//! Comparisons and single keys are read first, and the commit *validates* them: it fails if they have changed. The
+//! ranges of the operations are *scanned* after a savepoint, so that they can be read again at the commit timestamp. A
+//! scan keeps only the keys that the response may contain. The others are *omitted*, and only counted.
 
 use std::collections::BTreeMap;
 
@@ -51,10 +55,13 @@ pub struct TxnSnapshot {
     /// The operation and the range of each scan, and the number of its keys if it has seen all of them.
     scanned: Vec<(usize, KeyRange, Option<u64>)>,
     omitted: OmittedKeys,
+    /// The number of comparisons and operations in the request, for estimates of the work.
     operations: usize,
     /// The keys that were read one by one, and whether their values were kept.
     single_keys: BTreeMap<Bytes, bool>,
+    /// The size of the values that were read and then dropped.
     unneeded_bytes: usize,
+    /// The responses to the reads at earlier revisions.
     historical: Vec<RangeResponse>,
     historical_bytes: usize,
     /// The size of `kvs`.
@@ -165,6 +172,7 @@ impl TxnSnapshot {
             self.unneeded_bytes += std::mem::take(&mut kv.value).len();
         }
         let known = self.kvs.get(&kv.key);
+        // Keep a key that is already known, unless it lacks its value.
         if known.is_some_and(|known| known.value.len() >= kv.value.len()) {
             return Ok(());
         }
@@ -239,6 +247,7 @@ impl TxnSnapshot {
         Ok(())
     }
 
+    /// Reads single keys, each with a flag that says whether its value is needed.
     async fn get(&mut self, call: &EtcdCall, keys: Vec<(Bytes, bool)>) -> Result<(), Status> {
         let stored: Vec<Bytes> = keys
             .iter()
@@ -301,6 +310,7 @@ impl TxnSnapshot {
     /// Adds the keys that the response may contain, and decides how the ranges are deleted. At least one key of each
     /// deleted range is added, unless it is empty.
     pub async fn read_scans(&mut self, call: &EtcdCall, scans: &[RangeScan]) -> Result<(), Status> {
+        // The number of keys that the transaction may still delete one by one.
         let mut listable_keys = MAX_LISTED_DELETIONS;
         for RangeScan {
             range,
@@ -309,6 +319,7 @@ impl TxnSnapshot {
             selection,
         } in scans
         {
+            // A deletion that returns no previous values reads only as many keys as it could delete one by one.
             let limit = if *deletes && selection.keys_only {
                 listable_keys.max(1).cast_signed()
             } else {

@@ -1,4 +1,10 @@
 //! The watchers of one stream at one feed, and how far each of them has come.
+//!
+//! A watcher is either *attached*, and receives its events from the feed's cache, or *behind*, and catches up from the
+//! changelog in steps. The events that those behind still need are the *backlog*.
+//!
+//! The group also schedules progress notifications: for idle watchers, and for *announced lists*, which say that a
+//! client waits until its watcher of a prefix reaches a revision.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -68,6 +74,8 @@ impl WatcherGroup {
         self.index.remove(id, &watcher.range);
         self.behind.remove(&id);
         self.notifications.remove(&id);
+
+        // Keys can't be removed from `attached_keys` one by one, so compute it again after many removals.
         self.removed += 1;
         if self.removed > self.by_id.len() {
             self.attached_keys = self.keys(self.by_id.keys(), MAX_STREAM_RANGES);
@@ -78,6 +86,7 @@ impl WatcherGroup {
         }
     }
 
+    /// Returns at most `max_ranges` ranges that contain the keys of these watchers.
     fn keys<'a>(&self, ids: impl IntoIterator<Item = &'a i64>, max_ranges: usize) -> RangeSet {
         let mut keys = RangeSet::default();
         for watcher in ids.into_iter().filter_map(|id| self.by_id.get(id)) {
@@ -223,11 +232,14 @@ impl WatcherGroup {
     ) -> BTreeSet<i64> {
         let mut due = BTreeSet::new();
         for revision in revisions {
+            // The keys of an omitted revision are unknown, so it may concern any watcher.
             let all: Vec<i64> = if revision.is_omitted {
                 self.by_id.keys().copied().collect()
             } else {
                 Vec::new()
             };
+
+            // A watcher is due at its first revision with an event that it has not received.
             let mut add = |id: i64| {
                 if of_step.map_or_else(|| !self.behind.contains(&id), |ids| ids.contains(&id))
                     && let Some(watcher) = self

@@ -2,6 +2,17 @@
 //!
 //! A stream alternates between emptying its outbox and refilling it. New events come from the caches of the hub's feeds.
 //! Watchers that are behind these caches catch up in steps, which read the changelog in a separate task.
+//!
+//! A *feed* follows the changelog of some shards for the whole node. The stream's watchers at one feed form a *group*.
+//! Each watcher is either *attached* to its feed, or *behind* its cache. The *outbox* is a queue of responses, and of
+//! the work that produces them. A watcher's events pass through it in stages:
+//!
+//! ```text
+//! a feed or a step ──▶ Events ── select ──▶ Unsent ── split into fragments ──▶ Response
+//!                        └── too many events for the cache ──▶ Large, which reads them from the changelog
+//! ```
+//!
+//! The stream also creates and cancels watchers, and sends progress notifications.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -78,6 +89,7 @@ pub fn frames(call: EtcdCall, requests: MessageStream<WatchRequest>) -> MessageS
     })
 }
 
+/// Runs a stream. With `allows_pieces`, a large response may be sent as several pieces of one gRPC frame.
 fn outputs(
     call: EtcdCall,
     requests: MessageStream<WatchRequest>,
@@ -113,9 +125,10 @@ fn interrupted(reason: &str) -> Status {
     ))
 }
 
-/// Revisions that are being delivered. They don't keep the hub's events in memory.
+/// Revisions that are being delivered, each with its number. They don't keep the hub's events in memory.
 type PendingRevisions = Arc<[(i64, Weak<RevisionEvents>)]>;
 
+/// An entry of the outbox. The first `i64` of a variant is the id of its watcher.
 enum PendingResponse {
     Response(WatchResponse),
     /// The events are selected only when they are sent, so that the watchers of a stream share them.
@@ -129,14 +142,17 @@ enum PendingResponse {
         id: i64,
         oldest: i64,
     },
-    /// Follows the events of a step, and keeps its revisions until they have been sent.
+    /// Follows the events of a step, and keeps its revisions until they have been sent. Has the step's feed and
+    /// watchers.
     EndOfStep(FeedId, BTreeSet<i64>, ReservedRevisions),
 }
 
 /// A running step of catching up.
 struct CatchUpStep {
     feed: FeedId,
+    /// The watchers that were behind when the step began.
     watchers: BTreeSet<i64>,
+    /// The step reads the revisions after this one.
     after: i64,
     task: AbortOnDropHandle<kvorum_types::Result<ReservedRevisions>>,
 }
@@ -145,17 +161,20 @@ struct WatchStream {
     call: EtcdCall,
     /// Never ends: a client that has closed its side still receives events.
     requests: MessageStream<WatchRequest>,
+    /// Whether a large response may be sent as several pieces of one gRPC frame.
     allows_pieces: bool,
     watchers: StreamWatchers,
     step: Option<CatchUpStep>,
     /// The time of the first of the steps that have failed in a row.
     failing_since: Option<Instant>,
+    /// The lowest id that may be assigned to a watcher whose client has chosen none.
     next_watcher: i64,
     /// Has at most a few entries for each watcher.
     outbox: VecDeque<PendingResponse>,
     requested_progress: Option<RequestedProgress>,
     /// The time of the next periodic progress notifications.
     notify_at: Instant,
+    /// The time of the next check whether the feeds make progress.
     check_at: Instant,
 }
 
@@ -181,6 +200,7 @@ impl WatchStream {
         }
     }
 
+    /// Returns the next output. Works through the outbox, and refills it when it is empty.
     async fn next(&mut self) -> Result<WatchOutput, Status> {
         loop {
             tokio::task::consume_budget().await;
@@ -232,6 +252,8 @@ impl WatchStream {
         let wake_at = hold
             .map_or(self.check_at, |hold| hold.hold_until)
             .min(self.notify_at);
+
+        // Handle a finished step or a request. Wait only if the outbox is empty.
         self.start_step();
         let step = OptionFuture::from(self.step.as_mut().map(|step| &mut step.task));
         tokio::select! {
@@ -271,6 +293,7 @@ impl WatchStream {
     }
 
     async fn create(&mut self, mut request: WatchCreateRequest) -> Result<(), Status> {
+        // As in etcd, an empty key stands for the smallest key.
         if request.key.is_empty() {
             request.key = Bytes::from_static(&[0]);
         }
@@ -284,6 +307,8 @@ impl WatchStream {
         let [key, end] = [&mut request.key, &mut request.range_end]
             .map(|key| Bytes::copy_from_slice(&std::mem::take(key)));
         let range = selected(&key, &end);
+
+        // Only a watcher with a start revision needs to know up to which revision etcd's clients have compacted.
         let mut memory = self.call.memory.reservation(Purpose::Streams);
         let (compacted, now) = match request.start_revision {
             ..=0 => (0, self.call.now().await?.0.cast_signed()),
@@ -318,6 +343,8 @@ impl WatchStream {
             watch_id: id,
             ..created
         });
+
+        // Without a start revision, the watcher receives the events after the current one.
         let after = if request.start_revision <= 0 {
             now
         } else {
@@ -465,6 +492,8 @@ impl WatchStream {
             self.watchers.fall_behind(id);
             return Ok(());
         };
+
+        // An event can't express the restore of a key. So the client is told to list its keys again.
         if let Some(restore) = found
             .iter()
             .rfind(|revision| revision.has_restored(&watcher.range))
@@ -503,7 +532,8 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Puts the next response with these events at the front of the outbox.
+    /// Puts the next response with these events at the front of the outbox. If they exceed the budget for a response,
+    /// the revision is sent as a large one instead.
     async fn send(
         &mut self,
         id: i64,
@@ -553,6 +583,7 @@ impl WatchStream {
     /// Fills the outbox with the next events up to `through`, and with the progress notifications that are due.
     fn take_from_feeds(&mut self, through: i64) {
         let requested = self.requested_progress.map(|progress| progress.newest);
+        // The revision up to which all groups have delivered their events, or 0 if one of them has more.
         let mut reached = i64::MAX;
         let mut notifications = Vec::new();
         for group in self.watchers.groups.values_mut() {
@@ -584,6 +615,8 @@ impl WatchStream {
             } else {
                 reached
             };
+
+            // A later request needs another answer if this one doesn't reach its revision.
             self.requested_progress =
                 (progress.newest > position).then(|| RequestedProgress::new(progress.newest));
             notifications.push((NO_WATCHER, position));
@@ -613,6 +646,8 @@ impl WatchStream {
         self.requested_progress = self
             .requested_progress
             .map(|progress| progress.retried(&self.watchers));
+
+        // A feed that is silent doesn't end the stream while another one advances.
         let silences = self.watchers.feeds().map(ShardFeed::silence);
         let silence = silences.min().unwrap_or_default();
         if silence >= STALL_TIMEOUT && self.call.requires_leader() {
@@ -671,6 +706,7 @@ impl WatchStream {
             return Ok(());
         };
 
+        // Ignore the watchers that no longer need the step. Only an outage keeps `failing_since` set.
         step.watchers.retain(|id| group.behind.contains(id));
         let failing_since = self.failing_since.take().unwrap_or_else(Instant::now);
         match result {
@@ -686,6 +722,7 @@ impl WatchStream {
                     reserved,
                 ));
             }
+            // The changelog has been truncated. The watchers that needed that part are checked one by one.
             Err(Error {
                 kind: ErrorKind::TooOld,
                 oldest,
@@ -706,6 +743,7 @@ impl WatchStream {
                 }
             }
             Err(error) if error.overloaded => return Err(errors::to_status(error)),
+            // Retrying won't help, so cancel the watchers of the step.
             Err(error) if error.kind != ErrorKind::Unavailable => {
                 let reason = format!(
                     "kvorum: can't read the events after revision {}: {}",
@@ -715,6 +753,7 @@ impl WatchStream {
                     self.cancel_because(id, reason.clone());
                 }
             }
+            // The shards are unavailable. Further steps retry, until this has lasted too long.
             Err(error) if failing_since.elapsed() >= MAX_SILENCE => {
                 return Err(interrupted(&error.message));
             }
@@ -723,7 +762,8 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Lets a watcher continue if it has missed nothing, and otherwise cancels it as compacted.
+    /// Handles a watcher that begins before `oldest`, where the changelog starts. Lets it continue if its key is
+    /// unchanged, and otherwise cancels it as compacted.
     async fn skip_truncated(&mut self, id: i64, oldest: i64) -> Result<(), Status> {
         let Some(watcher) = self.watchers.get(id) else {
             return Ok(());
@@ -755,6 +795,8 @@ impl WatchStream {
         Ok(())
     }
 
+    /// Records that the watchers of a step have their events up to `through`, and attaches those that have reached the
+    /// cache.
     fn end_step(&mut self, feed: FeedId, ids: &BTreeSet<i64>, through: i64) {
         for id in ids {
             self.watchers.advance(*id, through);

@@ -58,6 +58,7 @@ impl Compactor {
             GarbageTrackers::default()
         });
         let mut timer = AlignedTimer::new(interval);
+        // For each family, the result of the last compaction of the ranges that no replica needs.
         let mut spaces = HashMap::new();
         loop {
             timer.tick().await;
@@ -123,6 +124,7 @@ impl Compactor {
             return Ok(false);
         }
 
+        // The engine removes only rows below the published safe points.
         self.publish(member).await?;
         for state in checked.due {
             let is_complete = self.compact_shard(member, &state).await?;
@@ -133,6 +135,7 @@ impl Compactor {
                 .record(is_complete);
         }
 
+        // Store the trackers, so that a restart doesn't repeat the compactions.
         let mut batch = WriteBatch::new();
         keys::put_node_record(&mut batch, TRACKERS_RECORD, &*trackers);
         self.on_engine(move |engine| engine.write(batch, Durability::Buffered))
@@ -176,6 +179,7 @@ impl Compactor {
         if family_bytes < MIN_GARBAGE_BYTES {
             return Ok(());
         }
+
         let ranges = unneeded_ranges(member, family);
         let before_bytes = self.size_bytes(family, ranges.clone()).await?;
         let min_bytes = if shard_history::FAMILIES.contains(&family) && !is_eager {
@@ -183,6 +187,7 @@ impl Compactor {
         } else {
             0
         };
+
         if space.is_due(before_bytes, min_bytes) {
             self.publish(member).await?;
             self.compact_ranges(member, family, &ranges).await?;
@@ -365,6 +370,7 @@ impl Compactor {
     }
 }
 
+/// Divides a range into parts of about `shard::PART_BYTES`.
 fn parts(engine: &dyn Engine, range: &KeyRange) -> Vec<KeyRange> {
     shard::parts(range, shard::PART_BYTES, &|keys| {
         mvcc::approximate_bytes(engine, keys)
@@ -409,6 +415,7 @@ struct CheckedGarbage {
     due: Vec<Arc<ShardState>>,
 }
 
+/// Updates the `known` trackers with the states of the shards, and selects the shards to compact.
 fn check_garbage(
     engine: &dyn Engine,
     states: Vec<Arc<ShardState>>,

@@ -136,15 +136,19 @@ impl DiskReclaimer {
             .iter()
             .map(|group| group.state().stored_range().clone())
             .collect();
+
         let began = Instant::now();
         let mut histories = self.find_histories(groups, &ranges).await?;
 
-        // All replicas would lose the history. That is justified if the shard refuses writes, or if the keys were deleted.
+        // Discarding makes all replicas lose the history. That is justified while following up an earlier discard, or
+        // if the versions of deleted keys would free enough space. Otherwise, discard only for the shards that lack a
+        // majority with space, and so refuse writes.
         if !self.is_following_up() && !self.can_deletions_free_disk(usage, &ranges).await? {
             let with_space = member.disk.nodes_with_space(member.multiraft());
             histories
                 .retain(|history| !is_majority(&with_space, &history.group.state().descriptor));
         }
+
         let old_bytes = histories
             .iter()
             .map(|history| history.versions.size_bytes)

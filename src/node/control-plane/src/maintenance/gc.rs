@@ -55,6 +55,7 @@ pub async fn run(
     else {
         return;
     };
+    // The shards that were not due in the last pass, with the inputs of that check.
     let mut checked = HashMap::new();
     loop {
         let is_tick = tokio::select! {
@@ -99,6 +100,7 @@ struct CheckedShard {
 #[derive(Clone, Copy)]
 struct HistoryLimits {
     safe_point: Timestamp,
+    /// The truncation timestamp of the changelog.
     truncated: Timestamp,
 }
 
@@ -113,10 +115,11 @@ async fn advance_safe_points(
     kvorum_platform::count_work("gc_passes", 1);
     let checked_before = std::mem::take(checked);
     let estimate = estimated_now(member);
-    // This value may be outdated. It only avoids useless advances, which would wake the shards.
+    // The oldest protected timestamp may be outdated. It only avoids useless advances, which would wake the shards.
     let oldest_protected = protected_history::revoke_oversized(member, changelog, known).await?;
     let protected = oldest_protected.unwrap_or(Timestamp::MAX);
-    // The binding limit. Reading it wakes the system shard, so it is read only for the first shard that is due.
+    // The up-to-date limit that the protections set. Reading it wakes the system shard, so it is read only once, for
+    // the first shard that is due.
     let mut confirmed_deletable = None;
 
     for replica in member.replicas().all() {
@@ -148,7 +151,7 @@ async fn advance_safe_points(
             continue;
         }
 
-        // Only a real timestamp may decide what is deleted.
+        // The estimate only selects the shards. A timestamp from the oracle decides what is deleted.
         let now = member.timestamps.take(1).await?;
         let when_idle =
             limits_when_idle(&state, changelog, protected, member.timestamps.reached(now));

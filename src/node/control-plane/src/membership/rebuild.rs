@@ -8,7 +8,8 @@
 //! 4. When the cluster has replaced all old replicas, the node deletes `damaged/` and `rebuild.json`.
 //! ```
 //!
-//! A node with acknowledged writes that the cluster has lost is never rebuilt, because it has their only copy.
+//! A *forked* node has acknowledged writes that the cluster has lost. It is never rebuilt, because it has their only
+//! copy.
 //!
 //! With [`NodeConfig::rejoin`], a node that starts after or during its removal takes steps 2 to 4 once it is removed,
 //! unless it may have such writes.
@@ -52,6 +53,7 @@ struct RebuildRecord {
     damage: Option<NodeDamage>,
     /// The addresses of other nodes, because the node may have no `--join`.
     join: Vec<String>,
+    /// Whether step 3 has moved the old data.
     has_moved_data: bool,
 }
 
@@ -180,6 +182,7 @@ pub fn attach(config: &NodeConfig, engine: &SharedEngine, member: &Arc<Member>) 
         member.rebuild.lock().unfinished = Some(report_unfinished(&record));
     }
 
+    // Errors about damaged files also report the damage, which starts the rebuild.
     let member = Arc::downgrade(member);
     engine.on_corruption(Box::new(move |error| {
         let Some(member) = member.upgrade() else {
@@ -244,6 +247,7 @@ pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member
             };
         }
 
+        // The cluster refuses while a shard needs this node. The status shows why, and the next check asks again.
         leadership_transfer::transfer_all(member.multiraft()).await;
         let join = peer_addresses(member);
         match begin(connector, &config.data_dir, &member.record, damage, join).await {
@@ -379,6 +383,7 @@ pub async fn after_failed_start(
         return store::with_advice(&config.data_dir, error);
     }
 
+    // Ask several times, because the other nodes may still be electing leaders. A denial ends the attempts.
     let damage = NodeDamage {
         kind: DamageKind::Corrupt,
         evidence: error.message.clone(),
@@ -433,7 +438,8 @@ async fn begin(
     )))
 }
 
-/// Asks the nodes at `addresses` until one agrees. A refusal is not final, because it may come from another cluster.
+/// Carries out step 1: asks the nodes at `addresses` to mark `node` as lost, until one agrees. A refusal is not final,
+/// because it may come from another cluster.
 async fn retire(connector: &Connector, node: &NodeRecord, addresses: &[String]) -> Result<()> {
     let mut errors = Vec::new();
     for address in addresses {

@@ -109,6 +109,7 @@ impl DirectoryReport {
             if problem.fix != REPLACE {
                 continue;
             }
+            // An error that names its own repair needs no replacement of the directory.
             problem.fix = match problem.message.split_once(": repair it with ") {
                 Some((_, command)) => format!("run {command}, and start the node"),
                 None => format!("{REPLACE}. {}", *last_resort),

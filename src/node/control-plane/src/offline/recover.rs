@@ -80,6 +80,7 @@ impl SurvivingData {
         Self::check_target(target)?;
         let _marker = prepare(target).map_err(failed)?;
 
+        // Copy the rows, and create the shards and an empty log.
         let cluster_id = ClusterId(rand::random());
         let store = RocksEngine::open(&identity::store_dir(target), &store_options())?;
         let constraints = self.copy_rows(&store, cluster_id, progress)?;
@@ -88,6 +89,7 @@ impl SurvivingData {
         SegmentLog::create(&DiskSegments::open(&identity::log_dir(target))?)?;
         kvorum_platform::reached("recovery_copied");
 
+        // Only the identity makes the directory usable.
         let identity = Identity {
             store_id: StoreId(rand::random()),
             membership: Some(Membership {
@@ -122,6 +124,7 @@ impl SurvivingData {
         ];
         for range in copied_ranges {
             self.visit_rows(&range, |key, version| {
+                // A unique index that is built again gets a marker row, and its constraint.
                 if let Some(index) = recovered_unique_index(&key, &version)? {
                     let marker = recovery_marker_key(index.version_id());
                     write_version(&mut rows, &marker, &version, Bytes::new())?;
@@ -160,6 +163,7 @@ impl SurvivingData {
                 safe_point: start,
                 truncated: start,
                 history_start: start,
+                // The ceiling limits the timestamps that the oracle has issued, so only the system shard has one.
                 ceiling: if id == ShardId::SYSTEM {
                     start
                 } else {

@@ -38,6 +38,7 @@ struct SurvivingNode {
     store: RocksEngine,
     replicas: Vec<OfflineReplica>,
     directory: OfflineDirectory,
+    /// Why the last writes of this node may be missing.
     damage: Option<Error>,
 }
 
@@ -104,6 +105,7 @@ pub struct RangeSource {
     pub replicas: usize,
     /// Whether the replica was found to differ from the other replicas.
     pub has_diverged: bool,
+    /// Whether the copied range begins at a boundary that an operator has chosen. A recovered shard inherits this.
     pub(super) is_start_fixed: bool,
     position: ReplicaPosition,
     /// The versions of the open transactions that were committed.

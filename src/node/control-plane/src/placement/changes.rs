@@ -9,6 +9,9 @@
 //! change the voters            through joint consensus, in which the old and the new voters each need a majority
 //! tell the old node            it deletes its replica
 //! ```
+//!
+//! This module also remembers the commands that have failed, and the shards that can't be split, for the reports to the
+//! driver.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
@@ -275,7 +278,7 @@ impl ReplicaChanges {
             .await
     }
 
-    /// Splits a shard. If it has no suitable key, this is an error only for an operator.
+    /// Splits a shard. If it has no suitable key, this is an error only if the split was requested `by_operator`.
     async fn split(
         &self,
         member: &Weak<Member>,
@@ -319,7 +322,8 @@ impl Drop for RunningChange {
     }
 }
 
-/// Returns whether a move to a node that has just failed can continue. It can't if the node has refused its copy.
+/// Returns whether a failed move to `node` can continue. The node must still be a member of the group. If it is
+/// connected but still far behind, it is assumed to have refused its snapshot.
 fn can_continue(member: &Weak<Member>, group: &Group, node: NodeId) -> bool {
     let is_connected = member
         .upgrade()
@@ -374,6 +378,7 @@ async fn change_replicas(
         voters.remove(&node);
     }
 
+    // Change the voters, or complete an interrupted change.
     let voters_differ = !voters.iter().eq(&members.next_voters);
     if members.is_joint || voters_differ {
         if !members.is_joint {

@@ -110,6 +110,7 @@ pub async fn run(member: Weak<Member>, interval: Duration) {
         let led: Vec<_> = led.collect();
         let led_shards: HashSet<ShardId> = led.iter().map(|replica| replica.group().id()).collect();
         rounds.retain(|shard, _| led_shards.contains(shard));
+
         for replica in led {
             let shard = replica.group().id();
             // Begin at a random time, so that the comparisons of different shards are spread over the interval.
@@ -130,6 +131,8 @@ async fn find_diverged(
     interval: Duration,
 ) {
     let shard = replica.group().id();
+
+    // Begin the next round when this one has ended.
     if round.end <= Instant::now() {
         if !round.parts.is_empty() {
             tracing::warn!(%shard, parts = round.parts.len(), "parts of the replicas could not be compared in {interval:?}");
@@ -142,6 +145,7 @@ async fn find_diverged(
         }
     }
 
+    // Compare until no part is left, or until an error causes a pause.
     while replica.check_leads().is_ok()
         && let Some(part) = round.next_part(Instant::now())
     {
@@ -180,6 +184,7 @@ async fn parts_of(replica: &Replica) -> Result<Vec<KeyRange>> {
 /// the leader reports a [`problem`] instead.
 async fn mark_diverged(member: &Member, replica: &Replica, range: &KeyRange) -> Result<bool> {
     let shard = replica.group().id();
+    // `None` is a dispute: the replicas differ, and no majority agrees.
     let first = diverged(&checksums(member, replica, range).await?);
     record_dispute(replica, range, first.is_none());
     let Some(mut nodes) = first else {
@@ -189,6 +194,7 @@ async fn mark_diverged(member: &Member, replica: &Replica, range: &KeyRange) -> 
     if nodes.is_empty() {
         return Ok(false);
     }
+
     // Confirm the result with a second comparison before a replica is replaced.
     let second = diverged(&checksums(member, replica, range).await?).unwrap_or_default();
     nodes.retain(|node| second.contains(node));
@@ -291,6 +297,8 @@ pub async fn answer_checksum(
         .group()
         .wait_applied(records.index, CATCH_UP_TIMEOUT)
         .await?;
+
+    // Keep the versions at the timestamp from being deleted while they are read.
     let protected = replica
         .context
         .gc_watermarks

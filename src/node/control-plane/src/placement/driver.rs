@@ -2,6 +2,8 @@
 //!
 //! Each *round* collects a [`ClusterReport`] from all nodes, asks `kvorum_placement` for decisions, and sends them as commands
 //! to the leaders of the shards. It also sends *corrections* to nodes that lack a replica or have one too many.
+//! A round also raises the cluster version, marks a node as lost if a new node has taken its address, and removes the
+//! decommissioned and lost nodes that have no replicas left.
 //!
 //! The driver stores only its [`PlacementRecord`]. Everything else follows from the next report, so any node can take over.
 
@@ -83,6 +85,7 @@ pub struct CachedReport {
     pub unix_ms: u64,
     pub cluster_report: ClusterReport,
     pub record: PlacementRecord,
+    /// The leadership of the system shard in which the report was made.
     term: Option<LeaderToken>,
     made: Instant,
 }
@@ -96,6 +99,7 @@ struct LastContacts {
     /// When the leader term began.
     began: Instant,
     at: HashMap<NodeId, Instant>,
+    /// The shards without a leader, which count as stalled after some time.
     leaderless: LeaderlessShards,
 }
 
@@ -110,6 +114,7 @@ impl LastContacts {
         }
     }
 
+    /// Records that a report is being collected in the leadership `term`.
     fn note_collection(&mut self, term: Option<LeaderToken>) {
         // After a change of the leader or an outage, this node doesn't know how long the others were down. So
         // the grace period starts again.
@@ -165,6 +170,8 @@ impl PlacementDriver {
                     continue;
                 }
             }
+
+            // A round without work may lengthen the interval again.
             every.set_period(INTERVAL);
             if !self.member.leads_system() {
                 continue;
@@ -230,6 +237,7 @@ impl DriverRound<'_> {
         let mut cluster_report = self.collect_report(&record).await?;
         self.raise_version(&record, &mut cluster_report).await;
 
+        // Decide what to change, and send the commands.
         let decisions = placement::plan(&cluster_report.view, &record.policy);
         let corrections = corrections(&cluster_report);
         let has_work = !decisions.is_empty() || !corrections.is_empty();
@@ -309,6 +317,7 @@ impl DriverRound<'_> {
         };
         let (last, first): (Vec<_>, Vec<_>) = decisions.into_iter().partition(hands_over);
         let mut sent = self.send_commands(cluster_report, first).await;
+        // The transfer is recorded before it is sent, so it counts as accepted.
         sent.extend(&last);
         self.update_record(cluster_report, &sent).await?;
         self.send_commands(cluster_report, last).await;
@@ -458,6 +467,7 @@ impl DriverRound<'_> {
             .get(member.replicas(), records.cluster_version())
             .await?;
 
+        // Ask all nodes at the same time.
         let nodes = self.known_nodes(record)?;
         let request = record.report_request(&nodes);
         let ask = |node: &NodeRecord| {
@@ -572,7 +582,8 @@ impl DriverRound<'_> {
         Ok(self.find_record().await?.unwrap_or_default())
     }
 
-    /// Changes the record of the placement driver, and returns the new record.
+    /// Changes the record of the placement driver, and returns the new record. `change` also receives the current
+    /// timestamp.
     pub async fn change_record(
         &self,
         change: &(dyn Fn(PlacementRecord, Timestamp) -> Result<PlacementRecord> + Sync),
@@ -631,11 +642,14 @@ fn corrections(cluster_report: &ClusterReport) -> Vec<ReplicaCorrection> {
         .collect();
     for (node, report) in &cluster_report.reports {
         let replicas: BTreeSet<ShardId> = report.replicas.iter().copied().collect();
+
         for shard in &cluster_report.view.shards {
             let is_member = shard.voters.contains(node) || shard.learners.contains(node);
             if shard.is_changing || is_member == replicas.contains(&shard.id) {
                 continue;
             }
+
+            // A member without a replica must create one. A replica on any other node must be removed.
             let missing = if is_member {
                 let Some(range) = cluster_report.ranges.get(&shard.id) else {
                     continue;

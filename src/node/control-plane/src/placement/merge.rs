@@ -63,6 +63,7 @@ pub async fn merge(member: &Arc<Member>, replica: &Arc<Replica>, into: ShardId) 
     };
     reached("shard_frozen");
 
+    // `ask_to_absorb` fails if the outcome is unknown. The shard then stays frozen until `settle` finds out.
     let refusal = match confirm_freeze(member, group, at).await {
         Ok(()) => match ask_to_absorb(member, group, &neighbour, at).await? {
             None => return Ok(()),
@@ -77,7 +78,8 @@ pub async fn merge(member: &Arc<Member>, replica: &Arc<Replica>, into: ShardId) 
     Err(refusal)
 }
 
-/// Asks the leader of `neighbour` to absorb a shard that was frozen at `at`. Returns the reason if it refuses.
+/// Asks the leader of `neighbour` to absorb a shard that was frozen at `at`. Returns `None` if it has done so, and the
+/// reason if it refuses.
 ///
 /// # Errors
 ///
@@ -132,6 +134,7 @@ fn check(member: &Member, group: &Group, into: ShardId) -> Result<Arc<Group>> {
     if theirs.descriptor.range.end.as_ref() != Some(&ours.descriptor.range.start) {
         return refuse(MergeRefusalReason::NotAdjacent);
     }
+
     let members = group.members();
     let others = neighbour.members();
     if members != others {
@@ -140,6 +143,7 @@ fn check(member: &Member, group: &Group, into: ShardId) -> Result<Arc<Group>> {
     if members.is_joint || !members.learners.is_empty() {
         return Err(convert::refusal_to_error(&Refusal::ReplicasChanging));
     }
+
     let is_down =
         |node: &&NodeId| **node != group.node() && !member.multiraft().is_connected(**node);
     match members.voters.iter().find(is_down) {
@@ -194,6 +198,7 @@ pub async fn answer_prepare_freeze(member: Arc<Member>, point: FreezePoint) -> R
     store::sync(group.engine()).await
 }
 
+/// Waits until the replica has applied all commands up to `at`. Returns `false` after `CONFIRM_TIMEOUT`.
 async fn applies_in_time(group: &Group, at: Timestamp) -> bool {
     let mut applied = group.watch_applied();
     let is_applied = applied.wait_for(|progress| progress.closed >= at);
@@ -279,6 +284,8 @@ pub async fn settle(
         return Ok(());
     };
     let leads = group.leadership().token().is_some();
+
+    // Until the deadline, the neighbour may still absorb the shard.
     if member.timestamps.take(1).await? <= frozen.deadline() {
         return Ok(());
     }

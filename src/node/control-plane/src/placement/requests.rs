@@ -41,7 +41,8 @@ impl PlacementDriver {
         }))
     }
 
-    /// Returns the last cluster report and its time, or `None` if the caller already has it.
+    /// Returns the time of the last cluster report, in Unix milliseconds, and the report. Returns `None` if that time
+    /// is `known_unix_ms`, because the caller then already has the report.
     pub async fn answer_last_report(
         self: Arc<Self>,
         known_unix_ms: u64,
@@ -77,6 +78,7 @@ impl PlacementDriver {
             self.changed.notify_one();
         }
 
+        // A move, split or merge is a single command. For the other changes, the steps come from the planner.
         let send = |command| send_and_record(&round, &cluster_report, command, request.dry_run);
         let next = match request.what {
             None => {
@@ -113,6 +115,8 @@ impl PlacementDriver {
                 if !request.dry_run {
                     store_node_state(&round, &cluster_report, &wanted).await?;
                 }
+
+                // Plan as if the node already had its new state.
                 for node in &mut cluster_report.view.nodes {
                     if node.id == NodeId(wanted.node) {
                         node.state = state;
@@ -220,6 +224,8 @@ fn check_unchanging(shard: &PlacementShard) -> Result<()> {
 fn check_split(cluster_report: &ClusterReport, wanted: v1::SplitShard) -> Result<PlacementCommand> {
     let shard = find_shard(cluster_report, wanted.shard)?;
     let split_at = wanted.at.map(|key| keyspace::user_key(&key));
+
+    // Fail if the shard has no known leader.
     cluster_report.leader(shard.id)?;
     let range = &cluster_report.ranges[&shard.id];
     if cluster_report.view.shards.len() >= MAX_SHARDS {
@@ -395,6 +401,7 @@ fn check_node_state(
             )));
         }
     };
+
     let known = find_node(cluster_report, node)?;
     // A node that is marked as lost can get another state only while it is running. A running node still has
     // its data: when a node connects, the other nodes check that it has the same data directory as before.

@@ -172,6 +172,7 @@ impl Group {
             return Ok(LeaderReply::confirmed(index));
         }
 
+        // The witness counts without being asked, because it checks its own vote in `accept`.
         let mut supporters = vec![self.node()];
         supporters.extend(witness);
         if !is_majority(&view.voter_sets, &supporters) {

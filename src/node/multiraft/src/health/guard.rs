@@ -2,6 +2,10 @@
 //! a follower keeps the entries that it has acknowledged, and a leader has all committed entries.
 //!
 //! Only lost or copied data can break them. A replica that has committed an entry which its leader lacks has *forked*.
+//!
+//! Snapshots and removals of replicas are checked for forks, too. A violation *quarantines* the node: it stops all its
+//! replicas. Appends must also fit into the disk budget, and leaders record their commit index for the checks after a
+//! crash.
 
 use std::sync::atomic::Ordering;
 

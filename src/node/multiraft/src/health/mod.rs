@@ -7,6 +7,10 @@
 //! leader     a majority replies and has the log, and new entries are applied
 //! follower   the leader replies and says that it serves, and committed entries are applied
 //! ```
+//!
+//! A replica that doesn't serve has an *outage*. Each node also requests a *node heartbeat* from all others. It reports
+//! their outages, the state of their disks, and their *mark*: the length of their log, which reveals a later loss of
+//! data. A node whose data is damaged can be *quarantined*, which stops all its replicas.
 
 mod damage;
 mod guard;
@@ -219,6 +223,8 @@ pub(super) fn answer(registry: &GroupRegistry) -> Bytes {
         group.is_some_and(|group| group.leadership().token().is_some())
     };
 
+    // `stuck` lists the groups that this node leads but can't serve. `behind` lists all that it can't serve, and is
+    // `None` while the node is still opening its groups.
     let not_serving: BTreeSet<ShardId> = health.outages.iter().map(|(shard, _)| *shard).collect();
     let stuck = not_serving.iter().copied().filter(leads).collect();
     let behind = if registry.is_complete() {

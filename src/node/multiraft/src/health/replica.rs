@@ -1,4 +1,7 @@
 //! Whether a replica can serve requests now. If it can't, it has an *outage*.
+//!
+//! A leader needs a majority that could store its next entry. A follower needs messages from its leader, and a node
+//! heartbeat which doesn't report that leader as stuck. Both must keep up with applying the log.
 
 use std::sync::atomic::Ordering;
 

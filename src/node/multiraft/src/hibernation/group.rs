@@ -1,4 +1,19 @@
 //! Hibernation of a single replica: when it may begin, and what ends it.
+//!
+//! ```text
+//! awake ── leader: the group is idle, and all voters have the whole log ──▶ hibernating
+//!       ── follower: its leader asks, and it has applied the same log ────▶ hibernating
+//! hibernating ── `wake` ──▶ woken ── leader: a majority replies ──▶ awake
+//! ```
+//!
+//! A *woken* replica runs its timers like one that is awake, and can hibernate again. But as the leader, it must hear
+//! from a majority before openraft accepts writes.
+//!
+//! A hibernating replica usually has a *role*, leader or follower, in the node's hibernation table. Without a role, it
+//! only waits for its turn to campaign (`wake_after`), for example after its leader has failed or its node has started.
+//!
+//! A *use* by a client keeps the leader awake for `hibernate_after`, and one by a background task for a tenth of that
+//! time. Uses don't wake a follower that has a role.
 
 use std::sync::atomic::Ordering;
 
@@ -20,6 +35,7 @@ const MANY_AWAKE: usize = 50;
 
 /// The state of a group that could hibernate, as its leader sees it.
 pub struct IdleState {
+    /// The leader and the last log entry, which each follower compares with its own.
     pub idle: IdleGroup,
     /// The voters on other nodes, which must hibernate too.
     pub followers: Vec<NodeId>,
@@ -61,7 +77,9 @@ impl Group {
             return;
         }
         match self.env.hibernation.role(self.id()) {
+            // Without a role, the replica was waiting for its turn to campaign.
             Some(HibernatingRole::Leader) | None => self.wake(),
+            // The follower keeps hibernating, but periodic tasks must check it again.
             Some(HibernatingRole::Follower { .. }) => self.mark_active(),
         }
     }
@@ -89,6 +107,7 @@ impl Group {
             return;
         }
 
+        // The state, the timer and the role change under one lock, here and in `hibernate`.
         let role = table.remove(self.id());
         self.activity.set_woken();
         self.core().set_election_timer(true);
@@ -106,16 +125,19 @@ impl Group {
         }
     }
 
-    /// Lets the replica hibernate, unless it was used after `idle_time` was measured. Returns whether it
-    /// hibernates now.
+    /// Lets the replica hibernate in `role`. Returns `false` if it already hibernates with a role, or was just used.
+    ///
+    /// `idle_time` is the time since the last use, as the caller has measured it. A shorter time now shows a new use.
+    /// Followers pass zero, so their own uses never keep them awake.
     fn hibernate(&self, core: &RaftCore, role: HibernatingRole, idle_time: Duration) -> bool {
         let mut table = self.env.hibernation.table.lock();
-        // A replica that is not in the table waits until it may campaign; see `wake_after`.
+        // A replica without a role only waits for its turn to campaign, and may still be given a role.
         if self.is_hibernating() && table.role(self.id()).is_some() {
             return false;
         }
 
-        // Set the state first, and then check for a use; see `GroupActivity`.
+        // Set the state first, and then check for a use. `mark_used` does the opposite: it records the use, and then
+        // checks the state. So either it wakes the replica, or this check sees the use.
         self.activity.set_hibernating();
         let is_used_by_leader = role == HibernatingRole::Leader
             && self.activity.used_in_background.elapsed() < self.min_background_idle();
@@ -142,6 +164,7 @@ impl Group {
             return None;
         }
 
+        // Leadership transfers, locks of transactions and disconnected followers keep the group awake.
         let core = self.core();
         let state = self.idle_state()?;
         let is_connected = |node: &NodeId| self.env.transport.is_connected(*node);
@@ -167,6 +190,7 @@ impl Group {
         let leader = leading_token(&metrics)?.0;
         let last = metrics.last_applied?;
 
+        // The members must be stable: one set of voters that includes this node, and no learners.
         let membership = metrics.membership_config.membership();
         let is_joint = membership.get_joint_config().len() != 1;
         let has_learners = membership.non_write_voter_ids().next().is_some();
@@ -175,6 +199,7 @@ impl Group {
             return None;
         }
 
+        // No entry may be waiting to be applied here, or to be replicated.
         let mut followers: Vec<NodeId> = membership.voter_ids().collect();
         followers.retain(|node| *node != self.node());
         let replication = metrics.replication.as_ref()?;
@@ -192,7 +217,8 @@ impl Group {
         Some(IdleState { idle, followers })
     }
 
-    /// Lets this replica hibernate if it follows the given leader, and has applied the same log.
+    /// Lets this replica hibernate if it follows the given leader, and has applied the same log. Returns whether it has
+    /// begun to hibernate.
     pub(super) fn hibernate_as_follower(&self, idle: &IdleGroup) -> bool {
         let core = self.core();
         let has_same_state = {
@@ -211,6 +237,7 @@ impl Group {
         let role = HibernatingRole::Follower {
             leader: idle.leader.node_id,
         };
+        // The leader decides whether the group is idle, so recent reads of this follower don't count.
         self.hibernate(&core, role, Duration::ZERO)
     }
 }

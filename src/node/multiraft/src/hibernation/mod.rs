@@ -68,7 +68,9 @@ pub const ELECTION_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) async fn run(registry: Arc<GroupRegistry>) {
     let env: &Arc<Env> = &registry.env;
     let interval = env.timing.heartbeat;
+
     let mut last_round = Instant::now();
+    // Leaders that have turned off their timers, and whose followers are asked in the next round.
     let mut preparing = Vec::new();
     let mut give_way = GiveWay::default();
     let mut timer = AlignedTimer::new(interval);

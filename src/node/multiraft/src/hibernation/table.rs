@@ -1,4 +1,6 @@
 //! The hibernating replicas of a node, and the nodes on which the other replicas of their groups hibernate.
+//!
+//! The table also lists the *active* replicas, which periodic tasks must check even if they hibernate.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 

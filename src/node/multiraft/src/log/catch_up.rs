@@ -1,4 +1,4 @@
-//! Keeps the log for replicas that are down or behind, while it is cheaper than a copy.
+//! Keeps the log for replicas that are down or behind, while it is cheaper than a *copy*, which is a snapshot.
 //!
 //! Every replica does this, because any of them may lead when the absent one returns. A leader knows which entries each
 //! member has. The others only know from node heartbeats when a member was last up to date:

@@ -224,7 +224,7 @@ fn purge_index(
         };
     }
 
-    // Copies and absent members can lower it.
+    // Snapshots that are being sent, and members that are down or behind, still need their entries.
     let for_copies = group.env.snapshot_sender.copies.purge_limit(group);
     let for_absent = *group.catch_up_after.lock();
     let index = target?

@@ -2,6 +2,9 @@
 //!
 //! An entry has an *index*, which counts entries, and a *position*, which counts the bytes of all entries up to its end. The
 //! difference of two positions gives the size of a part of the log without reading it.
+//!
+//! A *placeholder* is an entry without its payload. openraft passes placeholders to the state machine, which reads the
+//! payloads as it applies them. This keeps a long backlog out of memory.
 
 use std::fmt::Debug;
 use std::io;
@@ -89,6 +92,8 @@ impl Log {
             first,
             last,
         } = segments.summary(group);
+
+        // The segments record where each entry ends. The start of the first entry follows from its size.
         let first_index = match first {
             Some(first) => first.log_id.index,
             None => purged.map_or(0, |purged| purged.index + 1),
@@ -101,6 +106,7 @@ impl Log {
             }
             None => 0,
         };
+
         let state = LogState {
             purged,
             first: first_index,
@@ -119,6 +125,7 @@ impl Log {
             cache_budget: OnceLock::new(),
             large_applies: OnceLock::new(),
         });
+
         if let Some(applied) = applied.and_then(|applied| applied.last_log_id) {
             log.repair(applied)?;
         }
@@ -140,6 +147,7 @@ impl Log {
                 self.group
             )));
         }
+
         let reaches_applied = last.is_some_and(|last| last.index >= applied.index);
         let stored = self.segments.entry(self.group, applied.index);
         if reaches_applied && stored.is_none_or(|stored| stored.log_id == applied) {
@@ -161,6 +169,7 @@ impl Log {
             ],
             true,
         )?;
+
         state.purged = Some(applied);
         state.last = Some(applied);
         state.first = applied.index + 1;

@@ -13,6 +13,8 @@
 //!
 //! While the other followers are enough for a majority, a follower is [*spare*](super::active_followers). Its requests then
 //! wait until a [batch](super::send_times) has formed.
+//!
+//! Large requests of all groups also share a limit on their total size, and wait for a *permit* before they are sent.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -197,6 +199,8 @@ where
                         yield answer;
                         return;
                     }
+
+                    // The response may make the follower spare. Then no input is taken until its batch is due.
                     if batch.is_terminated()
                         && let Some(entries) = window.oldest_entries()
                         && let Some(limits) = positions.next_batch(follower, entries)
@@ -229,6 +233,8 @@ where
                 }
             };
             let Some(request) = to_send else { continue };
+
+            // A large request comes back through `large_request` when it has its permit.
             if permit.is_none() && entries_bytes(&request) >= LARGE_ENTRIES_BYTES {
                 large_request.set(with_permit(request, &large_appends).fuse());
                 continue;

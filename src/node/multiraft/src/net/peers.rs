@@ -1,4 +1,7 @@
 //! The address book: a persistent directory of the other nodes with their addresses and store ids.
+//!
+//! It also stores the ids of removed nodes, this node's last address, and the id of the cluster from which this one was
+//! recovered.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -188,6 +191,8 @@ impl AddressBook {
         if new.is_empty() {
             return Ok(new);
         }
+
+        // Write both records in one batch, and change the memory only afterwards.
         let _changing = self.changing.lock();
         let mut book = self.records.read().clone();
         book.retain(|node, _| !new.contains(node));

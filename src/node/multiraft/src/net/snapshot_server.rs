@@ -3,6 +3,10 @@
 //!
 //! Each message is a call of its own, and a shard handles one at a time. Between the calls, the staged ranges are on disk,
 //! and an [`IncomingCopy`] has the remaining state.
+//!
+//! A received range is *staged*: stored next to the store until the installation. A range in which the outdated replica
+//! already has the right rows is *kept* in place instead. The *base* is the rows that this node has at a position,
+//! staged or in the store. A periodic task discards the staged ranges of abandoned transfers.
 
 use std::sync::Arc;
 
@@ -121,6 +125,7 @@ pub async fn receive(
         codec::decode_message(&head.request, "the request of a snapshot").map_err(aborted)?;
     let shard = group.id();
     check_group(shard, &applied).map_err(aborted)?;
+
     let has_rows = matches!(request, SnapshotRequest::Range { .. });
     if !has_rows && next_chunk(&group, &mut chunks).await?.is_some() {
         return Err(Status::aborted(
@@ -137,6 +142,7 @@ pub async fn receive(
         .incoming_copy
         .lock()
         .record_call(group.applied_index());
+
     let call = SnapshotCall {
         group,
         applied,
@@ -275,6 +281,7 @@ impl SnapshotCall {
             snapshot_at: incoming.received.snapshot_of(range),
         };
 
+        // A staged range has priority. If it begins later, it only limits the base.
         let mut limit = RowPosition::end();
         if let Some(next) = staged_ranges::next_after(staged, start) {
             if next.start <= *start {
@@ -285,6 +292,8 @@ impl SnapshotCall {
             }
             limit = next.start.clone();
         }
+
+        // Next comes a range that was kept for an earlier snapshot.
         if let Some(next) = incoming.received.next_kept(start, &self.applied, &replica)
             && next.end <= limit
         {
@@ -296,6 +305,7 @@ impl SnapshotCall {
             }
             limit = next.start.clone();
         }
+
         let base = if has_data {
             RangeBase::Replica
         } else {
@@ -324,6 +334,7 @@ impl SnapshotCall {
             }
         }
 
+        // Otherwise, read the base and compute its digest.
         let base = staged.unwrap_or_else(|| engine.view());
         let max_bytes = MAX_BASE_FACTOR * range.size_bytes.clamp(1, MAX_RANGE_BYTES);
         let bounds = RangeBounds {
@@ -382,6 +393,8 @@ impl SnapshotCall {
                 break;
             }
         }
+
+        // Closing the channel lets the thread finish. `DATA_LOSS` makes the sender repeat the range with all rows.
         drop(parts);
         match staging.await {
             // For example, garbage collection has deleted a value since the comparison.
@@ -402,15 +415,20 @@ impl SnapshotCall {
         remaining_bytes: u64,
         reused: Option<ReusedBlocks>,
     ) -> Result<()> {
+        // Estimate this before the range takes any space.
         let missing_bytes = self.group.env.disk_budget.excess_bytes(remaining_bytes);
         let mut receiver = RangeReceiver::begin(&**self.group.engine(), &self.applied.state)?;
         let mut reused = reused.map(|blocks| self.open_base(blocks)).transpose()?;
+
+        // The received rows and the reused ones are both sorted, and must be staged in one order.
         while let Some(chunk) = chunks.recv().await {
             self.take_space(chunk.encoded_len(), missing_bytes)?;
             for row in chunk.rows {
                 self.stage_reused(&mut receiver, &mut reused, Some(&row), missing_bytes)?;
                 receiver.rows(&[row])?;
             }
+
+            // The last chunk describes the whole range, which `finish` verifies.
             let is_last_chunk = chunk.range.is_some();
             if is_last_chunk {
                 self.stage_reused(&mut receiver, &mut reused, None, missing_bytes)?;
@@ -427,6 +445,7 @@ impl SnapshotCall {
                 return Ok(());
             }
         }
+
         let shard = self.group.id();
         Err(Error::unavailable(format!(
             "the snapshot of shard {shard} is incomplete: the stream ended early"
@@ -528,10 +547,12 @@ impl SnapshotCall {
                 .check_kept(&core.replica.applied())
                 .map_err(aborted)?;
 
+            // Moving a range into the store needs its space once more.
             let range_bytes = received.largest_staged_bytes.min(MAX_RANGE_BYTES);
             _held_space = group.env.disk_budget.hold(range_bytes).map_err(aborted)?;
         }
 
+        // The snapshot carries the lock, so that the staged ranges can't change until it is installed.
         received.lock = Some(lock);
         *group.space_backoff.lock() = SpaceBackoff::default();
         let snapshot = Snapshot {

@@ -4,6 +4,16 @@
 //! A *transfer* reads all rows from one view of the store, and sends them range by range. After an interruption, it keeps
 //! its view and connects again, so only one range is sent again. A sender with another view skips the ranges that
 //! [have not changed](super::changed_keys), compares the others, and sends the rows that differ.
+//!
+//! The *base* is the rows that the receiver already has at a position. It decides how a range is transferred:
+//!
+//! ```text
+//! base                                           action
+//! nothing                                        send all rows
+//! its outdated replica                           compare, and send the blocks of rows that differ
+//! a range staged for an earlier snapshot         skip it if it is unchanged, or else compare and send
+//! a range kept in place for an earlier one       confirm it if it is unchanged, or else compare and send
+//! ```
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -85,6 +95,7 @@ pub(crate) struct SnapshotSender {
     comparison_throttle: Mutex<RateLimiter>,
     /// See `Timing::snapshot_stall`.
     stall: Duration,
+    /// The transfers in progress. They limit how far the logs are purged.
     pub copies: ReplicaCopies,
     /// The number of failed transfers, for each group and receiver.
     failures: Mutex<HashMap<(ShardId, NodeId), u64>>,
@@ -163,6 +174,8 @@ impl SnapshotSender {
         let permit = Arc::clone(&self.permits).acquire_owned().await;
         let permit = permit.map_err(|_| Error::unavailable("the node is shutting down"))?;
         tracing::info!(shard = %group, %to, "sending a snapshot");
+
+        // Open the view. All ranges come from it, even after an interruption.
         let engine = Arc::clone(&source.engine);
         let identity = &self.transport.identity;
         let OpenedSnapshot {
@@ -225,6 +238,8 @@ impl Transfer<'_> {
                 Ok(reply) => return Ok(reply),
                 Err(failure) => failure,
             };
+
+            // Decide whether the transfer can continue with the same view.
             let is_busy = matches!(failure, TransferError::Busy(_));
             let error = match failure {
                 TransferError::Busy(error) => error,
@@ -353,6 +368,7 @@ impl Transfer<'_> {
         while self.position() < RowPosition::end() {
             self.publish(CopyPhase::Sending);
             let began = Instant::now();
+            // An offer describes the base only up to its limit.
             if self.position() >= offer.limit {
                 offer = self.offer(channel).await?;
             }
@@ -391,6 +407,7 @@ impl Transfer<'_> {
             RangeBase::Kept(earlier) if earlier.range.start == bounds.start => {
                 return self.update_kept(channel, reader, bounds, earlier).await;
             }
+            // An earlier range that begins elsewhere can't be equal, but its blocks can be reused.
             RangeBase::Staged(_) | RangeBase::Kept(_) | RangeBase::Replica => {}
         }
         let summary = self.summarize(reader, bounds).await?;
@@ -500,6 +517,8 @@ impl Transfer<'_> {
         let CompareReply::BlockHashes(base_hashes) = self.compare(channel, &range).await? else {
             return Ok(range);
         };
+
+        // The range differs. Send it without the blocks that the base has.
         let bounds = RangeBounds {
             start: range.start,
             limit: range.end,
@@ -518,6 +537,8 @@ impl Transfer<'_> {
             };
             tracing::info!(shard = self.head.group, %error, "sending all rows of a range");
         }
+
+        // No block is shared, or the base has changed since the comparison.
         self.send_range(channel, reader, bounds, None).await
     }
 
@@ -619,6 +640,7 @@ impl Transfer<'_> {
         }
         tokio::time::sleep_until(next_chunk_at).await;
 
+        // The last chunk has the bounds and the digest, with which the receiver verifies the range.
         let range = hasher.finish(start, end);
         let last = v1::SnapshotChunk {
             range: Some(codec::encode_message(&range).into()),
@@ -671,6 +693,8 @@ impl Transfer<'_> {
         let remaining_bytes = self
             .spans
             .disk_bytes(&*self.engine, &position, &RowPosition::end());
+
+        // Extrapolate the remaining time from the speed so far.
         let mut remaining_ms = None;
         if phase == CopyPhase::Sending && remaining_bytes > 0 {
             let busy_ms = self.busy_time.as_millis() as u64;

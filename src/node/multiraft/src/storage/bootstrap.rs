@@ -9,6 +9,8 @@
 //!
 //! When a replica is removed, its records, log and rows are deleted. Until this is complete, a record marks
 //! the replica as removed, so that the deletion continues after a crash.
+//!
+//! `check_free` ensures that the key range of a new replica doesn't overlap the rows of another one on this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -231,6 +233,7 @@ pub(crate) fn check_free(
         }
     }
 
+    // Any other replica that overlaps the range must be one that `group` has absorbed.
     let view = engine.view();
     let mut absorbed = Vec::new();
     for other in list_groups(engine)? {

@@ -1,4 +1,8 @@
 //! The applied data of a replica, as readers see it.
+//!
+//! The state machine writes the rows first, and then *publishes* the new state. So a view that is opened after reading
+//! the state is at least as new as that state. Views are refused while the rows can't be trusted: during the
+//! installation of a snapshot, after the removal of the replica, and after it has *diverged* from the other replicas.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -36,7 +40,9 @@ pub struct ReplicaData {
     progress: watch::Sender<ApplyProgress>,
     /// Incremented before and after a snapshot is installed, so it is odd while rows are being replaced.
     pub(super) installs: AtomicU64,
+    /// Set when the replica is removed or quarantined.
     is_closed: AtomicBool,
+    /// Whether a snapshot was built or installed, so that openraft can be given one.
     pub(super) has_snapshot: AtomicBool,
     pub(super) has_diverged: AtomicBool,
     /// The CPU time for evaluating commands and applying log entries since the replica was opened.

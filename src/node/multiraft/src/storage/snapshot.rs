@@ -289,7 +289,8 @@ impl ReceivedSnapshot {
     }
 
     /// Converts the snapshot into the record that must be written before the installation.
-    /// `previous` contains the spans of the replica before the installation.
+    /// `previous` contains the spans of the replica before the installation. Returns `None` for a snapshot without
+    /// rows.
     pub(crate) fn into_record(self, previous: ReplicaSpans) -> Option<InstallingRecord> {
         let absorbed = self.absorbed.into_iter().map(|(_, spans)| spans);
         let replaced = self.applied.state.spans().union(absorbed.chain([previous]));

@@ -9,6 +9,11 @@
 //! publish    readers see the new state
 //! respond    subscribers and the callers of `propose` are notified
 //! ```
+//!
+//! An entry can also split off new shards, or *absorb* the right neighbour in a merge. The same batch then creates or
+//! deletes the records of those replicas.
+//!
+//! The state machine also installs received snapshots, and gives openraft handles to the snapshots that it sends.
 
 use std::io;
 use std::sync::Arc;
@@ -89,6 +94,7 @@ struct EvaluatedChunk {
     /// The initial states of the shards that are split off.
     new_shards: Vec<ShardState>,
     absorbed: Vec<ShardId>,
+    /// Whether an entry has shown that this replica lacks the value of a lock, and so differs from the others.
     has_diverged: bool,
 }
 
@@ -225,6 +231,7 @@ impl ReplicaStateMachine {
             self.put_diverged(&mut batch);
         }
         applied.put(&mut batch);
+        // Until the smaller range is published, no replica may take over the range that is split off.
         let splitting = if new_shards.is_empty() {
             None
         } else {
@@ -410,6 +417,7 @@ impl ReplicaStateMachine {
             .into_record(previous)
             .ok_or_else(|| Error::corrupt("can't install a snapshot without its rows"))?;
 
+        // The "installing" record lets a restart complete the installation.
         let mut batch = WriteBatch::new();
         for shard in &absorbed {
             tracing::info!(shard = %replica.group, absorbed = %shard, "installing a snapshot that merges two shards");
@@ -436,6 +444,7 @@ impl ReplicaStateMachine {
             // After this write, a restart completes the installation. Reads fail until it is complete.
             rows.absorbed.begin(&absorbed);
             replica.engine.write(batch, Durability::Synced)?;
+            // The counter is odd from here until the new state is published. Readers get no view in that time.
             replica.installs.fetch_add(1, Ordering::AcqRel);
             reached("install_recorded");
             if !absorbed.is_empty() {

@@ -1,4 +1,7 @@
 //! The accepting side of a connection: handshake, then dispatch of the peer's frames.
+//!
+//! A request with a single response runs as a call of its own. An *append stream* carries the entries of one group, and
+//! has a task that sends its responses in order.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -141,9 +144,11 @@ struct FrameReader {
     transport: Arc<Transport>,
     handler: Arc<dyn FrameHandler>,
     send_queue: SendQueue,
+    /// Limits and runs the calls of each class separately.
     calls: [CallRunner; PeerCallClass::ALL.len()],
     /// The open append streams, by the id of their call.
     appends: HashMap<u64, mpsc::Sender<Bytes>>,
+    /// Joins the pieces of large frames.
     pieces: FrameReassembler,
 }
 
@@ -192,6 +197,7 @@ impl FrameReader {
         };
         match FrameKind::of(&frame)? {
             FrameKind::Receipt => {
+                // In a receipt, the field for the group contains the position.
                 self.send_queue.send_receipt(frame.group);
                 Ok(())
             }

@@ -178,6 +178,7 @@ impl PeerConnection {
         };
         let call = reply.call;
         match (kind, slots.get(&call)) {
+            // In a receipt, the field for the group contains the position.
             (FrameKind::Receipt, _) => {
                 self.send_queue.record_receipt(reply.group);
                 Ok(())

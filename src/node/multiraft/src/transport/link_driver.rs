@@ -44,6 +44,7 @@ pub(super) struct LinkDriver {
 struct OpenConnection {
     connection: Arc<PeerConnection>,
     replies: Streaming<Frames>,
+    /// The id of the other node's process. A newer process of the same node ends the connection.
     process: u64,
     relay: Option<NodeId>,
 }

@@ -5,6 +5,11 @@
 //!                                                            ├─▶ message ─▶ connection
 //! bulk lane     log entries ── as much as the window allows ─┘
 //! ```
+//!
+//! The *window* limits the bulk bytes that the other node has not confirmed with a *receipt*. A *position* is the total
+//! size of the bulk frames up to some point. A frame that exceeds the window is sent in *pieces*.
+//!
+//! `StallTimer` uses the receipts to tell a slow connection from a stalled one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -57,6 +62,7 @@ pub struct SendQueue {
     urgent: mpsc::Sender<QueuedFrame>,
     bulk: mpsc::Sender<QueuedFrame>,
     bulk_capacity: ByteSemaphore,
+    /// Carries the error that closes the connection.
     end: mpsc::Sender<Status>,
     flow: Arc<SharedFlow>,
 }
@@ -78,6 +84,7 @@ struct SharedFlow {
     queued_bytes: AtomicU64,
     /// The position of the receipt that the other node is waiting for, or 0.
     owed_receipt: AtomicU64,
+    /// Notified when a receipt is owed or has arrived, so that the connection checks again what it can send.
     changed: Notify,
 }
 
@@ -113,7 +120,7 @@ impl StallTimer {
         self.delivered = self.flow.window.lock().delivered;
     }
 
-    /// Cancel safe.
+    /// Waits until the deadline passes without being extended. Cancel safe.
     pub async fn expired(&mut self) {
         loop {
             tokio::time::sleep_until(self.deadline).await;
@@ -213,6 +220,7 @@ impl SendQueue {
         self.flow.changed.notify_one();
     }
 
+    /// Records a receipt from the other node, which frees space in the window.
     pub fn record_receipt(&self, position: u64) {
         self.flow
             .window
@@ -339,6 +347,7 @@ impl QueuedMessages {
                 size_bytes += total_bytes;
                 frames.push(queued.frame);
             } else {
+                // The frame exceeds the window. The next iteration takes its first piece.
                 self.partial = Some(PartialFrame {
                     rest: queued.frame.encode_to_vec().into(),
                     total_bytes: total_bytes as u64,
@@ -347,6 +356,7 @@ impl QueuedMessages {
             }
         }
 
+        // From time to time, ask the other node to confirm the position.
         let receipt_position = self.flow.window.lock().record_sent(size_bytes as u64, now);
         if let Some(position) = receipt_position {
             frames.push(receipt(position));

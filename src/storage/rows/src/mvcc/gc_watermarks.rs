@@ -15,6 +15,10 @@
 //! reads in progress       70, 95
 //!                         → rows that were superseded at or before 70 may be deleted
 //! ```
+//!
+//! Rows are deleted in two ways: one by one by the compaction filter (`filter_for`), and as whole files of old shard
+//! histories (`deletable`). After a split or merge, a shard *inherits* the history of another one, and is its *heir*.
+//! The parts that an heir needs are kept.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -123,6 +127,7 @@ impl GcWatermarks {
             return Vec::new();
         }
 
+        // Check the history of each local shard, and each history that exists here only because it was inherited.
         let read = known.first_read();
         let orphans = known
             .orphaned_histories
@@ -222,6 +227,7 @@ impl ShardWatermarks {
         for shard in self.shards.values() {
             let watermark = shard.watermark.of(family).min(read);
             if watermark > Timestamp::ZERO {
+                // Some families mix the rows of several shards. Their rows are matched by the key that they contain.
                 let rows = ShardRows::new(family, &shard.range);
                 let keys = rows.mixed.unwrap_or(rows.range);
                 ranges.push(CollectableRange { keys, watermark });

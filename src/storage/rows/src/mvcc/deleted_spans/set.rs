@@ -1,4 +1,4 @@
-//! A bounded set of spans. Forgetting a span is always correct.
+//! A bounded set of *spans*: ranges of keys that contain only tombstones. Forgetting a span is always correct.
 //!
 //! Each inserted span has the next *generation*, so generations show the age of spans. A span is *used* when a scan
 //! finds it, and *cut* when one of its keys is written.
@@ -32,7 +32,7 @@ pub(super) struct DeletedSpan {
 pub(super) struct SpanSet {
     /// Sorted, not empty, and without overlaps.
     spans: Vec<DeletedSpan>,
-    /// The range that is being checked, unless it has been written since.
+    /// The range that is being checked for tombstones, and may become a span. A write to it cancels this claim.
     pub claim: Option<KeyRange>,
     /// Counts the uses of all spans.
     uses: u64,
