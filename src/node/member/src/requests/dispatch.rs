@@ -635,14 +635,12 @@ fn has_reached_limit(scan: &ScanQuery, page: &ScanPage) -> bool {
         return false;
     };
 
-    // The keyspace byte of each key doesn't count.
+    // A page also ends at its own limits, for example after many small rows or deleted keys. The scan then continues.
     let sizes = page
         .rows
         .iter()
-        .map(|(key, record)| key.len() - 1 + record.value.len());
-    let size_bytes = sizes.sum::<usize>() as u64;
-    let is_limit_of_page = limit_bytes <= limits::MAX_PAGE_BYTES as u64;
-    page.next.is_some() && (is_limit_of_page || size_bytes >= limit_bytes)
+        .map(|(key, record)| key.len() + record.value.len());
+    page.next.is_some() && sizes.sum::<usize>() as u64 >= limit_bytes
 }
 
 fn transactions_to_proto(page: ChangesPage) -> Result<Vec<v1::Changes>> {
@@ -668,6 +666,37 @@ fn not_here(key: &Bytes) -> Error {
 mod tests {
     use super::*;
     use kvorum_types::{Epoch, ErrorKind, ShardId};
+
+    #[test]
+    fn a_page_that_ends_below_the_limit_of_bytes_does_not_end_the_scan() {
+        let scan = ScanQuery {
+            range: KeyRange::all(),
+            direction: kvorum_types::Direction::Forward,
+            keys_only: true,
+            count_only: false,
+            with_expired: false,
+            lock_owner: None,
+            limit_rows: None,
+            limit_bytes: Some(100),
+            at: kvorum_types::ReadAt::Latest,
+        };
+        let record = kvorum_types::Record {
+            value: Bytes::new(),
+            commit_ts: Timestamp(1),
+            create_ts: Timestamp(1),
+            version: 1,
+            lease: 0,
+            expiry: kvorum_types::Expiry::Never,
+        };
+        let page = |rows: usize| ScanPage {
+            rows: vec![(Bytes::from("0123456789"), record.clone()); rows],
+            next: Some(Bytes::from("next")),
+            ..ScanPage::default()
+        };
+        assert!(!has_reached_limit(&scan, &page(0)));
+        assert!(!has_reached_limit(&scan, &page(9)));
+        assert!(has_reached_limit(&scan, &page(10)));
+    }
 
     #[test]
     fn a_write_is_redirected_if_its_shard_has_just_lost_the_key() {
