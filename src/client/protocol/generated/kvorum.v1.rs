@@ -2147,7 +2147,7 @@ pub struct SinkReport {
     /// Increases with each report of an epoch. A report that arrives after a later one is ignored.
     #[prost(uint64, tag = "9")]
     pub sequence: u64,
-    /// The checkpoint of a target that can't store it. Opening the consumer keeps it, unless `reset` is set.
+    /// The checkpoint of a target that can't store it. Opening the consumer keeps it, also with `reset`.
     #[prost(bytes = "bytes", tag = "10")]
     pub checkpoint: ::prost::bytes::Bytes,
     /// The state of such a target at the checkpoint. It is kept in the same way.

@@ -84,7 +84,7 @@ pub struct NodeConfig {
     /// The share of requests for which the node starts a trace, from 0 to 1. Requests that are already part of a
     /// trace are always traced. Has no effect unless the process exports traces.
     pub trace_ratio: f64,
-    /// The memory limit of the node in MiB, at least 512. Its caches and the calls on all ports draw from it.
+    /// The memory limit of the node in MiB, at least 384. Its caches and the calls on all ports draw from it.
     pub memory_mib: u64,
     /// How long the changelog and old versions are kept.
     pub changelog: ChangelogRetention,

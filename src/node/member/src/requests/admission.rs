@@ -77,7 +77,7 @@ impl RequestAdmission {
         let waits = WaitTimes::default();
         let handle = async {
             match caller.principal {
-                // Without TLS, there are no users to check.
+                // Nodes have full access. So do anonymous callers, who get here only without TLS.
                 Principal::Node | Principal::Anonymous => {
                     self.execute(caller, request, memory).await
                 }

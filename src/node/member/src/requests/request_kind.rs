@@ -82,11 +82,16 @@ impl RequestKind {
 
     /// Counts a finished request. Redirects and rejections because of overload are not part of the durations.
     pub fn record(self, took: Duration, error: Option<&Error>) {
-        let requests = |outcome| metrics::counter!("kvorum_requests_total", "kind" => self.name(), "outcome" => outcome);
-        let KindMetrics { successes, durations } = METRICS[self as usize].get_or_init(|| KindMetrics {
-successes: requests("ok"),
-durations: metrics::histogram!("kvorum_request_duration_seconds", "kind" => self.name()),
-});
+        let kind = self.name();
+        let requests = |outcome| metrics::counter!("kvorum_requests_total", "kind" => kind, "outcome" => outcome);
+        let create = || KindMetrics {
+            successes: requests("ok"),
+            durations: metrics::histogram!("kvorum_request_duration_seconds", "kind" => kind),
+        };
+        let KindMetrics {
+            successes,
+            durations,
+        } = METRICS[self as usize].get_or_init(create);
 
         match error {
             None => successes.increment(1),
