@@ -9,15 +9,19 @@ use tokio::time::sleep;
 use crate::support::{SECOND, Scenario, run};
 
 const FOLLOWER: usize = 2;
+/// The shard with the keys from `m` on.
+const SHARD: u64 = 2;
 const KEYS: usize = 200;
 const VALUE_BYTES: usize = 20_000;
 
-/// Starts a cluster with 4 MB of values in the last of its two shards.
+/// Starts a cluster with 4 MB of values in [`SHARD`].
 async fn start(configure: fn(&mut NodeConfig)) -> (Scenario, Client) {
     let cluster = Scenario::start_with_config(3, configure).await;
     cluster.pause_placement().await;
     let client = cluster.client().await;
     write_keys(&client).await;
+    let shard = client.connection().cached_shard(b"n");
+    assert_eq!(shard.expect("a shard").0, SHARD);
     sleep(2 * SECOND).await;
     (cluster, client)
 }
@@ -49,13 +53,13 @@ fn is_full(cluster: &Scenario) -> bool {
 /// Returns the applied index of a node in the shard that has the values.
 fn applied_index(cluster: &Scenario, at: usize) -> u64 {
     let replicas = cluster.probes().remove(at).status.replicas;
-    let last = replicas.iter().find(|replica| {
+    let of_values = replicas.iter().find(|replica| {
         replica
             .shard
             .as_ref()
-            .is_some_and(|shard| shard.end.is_none())
+            .is_some_and(|shard| shard.id == SHARD)
     });
-    last.expect("a replica").applied_index
+    of_values.expect("a replica").applied_index
 }
 
 async fn is_follower_up_to_date(cluster: &Scenario) -> bool {

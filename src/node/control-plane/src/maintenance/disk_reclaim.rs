@@ -159,9 +159,15 @@ impl DiskReclaimer {
             return self.continue_sweep(member, &ranges).await;
         }
 
-        // Discard the versions only if the space is still missing after the pause.
+        // Check again after the pause. A node that has just started doesn't know yet which other nodes have space.
         sleep(GRACE).await;
         shrink_log(member).await?;
+        self.retain_expendable(member, usage, &ranges, &mut histories)
+            .await?;
+        if !is_worth_discarding(usage, &histories) {
+            return Ok(());
+        }
+
         if member.disk.own().level == DiskLevel::Full {
             self.follow_up_until = Instant::now() + FOLLOW_UP;
         }
@@ -169,6 +175,23 @@ impl DiskReclaimer {
             self.discard(member, histories).await?;
         }
         shrink_log(member).await
+    }
+
+    /// Keeps the histories that may be discarded. All replicas would lose them, which is justified if their shard refuses
+    /// writes, or if their keys were deleted.
+    async fn retain_expendable(
+        &self,
+        member: &Member,
+        usage: DiskUsage,
+        ranges: &[KeyRange],
+        histories: &mut Vec<ReplicaHistory>,
+    ) -> Result<()> {
+        if !self.is_following_up() && !self.can_deletions_free_disk(usage, ranges).await? {
+            let with_space = member.disk.nodes_with_space(member.multiraft());
+            histories
+                .retain(|history| !is_majority(&with_space, &history.group.state().descriptor));
+        }
+        Ok(())
     }
 
     fn is_following_up(&self) -> bool {
@@ -279,6 +302,11 @@ impl DiskReclaimer {
             .await
             .map(drop)
     }
+}
+
+fn is_worth_discarding(usage: DiskUsage, histories: &[ReplicaHistory]) -> bool {
+    let sizes = histories.iter().map(|history| history.versions.size_bytes);
+    usage.is_worth_discarding(sizes.sum())
 }
 
 /// Shrinks the Raft log if it is large compared with the space that is left.
