@@ -17,7 +17,15 @@ VALUE_BYTES = 1000
 # The nodes have finished their compactions when they use less than this share of a core.
 IDLE_CORES = 0.05
 MAX_WAIT_S = 300
-COLUMNS = ("command CPU s", "nodes CPU s", "total CPU s", "elapsed s", "command MiB", "node MiB")
+# The names of the figures in the stored results, and their headings.
+COLUMNS = {
+    "command_cpu_s": "command CPU s",
+    "nodes_cpu_s": "nodes CPU s",
+    "total_cpu_s": "total CPU s",
+    "elapsed_s": "elapsed s",
+    "command_peak_mib": "command MiB",
+    "node_peak_mib": "node MiB",
+}
 
 
 class Cluster:
@@ -119,6 +127,14 @@ def print_row(name, values):
     print(f"{name:18}" + "".join(f"{value:15.2f}" for value in values), flush=True)
 
 
+def stored_rows(size_mib, program, measured):
+    rows = []
+    for step, values in measured.items():
+        figures = {name: round(value, 1) for name, value in zip(COLUMNS, values)}
+        rows.append({"mib": size_mib, "program": program, "step": step, **figures})
+    return rows
+
+
 def main():
     parser = argparse.ArgumentParser(prog="scripts/bench backup")
     parser.add_argument("program")
@@ -126,15 +142,25 @@ def main():
     parser.add_argument("--mib", type=int, default=2048)
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--encrypt", action="store_true")
+    parser.add_argument("--out", type=Path)
     options = parser.parse_args()
-    print(f"{options.mib} MiB".ljust(18) + "".join(f"{column:>15}" for column in COLUMNS), flush=True)
+
+    print(f"{options.mib} MiB".ljust(18) + "".join(f"{column:>15}" for column in COLUMNS.values()), flush=True)
     measured = measure_program(options.program, options)
     for step, values in measured.items():
         print_row(step, values)
+    results = stored_rows(options.mib, "current", measured)
+
     if options.baseline:
-        for step, values in measure_program(options.baseline, options).items():
+        baseline = measure_program(options.baseline, options)
+        for step, values in baseline.items():
             print_row(f"{step}, baseline", values)
             print_row(f"{step}, ratio", [new / max(old, 0.01) for new, old in zip(measured[step], values)])
+        results += stored_rows(options.mib, "baseline", baseline)
+
+    if options.out:
+        options.out.mkdir(parents=True, exist_ok=True)
+        (options.out / f"{options.mib}.json").write_text(json.dumps(results), encoding="utf-8")
 
 
 if __name__ == "__main__":

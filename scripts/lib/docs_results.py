@@ -1,10 +1,11 @@
 """Generates the tables and the chart for the results of benchmarks.
 
-usage: docs_results.py bench|sizing DIR COMMIT [NOTE]
+usage: docs_results.py backup|bench|sizing DIR COMMIT [NOTE]
 
-Combines the results in DIR into one file in docs/results, and updates the pages. `scripts/bench --write-docs` and
-`scripts/sim sizing` call this script after their runs. If DIR lacks a section of the benchmark, or the section
-has failed, its stored results are kept. NOTE is a sentence that is shown with the results, for example about an unusual build.
+Combines the results in DIR into one file in docs/results, and updates the pages. `scripts/bench --write-docs`,
+`scripts/bench backup --write-docs` and `scripts/sim sizing` call this script after their runs. If DIR lacks a section of the
+benchmark, or the section has failed, its stored results are kept.
+NOTE is a sentence that is shown with the results, for example about an unusual build.
 """
 
 import datetime
@@ -308,7 +309,11 @@ def to_json(results):
 
 
 def main(kind, directory, commit, note=None):
-    path, collect = {"bench": (BENCH, collect_bench), "sizing": (docs_sizing.RESULTS, docs_sizing.collect)}[kind]
+    path, collect = {
+        "backup": (docs_sizing.BACKUP_RESULTS, docs_sizing.collect_backups),
+        "bench": (BENCH, collect_bench),
+        "sizing": (docs_sizing.RESULTS, docs_sizing.collect),
+    }[kind]
     run = this_run(commit) | ({"note": note} if note else {})
     write({path: to_json(collect(pathlib.Path(directory), run))})
     write(files())

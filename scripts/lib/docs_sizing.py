@@ -1,19 +1,28 @@
-"""Generates the tables of the page on sizing from the counts of `scripts/sim sizing`."""
+"""Generates the tables of the page on sizing from the results of `scripts/sim sizing` and `scripts/bench backup`."""
 
 import json
 import statistics
 
-from docs_pages import fill, paragraph, read, table
+from docs_pages import fill, origin, paragraph, read, table
 
 RESULTS, PAGE = "docs/results/sizing/results.json", "docs/reference/sizing.md"
 LOADS = {"idle": "idle", "puts": "puts", "gets": "gets", "transactions": "transactions", "subscriber": "puts and a subscriber"}
 WORK = {"messages": "Messages", "bytes": "Bytes", "entries": "Log entries", "syncs": "Syncs", "oracle_requests": "Oracle requests"}
 TIMESTAMPS_PER_S = 4096 * 1000
+BACKUP_RESULTS = "docs/results/backup/results.json"
+BACKUP_BASELINE = "ea700281"
+TERABYTE_BYTES = 10**12
 
 
 def collect(directory, run):
     clusters = [json.loads(path.read_text(encoding="utf-8")) for path in sorted(directory.glob("*.json"), key=lambda path: int(path.stem))]
     return {"counts": {"commit": run["commit"], **clusters[0], "results": [row for cluster in clusters for row in cluster["results"]]}}
+
+
+def collect_backups(directory, run):
+    paths = sorted(directory.glob("*.json"), key=lambda path: int(path.stem))
+    rows = [row for path in paths for row in json.loads(path.read_text(encoding="utf-8"))]
+    return {"backups": {**run, "results": rows}}
 
 
 def sizes(part):
@@ -57,7 +66,34 @@ def timestamps(part):
     return table([f"Load, {nodes} nodes", "Timestamps for an operation (counted)", "Operations per second (calculated)"], rows)
 
 
+def backup_costs(part):
+    rows = []
+    for row in sorted(part["results"], key=lambda row: (row["step"], row["program"] == "baseline", row["mib"])):
+        step = row["step"] if row["program"] == "current" else f"{row['step']}, at commit {BACKUP_BASELINE}"
+        cpu = [f"{row[name]:.1f} s" for name in ("command_cpu_s", "nodes_cpu_s", "total_cpu_s")]
+        memory = [f"{row[name]:,.0f} MiB" for name in ("command_peak_mib", "node_peak_mib")]
+        rows.append([step, f"{row['mib']:,} MiB", *cpu, *memory])
+    header = ["", "Values", "CPU, command", "CPU, three nodes", "CPU, total", "Peak memory, command", "Peak memory, a node"]
+    return "\n\n".join([paragraph(origin(part)), table(header, rows)])
+
+
+def terabyte_times(part):
+    current = [row for row in part["results"] if row["program"] == "current"]
+    largest_mib = max(row["mib"] for row in current)
+    factor = TERABYTE_BYTES / (largest_mib << 20)
+    rows = []
+    for row in current:
+        if row["mib"] == largest_mib:
+            cpu = [f"{row[name] * factor / 3600:.1f} h" for name in ("command_cpu_s", "nodes_cpu_s")]
+            rows.append([row["step"], *cpu])
+    return table(["One terabyte", "CPU, command (calculated)", "CPU, all nodes together (calculated)"], rows)
+
+
 def files():
     part = json.loads(read(RESULTS)).get("counts")
     tables = {"counts": counts, "oracle": oracle, "timestamps": timestamps}
-    return {PAGE: fill(PAGE, {name: draw(part) if part else "No results are stored." for name, draw in tables.items()})}
+    parts = {name: draw(part) if part else "No results are stored." for name, draw in tables.items()}
+    backups = json.loads(read(BACKUP_RESULTS)).get("backups")
+    for name, draw in {"backups": backup_costs, "terabyte": terabyte_times}.items():
+        parts[name] = draw(backups) if backups else "No results are stored."
+    return {PAGE: fill(PAGE, parts)}
