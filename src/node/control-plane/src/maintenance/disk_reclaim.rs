@@ -140,20 +140,9 @@ impl DiskReclaimer {
         let began = Instant::now();
         let mut histories = self.find_histories(groups, &ranges).await?;
 
-        // Discarding makes all replicas lose the history. That is justified while following up an earlier discard, or
-        // if the versions of deleted keys would free enough space. Otherwise, discard only for the shards that lack a
-        // majority with space, and so refuse writes.
-        if !self.is_following_up() && !self.can_deletions_free_disk(usage, &ranges).await? {
-            let with_space = member.disk.nodes_with_space(member.multiraft());
-            histories
-                .retain(|history| !is_majority(&with_space, &history.group.state().descriptor));
-        }
-
-        let old_bytes = histories
-            .iter()
-            .map(|history| history.versions.size_bytes)
-            .sum();
-        if !usage.is_worth_discarding(old_bytes) {
+        self.retain_expendable(member, usage, &ranges, &mut histories)
+            .await?;
+        if !is_worth_discarding(usage, &histories) {
             // Don't spend all the time on searching a long history.
             sleep(GRACE.min(began.elapsed() * 4)).await;
             return self.continue_sweep(member, &ranges).await;
@@ -177,8 +166,9 @@ impl DiskReclaimer {
         shrink_log(member).await
     }
 
-    /// Keeps the histories that may be discarded. All replicas would lose them, which is justified if their shard refuses
-    /// writes, or if their keys were deleted.
+    /// Keeps only the histories that may be discarded, which makes all replicas lose them. That is justified while following
+    /// up an earlier discard, or if the versions of deleted keys would free enough space. Otherwise, it is justified only for
+    /// the shards that lack a majority with space, and so refuse writes.
     async fn retain_expendable(
         &self,
         member: &Member,
