@@ -2,10 +2,10 @@
 //!
 //! ```text
 //! ┌─▶ T1  append x 1, read y []
-//! │    │  rw: T2 appended to y, which T1 had read
+//! │    │  T1 read y without 1, which T2 appended (rw)
 //! │    ▼
 //! │   T2  append y 1, read x []
-//! └────┘  rw: T1 appended to x, which T2 had read
+//! └────┘  T2 read x without 1, which T1 appended (rw)
 //! ```
 
 use super::anomalies::{Picture, WIDTH};
@@ -78,13 +78,12 @@ pub(super) fn draw(anomaly: &Anomaly, history: &History) -> Option<Picture> {
             &mut svg,
             format_args!("<path class=\"edge\" d=\"{path}\"/>"),
         );
-        let why = format!("{}: {}", link.dependency, link.why);
         label(
             &mut svg,
             "guilty",
             DOWN_X + 14.0,
             bottom + 29.0,
-            &shortened(&why, LINE_CHARS),
+            &shortened(&link.why, LINE_CHARS),
         );
     }
     Some(Picture {

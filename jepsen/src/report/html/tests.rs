@@ -104,7 +104,7 @@ fn the_stale_read_is_marked_with_its_node() {
 fn a_cycle_is_a_graph_with_a_reason_for_each_edge() {
     let file = std::fs::read("tests/histories/append/refuse-G1c.jsonl").unwrap();
     let image = image_of(WorkloadKind::Append, &jsonl::read(&file[..]).unwrap());
-    for element in ["class=\"box\"", "class=\"edge\"", ">wr: "] {
+    for element in ["class=\"box\"", "class=\"edge\"", "(wr)<"] {
         assert_eq!(image.matches(element).count(), 2, "{element} in {image}");
     }
 }
