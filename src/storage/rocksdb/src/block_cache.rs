@@ -22,6 +22,12 @@ const MAX_KEYS_PER_BYTE: f64 = 0.8;
 const WHOLE_METADATA: &str = "{partition_filters=false;index_type=kBinarySearch}";
 const PARTITIONED_METADATA: &str = "{partition_filters=true;index_type=kTwoLevelIndexSearch}";
 
+/// Returns whether files may have partitioned metadata. RocksDB 7 reads a partition of an index from the disk even for a
+/// cache-only read. A disk that hangs would then block the threads that serve all requests.
+pub(super) fn supports_partitions() -> bool {
+    crate::writer_version::LINKED_MAJOR != "7"
+}
+
 pub(super) struct BlockCache {
     pub cache: Cache,
     capacity_bytes: usize,
@@ -62,8 +68,12 @@ impl BlockCache {
     }
 
     /// Chooses the layout of the next files of `table`, after rows of this size were added. Pass `usize::MAX` if the size is
-    /// unknown. Older versions of RocksDB, such as 7.8, can't change the layout, and keep the partitioned one.
+    /// unknown. Older versions of RocksDB can't change the layout, and keep the initial one.
     pub fn choose_layout(&self, db: &DB, table: &ColumnFamily, added_bytes: usize) {
+        if !supports_partitions() {
+            return;
+        }
+
         let mut layout = self.layout.lock();
         layout.bytes_until_check = layout.bytes_until_check.saturating_sub(added_bytes);
         if layout.bytes_until_check > 0 {
@@ -163,10 +173,11 @@ mod tests {
                     .contains("index partitions"),
             )
         };
+        let is_always_partitioned = supports_partitions() && !can_change;
         let expected = [
-            (Some(true), !can_change),
-            (Some(true), !can_change),
-            (Some(false), true),
+            (Some(true), is_always_partitioned),
+            (Some(true), is_always_partitioned),
+            (Some(false), supports_partitions()),
         ];
         assert_eq!([0, 1, 2].map(add_file), expected);
     }

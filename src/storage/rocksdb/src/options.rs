@@ -276,8 +276,10 @@ fn table_format(family: Family) -> BlockBasedOptions {
         // A get that misses the cache reads a small block, and only a part of the file's index and filter.
         // `BlockCache` disables the partitions while the cache is large enough.
         blocks.set_block_size(4 * 1024);
-        blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
-        blocks.set_partition_filters(true);
+        if crate::block_cache::supports_partitions() {
+            blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+            blocks.set_partition_filters(true);
+        }
         // By default, the index stores complete keys, and is then too large for a small cache.
         blocks.set_index_block_restart_interval(16);
     }

@@ -9,7 +9,7 @@ use std::path::Path;
 use kvorum_types::{Error, Result};
 
 /// The major version of the linked library. A test compares it with the version that the library records.
-const LINKED_MAJOR: &str = match option_env!("KVORUM_SYSTEM_ROCKSDB_MAJOR") {
+pub(crate) const LINKED_MAJOR: &str = match option_env!("KVORUM_SYSTEM_ROCKSDB_MAJOR") {
     Some(major) => major,
     None => "11",
 };
