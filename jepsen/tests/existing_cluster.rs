@@ -130,7 +130,7 @@ impl UserCluster {
         text(&output)
     }
 
-    /// Runs a workload briefly. On a busy machine, too few operations may succeed for a verdict. Anything else fails.
+    /// Runs a workload until it has a verdict, which must be `valid`.
     fn run_briefly(&self, api: &str, workload: &str, options: &str) -> Value {
         let arguments = format!(
             "--workload={workload} --seconds=2 --output=json --out={api}-{workload} {options}"
@@ -138,8 +138,7 @@ impl UserCluster {
         let output = self.harness(api, arguments.trim()).output().unwrap();
         let results: Value =
             serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", text(&output)));
-        assert_ne!(results["valid"], "invalid", "{results}");
-        assert_eq!(results["caveats"], serde_json::json!([]), "{results}");
+        assert_eq!(results["valid"], "valid", "{results}");
 
         // The user has no permission for other keys, so a denied request would be one that has left the prefix.
         let history =

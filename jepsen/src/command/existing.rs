@@ -1,6 +1,7 @@
 //! The options for a cluster that exists already.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use kvorum::Client;
 use kvorum::client::{Credentials, TlsFiles};
@@ -10,6 +11,7 @@ use kvorum_jepsen::nemesis::CommandFault;
 use kvorum_jepsen::report::{ExistingCluster, Parameters};
 use kvorum_jepsen::run::{Access, ExistingRun};
 use kvorum_jepsen::workload::{EtcdOptions, WorkloadKind};
+use kvorum_routing::GrpcDialer;
 
 /// The options that apply only to a cluster that the run starts.
 const OWN_CLUSTER: [&str; 10] = [
@@ -107,7 +109,7 @@ impl ExistingArgs {
         }
 
         let cluster = ExistingCluster {
-            endpoints: self.endpoints.clone(),
+            endpoints: self.addresses()?,
             api: if self.etcd { "etcd" } else { "kvorum" }.to_owned(),
             prefix: self.prefix.clone(),
             has_serializable_reads: self.serializable,
@@ -130,6 +132,23 @@ impl ExistingArgs {
         })
     }
 
+    /// Returns the endpoints as `host:port`.
+    fn addresses(&self) -> Result<Vec<String>> {
+        let mut addresses = Vec::new();
+        for endpoint in &self.endpoints {
+            if endpoint.starts_with("https://") && self.tls_ca.is_none() {
+                return Err(HarnessError::Other(format!(
+                    "the endpoint {endpoint} needs TLS: add --tls-ca"
+                )));
+            }
+            let address = endpoint
+                .trim_start_matches("https://")
+                .trim_start_matches("http://");
+            addresses.push(address.to_owned());
+        }
+        Ok(addresses)
+    }
+
     fn access(&self) -> Result<Access> {
         let tls = TlsFiles::from_options(
             self.tls_ca.clone(),
@@ -142,13 +161,11 @@ impl ExistingArgs {
             return self.etcd_access(tls, credentials);
         }
 
-        let mut builder = Client::builder();
-        if let Some(tls) = tls {
-            builder = builder.tls(tls);
-        }
-        if let Some(credentials) = credentials {
-            builder = builder.credentials(credentials);
-        }
+        // The clients reconnect every few seconds. With one dialer, they share a token, so that the nodes don't have to hash
+        // the password each time.
+        let dialer = GrpcDialer::new(tls, credentials)
+            .map_err(|error| HarnessError::Other(error.message))?;
+        let builder = Client::builder().dialer(Arc::new(dialer));
         Ok(Access::Kvorum(Box::new(builder)))
     }
 
@@ -157,18 +174,7 @@ impl ExistingArgs {
         tls: Option<TlsFiles>,
         credentials: Option<Credentials>,
     ) -> Result<Access> {
-        let mut addresses = Vec::new();
-        for endpoint in &self.endpoints {
-            if endpoint.starts_with("https://") && tls.is_none() {
-                return Err(HarnessError::Other(format!(
-                    "the endpoint {endpoint} needs TLS: add --tls-ca"
-                )));
-            }
-            let address = endpoint
-                .trim_start_matches("https://")
-                .trim_start_matches("http://");
-            addresses.push(address.to_owned());
-        }
+        let addresses = self.addresses()?;
         let login = match credentials {
             Some(Credentials::Password { user, password }) => Some(AuthenticateRequest {
                 name: user,

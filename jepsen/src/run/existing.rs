@@ -21,8 +21,8 @@ use tokio_util::sync::CancellationToken;
 use super::load::ClientLoad;
 use super::target::{LoadTarget, Session};
 use super::{
-    Observations, RunOutput, RunProgress, check_output, finish_history, initial_results,
-    open_recorder, write, write_results,
+    Observations, RunOutput, RunProgress, check_output, extend_workload, finish_history,
+    initial_results, open_recorder, write, write_results,
 };
 use crate::history::Recorder;
 use crate::hosts::{HarnessError, IoContext, Result};
@@ -260,10 +260,17 @@ impl ExistingRun {
         };
         let (ran, injected) = tokio::join!(clients, injector.run(self.parameters.seed));
 
-        if let Err(error) = ran {
-            observations
+        // The last fault has been undone, so the clients can make up for a slow start.
+        let extended = match ran {
+            Ok(()) => extend_workload(self.parameters.workload, load, 0, recorder, progress).await,
+            Err(error) => Err(error),
+        };
+        match extended {
+            Ok(_) if interrupt.is_cancelled() => {}
+            Ok(note) => observations.notes.extend(note),
+            Err(error) => observations
                 .caveats
-                .push(format!("the workload was interrupted: {error}"));
+                .push(format!("the workload was interrupted: {error}")),
         }
         observations.caveats.extend(injected.caveats);
         observations.notes.extend(injected.notes);

@@ -40,7 +40,7 @@ use crate::nemesis::{
     RollingUpgrade, ScheduleParams,
 };
 use crate::report::{CrashReport, FORMAT, Parameters, RunResults, latencies};
-use crate::workload::{self, SagaWorkers, Workload};
+use crate::workload::{self, SagaWorkers, Workload, WorkloadKind};
 
 pub use checking::{check, check_again, exit_code, read};
 pub use existing::{Access, ExistingRun};
@@ -343,8 +343,7 @@ impl TestRun {
                 self.run_clients(load, setup, &context, progress, observations)
             );
             observations.notes.extend(
-                self.extend_workload(load, done?, recorder, progress)
-                    .await?,
+                extend_workload(self.parameters.workload, load, done?, recorder, progress).await?,
             );
             Ok(faults)
         };
@@ -391,30 +390,6 @@ impl TestRun {
             Err(why) => observations.findings.push(finding("upgrade-failed", why)),
         }
         Ok(last_round)
-    }
-
-    /// Lets the clients continue without faults until the checker has enough operations, which can take longer than
-    /// planned on a busy machine. Returns a note if this was necessary.
-    async fn extend_workload(
-        &self,
-        load: &ClientLoad,
-        last_round: usize,
-        recorder: &Recorder,
-        progress: &RunProgress,
-    ) -> Result<Option<String>> {
-        let mut rounds = 0;
-        while rounds < MAX_EXTRA_ROUNDS
-            && checking::needs_more_work(self.parameters.workload, recorder).await
-        {
-            rounds += 1;
-            progress.phase("continuing, because too few operations have succeeded");
-            load.run(last_round + rounds, EXTRA_ROUND_S, progress)
-                .await?;
-        }
-        let extra_s = rounds as u64 * EXTRA_ROUND_S;
-        Ok((rounds > 0).then(|| {
-            format!("too few operations succeeded, so the clients continued for {extra_s} s without faults")
-        }))
     }
 
     /// Heals the cluster, performs the final reads, waits for subscribers and compares the replicas.
@@ -710,6 +685,30 @@ async fn check_output(
     };
     results.conclude();
     Ok((results, history))
+}
+
+/// Lets the clients continue without faults until the checker has enough operations, which can take longer than
+/// planned on a busy machine. Returns a note if this was necessary.
+async fn extend_workload(
+    workload: WorkloadKind,
+    load: &ClientLoad,
+    last_round: usize,
+    recorder: &Recorder,
+    progress: &RunProgress,
+) -> Result<Option<String>> {
+    let mut rounds = 0;
+    while rounds < MAX_EXTRA_ROUNDS && checking::needs_more_work(workload, recorder).await {
+        rounds += 1;
+        progress.phase("continuing, because too few operations have succeeded");
+        load.run(last_round + rounds, EXTRA_ROUND_S, progress)
+            .await?;
+    }
+    let extra_s = rounds as u64 * EXTRA_ROUND_S;
+    Ok((rounds > 0).then(|| {
+        format!(
+            "too few operations succeeded, so the clients continued for {extra_s} s without faults"
+        )
+    }))
 }
 
 /// Returns the result for a history that could not be checked.
