@@ -251,6 +251,7 @@ pub(super) fn answer(registry: &GroupRegistry) -> Bytes {
 pub(super) async fn run(registry: Arc<GroupRegistry>) {
     let env: &Arc<Env> = &registry.env;
     let mut timer = AlignedTimer::new(env.timing.heartbeat * 2);
+    let requests = task::SharedTask::default();
     let mut saving: Option<tokio::task::JoinHandle<()>> = None;
     loop {
         let Some(_) = env.closing.run_until_cancelled(timer.tick()).await else {
@@ -259,7 +260,7 @@ pub(super) async fn run(registry: Arc<GroupRegistry>) {
 
         for node in env.transport.peers.ids() {
             let env = Arc::clone(env);
-            task::spawn(async move {
+            requests.run(async move {
                 let request = request_heartbeat(&env, node);
                 if let Some(Err(error)) = env.closing.run_until_cancelled(request).await {
                     tracing::debug!(%node, %error, "a node has not sent its heartbeat");

@@ -99,7 +99,7 @@ async fn ask_and_record(env: &Env, node: NodeId, groups: Vec<IdleGroup>) -> Hash
 }
 
 /// Sends a heartbeat to each node with hibernating followers, without waiting for the replies.
-pub fn send_heartbeats(registry: &Arc<GroupRegistry>) {
+pub fn send_heartbeats(registry: &Arc<GroupRegistry>, calls: &task::SharedTask) {
     let nodes = registry.env.hibernation.table.lock().led.nodes();
     for node in nodes {
         // A message that is still being sent also shows that this node is running.
@@ -107,7 +107,7 @@ pub fn send_heartbeats(registry: &Arc<GroupRegistry>) {
             continue;
         };
         let registry = Arc::clone(registry);
-        task::spawn(async move {
+        calls.run(async move {
             if let Err(error) = send_heartbeat(&registry, node).await {
                 tracing::debug!(%node, %error, "a node has not replied to a heartbeat for hibernating groups");
             }

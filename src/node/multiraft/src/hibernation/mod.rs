@@ -72,6 +72,7 @@ pub(super) async fn run(registry: Arc<GroupRegistry>) {
     let mut last_round = Instant::now();
     // Leaders that have turned off their timers, and whose followers are asked in the next round.
     let mut preparing = Vec::new();
+    let heartbeats = task::SharedTask::default();
     let mut give_way = GiveWay::default();
     let mut timer = AlignedTimer::new(interval);
     loop {
@@ -108,7 +109,7 @@ pub(super) async fn run(registry: Arc<GroupRegistry>) {
             }
         }
 
-        leader::send_heartbeats(&registry);
+        leader::send_heartbeats(&registry, &heartbeats);
     }
 }
 
