@@ -328,7 +328,10 @@ impl<'s> CommittedVersions<'s> {
             .filter_map(|(n, operation)| Some((n, operation, self.serial_ts(operation)?)))
             .collect();
         for (n, first, first_ts) in &placed {
-            let Some(done) = first.done.filter(|_| is_definite(first)) else {
+            if !is_definite(first) {
+                continue;
+            }
+            let Some(done) = first.done else {
                 continue;
             };
             for (m, second, second_ts) in &placed {
@@ -386,7 +389,7 @@ fn check_cycle(history: &[OperationRecord], committed: &CommittedVersions<'_>) -
         .iter()
         .map(|operation| {
             committed.committed_at(operation).is_some()
-                || operation.done.filter(|_| is_definite(operation)).is_some()
+                || (operation.done.is_some() && is_definite(operation))
         })
         .collect();
     let mut edges = vec![0u64; history.len()];

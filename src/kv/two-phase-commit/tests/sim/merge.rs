@@ -160,7 +160,10 @@ impl Simulation {
         let mut any = false;
         for shard in 0..self.shards.len() {
             let frozen = self.shards[shard].leader_replica().state.frozen.clone();
-            let Some(frozen) = frozen.filter(|_| !self.shards[shard].is_absorbed) else {
+            if self.shards[shard].is_absorbed {
+                continue;
+            }
+            let Some(frozen) = frozen else {
                 continue;
             };
             while self.oracle.before(0) <= frozen.deadline() {

@@ -599,10 +599,8 @@ impl SimShard {
     /// Applies the next log entry on a replica, if there is one. The leader then releases the results that are valid.
     pub fn apply(&mut self, replica: usize, output: &mut Vec<ShardOutput>) -> Result<()> {
         let at = self.replicas[replica].applied;
-        if let Some(logged) = self
-            .log
-            .get_mut(at)
-            .filter(|_| self.replicas[replica].exists)
+        if self.replicas[replica].exists
+            && let Some(logged) = self.log.get_mut(at)
         {
             let closed_before = self.replicas[replica].state.closed;
             let (
