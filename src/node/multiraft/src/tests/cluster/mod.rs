@@ -175,6 +175,15 @@ impl Cluster {
             timing: self.timing.clone(),
         };
         let multiraft = MultiRaft::start(config).await.expect("starts");
+
+        // Other nodes may have moved while this one was down. In a real cluster, the registry has their addresses.
+        for running in self.nodes.values() {
+            let peer = &running.record;
+            let known = multiraft.peers().get(peer.id);
+            if known.is_some_and(|known| known.grpc_addr != peer.grpc_addr) {
+                multiraft.peers().learn(peer).expect("the same store");
+            }
+        }
         multiraft.on_call(Arc::new(|from, kind, body| {
             Box::pin(network::answer_call(from, kind, body))
         }));
