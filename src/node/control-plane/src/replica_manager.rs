@@ -129,8 +129,10 @@ impl ReplicaManager {
     /// The errors of `MultiRaft::remove_leftover`.
     pub async fn remove_leftover(&self, shard: ShardId) -> Result<()> {
         let _guard = self.member.replica_changes.lock().await;
-        self.member.replicas().remove(shard);
+
+        // If the removal is refused, the stopped replica stays registered, so that the next scan finds it again.
         self.member.multiraft().remove_leftover(shard).await?;
+        self.member.replicas().remove(shard);
         self.context.gc_watermarks.forget(shard);
         tracing::info!(%shard, "removed a replica that had missed a merge");
         Ok(())
