@@ -81,10 +81,12 @@ pub async fn unless_replaced<T>(
     node: NodeId,
     call: impl Future<Output = Result<T>>,
 ) -> Result<T> {
-    let Some(group) = replica.filter(|group| group.leadership().other_leader() == Some(node))
-    else {
+    let Some(group) = replica else {
         return call.await;
     };
+    if group.leadership().other_leader() != Some(node) {
+        return call.await;
+    }
     tokio::select! {
         biased;
         reply = call => reply,

@@ -118,23 +118,24 @@ pub fn without_merged<T>(
     shards.sort_by(|a, b| {
         let a = descriptor(a);
         let b = descriptor(b);
-        a.range
-            .start
-            .cmp(&b.range.start)
-            .then(b.epoch.cmp(&a.epoch))
+        let by_start = a.range.start.cmp(&b.range.start);
+        let newest_first = b.epoch.cmp(&a.epoch);
+        by_start.then(newest_first)
     });
+
     let mut kept: Vec<T> = Vec::with_capacity(shards.len());
     // The positions of the kept shards whose ranges extend beyond the start of the current one. There are
     // rarely more than two.
-    let mut open: Vec<usize> = Vec::new();
+    let mut overlapping: Vec<usize> = Vec::new();
     for shard in shards {
         let own = descriptor(&shard);
-        open.retain(|at| descriptor(&kept[*at]).range.contains(&own.range.start));
-        let is_absorbed = open
+        let kept_at = |position: &usize| descriptor(&kept[*position]);
+        overlapping.retain(|position| kept_at(position).range.contains(&own.range.start));
+        let is_absorbed = overlapping
             .iter()
-            .any(|at| descriptor(&kept[*at]).epoch > own.epoch);
+            .any(|position| kept_at(position).epoch > own.epoch);
         if !is_absorbed {
-            open.push(kept.len());
+            overlapping.push(kept.len());
             kept.push(shard);
         }
     }
@@ -146,32 +147,33 @@ pub async fn read(context: &NodeContext) -> Result<v1::GetMapReply> {
     let mut nodes = context.multiraft().peers().all();
     nodes.push(context.record.clone());
     nodes.sort_by_key(|node| node.id);
+
     // A new client uses this timestamp in its request IDs. If the oracle is unreachable, it may be too old. The
     // client's first write is then rejected, and retried with a new timestamp.
     let recent = context.timestamps.recent(Duration::from_secs(5)).await;
-    // The wait for a timestamp may have lasted until the end of an election.
-    let shards = placements(context).await?;
+
+    // Read the leaders last, because the wait for a timestamp may have lasted until the end of an election.
+    let mut shards = Vec::new();
+    for (descriptor, leader) in placements(context).await? {
+        shards.push(v1::Placement {
+            shard: Some(convert::descriptor_to_proto(&descriptor)),
+            leader: leader.0,
+        });
+    }
+
+    let seen_ts = recent.unwrap_or_else(|_| context.timestamps.newest_seen());
     Ok(v1::GetMapReply {
         cluster_id: context.cluster.to_string(),
         nodes: nodes.iter().map(convert::node_to_proto).collect(),
-        shards: shards
-            .iter()
-            .map(|(descriptor, leader)| v1::Placement {
-                shard: Some(convert::descriptor_to_proto(descriptor)),
-                leader: leader.0,
-            })
-            .collect(),
-        seen_ts: recent
-            .unwrap_or_else(|_| context.timestamps.newest_seen())
-            .0,
+        shards,
+        seen_ts: seen_ts.0,
     })
 }
 
 /// Reads the shard catalogue from this node's replica of the system shard. The result may be out of date.
 pub fn catalogue(system: &Group) -> Result<Vec<ShardDescriptor>> {
-    Ok(without_merged(catalogue_with_merged(system)?, |shard| {
-        shard
-    }))
+    let shards = catalogue_with_merged(system)?;
+    Ok(without_merged(shards, |shard| shard))
 }
 
 /// Like [`catalogue`], but also returns absorbed shards whose entries have not been deleted yet.

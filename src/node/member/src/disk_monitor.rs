@@ -88,10 +88,14 @@ impl DiskMonitor {
             self.check(&context).await;
 
             let usage = self.space.own().usage;
-            let is_near = usage.is_some_and(|usage| {
+            let is_nearly_full = usage.is_some_and(|usage| {
                 usage.spare_bytes().saturating_sub(NEAR_BYTES) < usage.limit_bytes()
             });
-            timer.set_period(if is_near { NEAR_INTERVAL } else { INTERVAL });
+            timer.set_period(if is_nearly_full {
+                NEAR_INTERVAL
+            } else {
+                INTERVAL
+            });
         }
     }
 
@@ -166,8 +170,8 @@ impl DiskMonitor {
         let is_due = match (disk, self.reported) {
             (None, None) => false,
             (Some(new), Some(old)) => {
-                new.pauses_deletions != old.pauses_deletions
-                    || self.reported_at.elapsed() >= INTERVAL / 2
+                let has_changed = new.pauses_deletions != old.pauses_deletions;
+                has_changed || self.reported_at.elapsed() >= INTERVAL / 2
             }
             (Some(_), None) | (None, Some(_)) => true,
         };

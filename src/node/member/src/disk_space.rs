@@ -39,16 +39,22 @@ const FIX: &str = "free or add disk space, or delete keys with `kvorum delete --
 
 /// Measures the file system of a data directory. Returns `None` if it doesn't report its size. Blocks.
 pub fn measure(data_dir: &Path, min_free_bytes: Option<u64>) -> Option<DiskUsage> {
-    let stats = file_system()
-        .space(data_dir)
-        .inspect_err(|error| tracing::debug!(%error, "can't determine the free disk space"));
-    let stats = stats.ok().filter(|stats| stats.total_bytes > 0)?;
+    let stats = match file_system().space(data_dir) {
+        Ok(stats) => stats,
+        Err(error) => {
+            tracing::debug!(%error, "can't determine the free disk space");
+            return None;
+        }
+    };
+    if stats.total_bytes == 0 {
+        return None;
+    }
+
+    let reserve_bytes = file_system().length(&data_dir.join(RESERVE_FILE));
     Some(DiskUsage {
         total_bytes: stats.total_bytes,
         free_bytes: stats.free_bytes,
-        reserve_bytes: file_system()
-            .length(&data_dir.join(RESERVE_FILE))
-            .unwrap_or(0),
+        reserve_bytes: reserve_bytes.unwrap_or(0),
         unapplied_bytes: 0,
         missing_bytes: 0,
         min_free_bytes,
@@ -95,7 +101,8 @@ pub fn check_writable(data_dir: &Path) -> Result<()> {
         drop(file);
         written.and(file_system().remove_file(&path))
     };
-    // The free space doesn't show a quota, so the reserve may still exist.
+
+    // A quota can be used up although the disk has free space. The reserve then still exists, so release it and try again.
     let mut probed = probe();
     if probed.is_err() && resize_reserve(data_dir, 0).is_ok() {
         probed = probe();
@@ -171,7 +178,8 @@ impl FullDisk {
     pub fn admit(self, node: NodeId, need: SpaceNeed) -> Result<()> {
         match need {
             SpaceNeed::Lasting => {
-                Err(Error::disk_full(format!("{}. This attempt wrote nothing: {FIX}", self.describe(node))))
+                let description = self.describe(node);
+                Err(Error::disk_full(format!("{description}. This attempt wrote nothing: {FIX}")))
             }
             SpaceNeed::Temporary if self.pauses_deletions => Err(Error::overloaded(format!(
                 "the disk of node {node} is full, and deletions must wait until the node has freed space. \
@@ -298,13 +306,14 @@ impl DiskSpace {
             return Ok(());
         }
 
-        // Don't let a write wait for its deletions if it will be refused anyway.
+        // Check the lasting needs first, so that a write doesn't wait for its deletions if it will be refused anyway.
         let mut needs = needs();
         needs.sort_by_key(|(_, need)| *need == SpaceNeed::Temporary);
 
         let shards = cluster_map::placements(context).await?;
         let with_space = self.nodes_with_space(context.multiraft());
         for (key, need) in needs {
+            // The key's shard is the last one that starts at or before it.
             let after = shards.partition_point(|(shard, _)| shard.range.start <= *key);
             let Some((shard, _)) = shards[..after].last() else {
                 continue;

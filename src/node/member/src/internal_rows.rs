@@ -166,12 +166,10 @@ impl InternalRows {
         };
         let replica = self.containing(first)?;
         let range = replica.group().state().descriptor.range.clone();
-        let in_shard = keys
-            .iter()
-            .take(MAX_KEYS)
-            .take_while(|key| range.contains(key))
-            .count();
-        // If a split has just moved the first key, its read fails.
+
+        // Read the first keys that are in this shard. If a split has just moved even the first one, its read fails.
+        let candidates = keys.iter().take(MAX_KEYS);
+        let in_shard = candidates.take_while(|key| range.contains(key)).count();
         let keys = &keys[..in_shard.max(1)];
         let response = self.reads(&replica, deadline).get_many(keys, at).await?;
         Ok((response.at, response.value))
@@ -236,7 +234,7 @@ impl InternalRows {
     }
 
     /// Reads the page that starts at `from`, and moves `from` to the start of the next page. Returns `None`
-    /// after the last page. The range must be within one shard. `within` is the time limit for the page.
+    /// after the last page. The range must be within one shard. `timeout` is the time limit for the page.
     ///
     /// # Errors
     ///
@@ -246,13 +244,13 @@ impl InternalRows {
         range: &KeyRange,
         from: &mut Option<Bytes>,
         at: ReadAt,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Option<Vec<(Bytes, Record)>>> {
         let Some(start) = from.take() else {
             return Ok(None);
         };
         let rest = KeyRange::new(start, range.end.clone());
-        let deadline = Instant::now() + within;
+        let deadline = Instant::now() + timeout;
         let page = self
             .page(rest, Direction::Forward, at, PAGE_ROWS, deadline)
             .await?;
@@ -260,7 +258,7 @@ impl InternalRows {
         Ok(Some(page.rows))
     }
 
-    /// Reads all rows of a small range within one shard. `within` is the time limit for each page.
+    /// Reads all rows of a small range within one shard. `timeout` is the time limit for each page.
     ///
     /// # Errors
     ///
@@ -269,11 +267,11 @@ impl InternalRows {
         &self,
         range: &KeyRange,
         at: ReadAt,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Vec<(Bytes, Record)>> {
         let mut rows = Vec::new();
         let mut from = Some(range.start.clone());
-        while let Some(page) = self.next(range, &mut from, at, within).await? {
+        while let Some(page) = self.next(range, &mut from, at, timeout).await? {
             rows.extend(page);
         }
         Ok(rows)
@@ -374,7 +372,7 @@ pub(crate) fn first_part(
         Direction::Forward => part.start == range.start,
         Direction::Reverse => part.end == range.end,
     };
-    is_first.then_some(part)
+    if is_first { Some(part) } else { None }
 }
 
 /// Returns the key from which a scan of `range` continues in the next shard, or `None` if the scan is

@@ -81,41 +81,32 @@ impl<K: Eq + Hash, T: LeaderTask> LeaderTasks<K, T> {
                 "the node is stopping: retry on another node",
             ));
         }
-        if let Some(running) = tasks
-            .running
-            .get(&key)
-            .filter(|running| running.leadership == leadership)
+        if let Some(running) = tasks.running.get(&key)
+            && running.leadership == leadership
         {
             return Ok(running.task.clone());
         }
+
+        // Replacing the entry of an earlier term stops its task.
         let (task, handles) = start();
-        let handles = handles.into_iter().map(AbortOnDropHandle::new).collect();
-        tasks.running.insert(
-            key,
-            RunningTask {
-                leadership,
-                task: task.clone(),
-                handles,
-            },
-        );
+        let running = RunningTask {
+            leadership,
+            task: task.clone(),
+            handles: handles.into_iter().map(AbortOnDropHandle::new).collect(),
+        };
+        tasks.running.insert(key, running);
         Ok(task)
     }
 
     pub fn get(&self, key: &K) -> Option<Arc<T>> {
-        self.0
-            .lock()
-            .running
-            .get(key)
-            .map(|running| running.task.clone())
+        let tasks = self.0.lock();
+        tasks.running.get(key).map(|running| running.task.clone())
     }
 
     pub fn all(&self) -> Vec<Arc<T>> {
-        self.0
-            .lock()
-            .running
-            .values()
-            .map(|running| running.task.clone())
-            .collect()
+        let tasks = self.0.lock();
+        let running = tasks.running.values();
+        running.map(|running| running.task.clone()).collect()
     }
 
     /// Stops the tasks for which `predicate` returns false. Also removes tasks that have ended, so that they

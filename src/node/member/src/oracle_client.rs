@@ -97,6 +97,8 @@ impl OracleClient {
                 result => return result,
             }
         }
+
+        // This node doesn't lead the system shard, so ask the others.
         let nodes = self.candidates(&multiraft);
         let timeout = if nodes.len() == 1 {
             LEADER_TIMEOUT
@@ -166,11 +168,13 @@ impl OracleClient {
         if let Some(group) = running_system_group(multiraft) {
             return group.leadership().other_leader().into_iter().collect();
         }
-        let first = *self.last_leader.lock();
-        first
-            .into_iter()
-            .chain(self.rotated_peers(multiraft, first))
-            .collect()
+
+        let last_leader = *self.last_leader.lock();
+        let mut nodes = self.rotated_peers(multiraft, last_leader);
+        if let Some(leader) = last_leader {
+            nodes.insert(0, leader);
+        }
+        nodes
     }
 }
 

@@ -71,28 +71,30 @@ impl NodeSecurity {
         };
         let own = acceptor.certificate();
         let ca = acceptor.authority();
-        let own = describe_expiry(own.expires, CERTIFICATE_WARNING_DAYS, now).map(|expiry| {
-            Problem::new(
+        let mut problems = Vec::new();
+
+        if let Some(expiry) = describe_expiry(own.expires, CERTIFICATE_WARNING_DAYS, now) {
+            problems.push(Problem::new(
                 ProblemKind::CertificateExpiring,
                 format!("the node's certificate {expiry}"),
                 "run `kvorum cert create-node HOST --overwrite`, and replace the node's certificate and key",
-            )
-        });
-        let ca = describe_expiry(ca.expires, CA_WARNING_DAYS, now).map(|expiry| {
-            Problem::new(
+            ));
+        }
+        if let Some(expiry) = describe_expiry(ca.expires, CA_WARNING_DAYS, now) {
+            problems.push(Problem::new(
                 ProblemKind::CertificateExpiring,
                 format!("the certificate of the CA {:?} {expiry}", ca.name),
                 "run `kvorum cert create-ca --dir new-certs`, and replace the CA as the runbook describes",
-            )
-        });
-        let refused = self.reload_error.lock().as_ref().map(|error| {
-            Problem::new(
+            ));
+        }
+        if let Some(error) = self.reload_error.lock().as_ref() {
+            problems.push(Problem::new(
                 ProblemKind::CertificateExpiring,
                 format!("the node keeps its previous certificates, and would not start with the new files: {error}"),
                 "correct the files before the next restart, for example with `kvorum cert create-node HOST --overwrite`",
-            )
-        });
-        own.into_iter().chain(ca).chain(refused).collect()
+            ));
+        }
+        problems
     }
 
     /// Reloads the certificates whenever their files change, until the node stops.
@@ -157,10 +159,9 @@ pub fn node_names(
     let acceptor = Acceptor::new(files.clone(), NodeNames::default())?;
     let own_names = [NODE_USER.to_owned(), acceptor.certificate().name];
     let common_names: Arc<[String]> = config.node_names.iter().cloned().chain(own_names).collect();
-    if let Some(name) = common_names
-        .iter()
-        .find(|name| ["", ROOT_USER].contains(&name.as_str()))
-    {
+
+    let is_reserved = |name: &&String| name.is_empty() || name.as_str() == ROOT_USER;
+    if let Some(name) = common_names.iter().find(is_reserved) {
         return Err(Error::invalid(format!(
             "a node can't have the common name {name:?}: check --tls-cert and --node-names, or create a \
              certificate with `kvorum cert create-node`"

@@ -57,13 +57,13 @@ impl StallDetector {
                 self.recent.push_back((now, late));
             }
         }
-        while self
-            .recent
-            .front()
-            .is_some_and(|(at, _)| now.saturating_duration_since(*at) > WINDOW)
+
+        while let Some((ended_at, _)) = self.recent.front()
+            && now.saturating_duration_since(*ended_at) > WINDOW
         {
             self.recent.pop_front();
         }
+
         let interval = if self.recent.is_empty() {
             quiet_tick
         } else {
@@ -76,11 +76,12 @@ impl StallDetector {
 
     /// The share of the window for which the process was stalled, in permille.
     fn permille(&self, now: Instant) -> u32 {
-        let recent = self
-            .recent
-            .iter()
-            .filter(|(at, _)| now.saturating_duration_since(*at) <= WINDOW);
-        let stalled: Duration = recent.map(|(_, stall)| *stall).sum();
+        let mut stalled = Duration::ZERO;
+        for (ended_at, stall) in &self.recent {
+            if now.saturating_duration_since(*ended_at) <= WINDOW {
+                stalled += *stall;
+            }
+        }
         let permille = stalled.min(WINDOW).as_millis() * 1000 / WINDOW.as_millis();
         u32::try_from(permille).unwrap_or(1000)
     }
@@ -92,7 +93,7 @@ pub type StallReports = Vec<(NodeId, u32)>;
 #[derive(Clone, Copy)]
 struct StallReport {
     permille: u32,
-    at: Instant,
+    received_at: Instant,
     /// Whether the report came directly from the node that it describes. Only direct reports are forwarded.
     /// Otherwise, nodes would forward an old report to each other forever.
     is_direct: bool,
@@ -100,7 +101,7 @@ struct StallReport {
 
 impl StallReport {
     fn is_fresh(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.at) <= REPORT_TTL
+        now.saturating_duration_since(self.received_at) <= REPORT_TTL
     }
 }
 
@@ -143,12 +144,12 @@ impl NodeHealth {
     fn valid_reports(&self, filter: impl Fn(&StallReport) -> bool) -> StallReports {
         let now = Instant::now();
         let others = self.others.lock();
-        let valid = others
-            .iter()
-            .filter(|(_, report)| report.is_fresh(now) && filter(report));
-        let mut reports: StallReports = valid
-            .map(|(node, report)| (*node, report.permille))
-            .collect();
+        let mut reports = StallReports::new();
+        for (node, report) in others.iter() {
+            if report.is_fresh(now) && filter(report) {
+                reports.push((*node, report.permille));
+            }
+        }
         reports.push((self.own, self.stalls.lock().permille(now)));
         reports
     }
@@ -156,27 +157,27 @@ impl NodeHealth {
     /// Stores the reports from the peer `from`. A report about a third node is ignored if there is a recent
     /// report from that node itself.
     pub fn receive(&self, from: NodeId, reports: &StallReports) {
-        let at = Instant::now();
-        {
-            let mut others = self.others.lock();
-            for (node, permille) in reports.iter().filter(|(node, _)| *node != self.own) {
-                let is_direct = *node == from;
-                let has_direct = others
-                    .get(node)
-                    .is_some_and(|report| report.is_direct && report.is_fresh(at));
-                if is_direct || !has_direct {
-                    others.insert(
-                        *node,
-                        StallReport {
-                            permille: *permille,
-                            at,
-                            is_direct,
-                        },
-                    );
-                }
+        let now = Instant::now();
+        let mut others = self.others.lock();
+        for &(node, permille) in reports {
+            if node == self.own {
+                continue;
             }
-            others.retain(|_, report| report.is_fresh(at));
+            let is_direct = node == from;
+            let known = others.get(&node);
+            let has_direct = known.is_some_and(|report| report.is_direct && report.is_fresh(now));
+            if is_direct || !has_direct {
+                let report = StallReport {
+                    permille,
+                    received_at: now,
+                    is_direct,
+                };
+                others.insert(node, report);
+            }
         }
+        others.retain(|_, report| report.is_fresh(now));
+        drop(others);
+
         self.refresh();
     }
 
@@ -196,17 +197,16 @@ impl NodeHealth {
 /// Returns the slow nodes. A slow node exceeds [`SLOW_PERMILLE`], and was stalled at least [`BETTER_FACTOR`]
 /// times as long as the best node.
 fn slow_among(reports: &StallReports) -> Vec<NodeId> {
-    let best = reports
-        .iter()
-        .map(|(_, permille)| *permille)
-        .min()
-        .unwrap_or(0);
-    let is_slow = |permille: u32| permille > SLOW_PERMILLE && best <= permille / BETTER_FACTOR;
-    reports
-        .iter()
-        .filter(|(_, permille)| is_slow(*permille))
-        .map(|(node, _)| *node)
-        .collect()
+    let shares = reports.iter().map(|(_, permille)| *permille);
+    let best = shares.min().unwrap_or(0);
+
+    let mut slow = Vec::new();
+    for &(node, permille) in reports {
+        if permille > SLOW_PERMILLE && best <= permille / BETTER_FACTOR {
+            slow.push(node);
+        }
+    }
+    slow
 }
 
 /// Measures the stalls of this process. Never returns.

@@ -49,10 +49,10 @@ impl SystemRecords<'_> {
     ///
     /// The errors of [`ReplicaReader::get`]; `Corrupt` if the record can't be decoded.
     pub async fn find<T: codec::Stored>(&self, key: &Bytes, what: &str) -> Result<Option<T>> {
-        let found = self.reads.get(key, ReadAt::Latest).await?.value;
-        found
-            .map(|record| codec::decode(&record.value, what))
-            .transpose()
+        match self.reads.get(key, ReadAt::Latest).await?.value {
+            Some(record) => Ok(Some(codec::decode(&record.value, what)?)),
+            None => Ok(None),
+        }
     }
 
     pub async fn cluster_version(&self) -> Result<ClusterVersion> {
@@ -78,7 +78,9 @@ impl SystemRecords<'_> {
         let mut size_bytes = 0;
         loop {
             let response = self.reads.page(request.clone(), at).await?;
+            // The further pages must come from the same snapshot.
             at = ReadAt::Snapshot(response.at);
+
             for (key, record) in response.value.rows {
                 size_bytes += key.len() + record.value.len();
                 if size_bytes > limits::MAX_GET_BYTES {
@@ -87,14 +89,13 @@ impl SystemRecords<'_> {
                         limits::MAX_GET_BYTES
                     )));
                 }
-                // The decoded record, and its copy in the reply. The memory for one page was reserved in advance.
+
+                // The memory for one page was reserved in advance. Beyond that, charge the record and its copy in the reply.
                 if size_bytes > limits::MAX_PAGE_BYTES {
                     kvorum_memory::charge(2 * (key.len() + record.value.len()))?;
                 }
-                records.push((
-                    key.slice(range.start.len()..),
-                    codec::decode(&record.value, what)?,
-                ));
+                let name = key.slice(range.start.len()..);
+                records.push((name, codec::decode(&record.value, what)?));
             }
             match response.value.next {
                 Some(next) => request.range.start = next,
@@ -120,13 +121,12 @@ impl SystemRecords<'_> {
         change: impl Fn(Option<T>, Timestamp) -> Result<Option<T>>,
     ) -> Result<(Option<T>, Option<T>)> {
         loop {
-            let found = self.reads.get(key, ReadAt::Latest).await?.value;
-            let expect = found
-                .as_ref()
-                .map_or(Expect::Absent, |record| Expect::CommitTs(record.commit_ts));
-            let old: Option<T> = found
-                .map(|record| codec::decode(&record.value, what))
-                .transpose()?;
+            let mut old: Option<T> = None;
+            let mut expect = Expect::Absent;
+            if let Some(record) = self.reads.get(key, ReadAt::Latest).await?.value {
+                old = Some(codec::decode(&record.value, what)?);
+                expect = Expect::CommitTs(record.commit_ts);
+            }
 
             let new = change(old.clone(), self.now().await?)?;
             let value = new.as_ref().map(codec::encode);

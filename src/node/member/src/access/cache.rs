@@ -25,8 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::record::read_rules;
 use super::tokens::{RenewedTokens, unix_now_s, verify_token};
 use crate::node_context::NodeContext;
-use kvorum_access::{AccessLevel, GrantScope};
-use kvorum_access::{AccessRules, UserRecord};
+use kvorum_access::{AccessLevel, AccessRules, GrantScope};
 use kvorum_gateway::{Principal, RulesFreshness, UserPermissions};
 use kvorum_pacing::Backoff;
 use kvorum_platform::task;
@@ -52,18 +51,19 @@ pub struct RulesSnapshot {
 
 impl RulesSnapshot {
     fn new(version: Timestamp, rules: AccessRules) -> Self {
-        let rights = |(name, record): (&String, &UserRecord)| {
+        let mut users = HashMap::with_capacity(rules.users.len());
+        for (name, record) in &rules.users {
             let rights = UserPermissions {
                 name: name.clone(),
                 record: record.clone(),
                 permissions: rules.permissions(record),
             };
-            (name.clone(), Arc::new(rights))
-        };
+            users.insert(name.clone(), Arc::new(rights));
+        }
         Self {
             version,
-            users: rules.users.iter().map(rights).collect(),
             rules,
+            users,
         }
     }
 }
@@ -109,13 +109,13 @@ impl RulesCache {
     pub async fn authenticate(
         self: &Arc<Self>,
         token: &str,
-        age: RulesFreshness,
+        freshness: RulesFreshness,
     ) -> Result<Principal> {
         let verify = |snapshot: &RulesSnapshot| {
             let key_of = |user: &str| Some(snapshot.users.get(user)?.record.token_key);
             verify_token(token, key_of)
         };
-        let mut claim = match verify(&*self.snapshot(age).await?) {
+        let mut claim = match verify(&*self.snapshot(freshness).await?) {
             Some(claim) => claim,
             // Another node may have issued the token after a change that this node doesn't know yet.
             None => verify(&*self.latest().await?).ok_or_else(invalid_token)?,
@@ -133,7 +133,7 @@ impl RulesCache {
             name: claim.user.into(),
             token: Some(claim.token),
         };
-        self.rights(&principal, age).await?;
+        self.rights(&principal, freshness).await?;
         Ok(principal)
     }
 
@@ -146,14 +146,14 @@ impl RulesCache {
     pub async fn rights(
         self: &Arc<Self>,
         principal: &Principal,
-        age: RulesFreshness,
+        freshness: RulesFreshness,
     ) -> Result<Arc<UserPermissions>> {
         let Principal::User { name, token } = principal else {
             return Ok(UserPermissions::root());
         };
 
         // The user may have been created after this node's copy was read.
-        let mut snapshot = self.snapshot(age).await?;
+        let mut snapshot = self.snapshot(freshness).await?;
         if !snapshot.users.contains_key(&**name) {
             snapshot = self.latest().await?;
         }
@@ -177,8 +177,9 @@ impl RulesCache {
         Box::pin(self.read_after(Instant::now(), Duration::ZERO)).await
     }
 
-    async fn snapshot(self: &Arc<Self>, age: RulesFreshness) -> Result<Arc<RulesSnapshot>> {
-        if age == RulesFreshness::Current {
+    /// Returns recent rules. If there are none, and `freshness` allows it, returns the last known ones.
+    async fn snapshot(self: &Arc<Self>, freshness: RulesFreshness) -> Result<Arc<RulesSnapshot>> {
+        if freshness == RulesFreshness::Current {
             return self.recent().await;
         }
 
@@ -191,6 +192,7 @@ impl RulesCache {
         if let Ok(Ok(recent)) = Box::pin(timeout(FALLBACK_DELAY, self.recent())).await {
             return Ok(recent);
         }
+
         let known = Arc::new(self.last_known());
         *self.fallback.write() = Some(FallbackRules {
             snapshot: known.clone(),
@@ -206,9 +208,13 @@ impl RulesCache {
             tracing::debug!(%error, "can't read the users and roles from this node's replica");
             None
         });
-        let newer = stored.filter(|(version, _)| *version > cached.version);
-        let (version, rules) = newer.unwrap_or_else(|| (cached.version, cached.rules.clone()));
-        let mut known = RulesSnapshot::new(version, rules);
+        let mut known = match stored {
+            Some((version, rules)) if version > cached.version => {
+                RulesSnapshot::new(version, rules)
+            }
+            _ => RulesSnapshot::new(cached.version, cached.rules.clone()),
+        };
+
         known.users.retain(|_, user| {
             user.permissions
                 .allows_any(AccessLevel::Read, GrantScope::Cluster)
@@ -268,7 +274,7 @@ impl RulesCache {
     }
 
     async fn refresh(&self) -> Result<()> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let old = self.current.read().snapshot.clone();
         let read = timeout(ATTEMPT_TIMEOUT, read_rules(&self.context, old.version)).await;
         let changed = read.map_err(|_| Error::unavailable("no reply"))??;
@@ -279,7 +285,7 @@ impl RulesCache {
 
         *self.current.write() = CurrentRules {
             snapshot,
-            read_at: Some(began),
+            read_at: Some(started_at),
         };
         *self.fallback.write() = None;
         Ok(())

@@ -2,6 +2,8 @@
 //!
 //! The requests have not been validated yet. If a required field is missing, the check assumes the worst case.
 
+use bytes::Bytes;
+
 use kvorum_access::AccessLevel::{self, Admin, Read, Write};
 use kvorum_access::GrantScope;
 use kvorum_changelog::protection::OwnerKind;
@@ -26,13 +28,13 @@ impl RequestAuthorizer<'_> {
             Request::CompareAndSwap(swap) => self.key(Write, &swap.key),
             Request::Add(add) => self.key(Write, &add.key),
             Request::Lock(lock) => {
-                lock.range
-                    .iter()
-                    .try_for_each(|range| self.range(Write, &unvalidated_range(range)))?;
-                lock.keys.iter().try_for_each(|key| self.key(Write, key))
+                if let Some(range) = &lock.range {
+                    self.range(Write, &unvalidated_range(range))?;
+                }
+                self.keys(Write, &lock.keys)
             }
             Request::Get(get) => self.key(Read, &get.key),
-            Request::GetMany(get) => get.keys.iter().try_for_each(|key| self.key(Read, key)),
+            Request::GetMany(get) => self.keys(Read, &get.keys),
             Request::Batch(batch) => self.batch(batch),
             Request::ScanPage(page) => self.scan(page),
             Request::ChangesPage(page) => self.read_range(page.range.as_ref()),
@@ -44,6 +46,7 @@ impl RequestAuthorizer<'_> {
         }
     }
 
+    /// Fails unless `is_allowed`. `what` describes the object of the request for the error.
     fn require(
         self,
         is_allowed: bool,
@@ -58,39 +61,39 @@ impl RequestAuthorizer<'_> {
     }
 
     fn any_grant(self) -> Result<()> {
-        self.require(!self.user.permissions.grants().is_empty(), Read, || {
-            "anything".into()
-        })
+        let is_allowed = !self.user.permissions.grants().is_empty();
+        self.require(is_allowed, Read, || "anything".into())
     }
 
     /// For requests that are malformed, or that only nodes send.
     pub fn unrestricted(self) -> Result<()> {
-        self.require(self.user.permissions.is_unrestricted(), Admin, || {
-            "the cluster".into()
-        })
+        let is_allowed = self.user.permissions.is_unrestricted();
+        self.require(is_allowed, Admin, || "the cluster".into())
     }
 
+    /// Requires a grant for one object, such as a consumer or an index.
     pub fn named(self, level: AccessLevel, scope: GrantScope, name: &str) -> Result<()> {
-        let what = || format!("the {} {}", scope.name(), printable(name.as_bytes()));
-        self.require(
-            self.user.permissions.allows(level, scope, name),
-            level,
-            what,
-        )
+        let is_allowed = self.user.permissions.allows(level, scope, name);
+        let describe = || format!("the {} {}", scope.name(), printable(name.as_bytes()));
+        self.require(is_allowed, level, describe)
     }
 
+    /// Requires a grant for at least one object of a scope.
     pub fn any_in(self, level: AccessLevel, scope: GrantScope) -> Result<()> {
-        self.require(
-            self.user.permissions.allows_any(level, scope),
-            level,
-            || format!("any {}", scope.name()),
-        )
+        let is_allowed = self.user.permissions.allows_any(level, scope);
+        self.require(is_allowed, level, || format!("any {}", scope.name()))
     }
 
     fn key(self, level: AccessLevel, key: &[u8]) -> Result<()> {
-        self.require(self.user.permissions.allows_key(level, key), level, || {
-            format!("the key {}", printable(key))
-        })
+        let is_allowed = self.user.permissions.allows_key(level, key);
+        self.require(is_allowed, level, || format!("the key {}", printable(key)))
+    }
+
+    fn keys(self, level: AccessLevel, keys: &[Bytes]) -> Result<()> {
+        for key in keys {
+            self.key(level, key)?;
+        }
+        Ok(())
     }
 
     pub fn range(self, level: AccessLevel, range: &KeyRange) -> Result<()> {
@@ -108,15 +111,21 @@ impl RequestAuthorizer<'_> {
     }
 
     fn read_range(self, range: Option<&v1::KeyRange>) -> Result<()> {
-        self.range(Read, &range.map_or_else(KeyRange::all, unvalidated_range))
+        match range {
+            Some(range) => self.range(Read, &unvalidated_range(range)),
+            None => self.range(Read, &KeyRange::all()),
+        }
     }
 
     /// Checks the ranges of a consumer. An empty list stands for all keys.
     pub(super) fn read_subscribed(self, ranges: &[v1::KeyRange]) -> Result<()> {
-        self.read_range(ranges.first())?;
-        ranges
-            .iter()
-            .try_for_each(|range| self.read_range(Some(range)))
+        if ranges.is_empty() {
+            return self.range(Read, &KeyRange::all());
+        }
+        for range in ranges {
+            self.range(Read, &unvalidated_range(range))?;
+        }
+        Ok(())
     }
 
     fn scan(self, page: &v1::ScanPageRequest) -> Result<()> {
@@ -155,9 +164,7 @@ impl RequestAuthorizer<'_> {
     /// Checks the reads and writes of a commit, but not its operations for features.
     fn commit_keys(self, commit: &v1::CommitRequest) -> Result<()> {
         use v1::write::Write as Kind;
-        for key in &commit.read_keys {
-            self.key(Read, key)?;
-        }
+        self.keys(Read, &commit.read_keys)?;
         for range in &commit.read_ranges {
             self.read_range(Some(range))?;
         }

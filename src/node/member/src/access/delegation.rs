@@ -48,25 +48,26 @@ impl DelegatedClients {
     ///
     /// `Unavailable` if no node is reachable.
     pub async fn get(&self, user: &str) -> Result<Client> {
-        let client = {
-            let mut clients = self.clients.lock();
-            if clients.len() >= MAX_CLIENTS {
-                clients.clear();
-            }
-            let create = || {
-                let dialer = DelegatingDialer {
-                    dialer: self.dialer.clone(),
-                    links: self.links.clone(),
-                    user: user.into(),
-                };
-                Arc::new(InternalClient::new(Arc::new(dialer), self.own.clone()))
-            };
-            clients
-                .entry(user.to_owned())
-                .or_insert_with(create)
-                .clone()
+        self.client_of(user).get().await
+    }
+
+    fn client_of(&self, user: &str) -> Arc<InternalClient> {
+        let mut clients = self.clients.lock();
+        if clients.len() >= MAX_CLIENTS {
+            clients.clear();
+        }
+        if let Some(client) = clients.get(user) {
+            return client.clone();
+        }
+
+        let dialer = DelegatingDialer {
+            dialer: self.dialer.clone(),
+            links: self.links.clone(),
+            user: user.into(),
         };
-        client.get().await
+        let client = Arc::new(InternalClient::new(Arc::new(dialer), self.own.clone()));
+        clients.insert(user.to_owned(), client.clone());
+        client
     }
 }
 

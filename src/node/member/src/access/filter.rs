@@ -1,5 +1,7 @@
 //! Removes from replies what the user may not see.
 
+use bytes::Bytes;
+
 use super::check::RequestAuthorizer;
 use kvorum_access::AccessLevel::Read;
 use kvorum_access::{GrantScope, Permissions};
@@ -14,43 +16,45 @@ pub fn filter_reply(check: RequestAuthorizer<'_>, is_list: bool, reply: &mut Rep
     };
     let may_read_keys =
         |consumer: &v1::ConsumerRecord| check.read_subscribed(&consumer.ranges).is_ok();
+
     if is_list {
-        let may_read = |name: &str| {
-            check
-                .user
-                .permissions
-                .allows(Read, GrantScope::Consumer, name)
-        };
-        reply
-            .consumers
-            .retain(|consumer| may_read(&consumer.name) && may_read_keys(consumer));
+        let permissions = &check.user.permissions;
+        reply.consumers.retain(|consumer| {
+            permissions.allows(Read, GrantScope::Consumer, &consumer.name)
+                && may_read_keys(consumer)
+        });
     }
-    for consumer in reply
-        .consumers
-        .iter_mut()
-        .filter(|consumer| !may_read_keys(consumer))
-    {
-        // During a scan, the cursor contains a key. So can the error of a sink.
-        (consumer.cursor, consumer.ranges, consumer.sink) = Default::default();
+
+    for consumer in &mut reply.consumers {
+        if !may_read_keys(consumer) {
+            // During a scan, the cursor contains a key. So can the error of a sink.
+            consumer.cursor = Bytes::new();
+            consumer.ranges = Vec::new();
+            consumer.sink = None;
+        }
     }
 }
 
 /// Removes the key of a conflict if the user may not read it. It can be the start of a range that another
 /// transaction has locked, or the other key of a duplicate.
 pub fn filter_error(permissions: &Permissions, mut error: Error) -> Error {
-    let is_hidden = |key: &mut bytes::Bytes| !permissions.allows_key(Read, key);
-    if let Some(conflict) = &mut error.conflict
-        && conflict.key.take_if(is_hidden).is_some()
-    {
-        // The message names the key too.
-        error.message = match &error.duplicate {
-            Some(duplicate) => duplicate
-                .message_without_key
-                .as_deref()
-                .unwrap_or("duplicate value"),
-            None => "the request conflicted with another transaction. Nothing was done: retry",
-        }
-        .to_owned();
+    let Some(conflict) = &mut error.conflict else {
+        return error;
+    };
+    let is_hidden = |key: &Bytes| !permissions.allows_key(Read, key);
+    if !conflict.key.as_ref().is_some_and(is_hidden) {
+        return error;
     }
+    conflict.key = None;
+
+    // The message names the key too.
+    let message = match &error.duplicate {
+        Some(duplicate) => {
+            let without_key = duplicate.message_without_key.as_deref();
+            without_key.unwrap_or("duplicate value")
+        }
+        None => "the request conflicted with another transaction. Nothing was done: retry",
+    };
+    error.message = message.to_owned();
     error
 }

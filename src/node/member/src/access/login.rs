@@ -161,14 +161,16 @@ impl PasswordAuthenticator {
         let permit = self.acquire_permit().await?;
         // Check again, because concurrent attempts may have failed in the meantime.
         self.check_pause(addr, &user)?;
-        let failures = self.failures.clone();
+
         // Record the failure in the blocking task, which completes even if the caller disconnects.
+        let failures = self.failures.clone();
         let verify = move || {
             // Without a hash, do the same work, so that the time doesn't show whether the user exists.
             static UNKNOWN_USER: LazyLock<String> =
                 LazyLock::new(|| hash_password("").unwrap_or_default());
-            let is_correct =
-                is_match(&password, hash.as_deref().unwrap_or(&UNKNOWN_USER)) && hash.is_some();
+            let compared_hash = hash.as_deref().unwrap_or(&UNKNOWN_USER);
+            let is_correct = is_match(&password, compared_hash) && hash.is_some();
+
             failures
                 .lock()
                 .record(addr, &user, is_correct, Instant::now());
@@ -222,11 +224,11 @@ fn hash_password(password: &str) -> Result<String> {
 }
 
 fn is_match(password: &str, hash: &str) -> bool {
-    PasswordHash::new(hash).is_ok_and(|hash| {
-        Argon2::default()
-            .verify_password(password.as_bytes(), &hash)
-            .is_ok()
-    })
+    let Ok(hash) = PasswordHash::new(hash) else {
+        return false;
+    };
+    let verified = Argon2::default().verify_password(password.as_bytes(), &hash);
+    verified.is_ok()
 }
 
 #[cfg(test)]

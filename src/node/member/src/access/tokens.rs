@@ -83,10 +83,15 @@ impl RenewedTokens {
         // A signature has many spellings in hexadecimal, with which one token could fill the map.
         let claim = token.rsplit_once('.').map_or(token, |(claim, _)| claim);
         let expires_unix_s = self.0.get(claim).copied().unwrap_or(signed_unix_s);
-        // Most tokens are used only briefly. They need no entry.
-        if expires_unix_s < now_s || expires_unix_s > now_s + lifetime_s / 2 {
+
+        // Renew only in the second half of the lifetime. Most tokens are used only briefly, and then need no entry.
+        let has_expired = expires_unix_s < now_s;
+        let is_fresh = expires_unix_s > now_s + lifetime_s / 2;
+        if has_expired || is_fresh {
             return expires_unix_s;
         }
+
+        // If the map stays full even without its expired tokens, this one is not renewed.
         if self.0.len() >= MAX_RENEWED_TOKENS {
             self.0.retain(|_, expires_unix_s| *expires_unix_s >= now_s);
         }

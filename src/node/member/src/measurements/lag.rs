@@ -42,40 +42,37 @@ impl LagHistory {
         }
         let is_recent = |point: &LagPoint| point.unix_ms.abs_diff(unix_ms) <= HISTORY_S * 1000;
         let mut all = self.0.lock();
+
+        // Make room for a new source, by forgetting those without recent measurements.
         if !all.contains_key(&source) {
             all.retain(|_, points| points.back().is_some_and(is_recent));
             if all.len() >= MAX_SOURCES {
                 return;
             }
         }
+
         let points = all.entry(source).or_default();
         points.retain(is_recent);
-        if points
-            .back()
-            .is_none_or(|last| last.unix_ms + MIN_SPACING_MS <= unix_ms)
+        if let Some(last) = points.back()
+            && unix_ms < last.unix_ms + MIN_SPACING_MS
         {
-            points.push_back(LagPoint {
-                unix_ms,
-                lag_ms: (seconds * 1000.0).round() as u64,
-                changes,
-            });
+            return;
         }
+        points.push_back(LagPoint {
+            unix_ms,
+            lag_ms: (seconds * 1000.0).round() as u64,
+            changes,
+        });
     }
 
     /// Returns the measurements since a time, oldest first.
     pub fn since(&self, unix_ms: u64) -> BTreeMap<LagSource, Vec<LagPoint>> {
-        let recent = |points: &VecDeque<LagPoint>| {
-            points
-                .iter()
-                .filter(|point| point.unix_ms >= unix_ms)
-                .copied()
-                .collect()
-        };
-        self.0
-            .lock()
-            .iter()
-            .map(|(source, points)| (source.clone(), recent(points)))
-            .collect()
+        let mut by_source = BTreeMap::new();
+        for (source, points) in self.0.lock().iter() {
+            let recent = points.iter().filter(|point| point.unix_ms >= unix_ms);
+            by_source.insert(source.clone(), recent.copied().collect());
+        }
+        by_source
     }
 }
 

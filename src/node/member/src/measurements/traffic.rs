@@ -73,10 +73,11 @@ impl TrafficInterval {
         for (&bucket, &count) in &self.latencies {
             let count = f64::from(count);
             if rank <= count {
-                // Assume that the latencies are spread evenly over their bucket.
+                // A bucket begins at 4, 5, 6 or 7 times its width. Assume that its latencies are spread evenly.
                 let width_us = 2f64.powi(i32::from(bucket / 4));
-                let position = f64::from(4 + bucket % 4) + rank / count;
-                return Some((width_us * position).round() / 1000.0);
+                let start_in_widths = f64::from(4 + bucket % 4);
+                let latency_us = width_us * (start_in_widths + rank / count);
+                return Some(latency_us.round() / 1000.0);
             }
             rank -= count;
         }
@@ -89,6 +90,8 @@ fn bucket_of(latency: Duration) -> usize {
     let micros = u64::try_from(latency.as_micros())
         .unwrap_or(u64::MAX)
         .max(4);
+
+    // The highest bit selects the power of two, and the next two bits select its quarter.
     let doublings = micros.ilog2() - 2;
     let quarter = (micros >> doublings) as usize % 4;
     (doublings as usize * 4 + quarter).min(BUCKETS - 1)
@@ -148,8 +151,8 @@ impl TrafficRecorder {
         let start_unix_ms = now_unix_ms - now_unix_ms % INTERVAL_MS;
         // Another thread may have read the clock a moment later. A larger difference means that the clock was set back.
         let is_current = || {
-            (start_unix_ms..=start_unix_ms + INTERVAL_MS)
-                .contains(&self.start_unix_ms.load(Relaxed))
+            let open_since = self.start_unix_ms.load(Relaxed);
+            (start_unix_ms..=start_unix_ms + INTERVAL_MS).contains(&open_since)
         };
         if is_current() {
             return;
@@ -160,12 +163,20 @@ impl TrafficRecorder {
         if is_current() {
             return;
         }
-        let latencies = (0..).zip(self.latencies.iter().map(|count| count.swap(0, Relaxed)));
-        let interval = TrafficInterval {
+
+        // Move the counts to the closed interval.
+        let mut interval = TrafficInterval {
             start_unix_ms: self.start_unix_ms.swap(start_unix_ms, Relaxed),
             counts: self.counts.each_ref().map(|count| count.swap(0, Relaxed)),
-            latencies: latencies.filter(|(_, count)| *count > 0).collect(),
+            latencies: BTreeMap::new(),
         };
+        for (bucket, count) in self.latencies.iter().enumerate() {
+            let count = count.swap(0, Relaxed);
+            if count > 0 {
+                interval.latencies.insert(bucket as u8, count);
+            }
+        }
+
         if interval.counts != [0; CLASSES] {
             closed.push_back(interval);
         }

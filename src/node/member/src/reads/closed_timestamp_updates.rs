@@ -207,12 +207,10 @@ impl ClosedTimestampUpdater {
 
     async fn ask(&self, leader: NodeId, shards: Vec<ShardId>) -> Result<ClosedTimestampReply> {
         let used = self.replicas_in_use(&shards);
+        let used_shards = used.into_iter().map(|replica| replica.group().id());
         let request = ClosedTimestampRequest {
             from: self.context.record.id,
-            used: used
-                .into_iter()
-                .map(|replica| replica.group().id())
-                .collect(),
+            used: used_shards.collect(),
             shards,
             health: self.health.reports(),
         };

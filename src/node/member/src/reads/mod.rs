@@ -16,8 +16,9 @@
 //! get a, b at 100 -> a, and the value of b that T has staged
 //! ```
 //!
-//! [`kvorum_replica::reads`] reads one replica and [`ReplicaReader`] resolves the locks, `closed_timestamp_updates` requests
-//! closed timestamps from the leaders, and [`kvorum_replica::changes`] reads the changelog.
+//! A timestamp is *closed* if the replica has all changes up to it, as values or as locks. `closed_timestamp_updates`
+//! requests such timestamps from the leaders. [`kvorum_replica::reads`] reads one replica, and [`ReplicaReader`] resolves
+//! the locks.
 
 mod batch;
 pub mod closed_timestamp_updates;
@@ -82,20 +83,6 @@ impl<T> ReadResponse<T> {
             load,
         }
     }
-}
-
-fn count_read(level: ReadLevel, role: ReplicaRole) {
-    // Look up the counters only once, since there are many reads. The metrics recorder is installed before
-    // the first read.
-    static COUNTERS: LazyLock<[[metrics::Counter; ReplicaRole::ALL.len()]; ReadLevel::ALL.len()]> =
-        LazyLock::new(|| {
-            let counter = |level: ReadLevel, role: ReplicaRole| {
-                let labels = [("level", level.name()), ("role", role.name())];
-                metrics::counter!("kvorum_reads_total", &labels)
-            };
-            ReadLevel::ALL.map(|level| ReplicaRole::ALL.map(|role| counter(level, role)))
-        });
-    COUNTERS[level as usize][role as usize].increment(1);
 }
 
 /// The timestamp and consistency level of a read. The timestamp may change when the read finds locks.
@@ -195,7 +182,7 @@ impl ReplicaReader<'_> {
         Ok(response)
     }
 
-    /// Compares the expiry of a record that was read without a timestamp with a new one (rule R18).
+    /// Whether a record that was read without a timestamp has expired by now (rule R18).
     async fn may_have_expired(&self, record: Option<&Record>) -> Result<bool> {
         let Some(expires_at) = record.and_then(|record| record.expiry.timestamp()) else {
             return Ok(false);
@@ -365,9 +352,10 @@ impl ReplicaReader<'_> {
         // A follower may still have locks that the leader released long ago. In this case, the next attempt
         // needs a read index from the leader (rule R6).
         plan.confirm |= resolutions.iter().any(|resolution| resolution.confirm);
-        let visibilities = resolutions.iter().map(|resolution| resolution.visibility);
-        plan.resolved
-            .extend(holders.iter().map(|lock| lock.txn).zip(visibilities));
+
+        for (lock, resolution) in holders.iter().zip(&resolutions) {
+            plan.resolved.insert(lock.txn, resolution.visibility);
+        }
         Ok(())
     }
 
@@ -381,7 +369,10 @@ impl ReplicaReader<'_> {
 
         let at = first_lock.prev();
         let age_ms = self.replica.age_ms(at)?;
-        (age_ms <= max_ms).then(|| ReadPlan::bounded(at, Staleness { max_ms, age_ms }))
+        if age_ms > max_ms {
+            return None;
+        }
+        Some(ReadPlan::bounded(at, Staleness { max_ms, age_ms }))
     }
 }
 
@@ -422,6 +413,20 @@ impl ReadPlan {
             staleness_ms,
         }
     }
+}
+
+fn count_read(level: ReadLevel, role: ReplicaRole) {
+    // Look up the counters only once, since there are many reads. The metrics recorder is installed before
+    // the first read.
+    static COUNTERS: LazyLock<[[metrics::Counter; ReplicaRole::ALL.len()]; ReadLevel::ALL.len()]> =
+        LazyLock::new(|| {
+            let counter = |level: ReadLevel, role: ReplicaRole| {
+                let labels = [("level", level.name()), ("role", role.name())];
+                metrics::counter!("kvorum_reads_total", &labels)
+            };
+            ReadLevel::ALL.map(|level| ReplicaRole::ALL.map(|role| counter(level, role)))
+        });
+    COUNTERS[level as usize][role as usize].increment(1);
 }
 
 /// Returns the total size of the values in a page of records.

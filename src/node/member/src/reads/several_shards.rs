@@ -99,21 +99,24 @@ pub async fn get_latest(
     Ok(responses)
 }
 
-/// Waits for all replicas at the same time. The result ends before the first one that is much slower than the first.
+/// Waits for all replicas at the same time. The result ends before a replica that is much slower than the first one.
 async fn wait_readable(
     shards: &[ShardKeys<'_>],
     at: Timestamp,
     deadline: Instant,
 ) -> Vec<Result<ReadSource>> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut waits = FuturesOrdered::new();
     for shard in shards {
         waits.push_back(shard.replica.wait_readable_at(at, false, deadline));
     }
 
     // The first replica may take until the deadline. Its time determines the limit for the others.
-    let mut readiness = Vec::from_iter(waits.next().await);
-    let until = Instant::now() + began.elapsed().max(MIN_EXTRA_WAIT);
+    let Some(first) = waits.next().await else {
+        return Vec::new();
+    };
+    let mut readiness = vec![first];
+    let until = Instant::now() + started_at.elapsed().max(MIN_EXTRA_WAIT);
     while let Ok(Some(ready)) = timeout_at(until, waits.next()).await {
         readiness.push(ready);
     }

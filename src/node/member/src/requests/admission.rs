@@ -61,12 +61,13 @@ impl RequestAdmission {
         request: Box<Request>,
         memory: &mut ReplyMemory,
     ) -> Reply {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let kind = RequestKind::of(&request);
         let is_wait = request_kind::is_wait(&request);
         let class = request_kind::traffic_class(&request);
         let span = self.span(&request, kind, is_wait);
 
+        // A delegated request runs as the user who has sent it, and not as the node that has forwarded it.
         let delegated = delegated_user(caller, &request).map(|user| Caller {
             principal: Principal::named(user),
             addr: None,
@@ -89,7 +90,7 @@ impl RequestAdmission {
         let result = waits.clone().scope(handle).instrument(span).await;
 
         // Record the request in the metrics, for the console, and in the log if it was slow.
-        let took = began.elapsed();
+        let took = started_at.elapsed();
         let error = result.as_ref().err();
         kind.record(took, error);
         if let Some(class) = counted_class(class, is_wait, error) {
@@ -113,8 +114,12 @@ impl RequestAdmission {
     ) -> Result<Reply> {
         // Administrative actions and denials go to the audit log. `action` is a name and a target.
         let feature = self.dispatcher.features.of_request(&request);
-        let action = request_kind::administrative_action(&request)
-            .or_else(|| feature?.administrative_action(&request));
+        let mut action = request_kind::administrative_action(&request);
+        if action.is_none()
+            && let Some(feature) = feature
+        {
+            action = feature.administrative_action(&request);
+        }
         let audit_name = match &action {
             Some((action, _)) => *action,
             None => RequestKind::of(&request).name(),
@@ -135,7 +140,11 @@ impl RequestAdmission {
         // so its reply must never be replaced with a denial.
         let only_waits =
             request_kind::is_wait(&request) && !matches!(*request, Request::Feature(_));
-        let to_check_again = only_waits.then(|| request.clone());
+        let to_check_again = if only_waits {
+            Some(request.clone())
+        } else {
+            None
+        };
         let is_list = lists_consumers(&request);
 
         let result = match &action {
@@ -211,7 +220,7 @@ impl RequestAdmission {
         };
 
         // Most values are small, so a get reserves nothing in advance, and is repeated if there is no memory for its value.
-        // But if that is already certain, each of thousands of gets would read a large value only to drop it.
+        // While memory is short, it does reserve. Otherwise, thousands of gets could read large values only to drop them.
         let mut estimate = ReplyEstimate::of(&request);
         let mut repeatable_get = None;
         if matches!(*request, Request::Get(_)) {
@@ -247,10 +256,13 @@ impl RequestAdmission {
         }
         let parent = convert::raw_header(request).map_or("", |header| &header.trace_parent);
         let trace_ratio = self.dispatcher.node.config.trace_ratio;
-        let is_sampled = || !is_wait && rand::random::<f64>() < trace_ratio;
-        if parent.is_empty() && !is_sampled() {
-            return Span::none();
+        if parent.is_empty() {
+            let is_sampled = !is_wait && rand::random::<f64>() < trace_ratio;
+            if !is_sampled {
+                return Span::none();
+            }
         }
+
         let span = tracing::info_span!(target: TRACE_TARGET, parent: None, "request", otel.name = kind.name(), otel.kind = "server");
         trace::set_parent(&span, parent);
         span
@@ -267,7 +279,7 @@ impl RequestAdmission {
         metrics::counter!("kvorum_slow_requests_total", "kind" => kind.name()).increment(1);
 
         let mut logged_at = self.slow_logged_at.lock();
-        if logged_at.is_some_and(|at| at.elapsed() < SLOW_LOG_INTERVAL) {
+        if logged_at.is_some_and(|last| last.elapsed() < SLOW_LOG_INTERVAL) {
             return;
         }
         *logged_at = Some(Instant::now());

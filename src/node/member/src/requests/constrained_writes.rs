@@ -45,23 +45,6 @@ impl ConstrainedWrites {
         }
     }
 
-    /// Waits for the earlier commands with the same first constrained key, if there is such a key.
-    async fn wait_for_turn(
-        &self,
-        replica: &Replica,
-        operation: &Operation,
-        deadline: Instant,
-    ) -> Result<Option<OwnedMutexGuard<()>>> {
-        let is_constrained = |key: &&Bytes| replica.group().state().constraints.covers(key);
-        let Some(key) = operation.keys().into_iter().find(is_constrained) else {
-            return Ok(None);
-        };
-
-        let queue = self.queues.of(key.to_vec());
-        let turn = timeout_at(deadline, queue.lock_owned()).await;
-        turn.map(Some).map_err(|_| contended())
-    }
-
     /// Returns whether a command may need [`execute`](Self::execute).
     pub fn applies(replica: &Replica, operation: &Operation) -> bool {
         let state = replica.group().state();
@@ -83,12 +66,10 @@ impl ConstrainedWrites {
         let _turn = self.wait_for_turn(replica, operation, deadline).await?;
 
         let mut backoff = Backoff::from_millis(1, 25);
-
-        // Whether an earlier transaction of this command has had a conflict.
-        let mut has_lost = false;
+        let mut had_conflict = false;
         while Instant::now() < deadline {
             // Without locks, a stream of transactions that only write these keys would win every time.
-            let _locks = if has_lost || replica.unreplicated_locks.is_used() {
+            let _locks = if had_conflict || replica.unreplicated_locks.is_used() {
                 Some(self.lock_keys(id, operation, deadline).await?)
             } else {
                 None
@@ -100,18 +81,38 @@ impl ConstrainedWrites {
                 return Ok(outcome);
             };
 
+            // Make the same writes in a transaction that starts at this snapshot.
             id.seen_ts = at;
-            let result = self.commit(id, operation, succeeded, deadline).await;
-            if !result.as_ref().is_err_and(is_final_conflict) {
-                return result;
+            match self.commit(id, operation, succeeded, deadline).await {
+                Err(error) if is_final_conflict(&error) => {}
+                result => return result,
             }
 
             // The transaction was aborted for good, so the next command needs another id.
-            has_lost = true;
+            had_conflict = true;
             id.unique = !id.unique;
             backoff.wait().await;
         }
         Err(contended())
+    }
+
+    /// Waits for the earlier commands with the same first constrained key, if there is such a key.
+    async fn wait_for_turn(
+        &self,
+        replica: &Replica,
+        operation: &Operation,
+        deadline: Instant,
+    ) -> Result<Option<OwnedMutexGuard<()>>> {
+        let is_constrained = |key: &&Bytes| replica.group().state().constraints.covers(key);
+        let Some(key) = operation.keys().into_iter().find(is_constrained) else {
+            return Ok(None);
+        };
+
+        let queue = self.queues.of(key.to_vec());
+        match timeout_at(deadline, queue.lock_owned()).await {
+            Ok(turn) => Ok(Some(turn)),
+            Err(_) => Err(contended()),
+        }
     }
 
     /// Takes unreplicated locks that last for both the command and its transaction. If each queued separately, others
@@ -150,6 +151,8 @@ impl ConstrainedWrites {
             writes,
         } = BatchAsTxn::new(&records, &steps)
             .map_err(|refusal| convert::refusal_to_error(&refusal))?;
+
+        // The transaction fails if a key of a step or of a condition has changed since the snapshot.
         let mut part = TxnPart {
             reads: records.into_keys().collect(),
             writes,
@@ -164,22 +167,7 @@ impl ConstrainedWrites {
         let commit_ts = txn_driver::commit_command(&self.rows.router, commit, deadline).await?;
         set_commit_ts(&mut results, commit_ts);
 
-        // Return the outcome that the command itself would have had.
-        let is_batch = matches!(operation, Operation::Batch { .. });
-        let single = if is_batch { None } else { results.first() };
-        Ok(match single {
-            Some(&BatchResult::Put { version, create_ts }) => Outcome::Put {
-                commit_ts,
-                version,
-                create_ts,
-            },
-            Some(&BatchResult::Add { value }) => Outcome::Added { commit_ts, value },
-            _ => Outcome::Batch {
-                commit_ts,
-                succeeded,
-                results,
-            },
-        })
+        Ok(command_outcome(operation, commit_ts, succeeded, results))
     }
 
     /// Reads the keys of `steps`. Keeps only the values that a step uses, whose size the shard has already checked.
@@ -199,12 +187,12 @@ impl ConstrainedWrites {
         let keys = uses_value.keys().cloned().collect::<Vec<_>>();
         let mut records = BTreeMap::new();
         while records.len() < keys.len() {
-            let rest = &keys[records.len()..];
-            let (_, found) = self
+            let unread = &keys[records.len()..];
+            let (_, page) = self
                 .rows
-                .read_first(rest, ReadAt::Snapshot(at), deadline)
+                .read_first(unread, ReadAt::Snapshot(at), deadline)
                 .await?;
-            for (key, mut record) in rest.iter().zip(found) {
+            for (key, mut record) in unread.iter().zip(page) {
                 if !uses_value[key]
                     && let Some(record) = &mut record
                 {
@@ -234,6 +222,29 @@ fn steps(operation: &Operation, succeeded: bool) -> Vec<BatchStep> {
         Operation::Batch { otherwise, .. } => otherwise,
         // The client has reused the id of another command. A transaction without writes is rejected.
         _ => Vec::new(),
+    }
+}
+
+/// Returns the outcome that a command would have had without constraints.
+fn command_outcome(
+    operation: &Operation,
+    commit_ts: Timestamp,
+    succeeded: bool,
+    results: Vec<BatchResult>,
+) -> Outcome {
+    let is_batch = matches!(operation, Operation::Batch { .. });
+    match results.first() {
+        Some(&BatchResult::Put { version, create_ts }) if !is_batch => Outcome::Put {
+            commit_ts,
+            version,
+            create_ts,
+        },
+        Some(&BatchResult::Add { value }) if !is_batch => Outcome::Added { commit_ts, value },
+        _ => Outcome::Batch {
+            commit_ts,
+            succeeded,
+            results,
+        },
     }
 }
 

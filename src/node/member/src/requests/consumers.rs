@@ -61,9 +61,11 @@ impl ConsumerState {
             created: now,
             ..Self::default()
         });
-        if !open.opening.is_empty() && consumer.opening == open.opening {
+        let is_retry = !open.opening.is_empty() && consumer.opening == open.opening;
+        if is_retry {
             return consumer;
         }
+
         // Use at least the current timestamp as the epoch. Otherwise, a consumer that is dropped and created
         // again could reuse an earlier epoch.
         consumer.epoch = (consumer.epoch + 1).max(now.0);
@@ -76,12 +78,13 @@ impl ConsumerState {
         consumer
     }
 
+    /// Moves the cursor forward. `encoded_cursor` is the stored form of `cursor`.
     fn acknowledge(
         mut self,
         name: &str,
         epoch: u64,
         cursor: &Cursor,
-        bytes: Bytes,
+        encoded_cursor: Bytes,
         now: Timestamp,
     ) -> Result<Self> {
         self.check_epoch(name, epoch)?;
@@ -94,7 +97,7 @@ impl ConsumerState {
                 )));
             }
         }
-        self.cursor = bytes;
+        self.cursor = encoded_cursor;
         self.acknowledged = now;
         Ok(self)
     }
@@ -190,15 +193,7 @@ impl Consumers<'_> {
         } else {
             convert::subscribed_ranges(ranges, Vec::new())?
         };
-        let range_bytes: usize = ranges.iter().map(KeyRange::size_bytes).sum();
-        if range_bytes > MAX_RANGE_BYTES || opening.len() > MAX_OPENING_BYTES {
-            return Err(Error::invalid(format!(
-                "the ranges of consumer {name} have {range_bytes} bytes (limit {MAX_RANGE_BYTES}), and the \
-                 ID of the request has {} bytes (limit {MAX_OPENING_BYTES}): subscribe to fewer, larger \
-                 ranges, and ignore changes that you don't need",
-                opening.len()
-            )));
-        }
+        check_open_size(name, &ranges, opening)?;
         let key_ranges = validate::subscribed_ranges(&ranges)?;
 
         // The start cursor must belong to this cluster and to these ranges.
@@ -248,7 +243,7 @@ impl Consumers<'_> {
         let v1::Acknowledge {
             name,
             epoch,
-            cursor: bytes,
+            cursor: encoded_cursor,
             sink,
         } = acknowledge;
         validate::name("a consumer", &name)?;
@@ -259,31 +254,33 @@ impl Consumers<'_> {
                 ))
             })?;
             consumer.check_kind(&name, sink.is_some())?;
+
+            // A sink sends a report, and its cursor may move backwards.
             if let Some(report) = &sink {
                 consumer.check_epoch(&name, epoch)?;
-                return consumer.report(report, &bytes, now);
+                return consumer.report(report, &encoded_cursor, now);
             }
-            let cursor = Cursor::decode(&bytes)?;
-            cursor.check(
-                self.cluster,
-                &validate::subscribed_ranges(&consumer.ranges)?,
-            )?;
+
+            let cursor = Cursor::decode(&encoded_cursor)?;
+            let ranges = validate::subscribed_ranges(&consumer.ranges)?;
+            cursor.check(self.cluster, &ranges)?;
             check_not_future(&cursor, now)?;
-            consumer.acknowledge(&name, epoch, &cursor, bytes.clone(), now)
+            consumer.acknowledge(&name, epoch, &cursor, encoded_cursor.clone(), now)
         };
         self.change(&name, change).await
     }
 
     async fn drop(&self, name: &str) -> Result<Option<v1::ConsumerRecord>> {
         validate::name("a consumer", name)?;
-        let drop = |_: Option<ConsumerState>, _| Ok(None);
+        let delete = |_: Option<ConsumerState>, _| Ok(None);
         let (dropped, _) = self
             .records
-            .change(&keyspace::consumer(name), &record_of(name), drop)
+            .change(&keyspace::consumer(name), &record_of(name), delete)
             .await?;
         dropped.map(|consumer| consumer.to_proto(name)).transpose()
     }
 
+    /// Creates or updates the record of a consumer, and returns the new one.
     async fn change(
         &self,
         name: &str,
@@ -304,19 +301,31 @@ impl Consumers<'_> {
             .records
             .list::<ConsumerState>(&keyspace::consumers(), "the record of a consumer")
             .await?;
-        let to_proto = |(name, consumer): (Bytes, ConsumerState)| {
-            consumer.to_proto(&String::from_utf8_lossy(&name))
-        };
-        let mut records = consumers
-            .into_iter()
-            .map(to_proto)
-            .collect::<Result<Vec<_>>>()?;
+        let mut records = Vec::with_capacity(consumers.len());
+        for (name, consumer) in consumers {
+            records.push(consumer.to_proto(&String::from_utf8_lossy(&name))?);
+        }
+
+        // Only the leases of sinks need the current time.
         if records.iter().any(|record| record.sink.is_some()) {
             let now = self.records.now().await?;
             sinks::mark_unreachable(&mut records, self.records.reached(now));
         }
         Ok(records)
     }
+}
+
+fn check_open_size(name: &str, ranges: &[KeyRange], opening: &[u8]) -> Result<()> {
+    let range_bytes: usize = ranges.iter().map(KeyRange::size_bytes).sum();
+    if range_bytes > MAX_RANGE_BYTES || opening.len() > MAX_OPENING_BYTES {
+        return Err(Error::invalid(format!(
+            "the ranges of consumer {name} have {range_bytes} bytes (limit {MAX_RANGE_BYTES}), and the \
+             ID of the request has {} bytes (limit {MAX_OPENING_BYTES}): subscribe to fewer, larger \
+             ranges, and ignore changes that you don't need",
+            opening.len()
+        )));
+    }
+    Ok(())
 }
 
 fn record_of(name: &str) -> String {

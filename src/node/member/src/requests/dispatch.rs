@@ -1,15 +1,19 @@
 //! Validates a request, and passes it to the part of the node that executes it. Sessions, unary gRPC calls and internal
 //! clients all use the [`Dispatcher`].
 //!
-//! | Request | Executed by |
-//! | --- | --- |
-//! | a write within one shard | [`Replica::execute`] |
-//! | a get or a scan | [`ReplicaReader`] |
-//! | a commit | [`txn_driver::commit`] |
-//! | a page of changes | [`Replica::changes`] |
-//! | a request for an index, a saga or a lease | its [`Feature`](super::feature::Feature) |
+//! | Request | Dispatched in | Executed by |
+//! | --- | --- | --- |
+//! | a write within one shard | this module | [`Replica::execute`] |
+//! | a get or a scan | `reads` | [`ReplicaReader`] |
+//! | a commit | `commits` | [`txn_driver::commit`](crate::txn_driver::commit) |
+//! | a page of changes | `changes` | [`Replica::changes`] |
+//! | a request for an index, a saga or a lease | this module | its [`Feature`](super::feature::Feature) |
 //!
 //! Nothing is forwarded from here. If this node can't serve a key, the client gets `Moved`, and tries another node.
+
+mod changes;
+mod commits;
+mod reads;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,28 +24,22 @@ use tokio::time::Instant;
 
 use super::constrained_writes::ConstrainedWrites;
 use super::consumers::Consumers;
-use super::feature::{CommitBuilder, FeatureContext, FeatureEntry, Features, missing};
+use super::feature::{FeatureContext, FeatureEntry, Features};
 use super::history::{self, HistoryStart};
 use super::in_flight::InFlightGuard;
 use super::{backup, locks, protections};
-use crate::internal_rows::{self, first_part, rest};
+use crate::internal_rows;
 use crate::node_context::NodeContext;
-use crate::reads::{ReadResponse, ReplicaReader, several_shards};
-use crate::txn_driver;
+use crate::reads::{ReadResponse, ReplicaReader};
 use kvorum_health::disk_space::needs_of_command;
-use kvorum_protocol::convert::{self, ChangesQuery, ScanQuery, ValidatedRequest};
+use kvorum_protocol::convert::{self, ValidatedRequest};
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
-use kvorum_replica::changes::WaitContent;
-use kvorum_replica::replica::{Replica, read_timestamp};
+use kvorum_replica::replica::Replica;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
-use kvorum_shard::{ChangesPage, PageRequest, ScanPage, check_in_history};
 use kvorum_two_phase_commit::TxnCommit;
-use kvorum_types::{
-    Direction, Error, KeyRange, Moved, Operation, ReadAt, RequestId, Result, ShardDescriptor,
-    Timestamp, limits,
-};
+use kvorum_types::{Error, Moved, Operation, RequestId, Result, ShardDescriptor, limits};
 
 /// The maximum age of the timestamp in a request ID that this node creates. The node creates a request ID for
 /// each write that a client sends without one (rule R8 in docs/architecture/rules.md).
@@ -60,11 +58,15 @@ pub struct Dispatcher {
 impl Dispatcher {
     pub fn new(node: Arc<FeatureContext>, features: &[FeatureEntry]) -> Self {
         let features = Features::new(features, &node);
-        let checks = features
-            .all()
-            .iter()
-            .filter_map(|feature| Some((feature.keyspace(), feature.write_check()?)));
-        node.rows.router.set_write_checks(checks.collect());
+
+        let mut write_checks = Vec::new();
+        for feature in features.all() {
+            if let Some(check) = feature.write_check() {
+                write_checks.push((feature.keyspace(), check));
+            }
+        }
+        node.rows.router.set_write_checks(write_checks);
+
         Self {
             history: Arc::new(HistoryStart::new(node.member.context.clone())),
             constrained: ConstrainedWrites::new(node.rows.clone()),
@@ -75,27 +77,27 @@ impl Dispatcher {
 
     /// Handles a request, without checking permissions.
     pub fn call(&self, request: Box<Request>) -> BoxFuture<'_, Result<Reply>> {
-        match self.validate(request) {
-            Ok(handling) => handling,
+        match self.validate_and_handle(request) {
+            Ok(reply) => reply,
             Err(error) => Box::pin(std::future::ready(Err(error))),
         }
     }
 
     /// Returns the future that handles a request, if the request is valid.
-    fn validate(&self, request: Box<Request>) -> Result<BoxFuture<'_, Result<Reply>>> {
+    fn validate_and_handle(&self, request: Box<Request>) -> Result<BoxFuture<'_, Result<Reply>>> {
         let header = convert::header_of(&request)?;
         header.check_cluster(self.context().cluster)?;
         self.context().check_no_foreign_cluster()?;
         let deadline = Instant::now() + header.deadline;
         let request = convert::validate_request(*request)?;
 
-        let Some(at) = history::chosen_timestamp(&request) else {
+        let Some(read_ts) = history::chosen_timestamp(&request) else {
             return Ok(self.handle(request, header.id, deadline));
         };
 
         // The client's timestamp may come from an earlier cluster.
         Ok(Box::pin(async move {
-            self.history.check(at, deadline).await?;
+            self.history.check(read_ts, deadline).await?;
             self.handle(request, header.id, deadline).await
         }))
     }
@@ -108,7 +110,6 @@ impl Dispatcher {
         id: Option<RequestId>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Reply>> {
-        use v1::backup_request::What;
         match request {
             ValidatedRequest::Write(operation) => {
                 Box::pin(async move { self.write(&operation, id, deadline).await })
@@ -119,64 +120,19 @@ impl Dispatcher {
                 Box::pin(self.lock(owner, request, deadline))
             }
             ValidatedRequest::ScanPage(scan) => Box::pin(self.scan_page(scan, deadline)),
-            ValidatedRequest::Commit {
-                id,
-                part,
-                sagas: operations,
-            } => {
+            ValidatedRequest::Commit { id, part, sagas } => {
                 let commit = TxnCommit { id, part };
-                if operations.is_empty() {
-                    return Box::pin(self.commit(commit, TxnCommit::normalise, deadline));
+                if sagas.is_empty() {
+                    Box::pin(self.commit(commit, TxnCommit::normalise, deadline))
+                } else {
+                    Box::pin(self.commit_with_features(commit, sagas, deadline))
                 }
-                let builder = CommitBuilder {
-                    commit,
-                    operations,
-                    has_internal_limits: false,
-                };
-                Box::pin(self.commit_with_features(builder, deadline))
             }
             ValidatedRequest::ChangesPage(query) => Box::pin(self.changes_page(query, deadline)),
             ValidatedRequest::Consumer(what) => Box::pin(self.consumer(what, deadline)),
             ValidatedRequest::Feature(request) => Box::pin(self.feature(request, id, deadline)),
-            ValidatedRequest::Backup(What::Read(read)) => Box::pin(async move {
-                let _guard = self.node.in_flight.begin_read()?;
-                backup::read(&self.node.rows, read, deadline)
-                    .await
-                    .map(Reply::Backup)
-            }),
-            ValidatedRequest::Backup(What::Divide(range)) => Box::pin(async move {
-                let _guard = self.node.in_flight.begin_read()?;
-                backup::divide(&self.node.rows, range)
-                    .await
-                    .map(Reply::Backup)
-            }),
-            ValidatedRequest::Backup(What::Protection(request)) => Box::pin(async move {
-                protections::handle(&self.node.rows, request, deadline)
-                    .await
-                    .map(Reply::Backup)
-            }),
-            ValidatedRequest::Backup(What::Mark(mark)) => Box::pin(async move {
-                backup::mark(&self.node.rows, mark, deadline)
-                    .await
-                    .map(Reply::Backup)
-            }),
-            ValidatedRequest::Backup(What::CompletedTs(ts)) => {
-                Box::pin(backup::record_completion(&self.node.rows, ts, deadline))
-            }
-            ValidatedRequest::Backup(What::Write(write)) => {
-                Box::pin(self.restore(id, write, deadline))
-            }
-            ValidatedRequest::Backup(What::AdvancePastTs(ts)) => {
-                Box::pin(history::advance(self.context(), ts, deadline))
-            }
-            ValidatedRequest::Backup(What::DiscardHistoryAt(key)) => {
-                Box::pin(history::discard(&self.node.rows, key, id, deadline))
-            }
-            ValidatedRequest::Timestamp => Box::pin(async {
-                let _timer = WaitTimer::start(WaitCause::Timestamp);
-                let ts = self.context().timestamps.take(1).await?;
-                Ok(Reply::Timestamp(v1::TimestampReply { ts: ts.0 }))
-            }),
+            ValidatedRequest::Backup(what) => Box::pin(self.backup(what, id, deadline)),
+            ValidatedRequest::Timestamp => Box::pin(self.timestamp()),
             ValidatedRequest::Empty => Box::pin(async { Ok(Reply::Empty(v1::EmptyReply {})) }),
         }
     }
@@ -190,7 +146,9 @@ impl Dispatcher {
     ) -> Result<Reply> {
         // Stop early, so that the client learns if nothing was done. After its own timeout, it couldn't know.
         let time_left = deadline.saturating_duration_since(Instant::now());
-        let deadline = deadline - MAX_REPLY_TIME.min(time_left / 8);
+        let reply_time = MAX_REPLY_TIME.min(time_left / 8);
+        let deadline = deadline - reply_time;
+
         let replica = self.replica_for(&operation.keys())?;
 
         // A batch without writes is a read, and needs no log entry.
@@ -243,99 +201,13 @@ impl Dispatcher {
             None
         };
 
-        let replica = self.containing(request.keys.first().ok_or_else(no_keys)?)?;
+        let first_key = request.keys.first().ok_or_else(no_keys)?;
+        let replica = self.containing(first_key)?;
         let reply = locks::handle(self.reader(&replica, deadline), owner, *request).await?;
         Ok(Reply::Lock(reply))
     }
 
-    /// Commits a transaction. This node must lead the shard of the smallest key that the transaction writes.
-    async fn commit(
-        &self,
-        commit: TxnCommit,
-        normalise: fn(TxnCommit) -> Result<TxnCommit>,
-        deadline: Instant,
-    ) -> Result<Reply> {
-        if commit.id.seen_ts == Timestamp::ZERO {
-            return Err(Error::invalid(
-                "start_ts is 0: get a timestamp from the store, read at it, and use it to commit",
-            ));
-        }
-        let mut commit = normalise(commit)?;
-        self.check_coordinates(&commit).await?;
-
-        // Some writes need rows of a feature too, such as a put with a lease.
-        let mut writes = commit.part.writes.iter();
-        if let Some(name) = writes.find_map(kvorum_protocol::feature::of_write) {
-            let feature = self.features.get(name)?;
-            commit = feature.before_commit(commit, deadline).await?;
-        }
-
-        self.coordinate(commit, deadline).await
-    }
-
-    /// Writes rows from a backup.
-    async fn restore(
-        &self,
-        id: Option<RequestId>,
-        write: v1::RestoreWrite,
-        deadline: Instant,
-    ) -> Result<Reply> {
-        let id = id.ok_or_else(|| {
-            Error::invalid("the request has no id: set `request_id` in its header")
-        })?;
-        let mut commit = backup::transaction(&self.node.rows, id, write, deadline).await?;
-        self.check_coordinates(&commit).await?;
-        for feature in self.features.all() {
-            commit = feature.before_restore(commit, deadline).await?;
-        }
-        self.coordinate(commit, deadline).await
-    }
-
-    /// Checks that this node is the right coordinator, and that the transaction's start timestamp is valid.
-    /// A shard would reject a future timestamp too, but by then, other shards may have locked keys.
-    async fn check_coordinates(&self, commit: &TxnCommit) -> Result<()> {
-        if let Some(key) = commit.first_written() {
-            let replica = self.containing(key)?;
-            replica.check_leads()?;
-            if commit.part.has_reads() {
-                check_in_history(commit.id.seen_ts, replica.group().state().history_start)?;
-            }
-        }
-        read_timestamp(&self.context().timestamps, commit.id.seen_ts).await?;
-        Ok(())
-    }
-
-    async fn coordinate(&self, commit: TxnCommit, deadline: Instant) -> Result<Reply> {
-        let commit_ts = txn_driver::commit(&self.node.rows.router, commit, deadline).await?;
-        Ok(Reply::Commit(v1::CommitReply {
-            commit_ts: commit_ts.0,
-        }))
-    }
-
-    /// Commits a transaction with operations for features, which first translate them into reads and writes.
-    async fn commit_with_features(
-        &self,
-        mut builder: CommitBuilder,
-        deadline: Instant,
-    ) -> Result<Reply> {
-        // Check that the transaction's start timestamp is not in the future.
-        read_timestamp(&self.context().timestamps, builder.commit.id.seen_ts).await?;
-
-        for feature in self.features.all() {
-            feature.add_to_commit(&mut builder, deadline).await?;
-        }
-        if !builder.operations.is_empty() {
-            return Err(missing("a feature that the transaction uses"));
-        }
-
-        let normalise = if builder.has_internal_limits {
-            TxnCommit::normalise_internal
-        } else {
-            TxnCommit::normalise
-        };
-        self.commit(builder.commit, normalise, deadline).await
-    }
-
+    /// Passes a request to the feature that handles it.
     async fn feature(
         &self,
         request: Box<Request>,
@@ -361,174 +233,41 @@ impl Dispatcher {
         feature.call(key, body, deadline).await.map(Reply::Feature)
     }
 
-    async fn get(&self, key: Bytes, at: ReadAt, deadline: Instant) -> Result<Reply> {
-        let replica = self.containing(&key)?;
-        let guard = self.node.in_flight.begin_read()?;
-        let response = self.reader(&replica, deadline).get(&key, at).await?;
+    /// Handles a request of a backup or a restore.
+    async fn backup(
+        &self,
+        what: v1::backup_request::What,
+        id: Option<RequestId>,
+        deadline: Instant,
+    ) -> Result<Reply> {
+        use v1::backup_request::What;
 
-        let read_info = self.read_info(&response, &guard);
-        Ok(Reply::Get(convert::get_reply(response.value, read_info)))
-    }
-
-    async fn get_many(&self, keys: Vec<Bytes>, at: ReadAt, deadline: Instant) -> Result<Reply> {
-        let replica = self.containing(keys.first().ok_or_else(no_keys)?)?;
-        let descriptor = replica.group().state().descriptor.clone();
-        if let Some(other) = keys.iter().find(|key| !descriptor.range.contains(key)) {
-            if at == ReadAt::Latest {
-                return Box::pin(self.get_latest_in_shards(&keys, deadline)).await;
+        let rows = &self.node.rows;
+        match what {
+            What::Read(read) => {
+                let _guard = self.node.in_flight.begin_read()?;
+                backup::read(rows, read, deadline).await.map(Reply::Backup)
             }
-            // All keys of this request must be in one shard. The client's cluster map is probably outdated.
-            let key = convert::printable_internal(other);
-            let message = format!("shard {} does not contain {key}", descriptor.id);
-            let moved = Moved {
-                shard: Some(descriptor),
-                leader: None,
-            };
-            return Err(Error::moved(message, moved));
-        }
-
-        let guard = self.node.in_flight.begin_read()?;
-        let response = self.reader(&replica, deadline).get_many(&keys, at).await?;
-
-        let read_info = self.read_info(&response, &guard);
-        Ok(Reply::GetMany(convert::get_many_reply(
-            response.value,
-            response.at,
-            vec![read_info],
-        )))
-    }
-
-    async fn get_latest_in_shards(&self, keys: &[Bytes], deadline: Instant) -> Result<Reply> {
-        let guard = self.node.in_flight.begin_read()?;
-        let shards = several_shards::divide(self.context().replicas(), keys);
-        let router = &self.node.rows.router;
-        let responses = several_shards::get_latest(&shards, router, deadline).await?;
-
-        // All shards were read at the same timestamp.
-        let at = responses.first().ok_or_else(|| not_here(&keys[0]))?.at;
-        let read_info = responses
-            .iter()
-            .map(|response| self.read_info(response, &guard))
-            .collect();
-        let records = responses
-            .into_iter()
-            .flat_map(|response| response.value)
-            .collect();
-        Ok(Reply::GetMany(convert::get_many_reply(
-            records, at, read_info,
-        )))
-    }
-
-    /// Reads or counts the first page of a scan. A page never crosses the end of a shard.
-    async fn scan_page(&self, scan: ScanQuery, deadline: Instant) -> Result<Reply> {
-        let mut reply = v1::ScanPageReply::default();
-        if scan.range.is_empty() {
-            if let ReadAt::Snapshot(at) = scan.at {
-                reply.at_ts = at.0;
+            What::Divide(range) => {
+                let _guard = self.node.in_flight.begin_read()?;
+                backup::divide(rows, range).await.map(Reply::Backup)
             }
-            return Ok(Reply::ScanPage(reply));
+            What::Protection(request) => {
+                let reply = protections::handle(rows, request, deadline).await?;
+                Ok(Reply::Backup(reply))
+            }
+            What::Mark(mark) => backup::mark(rows, mark, deadline).await.map(Reply::Backup),
+            What::CompletedTs(ts) => backup::record_completion(rows, ts, deadline).await,
+            What::Write(write) => self.restore(id, write, deadline).await,
+            What::AdvancePastTs(ts) => history::advance(self.context(), ts, deadline).await,
+            What::DiscardHistoryAt(key) => history::discard(rows, key, id, deadline).await,
         }
-
-        // Find the shard in which the scan begins, and its part of the range.
-        let replicas = self.context().replicas();
-        let replica = match scan.direction {
-            Direction::Forward => replicas.containing(&scan.range.start),
-            Direction::Reverse => replicas.containing_below(scan.range.end.as_ref()),
-        };
-        let replica = replica.ok_or_else(|| not_here(&scan.range.start))?;
-        let shard_range = replica.group().state().descriptor.range.clone();
-        let part = first_part(&shard_range, &scan.range, scan.direction)
-            .ok_or_else(|| not_here(&scan.range.start))?;
-
-        let guard = self.node.in_flight.begin_read()?;
-        let reader = self.reader(&replica, deadline);
-        let next_in_shard = if scan.count_only {
-            let response = reader.count(&part, scan.at).await?;
-            reply.at_ts = response.at.0;
-            reply.read_info = Some(self.read_info(&response, &guard));
-            reply.count = response.value.keys;
-            response.value.next
-        } else {
-            let request = page_request(&scan, part.clone());
-            let response = match scan.lock_owner {
-                Some(owner) => Box::pin(locks::scan(&reader, owner, request, scan.at)).await?,
-                None => reader.page(request, scan.at).await?,
-            };
-            reply.at_ts = response.at.0;
-            reply.read_info = Some(self.read_info(&response, &guard));
-            reply.limited = has_reached_limit(&scan, &response.value);
-            let rows = response.value.rows.into_iter();
-            reply.rows = rows
-                .map(|(key, record)| convert::row_to_proto(key, record))
-                .collect::<Result<_>>()?;
-            response.value.next
-        };
-
-        // The scan continues in this shard, in the next one, or not at all.
-        let next = next_in_shard.or_else(|| rest(&part, &scan.range, scan.direction));
-        reply.next = next.as_ref().map(user_bound);
-        Ok(Reply::ScanPage(reply))
     }
 
-    /// Counts changes, waits for new changes, or returns a page of changes, depending on `query`. Considers
-    /// only the shard that contains the start of the queried range.
-    async fn changes_page(&self, query: ChangesQuery, deadline: Instant) -> Result<Reply> {
-        let replica = self.containing(&query.range.start)?;
-        let descriptor = replica.group().state().descriptor.clone();
-        let range = descriptor
-            .range
-            .intersect(&query.range)
-            .ok_or_else(|| not_here(&query.range.start))?;
-        let mut reply = v1::ChangesPageReply {
-            range: Some(convert::range_to_proto(convert::user_range_of(&range))),
-            epoch: descriptor.epoch.0,
-            through_ts: query.after.0,
-            ..v1::ChangesPageReply::default()
-        };
-
-        if query.count_only {
-            let _guard = self.node.in_flight.begin_read()?;
-            reply.behind = replica.count_changes(query.after).await?;
-            return Ok(Reply::ChangesPage(Box::new(reply)));
-        }
-
-        // Without an end, the request waits for new changes.
-        let Some(up_to) = query.up_to else {
-            let _guard = self.node.in_flight.begin_wait()?;
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            let timeout = Duration::from_millis(query.wait_ms).min(remaining);
-            let content = if query.new_changes {
-                WaitContent::Changes {
-                    before_images: query.before_images,
-                }
-            } else {
-                WaitContent::Timestamp
-            };
-            let waited = replica
-                .wait_for_changes(&range, query.after, content, timeout)
-                .await?;
-            reply.through_ts = waited.page.through.0;
-            reply.available_ts = waited.available.unwrap_or_default().0;
-            reply.transactions = transactions_to_proto(waited.page)?;
-            return Ok(Reply::ChangesPage(Box::new(reply)));
-        };
-
-        // With an end, the request reads one page of the changes up to it.
-        let guard = self.node.in_flight.begin_read()?;
-        let (page, source) = replica
-            .changes(&range, query.after, up_to, query.before_images, deadline)
-            .await?;
-        reply.through_ts = page.through.0;
-        // The page may cover only the first part of the range.
-        if let Some(rest) = &page.rest
-            && let Some(covered) = &mut reply.range
-        {
-            covered.end = Some(user_bound(rest));
-        }
-        reply.transactions = transactions_to_proto(page)?;
-        let response = ReadResponse::from_snapshot((), up_to, source);
-        reply.read_info = Some(self.read_info(&response, &guard));
-        Ok(Reply::ChangesPage(Box::new(reply)))
+    async fn timestamp(&self) -> Result<Reply> {
+        let _timer = WaitTimer::start(WaitCause::Timestamp);
+        let ts = self.context().timestamps.take(1).await?;
+        Ok(Reply::Timestamp(v1::TimestampReply { ts: ts.0 }))
     }
 
     /// Handles a request about named consumers. This node must lead the system shard.
@@ -571,7 +310,8 @@ impl Dispatcher {
 
     /// Returns the replica of the shard that contains `keys`, or an error if they are in different shards.
     fn replica_for(&self, keys: &[&Bytes]) -> Result<Arc<Replica>> {
-        let replica = self.containing(keys.first().ok_or_else(no_keys)?)?;
+        let first_key = keys.first().ok_or_else(no_keys)?;
+        let replica = self.containing(first_key)?;
         check_one_shard(&replica.group().state().descriptor, keys)?;
         Ok(replica)
     }
@@ -606,50 +346,6 @@ fn check_one_shard(shard: &ShardDescriptor, keys: &[&Bytes]) -> Result<()> {
     })
 }
 
-/// Returns the request for the first page of `range`, within the limits of the scan and of any page.
-fn page_request(scan: &ScanQuery, range: KeyRange) -> PageRequest {
-    let at_most = |limit: Option<u64>, max: usize| match limit {
-        Some(limit) if limit < max as u64 => limit as usize,
-        _ => max,
-    };
-    PageRequest {
-        range,
-        direction: scan.direction,
-        keys_only: scan.keys_only,
-        with_expired: scan.with_expired,
-        at: Timestamp::ZERO,
-        max_rows: at_most(scan.limit_rows, limits::MAX_PAGE_ROWS),
-        max_bytes: at_most(scan.limit_bytes, limits::MAX_PAGE_BYTES),
-    }
-}
-
-/// Whether a page has ended because of a limit that the client has set.
-fn has_reached_limit(scan: &ScanQuery, page: &ScanPage) -> bool {
-    if scan
-        .limit_rows
-        .is_some_and(|limit| page.rows.len() as u64 >= limit)
-    {
-        return true;
-    }
-    let Some(limit_bytes) = scan.limit_bytes else {
-        return false;
-    };
-
-    // A page also ends at its own limits, for example after many small rows or deleted keys. The scan then continues.
-    let sizes = page
-        .rows
-        .iter()
-        .map(|(key, record)| key.len() + record.value.len());
-    page.next.is_some() && sizes.sum::<usize>() as u64 >= limit_bytes
-}
-
-fn transactions_to_proto(page: ChangesPage) -> Result<Vec<v1::Changes>> {
-    let transactions = page.transactions.into_iter();
-    transactions
-        .map(|changes| convert::to_user_changes(changes).map(convert::changes_to_proto))
-        .collect()
-}
-
 /// Removes the keyspace byte from the bound of a range.
 fn user_bound(internal: &Bytes) -> Bytes {
     internal.slice(internal.len().min(1)..)
@@ -665,38 +361,7 @@ fn not_here(key: &Bytes) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_types::{Epoch, ErrorKind, ShardId};
-
-    #[test]
-    fn a_page_that_ends_below_the_limit_of_bytes_does_not_end_the_scan() {
-        let scan = ScanQuery {
-            range: KeyRange::all(),
-            direction: kvorum_types::Direction::Forward,
-            keys_only: true,
-            count_only: false,
-            with_expired: false,
-            lock_owner: None,
-            limit_rows: None,
-            limit_bytes: Some(100),
-            at: kvorum_types::ReadAt::Latest,
-        };
-        let record = kvorum_types::Record {
-            value: Bytes::new(),
-            commit_ts: Timestamp(1),
-            create_ts: Timestamp(1),
-            version: 1,
-            lease: 0,
-            expiry: kvorum_types::Expiry::Never,
-        };
-        let page = |rows: usize| ScanPage {
-            rows: vec![(Bytes::from("0123456789"), record.clone()); rows],
-            next: Some(Bytes::from("next")),
-            ..ScanPage::default()
-        };
-        assert!(!has_reached_limit(&scan, &page(0)));
-        assert!(!has_reached_limit(&scan, &page(9)));
-        assert!(has_reached_limit(&scan, &page(10)));
-    }
+    use kvorum_types::{Epoch, ErrorKind, KeyRange, ShardId};
 
     #[test]
     fn a_write_is_redirected_if_its_shard_has_just_lost_the_key() {

@@ -239,16 +239,19 @@ impl Features {
 
     /// Returns a feature, or `Invalid` if this node was built without it.
     pub fn get(&self, name: &str) -> Result<&dyn Feature> {
-        let found = self.0.iter().find(|feature| feature.name() == name);
-        found
-            .map(Arc::as_ref)
-            .ok_or_else(|| missing(&format!("the feature {}", printable(name.as_bytes()))))
+        match self.0.iter().find(|feature| feature.name() == name) {
+            Some(feature) => Ok(feature.as_ref()),
+            None => Err(missing(&format!(
+                "the feature {}",
+                printable(name.as_bytes())
+            ))),
+        }
     }
 
     /// Returns the feature that handles a request, if this node has one.
     pub fn of_request(&self, request: &Request) -> Option<&dyn Feature> {
-        self.get(kvorum_protocol::feature::of_request(request)?)
-            .ok()
+        let name = kvorum_protocol::feature::of_request(request)?;
+        self.get(name).ok()
     }
 }
 

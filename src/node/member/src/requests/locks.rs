@@ -71,7 +71,7 @@ struct LockAcquirer<'a> {
     owner: u128,
     request: &'a v1::LockRequest,
     /// The end of all waits.
-    until: Instant,
+    wait_deadline: Instant,
     /// The position of the last key at which another owner was in the way.
     last_blocked: Option<u32>,
 }
@@ -83,12 +83,12 @@ async fn acquire(
     request: &v1::LockRequest,
 ) -> Result<v1::LockReply> {
     let keys = first_keys_in_shard(reader.replica, &request.keys);
-    let until = halfway_to(reader.deadline).min(Instant::now() + MAX_WAIT);
+    let wait_deadline = halfway_to(reader.deadline).min(Instant::now() + MAX_WAIT);
     let mut acquirer = LockAcquirer {
         reader,
         owner,
         request,
-        until,
+        wait_deadline,
         last_blocked: None,
     };
 
@@ -121,17 +121,19 @@ async fn acquire(
         let at = ReadAt::Snapshot(Timestamp(request.read_ts));
         let count = latest.value.len();
         let earlier = Box::pin(reader.get_many(&keys[..count], at)).await?;
-        let differs =
-            |position: &usize| earlier.value.get(*position) != latest.value.get(*position);
-        reply.first_changed = (0..count).find(differs).map(|position| position as u32);
+        for position in 0..count {
+            if earlier.value.get(position) != latest.value.get(position) {
+                reply.first_changed = Some(position as u32);
+                break;
+            }
+        }
     }
 
     reply.at_ts = latest.at.0;
-    let records = latest
-        .value
-        .into_iter()
-        .map(|record| record.map(convert::record_to_proto));
-    reply.records = records.map(|record| v1::MaybeRecord { record }).collect();
+    for record in latest.value {
+        let record = record.map(convert::record_to_proto);
+        reply.records.push(v1::MaybeRecord { record });
+    }
     reply.set_state(State::Granted);
     Ok(reply)
 }
@@ -143,7 +145,7 @@ impl LockAcquirer<'_> {
             reader,
             owner,
             request,
-            until,
+            wait_deadline,
             ..
         } = *self;
         let range = match request.range.clone() {
@@ -177,11 +179,11 @@ impl LockAcquirer<'_> {
                 AcquireResult::BlockedBy(holder) => holder,
             };
             self.last_blocked = Some(position);
-            if wake_at >= until {
+            if wake_at >= wait_deadline {
                 return LockWait::Unfinished;
             }
             if !may_deadlock {
-                wake_at = until;
+                wake_at = wait_deadline;
                 continue;
             }
 
@@ -189,13 +191,13 @@ impl LockAcquirer<'_> {
             if reported_holder != Some(holder) {
                 reported_holder = Some(holder);
                 let search = is_deadlock(reader.router, owner, holder);
-                if timeout_at(until, search).await == Ok(true) {
+                if timeout_at(wait_deadline, search).await == Ok(true) {
                     metrics::counter!("kvorum_deadlocks_total").increment(1);
                     return LockWait::Deadlock;
                 }
                 searches = 0;
             }
-            wake_at = until.min(Instant::now() + DEADLOCK_SEARCHES.ceiling(searches));
+            wake_at = wait_deadline.min(Instant::now() + DEADLOCK_SEARCHES.ceiling(searches));
             searches += 1;
         }
     }
@@ -221,15 +223,18 @@ pub async fn scan(
 
     // A repeated request finds the locks of its first attempt.
     locks.renew(owner);
-    let owned = locks.lock_free_keys(owner, page.rows.iter().map(|(key, _)| key), max_keys);
+
+    // `owned` has a flag for each key that was examined: whether the owner now has its lock.
+    let keys = page.rows.iter().map(|(key, _)| key);
+    let owned = locks.lock_free_keys(owner, keys, max_keys);
 
     // The next page begins after the last key that was examined.
     if owned.len() < page.rows.len() {
-        let (last, _) = page.rows[..owned.len()].last().ok_or_else(|| {
-            Error::overloaded(
+        let Some((last, _)) = page.rows[..owned.len()].last() else {
+            return Err(Error::overloaded(
                 "the shard has too many locks. Nothing was locked: retry, or lock fewer keys at a time",
-            )
-        })?;
+            ));
+        };
         page.next = Some(if direction == Direction::Forward {
             key_after(last)
         } else {
@@ -237,7 +242,7 @@ pub async fn scan(
         });
     }
 
-    // `owned` has a flag for each examined row. Keep the rows that the owner has locked.
+    // Keep the rows that the owner has locked.
     let mut owned = owned.into_iter();
     page.rows.retain(|_| owned.next() == Some(true));
     Ok(response)

@@ -45,8 +45,8 @@ pub async fn answer(rows: Arc<InternalRows>, call: ProtectionsCall) -> Result<Pr
         ProtectionsCall::ReadApplied => read_applied(&*rows.system()?).await,
         ProtectionsCall::ReadLatest => read_latest(&rows, deadline).await,
         ProtectionsCall::RevokeThrough(ts) => {
-            let revoke = |all: &mut ProtectedTimestamps, _| {
-                all.revoke(ts);
+            let revoke = |protections: &mut ProtectedTimestamps, _| {
+                protections.revoke(ts);
                 Ok(())
             };
             Ok(change(&rows, deadline, &revoke).await?.new)
@@ -66,11 +66,11 @@ pub async fn read_applied(system: &Replica) -> Result<ProtectedTimestamps> {
 
 async fn read_latest(rows: &InternalRows, deadline: Instant) -> Result<ProtectedTimestamps> {
     let system = rows.system()?;
-    let found = rows
+    let stored = rows
         .records(&system, deadline)
         .find(&keyspace::PROTECTED_TIMESTAMPS.into(), RECORD)
         .await?;
-    Ok(found.unwrap_or_default())
+    Ok(stored.unwrap_or_default())
 }
 
 /// Handles the request of a client.
@@ -91,17 +91,17 @@ pub async fn handle(
     })?;
 
     // A request without an action lists all protections. The reply to a release shows what has existed before.
-    let edit = |all: &mut ProtectedTimestamps, now| apply(all, &request, now);
-    let mut all = match action {
+    let edit = |protections: &mut ProtectedTimestamps, now| apply(protections, &request, now);
+    let mut protections = match action {
         Action::Unspecified => read_latest(rows, deadline).await?,
         Action::Protect | Action::Advance => change(rows, deadline, &edit).await?.new,
         Action::Release => change(rows, deadline, &edit).await?.old,
     };
     let now = rows.now().await?;
-    all.remove_expired(now);
+    protections.remove_expired(now);
 
     let mut reply = v1::BackupReply::default();
-    for (owner, protection) in all.by_owner() {
+    for (owner, protection) in protections.by_owner() {
         if action == Action::Unspecified || *owner == request.owner {
             reply.protections.push(v1::ProtectedTimestamp {
                 owner: owner.clone(),
@@ -116,7 +116,7 @@ pub async fn handle(
 
 /// Carries out the action of a request, and records its *gap* if it has one: a time that a schedule's backups omit.
 fn apply(
-    all: &mut ProtectedTimestamps,
+    protections: &mut ProtectedTimestamps,
     request: &v1::ProtectionRequest,
     now: Timestamp,
 ) -> Result<()> {
@@ -125,14 +125,14 @@ fn apply(
     let expires = Timestamp::from_ms(expires_ms.min(Timestamp::MAX.ms()));
     match request.action() {
         Action::Unspecified => {}
-        Action::Protect => all.protect(&request.owner, ts, expires, now)?,
-        Action::Advance => all.advance(&request.owner, ts, expires),
-        Action::Release => all.release(&request.owner, ts),
+        Action::Protect => protections.protect(&request.owner, ts, expires, now)?,
+        Action::Advance => protections.advance(&request.owner, ts, expires),
+        Action::Release => protections.release(&request.owner, ts),
     }
     if let Some(gap) = request.gap {
         let after = validate::timestamp("after_ts", gap.after_ts)?;
         let before = validate::timestamp("before_ts", gap.before_ts)?;
-        all.record_gap(&request.owner, after, before, now);
+        protections.record_gap(&request.owner, after, before, now);
     }
     Ok(())
 }
@@ -140,8 +140,8 @@ fn apply(
 /// Releases the protection of a sink whose consumer is being dropped.
 pub async fn release_sink(rows: &InternalRows, name: &str, deadline: Instant) -> Result<()> {
     validate::name("a consumer", name)?;
-    let release = |all: &mut ProtectedTimestamps, now| {
-        all.release(&OwnerKind::Sink.owner(name), now);
+    let release = |protections: &mut ProtectedTimestamps, now| {
+        protections.release(&OwnerKind::Sink.owner(name), now);
         Ok(())
     };
     change(rows, deadline, &release).await.map(drop)
@@ -176,14 +176,14 @@ async fn change(
         })?;
 
     let replace = |old: Option<ProtectedTimestamps>, now| {
-        let mut all = old.unwrap_or_default();
-        all.remove_expired(now);
-        edit(&mut all, now)?;
+        let mut protections = old.unwrap_or_default();
+        protections.remove_expired(now);
+        edit(&mut protections, now)?;
         // Without protections, the record is deleted.
-        if all.by_owner().is_empty() {
+        if protections.by_owner().is_empty() {
             return Ok(None);
         }
-        Ok(Some(all))
+        Ok(Some(protections))
     };
     let (old, new) = records
         .change(&keyspace::PROTECTED_TIMESTAMPS.into(), RECORD, replace)

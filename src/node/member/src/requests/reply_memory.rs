@@ -60,7 +60,6 @@ impl ReplyEstimate {
     }
 
     pub fn of(request: &Request) -> Self {
-        let page_if = |is_page| if is_page { Self::PAGE } else { Self::CHANGE };
         match request {
             Request::Get(_) | Request::Lock(_) => Self::read(0),
             // With less, concurrent requests could each hold a part of the memory, and none could keep its reply.
@@ -71,21 +70,17 @@ impl ReplyEstimate {
             Request::ScanPage(_) => Self::PAGE,
             Request::Batch(batch) => Self::of_batch(batch),
             Request::ChangesPage(page) if page.count_only => Self::read(0),
+            // Without an end, the request waits for new changes. It must not hold memory meanwhile.
             Request::ChangesPage(page) if page.up_to_ts == 0 => Self {
                 awaited_after_ts: Some(page.after_ts),
                 ..Self::read(0)
             },
             Request::ChangesPage(_) => Self::read(limits::MAX_MESSAGE_BYTES),
-            Request::Backup(it) => match &it.what {
-                Some(backup_request::What::Read(_) | backup_request::What::Divide(_)) => Self::PAGE,
-                Some(backup_request::What::Protection(request)) => {
-                    page_if(request.action() == v1::protection_request::Action::Unspecified)
-                }
+            Request::Backup(backup) => Self::of_backup(backup),
+            Request::Consumer(consumer) => match consumer.what {
+                Some(consumer_request::What::List(_)) => Self::PAGE,
                 _ => Self::CHANGE,
             },
-            Request::Consumer(it) => {
-                page_if(matches!(it.what, Some(consumer_request::What::List(_))))
-            }
             _ => match feature::effect(request) {
                 RequestEffect::ReadsPage => Self::PAGE,
                 RequestEffect::Reads => Self::read(0),
@@ -94,22 +89,39 @@ impl ReplyEstimate {
         }
     }
 
+    fn of_backup(backup: &v1::BackupRequest) -> Self {
+        use backup_request::What;
+        use v1::protection_request::Action;
+        match &backup.what {
+            Some(What::Read(_) | What::Divide(_)) => Self::PAGE,
+            // A request without an action lists all protections.
+            Some(What::Protection(request)) if request.action() == Action::Unspecified => {
+                Self::PAGE
+            }
+            _ => Self::CHANGE,
+        }
+    }
+
     fn of_batch(batch: &v1::BatchRequest) -> Self {
-        let gets = |steps: &[v1::Step]| {
-            steps
-                .iter()
-                .filter(|it| matches!(it.step, Some(step::Step::Get(_))))
-                .count()
-        };
-        let then = gets(&batch.then);
-        let otherwise = gets(&batch.otherwise);
-        let value_bytes = then.max(otherwise).saturating_mul(limits::MAX_VALUE_BYTES);
+        let then_gets = count_gets(&batch.then);
+        let otherwise_gets = count_gets(&batch.otherwise);
+        let has_only_gets =
+            then_gets == batch.then.len() && otherwise_gets == batch.otherwise.len();
+
+        // Only one of the two branches runs.
+        let max_gets = then_gets.max(otherwise_gets);
+        let value_bytes = max_gets.saturating_mul(limits::MAX_VALUE_BYTES);
         Self {
             reserved_bytes: REPLY_COPIES * value_bytes.min(limits::MAX_BATCH_RESULT_BYTES),
-            is_read: then + otherwise == batch.then.len() + batch.otherwise.len(),
+            is_read: has_only_gets,
             awaited_after_ts: None,
         }
     }
+}
+
+fn count_gets(steps: &[v1::Step]) -> usize {
+    let is_get = |step: &&v1::Step| matches!(step.step, Some(step::Step::Get(_)));
+    steps.iter().filter(is_get).count()
 }
 
 /// The memory for one reply.
@@ -154,6 +166,7 @@ impl ReplyMemory {
             self.release();
             return Ok(reply);
         }
+
         let size_bytes = memory_of(&mut reply, encoded_bytes);
         let reserved = if estimate.is_read {
             self.reserved.keep_result(size_bytes)
@@ -273,8 +286,8 @@ fn visit_items(reply: &mut Reply, visit: &mut dyn FnMut(&mut Bytes)) {
         Reply::CompareAndSwap(swap) => visit(value(&mut swap.current)),
         Reply::Lock(v1::LockReply { records, .. })
         | Reply::GetMany(v1::GetManyReply { records, .. }) => {
-            for found in records {
-                visit(value(&mut found.record));
+            for entry in records {
+                visit(value(&mut entry.record));
             }
         }
         Reply::Batch(batch) => {
@@ -304,10 +317,10 @@ fn visit_items(reply: &mut Reply, visit: &mut dyn FnMut(&mut Bytes)) {
                 visit(Some(&mut change.key));
                 visit(change.value.as_mut());
                 visit(value(&mut change.replaced));
-                if let Some(before_image::Image::Value(before)) =
-                    change.before.as_mut().and_then(|it| it.image.as_mut())
+                if let Some(before) = &mut change.before
+                    && let Some(before_image::Image::Value(old_value)) = &mut before.image
                 {
-                    visit(Some(before));
+                    visit(Some(old_value));
                 }
             }
         }

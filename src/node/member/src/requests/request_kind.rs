@@ -94,12 +94,17 @@ impl RequestKind {
         } = METRICS[self as usize].get_or_init(create);
 
         match error {
-            None => successes.increment(1),
-            Some(error) if error.overloaded => return requests("overloaded").increment(1),
-            Some(error) if error.kind == ErrorKind::Moved => return requests("moved").increment(1),
-            Some(error) => requests(error.kind.name()).increment(1),
+            Some(error) if error.overloaded => requests("overloaded").increment(1),
+            Some(error) if error.kind == ErrorKind::Moved => requests("moved").increment(1),
+            Some(error) => {
+                requests(error.kind.name()).increment(1);
+                durations.record(took);
+            }
+            None => {
+                successes.increment(1);
+                durations.record(took);
+            }
         }
-        durations.record(took);
     }
 }
 
@@ -142,30 +147,33 @@ pub fn administrative_action(request: &Request) -> Option<(&'static str, String)
     }
 }
 
-/// Backups and restores consist of many requests. Only those for the system keyspace are logged.
 fn backup_action(what: &backup_request::What) -> Option<(&'static str, String)> {
-    let (action, key) = match what {
-        backup_request::What::Read(read) => ("backup.read", &read.start),
-        backup_request::What::Protection(request)
-            if request.action() == protection_request::Action::Release
-                && OwnerKind::of(&request.owner) == Some(OwnerKind::Schedule) =>
-        {
-            return Some(("backup.release", request.owner.clone()));
+    use backup_request::What;
+    match what {
+        // Backups and restores read and write many pages. Only those in the system keyspace are logged.
+        What::Read(read) => Some(("backup.read", system_key_name(&read.start)?)),
+        What::Write(write) => {
+            let first_key = write.rows.iter().map(|row| &row.key).min()?;
+            Some(("backup.restore", system_key_name(first_key)?))
         }
-        backup_request::What::Protection(_) | backup_request::What::Divide(_) => return None,
-        backup_request::What::Mark(_) => return Some(("backup.mark", String::new())),
-        backup_request::What::CompletedTs(ts) => return Some(("backup.complete", ts.to_string())),
-        backup_request::What::AdvancePastTs(ts) => {
-            return Some(("backup.advance_time", ts.to_string()));
+        What::Divide(_) => None,
+        What::Protection(request) => {
+            let is_release = request.action() == protection_request::Action::Release;
+            if is_release && OwnerKind::of(&request.owner) == Some(OwnerKind::Schedule) {
+                Some(("backup.release", request.owner.clone()))
+            } else {
+                None
+            }
         }
-        backup_request::What::DiscardHistoryAt(_) => {
-            return Some(("backup.discard_history", String::new()));
-        }
-        backup_request::What::Write(write) => (
-            "backup.restore",
-            write.rows.iter().map(|row| &row.key).min()?,
-        ),
-    };
-    let system_key = key.strip_prefix(&[keyspace::SYSTEM])?;
-    Some((action, String::from_utf8_lossy(system_key).into_owned()))
+        What::Mark(_) => Some(("backup.mark", String::new())),
+        What::CompletedTs(ts) => Some(("backup.complete", ts.to_string())),
+        What::AdvancePastTs(ts) => Some(("backup.advance_time", ts.to_string())),
+        What::DiscardHistoryAt(_) => Some(("backup.discard_history", String::new())),
+    }
+}
+
+/// Returns a key as text without its keyspace byte, or `None` if it is outside the system keyspace.
+fn system_key_name(key: &[u8]) -> Option<String> {
+    let name = key.strip_prefix(&[keyspace::SYSTEM])?;
+    Some(String::from_utf8_lossy(name).into_owned())
 }

@@ -122,6 +122,7 @@ pub async fn set_constraint(router: &TxnRouter, constraint: &WriteConstraint) {
         let request = TxnRequest::SetConstraint(Box::new(constraint.clone()));
         let reply = router.attempt(id, &key, request).await;
 
+        // Repeat the command until the shard of `key` has applied it, and has no earlier locks.
         if let Ok(TxnReply::Outcome(Outcome::ConstraintSet {
             range,
             has_earlier_locks,

@@ -8,6 +8,8 @@
 //!                         roll back if       the client's                 recovery takes over
 //!                         undecided          deadline                     the remaining locks
 //! ```
+//!
+//! A coordinator exists only in memory. If its node dies, [`recover`](super::recover) completes the transaction.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -119,6 +121,7 @@ async fn commit_checked(
         }
         // The coordinator sends the command again, and the shard recognises the retry.
         Some(_) => true,
+        // The commit needs more than one command on this node.
         None => false,
     };
 
@@ -133,6 +136,7 @@ async fn commit_checked(
     let result = start_coordinator(router, commit, &shards, deadlines, memory, span)?;
     match tokio::time::timeout_at(deadlines.reply, result).await {
         Ok(Ok(result)) => to_reply(result),
+        // The driver has dropped the coordinator, or the deadline has passed.
         Ok(Err(_)) | Err(_) => Err(unknown_outcome()),
     }
 }
@@ -272,10 +276,11 @@ impl LargeCommit {
     /// Returns `None` if another coordinator of the transaction has the entry.
     fn register(host: &Arc<TxnHost>, txn: TxnId) -> Option<Self> {
         let is_new = host.large_commits.lock().insert(txn);
-        is_new.then(|| Self {
-            host: Arc::downgrade(host),
-            txn,
-        })
+        if !is_new {
+            return None;
+        }
+        let host = Arc::downgrade(host);
+        Some(Self { host, txn })
     }
 }
 

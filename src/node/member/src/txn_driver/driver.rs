@@ -237,7 +237,9 @@ impl TxnDriver {
         for message in received.drain(..) {
             match message {
                 DriverMessage::Start { job, actions } => self.start(context, job, actions),
-                DriverMessage::Expedite(txn) => _ = self.expedite(txn),
+                DriverMessage::Expedite(txn) => {
+                    self.expedite(txn);
+                }
             }
         }
 
@@ -357,7 +359,8 @@ impl TxnDriver {
             if let Some(delay) = failpoint::delay(&action) {
                 tokio::time::sleep(delay).await;
             }
-            Some(single_call::execute(&router, job.txn, action, blocked_by)?.await)
+            let event = single_call::execute(&router, job.txn, action, blocked_by)?;
+            Some(event.await)
         };
         let wait_times = running.job.wait_times.clone();
         let request = wait_times
@@ -425,24 +428,9 @@ impl TxnDriver {
                 } else {
                     WaitCause::Replication
                 };
-                let OutgoingList { to, list, items } =
-                    build_list(&self.table, outbox.take_list(now));
-
-                let router = self.router.clone();
-                self.calls.push(Box::pin(async move {
-                    let sent = AssertUnwindSafe(router.send_list(&to, list)).catch_unwind();
-                    let reply = match sent.await {
-                        Ok(reply) => reply,
-                        Err(_) => Err(Error::corrupt("sending the list has panicked")),
-                    };
-                    EndedCall::List(EndedList {
-                        shard,
-                        items,
-                        sent: now,
-                        wait_cause,
-                        reply,
-                    })
-                }));
+                let list = build_list(&self.table, outbox.take_list(now));
+                let call = send_list(self.router.clone(), shard, list, now, wait_cause);
+                self.calls.push(call);
             }
             next_list = earliest(next_list, outbox.next_list_at(now));
         }
@@ -457,7 +445,10 @@ impl TxnDriver {
             .outboxes
             .get_mut(&list.shard)
             .expect("an outbox is kept while its lists are in flight");
-        outbox.list_ended(list.reply.is_ok().then_some(duration));
+        match &list.reply {
+            Ok(_) => outbox.list_ended(Some(duration)),
+            Err(_) => outbox.list_ended(None),
+        }
         for item in &list.items {
             if let Some(running) = self.table.get(&item.job) {
                 running.job.wait_times.add(list.wait_cause, duration);
@@ -513,7 +504,10 @@ impl TxnDriver {
 }
 
 fn earliest(a: Option<Instant>, b: Option<Instant>) -> Option<Instant> {
-    a.into_iter().chain(b).min()
+    match (a, b) {
+        (Some(a), Some(b)) => Some(a.min(b)),
+        _ => a.or(b),
+    }
 }
 
 fn urgency_of(command: &TxnCommand, running: &RunningTxn) -> Urgency {
@@ -555,6 +549,31 @@ fn pacing_for(context: &NodeContext, route: ShardRoute) -> Option<BatchPacing> {
     ))
 }
 
+/// Returns the call that sends a list, and waits for its reply. A panic only makes the list fail.
+fn send_list(
+    router: TxnRouter,
+    shard: ShardId,
+    outgoing: OutgoingList,
+    now: Instant,
+    wait_cause: WaitCause,
+) -> BoxFuture<'static, EndedCall> {
+    let OutgoingList { to, list, items } = outgoing;
+    Box::pin(async move {
+        let call = AssertUnwindSafe(router.send_list(&to, list)).catch_unwind();
+        let reply = match call.await {
+            Ok(reply) => reply,
+            Err(_) => Err(Error::corrupt("sending the list has panicked")),
+        };
+        EndedCall::List(EndedList {
+            shard,
+            items,
+            sent: now,
+            wait_cause,
+            reply,
+        })
+    })
+}
+
 /// Combines commands for one shard. `commands` must not be empty.
 fn build_list(table: &BTreeMap<JobId, RunningTxn>, commands: Vec<OutgoingCommand>) -> OutgoingList {
     let to = commands[0].to.clone();
@@ -568,6 +587,8 @@ fn build_list(table: &BTreeMap<JobId, RunningTxn>, commands: Vec<OutgoingCommand
         let OutgoingCommand {
             job, call, command, ..
         } = outgoing;
+
+        // The shard continues the trace of each traced job.
         if trace::is_enabled()
             && let Some(running) = table.get(&job)
             && !running.job.span.is_none()

@@ -27,8 +27,9 @@
 //! # If the coordinator's node dies
 //!
 //! A coordinator has no durable state: the locks and the record are in the shards' Raft logs. Its client gets no reply,
-//! and may send the same commit to the next leader. Otherwise, `recover` finds the locks on the leaders of their shards,
-//! and continues from what the primary's shard has stored:
+//! and may send the same commit to the next leader. Otherwise, the leaders of the shards find the locks (`abandoned`),
+//! and `recover` starts a [`Recovery`](kvorum_two_phase_commit::Recovery). It continues from what the primary's shard
+//! has stored:
 //!
 //! | The node died | Recovery finds | Result |
 //! | --- | --- | --- |
@@ -40,6 +41,7 @@
 //! Until then, writes to the locked keys wait. Reads don't: `resolve` looks at the same record and locks, and writes
 //! nothing.
 
+mod abandoned;
 mod constraints;
 mod coordinate;
 mod driver;

@@ -125,13 +125,15 @@ impl TxnRouter {
 
     /// Returns the check of the feature whose keyspace contains `rule`, the key of a constraint's record.
     pub(super) fn write_check(&self, rule: &Bytes) -> Result<Arc<dyn WriteCheck>> {
-        let mut checks = self.checks.get().into_iter().flatten();
-        let found = checks.find(|(keyspace, _)| keyspace.contains(rule));
-        found.and_then(|(_, check)| check.upgrade()).ok_or_else(|| {
-            Error::unavailable(
-                "this node doesn't run the feature that checks these keys. Nothing was written: retry",
-            )
-        })
+        if let Some(checks) = self.checks.get()
+            && let Some((_, check)) = checks.iter().find(|(keyspace, _)| keyspace.contains(rule))
+            && let Some(check) = check.upgrade()
+        {
+            return Ok(check);
+        }
+        Err(Error::unavailable(
+            "this node doesn't run the feature that checks these keys. Nothing was written: retry",
+        ))
     }
 
     /// Returns a state of a key's shard that includes all commands that were acknowledged before `ts` was issued, if
@@ -151,7 +153,7 @@ impl TxnRouter {
         };
         // A frozen shard waits to be merged, and its neighbour may already have taken over its keys.
         let owns_key = state.descriptor.range.contains(key) && state.frozen.is_none();
-        owns_key.then_some(state)
+        if owns_key { Some(state) } else { None }
     }
 
     /// Like [`state_including`](Self::state_including), after waiting for a batch in flight that closes `ts`. In a busy
@@ -186,7 +188,8 @@ impl TxnRouter {
     pub fn reserve_memory(&self, size_bytes: usize) -> Result<OwnedSemaphorePermit> {
         // Count the commit's size twice, for the coordinator and its requests, and add 4 KiB.
         let kib = size_bytes / 512 + 4;
-        self.commit_memory_kib.clone().try_acquire_many_owned(kib as u32).map_err(|_| {
+        let memory = self.commit_memory_kib.clone();
+        memory.try_acquire_many_owned(kib as u32).map_err(|_| {
             Error::unavailable(format!(
                 "this node is already processing {MAX_COMMIT_MEMORY_KIB} KiB of commits; nothing was \
                  started, try again later"
@@ -209,9 +212,9 @@ impl TxnRouter {
 
         let state = replica.group().state();
         let range = &state.descriptor.range;
-        let is_inside = commit.part.named_keys().all(|key| range.contains(key))
+        let is_in_shard = commit.part.named_keys().all(|key| range.contains(key))
             && commit.part.ranges.iter().all(|read| range.covers(read));
-        if !is_inside || state.counts.locks > 0 || !replica.is_leader() {
+        if !is_in_shard || state.counts.locks > 0 || !replica.is_leader() {
             return None;
         }
 
@@ -323,6 +326,7 @@ impl TxnRouter {
             let mut next_key = Some(span.start.clone());
             while let Some(key) = next_key {
                 let Some(range) = self.range_containing(&host.context, &key).await? else {
+                    // This node knows no shard for the key.
                     return self.newest_ranges().await;
                 };
                 let is_before_end = |key: &Bytes| span.end.as_ref().is_none_or(|end| key < end);
@@ -389,5 +393,7 @@ async fn send(
         &(trace::current(), message),
         timeout,
     );
+
+    // Stop waiting if this node's replica learns that the shard has another leader.
     unless_replaced(own_group, node, reply).await
 }

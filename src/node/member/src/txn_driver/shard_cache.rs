@@ -37,7 +37,11 @@ impl CachedShards {
             .shards
             .partition_point(|cached| cached.shard.range.start <= *key);
         let last = self.shards[..after].last_mut()?;
-        last.shard.range.contains(key).then_some(last)
+        if last.shard.range.contains(key) {
+            Some(last)
+        } else {
+            None
+        }
     }
 
     /// Returns whether the caller must refresh the cache. Meanwhile, other callers use the old entries.

@@ -17,10 +17,13 @@ const MAX_REPORT_BYTES: usize = 16 * 1024;
 
 impl ConsumerState {
     pub(super) fn sink_report(&self) -> Result<Option<v1::SinkReport>> {
-        let decoded = self.sink.clone().map(v1::SinkReport::decode).transpose();
-        decoded.map_err(|error| {
+        let Some(encoded) = self.sink.clone() else {
+            return Ok(None);
+        };
+        let report = v1::SinkReport::decode(encoded).map_err(|error| {
             Error::corrupt(format!("the stored report of a sink is damaged: {error}"))
-        })
+        })?;
+        Ok(Some(report))
     }
 
     /// Keeps sinks and other consumers from moving each other's positions.
@@ -35,7 +38,7 @@ impl ConsumerState {
     }
 
     /// Opens the consumer of a sink. Returns it unchanged for a retry, or if another process holds the lease and
-    /// `reset` is not set. `now` is a new timestamp. Leases are compared with `reached`, the oracle's clock, which can
+    /// `reset` is not set. `now` is a new timestamp. Leases are compared with `clock`, the oracle's time, which can
     /// be earlier.
     pub(super) fn open_sink(
         old: Option<Self>,
@@ -43,7 +46,7 @@ impl ConsumerState {
         report: &v1::SinkReport,
         ranges: &[KeyRange],
         now: Timestamp,
-        reached: Timestamp,
+        clock: Timestamp,
     ) -> Result<Self> {
         let mut report = v1::SinkReport {
             replaced_until_ts: 0,
@@ -53,14 +56,14 @@ impl ConsumerState {
             && let Some(last) = old.sink_report()?
         {
             let is_retry = !open.opening.is_empty() && old.opening == open.opening;
-            let is_held =
-                last.process != report.process && has_lease(&last, old.acknowledged, reached);
-            if is_retry || (is_held && !open.reset) {
+            let is_held_by_other =
+                last.process != report.process && has_lease(&last, old.acknowledged, clock);
+            if is_retry || (is_held_by_other && !open.reset) {
                 return Ok(old.clone());
             }
 
             // A process that a reset replaces may keep sending events until its lease would have ended.
-            let replaced_until = if is_held {
+            let replaced_until = if is_held_by_other {
                 lease_end(&last, old.acknowledged)
             } else {
                 Timestamp::ZERO
@@ -75,7 +78,7 @@ impl ConsumerState {
                 report.dead_letters = last.dead_letters;
             }
         }
-        Self::open(old, open, ranges, now).with_report(&report, reached)
+        Self::open(old, open, ranges, now).with_report(&report, clock)
     }
 
     /// Stores a report of the current epoch. The cursor only determines the lag, and moves back if the target was restored.
@@ -91,9 +94,8 @@ impl ConsumerState {
 
         // Ignore a report that is repeated, or arrives after a later one.
         let last = self.sink_report()?;
-        if last
-            .as_ref()
-            .is_some_and(|last| last.sequence >= report.sequence)
+        if let Some(last) = &last
+            && last.sequence >= report.sequence
         {
             return Ok(self);
         }
@@ -104,11 +106,11 @@ impl ConsumerState {
             replaced_until_ts,
             ..report.clone()
         };
-        Self {
+        let moved = Self {
             cursor: cursor.clone(),
             ..self
-        }
-        .with_report(&report, now)
+        };
+        moved.with_report(&report, now)
     }
 
     /// Validates and stores a report. Its lease begins at `now`.
@@ -120,16 +122,18 @@ impl ConsumerState {
                 report.state
             )));
         }
-        match report.encoded_len() {
-            0..=MAX_REPORT_BYTES => Ok(Self {
-                sink: Some(report.encode_to_vec().into()),
-                acknowledged: now,
-                ..self
-            }),
-            size_bytes => Err(Error::invalid(format!(
+
+        let size_bytes = report.encoded_len();
+        if size_bytes > MAX_REPORT_BYTES {
+            return Err(Error::invalid(format!(
                 "the report of the sink has {size_bytes} bytes, but the limit is {MAX_REPORT_BYTES}: shorten its texts and its receipt"
-            ))),
+            )));
         }
+        Ok(Self {
+            sink: Some(report.encode_to_vec().into()),
+            acknowledged: now,
+            ..self
+        })
     }
 }
 

@@ -1,0 +1,92 @@
+//! Serves requests for the changelog. Each request concerns only the shard in which its range begins.
+//!
+//! | The query has | The reply has |
+//! | --- | --- |
+//! | `count_only` | the number of changes after the timestamp `after` |
+//! | no `up_to` | what has happened since `after`; the request waits for it |
+//! | `up_to` | one page of the changes between `after` and `up_to` |
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{Dispatcher, not_here, user_bound};
+use crate::reads::ReadResponse;
+use kvorum_protocol::convert::{self, ChangesQuery};
+use kvorum_protocol::v1;
+use kvorum_protocol::v1::session_reply::Reply;
+use kvorum_replica::changes::WaitContent;
+use kvorum_shard::ChangesPage;
+use kvorum_types::Result;
+
+impl Dispatcher {
+    pub(super) async fn changes_page(
+        &self,
+        query: ChangesQuery,
+        deadline: Instant,
+    ) -> Result<Reply> {
+        let replica = self.containing(&query.range.start)?;
+        let descriptor = replica.group().state().descriptor.clone();
+        let Some(range) = descriptor.range.intersect(&query.range) else {
+            return Err(not_here(&query.range.start));
+        };
+        let mut reply = v1::ChangesPageReply {
+            range: Some(convert::range_to_proto(convert::user_range_of(&range))),
+            epoch: descriptor.epoch.0,
+            through_ts: query.after.0,
+            ..v1::ChangesPageReply::default()
+        };
+
+        if query.count_only {
+            let _guard = self.node.in_flight.begin_read()?;
+            reply.behind = replica.count_changes(query.after).await?;
+        } else if let Some(up_to) = query.up_to {
+            // Read one page.
+            let guard = self.node.in_flight.begin_read()?;
+            let read = replica.changes(&range, query.after, up_to, query.before_images, deadline);
+            let (page, source) = read.await?;
+
+            // The page may cover only the first part of the range.
+            if let Some(rest) = &page.rest
+                && let Some(covered) = &mut reply.range
+            {
+                covered.end = Some(user_bound(rest));
+            }
+            add_page(&mut reply, page)?;
+
+            let response = ReadResponse::from_snapshot((), up_to, source);
+            reply.read_info = Some(self.read_info(&response, &guard));
+        } else {
+            // Wait for new changes.
+            let _guard = self.node.in_flight.begin_wait()?;
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            let timeout = Duration::from_millis(query.wait_ms).min(time_left);
+            let wait = replica.wait_for_changes(&range, query.after, wait_content(&query), timeout);
+            let news = wait.await?;
+
+            reply.available_ts = news.available.unwrap_or_default().0;
+            add_page(&mut reply, news.page)?;
+        }
+        Ok(Reply::ChangesPage(Box::new(reply)))
+    }
+}
+
+/// Returns whether a waiting client wants the new changes themselves, or only their timestamp.
+fn wait_content(query: &ChangesQuery) -> WaitContent {
+    if query.new_changes {
+        WaitContent::Changes {
+            before_images: query.before_images,
+        }
+    } else {
+        WaitContent::Timestamp
+    }
+}
+
+fn add_page(reply: &mut v1::ChangesPageReply, page: ChangesPage) -> Result<()> {
+    reply.through_ts = page.through.0;
+    for changes in page.transactions {
+        let changes = convert::to_user_changes(changes)?;
+        reply.transactions.push(convert::changes_to_proto(changes));
+    }
+    Ok(())
+}
