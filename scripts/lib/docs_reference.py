@@ -10,7 +10,7 @@ BASE_LIMITS = "src/base/types/src/limits.rs"
 NODE = "src/node/member/src/requests/"
 # Limits that are defined next to the code that enforces them: the constant, its file, and what it limits.
 NODE_LIMITS = [
-    ("MAX_CONNECTIONS", "src/node/gateway/src/connections.rs", "Connections to all gRPC ports; fewer with little memory or few files."),
+    ("MAX_CONNECTIONS", "src/node/gateway/src/file_budget.rs", "Connections to all gRPC ports; fewer with little memory or few files."),
     ("MAX_CONNECTIONS", "src/programs/server/src/http/mod.rs", "Connections to the HTTP port."),
     ("MAX_READS", NODE + "in_flight.rs", "Reads in progress."),
     ("MAX_WAITS", NODE + "in_flight.rs", "Requests that wait, for example for changes."),

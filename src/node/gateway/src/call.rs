@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::audit::AuditLog;
 use crate::caller::{Caller, Principal, UserPermissions};
-use crate::connections::ConnectionInfo;
+use crate::connection_info::ConnectionInfo;
 use crate::overload::{CallClass, CallLimits, QuotaPermit};
 use crate::responses::InFlightResponses;
 use crate::route::{AccessPolicy, CallRoute, CredentialProblem, Rejection, RulesFreshness};
@@ -152,7 +152,8 @@ pub async fn admit(
         permit: None,
     };
 
-    // The users of a foreign cluster are unknown here. After a denial, their clients would not try another node.
+    // If this node runs at the address of another cluster's node, it doesn't know that cluster's users. Report this
+    // instead of a denial, after which their clients would not try another node.
     if route.rule == AccessPolicy::Login {
         node.check_no_foreign_cluster()?;
     } else if node.uses_tls()
@@ -199,14 +200,15 @@ impl AdmittedCall {
             self.caller.addr = Some(addr);
         }
 
-        let (principal, problem) = match self.head.header(header::AUTHORIZATION) {
-            Some(header) => (
-                self.principal_of_token(header).await,
-                CredentialProblem::InvalidToken,
-            ),
-            None => (self.principal_of_certificate(), CredentialProblem::Missing),
+        self.caller.principal = match self.head.header(header::AUTHORIZATION) {
+            Some(header) => self
+                .principal_of_token(header)
+                .await
+                .map_err(|error| self.unauthenticated(error, CredentialProblem::InvalidToken))?,
+            None => self
+                .principal_of_certificate()
+                .map_err(|error| self.unauthenticated(error, CredentialProblem::Missing))?,
         };
-        self.caller.principal = principal.map_err(|error| self.unauthenticated(error, problem))?;
 
         // Calls between nodes also occur before there is a cluster, and therefore before there are users.
         if self.route.rule != AccessPolicy::Nodes {
@@ -231,8 +233,10 @@ impl AdmittedCall {
     fn principal_of_certificate(&self) -> Result<Principal> {
         if self.is_from_node() {
             // A node that relays a call names its caller.
-            let relayed_for = self.head.header(CALLER_HEADER);
-            return Ok(relayed_for.map_or(Principal::Node, Principal::named));
+            return match self.head.header(CALLER_HEADER) {
+                Some(name) => Ok(Principal::named(name)),
+                None => Ok(Principal::Node),
+            };
         }
         match self.certificate_name() {
             Some(name) => Ok(Principal::named(name)),
@@ -290,12 +294,10 @@ impl AdmittedCall {
             }
             // All logins share an account, because anyone can open more connections.
             Principal::Anonymous if self.node.uses_tls() => memory.user_account(ANONYMOUS),
-            Principal::Anonymous => self
-                .head
-                .connection
-                .account
-                .clone()
-                .unwrap_or_else(|| memory.connection_account()),
+            Principal::Anonymous => match &self.head.connection.account {
+                Some(account) => account.clone(),
+                None => memory.connection_account(),
+            },
         }
     }
 

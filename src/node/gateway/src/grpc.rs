@@ -121,7 +121,7 @@ impl GrpcApi {
             token.expires_unix_s = u64::MAX;
         }
 
-        // Only the limit for waiting calls also counts a call while its replies are streamed. The others end with this function.
+        // A waiting call keeps its permit while its replies are streamed. Other calls release it when this function ends.
         let _permit = if method.route.class == CallClass::Waiting {
             None
         } else {
@@ -176,20 +176,25 @@ impl PortHandler for GrpcApi {
         body: Body,
     ) -> BoxFuture<'static, Response<Body>> {
         Box::pin(async move {
-            let encoding = head
-                .header(&ENCODING)
-                .filter(|encoding| *encoding != "identity");
-            let is_encoded = encoding.is_some();
+            let encoding = head.header(&ENCODING).unwrap_or("identity");
+            let is_encoded = encoding != "identity";
+            let is_supported = !is_encoded || encoding == "gzip";
             // Most libraries always accept gzip. Like grpc-go, use it only if the client does.
             let compresses = is_encoded && gzip::is_accepted(head.header(&ACCEPT_ENCODING));
-            let replies = match encoding {
-                _ if !head.is_grpc() => Err(Status::invalid_argument("this port serves only gRPC")),
-                None | Some("gzip") => self.call(head, body).await,
-                Some(_) => Err(Status::unimplemented(ONLY_GZIP)),
+
+            let replies = if !head.is_grpc() {
+                Err(Status::invalid_argument("this port serves only gRPC"))
+            } else if !is_supported {
+                Err(Status::unimplemented(ONLY_GZIP))
+            } else {
+                self.call(head, body).await
             };
             self.count(replies.as_ref().err());
-            let mut response =
-                replies.map_or_else(Status::into_http, |replies| respond(replies, compresses));
+
+            let mut response = match replies {
+                Ok(replies) => respond(replies, compresses),
+                Err(status) => status.into_http(),
+            };
             if is_encoded {
                 response.headers_mut().insert(&ACCEPT_ENCODING, GZIP);
             }
@@ -210,7 +215,7 @@ fn until(deadline: Instant, mut replies: MessageStream<Bytes>) -> MessageStream<
 }
 
 fn respond(replies: GrpcReplies, compresses: bool) -> Response<Body> {
-    let mut response = Response::new(match replies {
+    let body = match replies {
         GrpcReplies::One(reply) if !compresses => {
             let frames = [Frame::data(reply), success()].map(Ok::<_, Infallible>);
             Body::new(StreamBody::new(futures::stream::iter(frames)))
@@ -220,7 +225,9 @@ fn respond(replies: GrpcReplies, compresses: bool) -> Response<Body> {
         }
         GrpcReplies::Stream(replies) => streamed_body(replies, compresses),
         GrpcReplies::Pieces(pieces) => streamed_body(pieces, false),
-    });
+    };
+
+    let mut response = Response::new(body);
     response.headers_mut().insert(header::CONTENT_TYPE, GRPC);
     if compresses {
         response.headers_mut().insert(&ENCODING, GZIP);
@@ -234,8 +241,14 @@ fn streamed_body(mut replies: MessageStream<Bytes>, compresses: bool) -> Body {
             match replies.next().await {
                 Some(Ok(reply)) if compresses => yield Frame::data(compress_frame(reply).await),
                 Some(Ok(reply)) => yield Frame::data(reply),
-                Some(Err(status)) => return yield trailers(status),
-                None => return yield success(),
+                Some(Err(status)) => {
+                    yield trailers(status);
+                    return;
+                }
+                None => {
+                    yield success();
+                    return;
+                }
             }
         }
     };

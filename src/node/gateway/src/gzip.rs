@@ -24,10 +24,15 @@ const WORK_PER_BYTE: usize = 8;
 
 /// Whether a header with a list of encodings allows gzip.
 pub fn is_accepted(encodings: Option<&str>) -> bool {
-    encodings.unwrap_or_default().split(',').any(|entry| {
+    for entry in encodings.unwrap_or_default().split(',') {
+        // An entry has the form `gzip` or `gzip;q=0.5`. The weight 0 forbids the encoding.
         let (name, weight) = entry.split_once(';').unwrap_or((entry, ""));
-        name.trim() == "gzip" && weight.trim().trim_start_matches("q=").parse() != Ok(0.0_f32)
-    })
+        let weight = weight.trim().trim_start_matches("q=").parse::<f32>();
+        if name.trim() == "gzip" && weight != Ok(0.0) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Compresses a response of the current call, and leaves room for `header_bytes` in front of it. Returns `None` if there
@@ -37,30 +42,37 @@ pub async fn compress(data: Bytes, header_bytes: usize) -> Option<Vec<u8>> {
         return None;
     }
     let call = CallMemory::current();
-    let memory = call
-        .reserve(Purpose::Responses, ENCODER_BYTES + 2 * data.len())
-        .ok()?;
-    let compressed = run_work(&call, WORK_PER_BYTE * data.len(), move || {
-        // The encoder fails if its output would be larger than the data.
-        let mut output = vec![0; data.len()];
-        let mut encoder = write::GzEncoder::new(
-            Cursor::new(&mut output[header_bytes..]),
-            Compression::fast(),
-        );
-        encoder.write_all(&data).ok()?;
-        let size_bytes = encoder.finish().ok()?.position() as usize;
-        output.truncate(header_bytes + size_bytes);
-        output.shrink_to_fit();
-        Some((output, memory))
-    });
-    compressed.await.ok()?.map(|(output, _)| output)
+    let needed_bytes = ENCODER_BYTES + 2 * data.len();
+    let memory = call.reserve(Purpose::Responses, needed_bytes).ok()?;
+
+    // The work owns the memory, because it continues even if the call is cancelled.
+    let work_bytes = WORK_PER_BYTE * data.len();
+    let work = move || Some((encode(&data, header_bytes)?, memory));
+    match run_work(&call, work_bytes, work).await {
+        Ok(Some((output, _memory))) => Some(output),
+        Ok(None) | Err(_) => None,
+    }
+}
+
+/// Returns `header_bytes` of zeros and the compressed data, or `None` if that would be larger than `data`.
+fn encode(data: &[u8], header_bytes: usize) -> Option<Vec<u8>> {
+    let mut output = vec![0; data.len()];
+    let after_header = Cursor::new(&mut output[header_bytes..]);
+    let mut encoder = write::GzEncoder::new(after_header, Compression::fast());
+    encoder.write_all(data).ok()?;
+    let size_bytes = encoder.finish().ok()?.position() as usize;
+
+    output.truncate(header_bytes + size_bytes);
+    output.shrink_to_fit();
+    Some(output)
 }
 
 /// Returns the size that compressed data announces in its last four bytes.
 pub fn announced_bytes(compressed: &[u8]) -> usize {
-    compressed
-        .last_chunk()
-        .map_or(0, |size| u32::from_le_bytes(*size) as usize)
+    match compressed.last_chunk() {
+        Some(size) => u32::from_le_bytes(*size) as usize,
+        None => 0,
+    }
 }
 
 /// Decompresses a request to at most its announced size. `memory` grows to cover its copies.
@@ -77,7 +89,8 @@ pub async fn decompress(
         // One more byte shows whether the data is longer than announced.
         let mut message = Vec::with_capacity(size_bytes + 1);
         let mut decoder = bufread::GzDecoder::new(&compressed[..]).take(size_bytes as u64 + 1);
-        if decoder.read_to_end(&mut message).map_err(damaged)? != size_bytes {
+        let read_bytes = decoder.read_to_end(&mut message).map_err(damaged)?;
+        if read_bytes != size_bytes {
             return Err(damaged("its size is wrong"));
         }
         memory.shrink_to(REQUEST_COPIES * size_bytes);
@@ -107,7 +120,8 @@ fn decompressed_pieces(
             let mut data = frame?.into_data().unwrap_or_default();
             while !data.is_empty() {
                 // One write fills at most the decoder's own buffer.
-                data.advance(decoder.write(&data).map_err(invalid)?);
+                let consumed_bytes = decoder.write(&data).map_err(invalid)?;
+                data.advance(consumed_bytes);
                 decoder.flush().map_err(invalid)?;
                 yield std::mem::take(decoder.get_mut()).into();
                 tokio::task::yield_now().await;

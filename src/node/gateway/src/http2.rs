@@ -9,31 +9,34 @@
 //! h2 reads   41 07 X X X X X X X
 //! ```
 //!
-//! No length changes, so nothing is buffered. Later requests may refer to the value by its position in HPACK's table.
-//! The decoded replacement is no longer than the address, so h2 keeps each entry for at least as long as the client.
+//! No length changes, so nothing is buffered. Bytes arrive in arbitrary pieces, so two cursors keep the position between
+//! reads: `FrameCursor` finds the frames with headers, and `HpackCursor` the fields in them. A frame looks like this:
 //!
-//! HPACK is HTTP/2's compression of headers (RFC 7541). Bytes arrive in arbitrary pieces, so two cursors keep the
-//! position between reads: `FrameCursor` finds the frames with headers, and `HpackCursor` the fields in them.
+//! ```text
+//! any frame            length (3 bytes) | type (1) | flags (1) | stream (4) | payload
+//! payload of HEADERS   [length of the padding (1)] | [priority (5)] | header fields | [padding]
+//! ```
 
 use std::ops::Range;
 
+use crate::hpack::HpackCursor;
+
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
+const FRAME_HEADER_BYTES: usize = 9;
+
+// The types of frames.
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 const CONTINUATION: u8 = 9;
+
+// The flags of a HEADERS frame.
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
-const PRIORITY_BYTES: usize = 5;
-const PROTOCOL_ERROR: u8 = 1;
 
-/// The position of `:authority` in HPACK's static table.
-const AUTHORITY_INDEX: usize = 1;
-const AUTHORITY: &[u8] = b":authority";
-const HUFFMAN_AUTHORITY: &[u8] = &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f];
-/// The characters `~+`. Their codes are longer than those of letters and digits, and need no padding.
-const HUFFMAN_FILLER: [u8; 3] = [0xff, 0xef, 0xfb];
-const HUFFMAN_X: u8 = 0xfc;
+const PRIORITY_BYTES: usize = 5;
+/// The last byte of the error code in a RST_STREAM frame.
+const PROTOCOL_ERROR: u8 = 1;
 
 /// Follows the frames in both directions of a connection. Leaves HTTP/1 connections unchanged.
 #[derive(Default)]
@@ -51,14 +54,20 @@ pub struct Http2Filter {
 impl Http2Filter {
     /// Replaces the values of `:authority` in the next bytes from the client.
     pub fn receive(&mut self, bytes: &mut [u8]) {
-        let mut at = bytes.len().min(PREFACE.len() - self.preface_bytes);
-        self.is_http1 |= !PREFACE[self.preface_bytes..].starts_with(&bytes[..at]);
-        self.preface_bytes += at;
-        while !self.is_http1
-            && let Some((piece, offset)) = self.received.next_payload(bytes, &mut at)
-        {
+        // A connection that doesn't begin with the preface uses HTTP/1.
+        let expected = &PREFACE[self.preface_bytes..];
+        let new_preface_bytes = bytes.len().min(expected.len());
+        self.is_http1 |= !expected.starts_with(&bytes[..new_preface_bytes]);
+        self.preface_bytes += new_preface_bytes;
+        if self.is_http1 {
+            return;
+        }
+
+        let mut consumed = new_preface_bytes;
+        while let Some(piece) = self.received.next_piece(bytes, consumed) {
+            consumed = piece.range.end;
             if matches!(self.received.kind(), HEADERS | CONTINUATION) {
-                self.receive_headers(&mut bytes[piece], offset);
+                self.receive_headers(&mut bytes[piece.range], piece.offset);
             }
         }
     }
@@ -80,17 +89,19 @@ impl Http2Filter {
             self.padding_bytes = if is_padded { usize::from(*first) } else { 0 };
         }
 
-        // The header fields are between that byte and the priority, and the padding.
-        let mut start = usize::from(is_padded);
+        // Find the header fields in the payload.
+        let mut start = 0;
+        if is_padded {
+            start += 1;
+        }
         if flags & PRIORITY != 0 {
             start += PRIORITY_BYTES;
         }
-        let end = self
-            .received
-            .size_bytes()
-            .saturating_sub(self.padding_bytes);
-        for (position, byte) in (offset..).zip(piece) {
-            if (start..end).contains(&position) {
+        let payload_bytes = self.received.payload_bytes();
+        let fields = start..payload_bytes.saturating_sub(self.padding_bytes);
+
+        for (index, byte) in piece.iter_mut().enumerate() {
+            if fields.contains(&(offset + index)) {
                 self.fields.advance(byte);
             }
         }
@@ -98,30 +109,41 @@ impl Http2Filter {
 
     /// Returns whether the next bytes to the client reset a stream because of a protocol error.
     pub fn send(&mut self, bytes: &[u8]) -> bool {
-        let mut at = 0;
-        let mut resets = false;
-        while !self.is_http1
-            && let Some((piece, offset)) = self.sent.next_payload(bytes, &mut at)
-        {
-            let is_last = offset + piece.len() == self.sent.size_bytes();
-            resets |= self.sent.kind() == RST_STREAM
-                && is_last
-                && bytes[piece].ends_with(&[PROTOCOL_ERROR]);
+        if self.is_http1 {
+            return false;
         }
-        resets
+
+        let mut has_reset = false;
+        let mut consumed = 0;
+        while let Some(piece) = self.sent.next_piece(bytes, consumed) {
+            consumed = piece.range.end;
+            let ends_frame = piece.offset + piece.range.len() == self.sent.payload_bytes();
+            if self.sent.kind() == RST_STREAM && ends_frame {
+                has_reset |= bytes[piece.range].ends_with(&[PROTOCOL_ERROR]);
+            }
+        }
+        has_reset
     }
 }
 
 /// A position in a sequence of frames.
 #[derive(Default)]
 struct FrameCursor {
-    header: [u8; 9],
+    header: [u8; FRAME_HEADER_BYTES],
     /// The position in the current frame, including its header.
     position: usize,
 }
 
+/// The part of a frame's payload that is in one buffer.
+struct PayloadPiece {
+    /// Its position in the buffer.
+    range: Range<usize>,
+    /// Its position in the payload.
+    offset: usize,
+}
+
 impl FrameCursor {
-    fn size_bytes(&self) -> usize {
+    fn payload_bytes(&self) -> usize {
         u32::from_be_bytes([0, self.header[0], self.header[1], self.header[2]]) as usize
     }
 
@@ -133,138 +155,36 @@ impl FrameCursor {
         self.header[4]
     }
 
-    /// Advances `at` past the next piece of a payload. Returns its range in `bytes`, and its offset in the payload.
-    fn next_payload(&mut self, bytes: &[u8], at: &mut usize) -> Option<(Range<usize>, usize)> {
-        while let Some(byte) = bytes.get(*at) {
-            match self.position.checked_sub(self.header.len()) {
-                None => {
-                    self.header[self.position] = *byte;
-                    self.position += 1;
-                    *at += 1;
-                }
-                Some(offset) if offset == self.size_bytes() => self.position = 0,
-                Some(offset) => {
-                    let piece = *at..bytes.len().min(*at + self.size_bytes() - offset);
-                    self.position += piece.len();
-                    *at = piece.end;
-                    return Some((piece, offset));
-                }
+    /// Consumes `buffer` from `start` to the end of the next piece of a payload. Without one, consumes all of it.
+    fn next_piece(&mut self, buffer: &[u8], mut start: usize) -> Option<PayloadPiece> {
+        while start < buffer.len() {
+            if self.position < FRAME_HEADER_BYTES {
+                self.header[self.position] = buffer[start];
+                self.position += 1;
+                start += 1;
+                continue;
             }
+
+            let offset = self.position - FRAME_HEADER_BYTES;
+            let missing_bytes = self.payload_bytes() - offset;
+            if missing_bytes == 0 {
+                // The next frame begins.
+                self.position = 0;
+                continue;
+            }
+
+            let range = start..buffer.len().min(start + missing_bytes);
+            self.position += range.len();
+            return Some(PayloadPiece { range, offset });
         }
         None
-    }
-}
-
-/// The parts of a header field (RFC 7541, section 6). Each begins with a number.
-///
-/// ```text
-/// Index                    the whole field is in the table
-/// Index -> Value           only the name is in the table
-/// Index -> Name -> Value   the index is 0, and the name follows as text
-/// ```
-#[derive(Clone, Copy, PartialEq, Eq, Default)]
-enum HpackPart {
-    #[default]
-    Index,
-    Name,
-    Value,
-}
-
-/// A position in a sequence of header fields. It doesn't validate them, because h2 does.
-#[derive(Default)]
-struct HpackCursor {
-    part: HpackPart,
-    /// The first byte of the part, which also contains its flags.
-    first: u8,
-    /// The index, or the length of the name or value.
-    number: usize,
-    /// Set while the number has further bytes.
-    shift: Option<u32>,
-    /// The rest of the name or value.
-    missing_bytes: usize,
-    is_authority: bool,
-}
-
-impl HpackCursor {
-    /// Consumes one byte, and overwrites it if it belongs to the value of `:authority`.
-    fn advance(&mut self, byte: &mut u8) {
-        if self.missing_bytes > 0 {
-            self.advance_text(byte);
-        } else if !self.advance_number(*byte) {
-            return;
-        } else if self.part != HpackPart::Index {
-            self.missing_bytes = self.number;
-        }
-        if self.missing_bytes > 0 {
-            return;
-        }
-
-        // The part is complete. A name counts as `:authority` until one of its bytes differs.
-        (self.part, self.is_authority) = match self.part {
-            // A field from the table, or a new size of the table.
-            HpackPart::Index if matches!(self.first, 0x20..=0x3f | 0x80..) => {
-                (HpackPart::Index, false)
-            }
-            HpackPart::Index if self.number == 0 => (HpackPart::Name, true),
-            HpackPart::Index => (HpackPart::Value, self.number == AUTHORITY_INDEX),
-            HpackPart::Name => (HpackPart::Value, self.is_authority && self.number > 0),
-            HpackPart::Value => (HpackPart::Index, false),
-        };
-    }
-
-    /// Returns whether the number is complete.
-    fn advance_number(&mut self, byte: u8) -> bool {
-        if let Some(shift) = self.shift {
-            let bits = usize::from(byte & 0x7f)
-                .checked_shl(shift)
-                .unwrap_or_default();
-            self.number = self.number.saturating_add(bits);
-            self.shift = (byte >= 0x80).then_some(shift.saturating_add(7));
-        } else {
-            // The high bits of the first byte are flags. The remaining ones, its prefix, begin the number.
-            let mask = match (self.part, byte) {
-                (HpackPart::Index, 0..=0x1f) => 0x0f,
-                (HpackPart::Index, 0x20..=0x3f) => 0x1f,
-                (HpackPart::Index, 0x40..=0x7f) => 0x3f,
-                _ => 0x7f,
-            };
-            self.first = byte;
-            self.number = usize::from(byte & mask);
-            // If all bits of the prefix are set, the number continues in the next byte.
-            self.shift = (byte & mask == mask).then_some(0);
-        }
-        self.shift.is_none()
-    }
-
-    /// Compares a byte of a name with `:authority`, or replaces a byte of that field's value.
-    fn advance_text(&mut self, byte: &mut u8) {
-        let offset = self.number - self.missing_bytes;
-        let is_huffman = self.first >= 0x80;
-        self.missing_bytes -= 1;
-        if self.part == HpackPart::Name {
-            let name = if is_huffman {
-                HUFFMAN_AUTHORITY
-            } else {
-                AUTHORITY
-            };
-            self.is_authority &= name.len() == self.number && name[offset] == *byte;
-        } else if self.is_authority {
-            // The filler has three bytes. Each remaining byte becomes the 8-bit Huffman code of `X`.
-            let filler_bytes = self.number / 3 * 3;
-            *byte = if !is_huffman {
-                b'X'
-            } else if offset < filler_bytes {
-                HUFFMAN_FILLER[offset % 3]
-            } else {
-                HUFFMAN_X
-            };
-        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::hpack::HUFFMAN_AUTHORITY;
 
     fn frame(kind: u8, flags: u8, parts: &[&[u8]]) -> Vec<u8> {
         let payload = parts.concat();

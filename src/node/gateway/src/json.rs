@@ -10,7 +10,9 @@ const JSON_ELEMENT_BYTES: usize = 128;
 /// Finds the end of a JSON object, and estimates the memory for parsing it.
 #[derive(Default)]
 pub struct JsonScan {
+    /// The number of bytes that were examined.
     pub position: usize,
+    /// The number of open objects.
     depth: usize,
     in_string: bool,
     is_escaped: bool,
@@ -24,21 +26,34 @@ impl JsonScan {
     pub fn find_end(&mut self, data: &[u8]) -> Option<Self> {
         for byte in &data[self.position..] {
             self.position += 1;
+            if self.in_string {
+                self.advance_in_string(*byte);
+                continue;
+            }
             match byte {
-                _ if self.is_escaped => self.is_escaped = false,
-                b'\\' if self.in_string => self.is_escaped = true,
-                b'"' => self.in_string = !self.in_string,
-                b',' if !self.in_string => self.structure_bytes += JSON_ELEMENT_BYTES,
-                b'[' | b'{' if !self.in_string => {
+                b'"' => self.in_string = true,
+                b',' => self.structure_bytes += JSON_ELEMENT_BYTES,
+                b'[' => self.structure_bytes += JSON_CONTAINER_BYTES,
+                b'{' => {
                     self.structure_bytes += JSON_CONTAINER_BYTES;
-                    self.depth += usize::from(*byte == b'{');
+                    self.depth += 1;
                 }
-                b'}' if !self.in_string && self.depth > 1 => self.depth -= 1,
-                b'}' if !self.in_string => return Some(std::mem::take(self)),
+                b'}' if self.depth > 1 => self.depth -= 1,
+                b'}' => return Some(std::mem::take(self)),
                 _ => {}
             }
         }
         None
+    }
+
+    fn advance_in_string(&mut self, byte: u8) {
+        if self.is_escaped {
+            self.is_escaped = false;
+        } else if byte == b'\\' {
+            self.is_escaped = true;
+        } else if byte == b'"' {
+            self.in_string = false;
+        }
     }
 }
 

@@ -67,9 +67,9 @@ pub fn stack(handler: Arc<dyn PortHandler>) -> impl PortService {
 
 /// Runs a call, and sends its response, within the node's memory limit.
 fn limit_memory<S: PortService>(handler: Arc<dyn PortHandler>, mut inner: S) -> impl PortService {
-    service_fn(move |request: PortRequest| {
-        let node = handler.node(&request.0).cloned();
-        let is_grpc = request.0.is_grpc();
+    service_fn(move |(head, body): PortRequest| {
+        let node = handler.node(&head).cloned();
+        let is_grpc = head.is_grpc();
         let call = if node.is_some() {
             CallMemory::unopened()
         } else {
@@ -77,7 +77,7 @@ fn limit_memory<S: PortService>(handler: Arc<dyn PortHandler>, mut inner: S) -> 
         };
 
         // Both creating and polling the inner future belong to the call.
-        let handled = call.enter(|| inner.call(request));
+        let handled = call.enter(|| inner.call((head, body)));
         call.clone().scope(handled).map(move |Ok(response)| {
             let Some(node) = node else {
                 return Ok::<_, Infallible>(response);
@@ -103,24 +103,26 @@ fn enforce_deadline<S: PortService>(mut inner: S) -> impl PortService {
         };
         let is_grpc = head.is_grpc();
         let handled = inner.call((head, body));
-        Either::Right(
-            async move {
-                // `timeout_at` would start the call even after the deadline.
-                if Instant::now() < deadline
-                    && let Ok(response) = timeout_at(deadline, handled).await
-                {
-                    return response;
-                }
-                let status = deadline_exceeded();
-                Ok(if is_grpc {
-                    status.into_http()
-                } else {
-                    refusal(StatusCode::GATEWAY_TIMEOUT, status.message())
-                })
+        let limited = async move {
+            // `timeout_at` would start the call even after the deadline.
+            if Instant::now() < deadline
+                && let Ok(response) = timeout_at(deadline, handled).await
+            {
+                return response;
             }
-            .boxed(),
-        )
+            Ok(timeout_response(is_grpc))
+        };
+        Either::Right(limited.boxed())
     })
+}
+
+fn timeout_response(is_grpc: bool) -> Response<Body> {
+    let status = deadline_exceeded();
+    if is_grpc {
+        status.into_http()
+    } else {
+        refusal(StatusCode::GATEWAY_TIMEOUT, status.message())
+    }
 }
 
 pub fn deadline_exceeded() -> Status {
@@ -131,7 +133,8 @@ pub fn deadline_exceeded() -> Status {
 
 /// Parses the header `grpc-timeout`: a number and a unit.
 fn parse_timeout(text: &str) -> Option<Duration> {
-    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let digit_count = text.len().checked_sub(1)?;
+    let (digits, unit) = text.split_at_checked(digit_count)?;
     let unit = match unit {
         "H" => Duration::from_secs(3_600),
         "M" => Duration::from_secs(60),
@@ -156,31 +159,35 @@ fn compress_http<S: PortService>(mut inner: S) -> impl PortService {
             Some("gzip") => Some(inner.call((head, gzip::decompress_body(body)))),
             Some(_) => None,
         };
-        Either::Right(
-            async move {
-                let Some(handled) = handled else {
-                    return Ok(refusal(StatusCode::UNSUPPORTED_MEDIA_TYPE, ONLY_GZIP));
-                };
-                let response = handled.await?;
-                Ok::<_, Infallible>(if compresses {
-                    compress_response(response).await
-                } else {
-                    response
-                })
+
+        let respond = async move {
+            let Some(handled) = handled else {
+                return Ok(refusal(StatusCode::UNSUPPORTED_MEDIA_TYPE, ONLY_GZIP));
+            };
+            let mut response = handled.await?;
+            if compresses {
+                response = compress_response(response).await;
             }
-            .boxed(),
-        )
+            Ok::<_, Infallible>(response)
+        };
+        Either::Right(respond.boxed())
     })
 }
 
 pub const ONLY_GZIP: &str = "this compression is not supported. Nothing was done: use gzip";
 
 async fn compress_response(response: Response<Body>) -> Response<Body> {
-    let is_large = response.size_hint().exact() >= Some(gzip::MIN_COMPRESSED_BYTES as u64);
-    // Errors and static files need no credentials, so they must stay cheap.
-    if !is_large || !response.status().is_success() || CallMemory::current().account().is_none() {
+    // A streamed response has no exact size, and is not compressed.
+    let size_bytes = response.size_hint().exact().unwrap_or(0);
+    if size_bytes < gzip::MIN_COMPRESSED_BYTES as u64 {
         return response;
     }
+    // Errors and static files need no credentials, so they must stay cheap.
+    let is_admitted = CallMemory::current().account().is_some();
+    if !response.status().is_success() || !is_admitted {
+        return response;
+    }
+
     let (mut head, body) = response.into_parts();
     let mut data = match body.collect().await {
         Ok(collected) => collected.to_bytes(),

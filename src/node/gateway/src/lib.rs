@@ -12,6 +12,8 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod caller;
+mod file_budget;
+mod hpack;
 mod http2;
 mod json;
 mod overload;
@@ -19,6 +21,7 @@ mod responses;
 mod work;
 
 pub mod audit;
+mod connection_info;
 mod connections;
 mod gzip;
 mod route;
@@ -34,7 +37,8 @@ mod service;
 
 pub use call::{AdmittedCall, CallHead, GatewayNode, admit, charge_reply};
 pub use caller::{Caller, Principal, UserPermissions, VerifiedToken, lacks, machine_of};
-pub use connections::{CONNECTION_BYTES, ConnectionLimiter, FileBudget};
+pub use connections::{CONNECTION_BYTES, ConnectionLimiter};
+pub use file_budget::FileBudget;
 pub use grpc::{GrpcApi, GrpcMethod, GrpcReplies, MethodHandler};
 pub use json::{JsonScan, http_status};
 pub use layers::PortHandler;

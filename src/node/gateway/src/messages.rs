@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout};
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::connections::ConnectionInfo;
+use crate::connection_info::ConnectionInfo;
 use crate::gzip;
 use crate::route::Rejection;
 use kvorum_memory::{CallMemory, Purpose, REQUEST_COPIES, Reservation};
@@ -103,21 +103,27 @@ pub fn frame(message: &[u8]) -> Bytes {
 
 /// Compresses the message in a frame, if that is possible and worthwhile.
 pub async fn compress_frame(frame: Bytes) -> Bytes {
-    // tonic's services may combine several frames. A large frame may come in pieces, of which only the first
-    // begins with 0.
-    if frame.first() != Some(&0)
-        || frame.len() != FRAME_HEADER_BYTES + (&frame[1..]).get_u32() as usize
-    {
+    if !is_one_whole_frame(&frame) {
         return frame;
     }
-    let Some(mut compressed) =
-        gzip::compress(frame.slice(FRAME_HEADER_BYTES..), FRAME_HEADER_BYTES).await
-    else {
+    let message = frame.slice(FRAME_HEADER_BYTES..);
+    let Some(mut compressed) = gzip::compress(message, FRAME_HEADER_BYTES).await else {
         return frame;
     };
     let size_bytes = compressed.len() - FRAME_HEADER_BYTES;
     put_header(&mut compressed[..], true, size_bytes);
     compressed.into()
+}
+
+/// Whether `data` is exactly one uncompressed frame. tonic's services may combine several frames, and may send a large
+/// one in pieces. Only the first piece begins with 0.
+fn is_one_whole_frame(mut data: &[u8]) -> bool {
+    if data.first() != Some(&0) {
+        return false;
+    }
+    data.advance(1);
+    let size_bytes = data.get_u32() as usize;
+    data.len() == size_bytes
 }
 
 #[derive(Clone, Copy)]
@@ -210,13 +216,16 @@ impl MessageReader {
         let mut header = [0; FRAME_HEADER_BYTES];
         for (nth, byte) in header.iter_mut().enumerate() {
             if self.rest.is_empty() && !self.fill().await? {
+                // The body may end only between messages.
                 return if nth == 0 { Ok(None) } else { Err(malformed()) };
             }
             *byte = self.rest.get_u8();
         }
-        let [flag @ 0..=1, length @ ..] = header else {
+
+        let [flag, length @ ..] = header;
+        if flag > 1 {
             return Err(malformed());
-        };
+        }
         let size_bytes = u32::from_be_bytes(length) as usize;
         self.check_size(size_bytes)?;
         Ok(Some(FrameHeader {
@@ -259,7 +268,7 @@ impl MessageReader {
         message: &mut Vec<u8>,
         size_bytes: usize,
     ) -> Result<(), Status> {
-        let mut progressed = Instant::now();
+        let mut last_progress = Instant::now();
         loop {
             let expected_bytes = message.len() + MIN_PROGRESS_BYTES;
             if let Ok(read) = timeout(PROGRESS_INTERVAL, self.read_into(message, size_bytes)).await
@@ -267,7 +276,7 @@ impl MessageReader {
                 return read;
             }
             if message.len() >= expected_bytes {
-                progressed = Instant::now();
+                last_progress = Instant::now();
                 continue;
             }
 
@@ -275,7 +284,7 @@ impl MessageReader {
             let account = self.call.account();
             let blocks_others = size_bytes > MIN_PROGRESS_BYTES
                 && account.is_some_and(|account| account.is_memory_short());
-            if blocks_others || progressed.elapsed() >= MESSAGE_TIMEOUT {
+            if blocks_others || last_progress.elapsed() >= MESSAGE_TIMEOUT {
                 return Err(late());
             }
         }

@@ -41,7 +41,8 @@ impl QuotaPermit {
             used: used.clone(),
             amount,
         };
-        (before == 0 || before + amount <= limit).then_some(permit)
+        let is_allowed = before == 0 || before + amount <= limit;
+        if is_allowed { Some(permit) } else { None }
     }
 }
 
@@ -95,10 +96,12 @@ impl CallLimits {
 /// Whether the current call may exceed a limit of `limit` calls, of which `in_progress` are in use. Callers with few
 /// calls get an eighth more, so that one caller who uses up a limit doesn't lock out the others.
 pub fn may_exceed(limit: u32, in_progress: u64) -> bool {
-    in_progress < u64::from(limit) + u64::from(limit / 8)
-        && CallMemory::current()
-            .account()
-            .is_some_and(MemoryAccount::is_idle)
+    let raised_limit = u64::from(limit) + u64::from(limit / 8);
+    if in_progress >= raised_limit {
+        return false;
+    }
+    let call = CallMemory::current();
+    call.account().is_some_and(MemoryAccount::is_idle)
 }
 
 pub struct ConcurrencyLimit {

@@ -14,7 +14,8 @@ use tokio_util::task::TaskTracker;
 use tonic::body::Body;
 
 use crate::call::CallHead;
-use crate::connections::{self, CONNECTION_WINDOW_BYTES, ConnectionLimiter, IncomingConnection};
+use crate::connection_info::CONNECTION_WINDOW_BYTES;
+use crate::connections::{self, ConnectionLimiter, IncomingConnection};
 use crate::layers::{self, PortHandler, PortService};
 use kvorum_platform::net::TcpListener;
 use kvorum_tls::{Acceptor, HttpVersion};

@@ -70,15 +70,21 @@ impl InFlightResponses {
             unread_since: None,
         };
         let state = Arc::new(Mutex::new(ResponseState::Open(open)));
+        self.register(&state);
+        Body::new(CountedBody { state, is_grpc })
+    }
+
+    fn register(&self, state: &Arc<Mutex<ResponseState>>) {
         let mut all = self.0.lock();
+
+        // When the list is full, remove the responses that have ended. Keep room for as many as remain, so that this
+        // costs constant time for each response.
         if all.len() == all.capacity() {
-            // Keep room for as many again, so that this costs constant time for each response.
             all.retain(|state| state.strong_count() > 0);
             let count = all.len();
             all.reserve(count);
         }
-        all.push(Arc::downgrade(&state));
-        Body::new(CountedBody { state, is_grpc })
+        all.push(Arc::downgrade(state));
     }
 
     /// Cancels the responses that have not been read for too long. Returns their number.
@@ -90,8 +96,11 @@ impl InFlightResponses {
         };
         let all: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
         let mut count = 0;
-        // A response that is locked is being polled.
-        for mut state in all.iter().filter_map(|state| state.try_lock()) {
+        for response in &all {
+            // A response that is locked is being polled.
+            let Some(mut state) = response.try_lock() else {
+                continue;
+            };
             if let ResponseState::Open(open) = &*state
                 && let Some(since) = open.unread_since
                 && now.saturating_duration_since(since) >= timeout
@@ -112,10 +121,8 @@ impl InFlightResponse {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         self.unread_since = None;
         if self.rest.is_empty() {
-            let frame = ready!(
-                self.call
-                    .enter(|| Pin::new(&mut self.source).poll_frame(context))
-            );
+            let poll_source = || Pin::new(&mut self.source).poll_frame(context);
+            let frame = ready!(self.call.enter(poll_source));
             let data = match frame {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => self.count(data),

@@ -134,7 +134,9 @@ impl Rejection {
 }
 
 impl From<Rejection> for Error {
-    fn from((Rejection::Unauthenticated(error, _) | Rejection::Other(error)): Rejection) -> Self {
-        error
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::Unauthenticated(error, _) | Rejection::Other(error) => error,
+        }
     }
 }

@@ -143,10 +143,9 @@ impl<S: Clone + Send + Sync + 'static> GrpcService<S> {
         F: Future<Output = Result<R>> + Send + 'static,
     {
         let start = move |call, request| {
-            let replied = handler(call, decode_request(request)?);
-            Ok(replied
-                .map(|reply| encode_result(reply).map(GrpcReplies::One))
-                .boxed())
+            let reply = handler(call, decode_request(request)?);
+            let encoded = reply.map(|reply| encode_result(reply).map(GrpcReplies::One));
+            Ok(encoded.boxed())
         };
         self.single(name, Box::new(start))
     }
@@ -164,9 +163,8 @@ impl<S: Clone + Send + Sync + 'static> GrpcService<S> {
         let start = move |call, request| {
             let encode = |replies: T| GrpcReplies::Stream(replies.map(encode_result).boxed());
             let opened = handler(call, decode_request(request)?);
-            Ok(opened
-                .map(move |replies| replies.map(encode).map_err(status))
-                .boxed())
+            let encoded = opened.map(move |replies| replies.map(encode).map_err(status));
+            Ok(encoded.boxed())
         };
         self.single(name, Box::new(start))
     }
@@ -184,7 +182,7 @@ impl<S: Clone + Send + Sync + 'static> GrpcService<S> {
             };
             let opened = handler(service_call, requests);
             let replies = opened.map(|replies| replies.map(GrpcReplies::Stream));
-            checked(call, Ok(replies.boxed()))
+            with_access_checks(call, Ok(replies.boxed()))
         }));
         self.with_method(name, handler)
     }
@@ -205,7 +203,7 @@ impl<S: Clone + Send + Sync + 'static> GrpcService<S> {
                 state: state.clone(),
                 call: call.clone(),
             };
-            checked(call, start(service_call, request))
+            with_access_checks(call, start(service_call, request))
         }));
         self.with_method(name, handler)
     }
@@ -227,10 +225,11 @@ impl<S: Clone + Send + Sync + 'static> GrpcService<S> {
     }
 }
 
+/// The running handler, or the reason why its request could not be decoded.
 type StartedCall = Result<HandlerFuture, Status>;
 
 /// Ends the replies as soon as the caller would no longer be admitted.
-fn checked(call: Arc<AdmittedCall>, started: StartedCall) -> HandlerFuture {
+fn with_access_checks(call: Arc<AdmittedCall>, started: StartedCall) -> HandlerFuture {
     Box::pin(async move {
         let replies = started?.await?;
         // If a change has taken effect, its reply must not be replaced with a denial. So the first reply is checked

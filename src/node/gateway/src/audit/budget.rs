@@ -48,12 +48,14 @@ impl AuditBudgets {
         let size_bytes = u32::try_from(size_bytes).unwrap_or(u32::MAX);
         let has_own = self.callers.len() < MAX_CALLERS || self.callers.contains_key(caller);
         let name = if has_own { caller } else { OTHERS };
-        let own = self
+        let own_budget = self
             .callers
             .entry(name.to_owned())
             .or_insert_with(|| self.caller_rate.limiter());
-        if own.check(size_bytes, now).is_ok() && self.total.take(size_bytes, now).is_ok() {
-            own.reserve(size_bytes, now);
+
+        // Take from the caller's budget only if both suffice.
+        if own_budget.check(size_bytes, now).is_ok() && self.total.take(size_bytes, now).is_ok() {
+            own_budget.reserve(size_bytes, now);
             return true;
         }
 

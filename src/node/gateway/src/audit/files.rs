@@ -7,7 +7,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::mpsc::{self, RecvTimeoutError, TrySendError};
 use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
@@ -20,8 +20,11 @@ const OLD_FILES: u32 = 7;
 const QUEUE_LINES: usize = 2 * 1024;
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A line, and a channel that is closed when the line is on disk.
-type AuditLine = (String, Option<oneshot::Sender<()>>);
+struct AuditLine {
+    text: String,
+    /// Dropped after the write. That closes the channel, and so wakes the caller that waits for it.
+    _on_disk: Option<oneshot::Sender<()>>,
+}
 
 /// What happens to lines that can't be written.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,14 +47,14 @@ impl WriteFailurePolicy {
 /// The queue of one file.
 pub(super) struct AuditFile {
     lines: mpsc::SyncSender<AuditLine>,
-    lost: WriteFailurePolicy,
+    on_failure: WriteFailurePolicy,
 }
 
 impl AuditFile {
     /// Opens or creates the file. `summary` is called once a minute, and may return another line.
     pub(super) fn open(
         path: &Path,
-        lost: WriteFailurePolicy,
+        on_failure: WriteFailurePolicy,
         summary: impl Fn() -> Option<String> + Send + 'static,
     ) -> Result<Self> {
         let error = |error| {
@@ -68,17 +71,22 @@ impl AuditFile {
         let (lines, queued) = mpsc::sync_channel(QUEUE_LINES);
         std::thread::Builder::new()
             .name("audit".into())
-            .spawn(move || write_lines(&file, &queued, lost, &summary))
+            .spawn(move || write_lines(&file, &queued, on_failure, &summary))
             .map_err(error)?;
-        Ok(Self { lines, lost })
+        Ok(Self { lines, on_failure })
     }
 
-    pub(super) fn push(&self, line: String, on_disk: Option<oneshot::Sender<()>>) {
-        if let Err(
-            mpsc::TrySendError::Full((line, _)) | mpsc::TrySendError::Disconnected((line, _)),
-        ) = self.lines.try_send((line, on_disk))
-        {
-            self.lost.report(&line, &"the queue is full");
+    /// Queues a line, without waiting.
+    pub(super) fn push(&self, text: String, on_disk: Option<oneshot::Sender<()>>) {
+        let line = AuditLine {
+            text,
+            _on_disk: on_disk,
+        };
+        match self.lines.try_send(line) {
+            Ok(()) => {}
+            Err(TrySendError::Full(line) | TrySendError::Disconnected(line)) => {
+                self.on_failure.report(&line.text, &"the queue is full");
+            }
         }
     }
 }
@@ -87,29 +95,33 @@ impl AuditFile {
 fn write_lines(
     file: &RotatingFile,
     queued: &mpsc::Receiver<AuditLine>,
-    lost: WriteFailurePolicy,
+    on_failure: WriteFailurePolicy,
     summary: &dyn Fn() -> Option<String>,
 ) {
     let mut summary_at = Instant::now() + SUMMARY_INTERVAL;
     loop {
-        let first = queued.recv_timeout(summary_at.saturating_duration_since(Instant::now()));
-        let is_last = matches!(first, Err(RecvTimeoutError::Disconnected));
-        let mut batch: Vec<AuditLine> = first
-            .into_iter()
-            .chain(queued.try_iter().take(QUEUE_LINES))
-            .collect();
+        // Wait for a line or for the next summary. Then also take the other waiting lines.
+        let mut batch = Vec::new();
+        let mut is_last = false;
+        match queued.recv_timeout(summary_at.saturating_duration_since(Instant::now())) {
+            Ok(line) => batch.push(line),
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => is_last = true,
+        }
+        batch.extend(queued.try_iter().take(QUEUE_LINES));
+        let mut text: String = batch.iter().map(|line| line.text.as_str()).collect();
 
         if is_last || Instant::now() >= summary_at {
             summary_at = Instant::now() + SUMMARY_INTERVAL;
-            batch.extend(summary().map(|line| (line, None)));
+            if let Some(line) = summary() {
+                text.push_str(&line);
+            }
         }
 
-        // `batch` is dropped after the write. That closes its channels, and so wakes the callers that wait for it.
-        let text: String = batch.iter().map(|(line, _)| line.as_str()).collect();
         if !text.is_empty()
             && let Err(error) = file.append(text.as_bytes())
         {
-            lost.report(&text, &error);
+            on_failure.report(&text, &error);
         }
         if is_last {
             return;
@@ -136,19 +148,25 @@ impl RotatingFile {
 
         // A new file is durable only once its directory is synced.
         if size_bytes == 0 {
-            let directory = self
-                .path
-                .parent()
-                .filter(|parent| !parent.as_os_str().is_empty());
-            File::open(directory.unwrap_or(Path::new(".")))?.sync_all()?;
+            let directory = match self.path.parent() {
+                Some(parent) if !parent.as_os_str().is_empty() => parent,
+                _ => Path::new("."),
+            };
+            File::open(directory)?.sync_all()?;
         }
 
         if size_bytes + lines.len() as u64 >= self.max_bytes {
-            for number in (0..OLD_FILES)
-                .rev()
-                .filter(|number| self.numbered(*number).exists())
-            {
-                fs::rename(self.numbered(number), self.numbered(number + 1))?;
+            self.rotate()?;
+        }
+        Ok(())
+    }
+
+    /// Gives each file the next number. This overwrites the oldest one.
+    fn rotate(&self) -> io::Result<()> {
+        for number in (0..OLD_FILES).rev() {
+            let path = self.numbered(number);
+            if path.exists() {
+                fs::rename(path, self.numbered(number + 1))?;
             }
         }
         Ok(())

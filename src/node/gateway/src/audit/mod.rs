@@ -69,21 +69,19 @@ struct BudgetedFile {
 }
 
 impl BudgetedFile {
-    fn open(path: &Path, lost: WriteFailurePolicy, budgets: AuditBudgets) -> Result<Self> {
+    fn open(path: &Path, on_failure: WriteFailurePolicy, budgets: AuditBudgets) -> Result<Self> {
         let budgets = Arc::new(Mutex::new(budgets));
         let counted = budgets.clone();
         let summary = move || {
             let omitted = counted.lock().summarise(Instant::now());
-            let line = || {
-                format!(
-                    "{}\n",
-                    json!({ "time": now(), "action": "audit.omitted", "omitted": omitted })
-                )
-            };
-            (!omitted.is_empty()).then(line)
+            if omitted.is_empty() {
+                return None;
+            }
+            let entry = json!({ "time": now(), "action": "audit.omitted", "omitted": omitted });
+            Some(format!("{entry}\n"))
         };
         Ok(Self {
-            file: AuditFile::open(path, lost, summary)?,
+            file: AuditFile::open(path, on_failure, summary)?,
             budgets,
         })
     }
@@ -100,21 +98,17 @@ impl AuditLog {
     ///
     /// `Invalid` if a file can't be written.
     pub fn open(path: PathBuf) -> Result<Self> {
-        let actions = AuditBudgets::new(USER_ACTIONS, ALL_ACTIONS);
-        let denials = AuditBudgets::new(CALLER_DENIALS, ALL_DENIALS);
-        Ok(Self(Some(Arc::new(AuditFiles {
-            actions: BudgetedFile::open(&path, WriteFailurePolicy::Logged, actions)?,
-            excess: AuditFile::open(
-                &sibling(&path, "-excess"),
-                WriteFailurePolicy::Counted,
-                || None,
-            )?,
-            denials: BudgetedFile::open(
-                &sibling(&path, "-denied"),
-                WriteFailurePolicy::Counted,
-                denials,
-            )?,
-        }))))
+        use WriteFailurePolicy::{Counted, Logged};
+
+        let action_budgets = AuditBudgets::new(USER_ACTIONS, ALL_ACTIONS);
+        let denial_budgets = AuditBudgets::new(CALLER_DENIALS, ALL_DENIALS);
+        let no_summary = || None;
+        let files = AuditFiles {
+            actions: BudgetedFile::open(&path, Logged, action_budgets)?,
+            excess: AuditFile::open(&sibling(&path, "-excess"), Counted, no_summary)?,
+            denials: BudgetedFile::open(&sibling(&path, "-denied"), Counted, denial_budgets)?,
+        };
+        Ok(Self(Some(Arc::new(files))))
     }
 
     /// Runs an administrative action, and returns when its outcome is in the log. If the future is dropped, for
@@ -216,10 +210,9 @@ fn now() -> String {
 }
 
 fn entry(caller: &Caller, action: &str, target: &str) -> Value {
-    let is_plain = action.len() <= MAX_ACTION_BYTES
-        && action
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b"/._- ".contains(&byte));
+    // The action can be the path of a request, which its caller controls.
+    let is_plain_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"/._- ".contains(&byte);
+    let is_plain = action.len() <= MAX_ACTION_BYTES && action.bytes().all(is_plain_byte);
     json!({
         "time": now(),
         "user": caller.principal.name().map(truncated),
@@ -238,10 +231,7 @@ fn line(mut entry: Value, error: Option<&Error>) -> String {
 }
 
 fn truncated(text: &str) -> &str {
-    (0..=MAX_TEXT_BYTES.min(text.len()))
-        .rev()
-        .find_map(|end| text.get(..end))
-        .unwrap_or_default()
+    &text[..text.floor_char_boundary(MAX_TEXT_BYTES)]
 }
 
 /// Logs an action as undetermined if it is dropped before its entry was taken.
