@@ -43,6 +43,7 @@ pub fn serve(
         &methods,
     ));
     methods.extend(standard::reflection()?);
+
     let peers = NodeServer::new(PeerService(core.clone()))
         .max_decoding_message_size(MAX_PEER_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_PEER_MESSAGE_BYTES);
@@ -73,7 +74,10 @@ struct KvorumPort {
 impl PortHandler for KvorumPort {
     fn node(&self, head: &CallHead) -> Option<&Arc<dyn GatewayNode>> {
         // Replication has its own limits, and must never be refused or cancelled.
-        (!is_internal(head)).then_some(&self.public.node)
+        if is_internal(head) {
+            return None;
+        }
+        Some(&self.public.node)
     }
 
     fn handle(

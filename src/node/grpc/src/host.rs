@@ -59,9 +59,11 @@ impl GatewayNode for GatewayHost {
     }
 
     fn check_no_foreign_cluster(&self) -> Result<()> {
-        self.core
-            .member()
-            .map_or(Ok(()), |member| member.check_no_foreign_cluster())
+        match self.core.member() {
+            Ok(member) => member.check_no_foreign_cluster(),
+            // The node doesn't belong to a cluster yet.
+            Err(_) => Ok(()),
+        }
     }
 
     fn status(&self) -> v1::GetStatusReply {
@@ -161,7 +163,9 @@ impl GatewayNode for GatewayHost {
 )]
 async fn watch_memory(core: Weak<NodeLifecycle>, responses: Arc<InFlightResponses>) {
     let mut timer = AlignedTimer::new(CHECK_INTERVAL);
-    while let Some(core) = core.upgrade().filter(|core| !core.stopping.is_cancelled()) {
+    while let Some(core) = core.upgrade()
+        && !core.stopping.is_cancelled()
+    {
         let memory = &core.memory;
         let plan = MemoryBudget::new(core.config.memory_mib);
         let cancelled =

@@ -36,26 +36,31 @@ pub fn is_internal(head: &CallHead) -> bool {
 /// Returns the route of a call that names a node other than this one. Calls without credentials are never relayed,
 /// because they would arrive with those of this node.
 pub fn route_if_needed(core: &NodeLifecycle, api: &GrpcApi, head: &CallHead) -> Option<CallRoute> {
-    let named = head.header(NODE_HEADER)?;
-    if core
-        .membership()
-        .is_some_and(|own| parse(named) == Some((own.cluster_id, own.node_id)))
+    let destination = head.header(NODE_HEADER)?;
+    if let Some(own) = core.membership()
+        && parse(destination) == Some((own.cluster_id, own.node_id))
     {
         return None;
     }
+
     let route = if is_internal(head) {
         CallRoute::NODES
     } else {
         api.method(head.path()).ok()?.route
     };
-    (route.rule != AccessPolicy::Login).then_some(route)
+    if route.rule == AccessPolicy::Login {
+        return None;
+    }
+    Some(route)
 }
 
-fn parse(named: &str) -> Option<(ClusterId, NodeId)> {
-    let (cluster, node) = named.split_once('/')?;
+/// Parses the header that names a node: `CLUSTER/NODE`.
+fn parse(header: &str) -> Option<(ClusterId, NodeId)> {
+    let (cluster, node) = header.split_once('/')?;
     Some((cluster.parse().ok()?, NodeId(node.parse().ok()?)))
 }
 
+/// Admits a call, and passes it on to the node that it names.
 pub async fn relay(
     core: &NodeLifecycle,
     api: &GrpcApi,
@@ -79,11 +84,11 @@ fn destination(core: &NodeLifecycle, head: &CallHead) -> Result<String> {
         ))
     })?;
     let member = core.member()?;
-    validate::RequestOptions {
+    let options = validate::RequestOptions {
         cluster: Some(cluster),
         ..Default::default()
-    }
-    .check_cluster(member.cluster)?;
+    };
+    options.check_cluster(member.cluster)?;
     let own = member.record.id;
 
     // A call that was already relayed has reached the wrong node, and is not relayed again.
@@ -110,16 +115,7 @@ async fn forward(core: &NodeLifecycle, call: AdmittedCall, body: Body) -> Result
         .initial_connection_window_size(64 * WINDOW_BYTES);
     let memory = call.reserve_connection_buffers(MEMORY_BYTES)?;
 
-    // The other node sees this node's certificate, so the headers carry the name and the address of the caller.
-    let caller = HeaderValue::from_str(call.caller.principal.name().unwrap_or_default());
-    let caller = caller
-        .map_err(|_| Error::denied("the name of this user can't be passed to another node"))?;
-    let mut request = Request::from_parts(call.head.http.clone(), body);
-    request.headers_mut().insert(CALLER_HEADER, caller);
-    let from = HeaderValue::try_from(call.head.connection.peer.addr().to_string());
-    request
-        .headers_mut()
-        .insert(RELAYED_HEADER, from.expect("an address is ASCII"));
+    let request = relayed_request(&call, body)?;
 
     let failed = |cause: Error| format!("the call can't be relayed: {cause}");
     let channel = core
@@ -154,4 +150,19 @@ async fn forward(core: &NodeLifecycle, call: AdmittedCall, body: Body) -> Result
             yield Err(Status::unavailable("the node that relays this call is stopping"));
         }))
     }))
+}
+
+/// Returns the request for the named node. That node sees this node's certificate, so the headers carry the name and the
+/// address of the caller.
+fn relayed_request(call: &AdmittedCall, body: Body) -> Result<Request<Body>> {
+    let name = call.caller.principal.name().unwrap_or_default();
+    let name = HeaderValue::from_str(name)
+        .map_err(|_| Error::denied("the name of this user can't be passed to another node"))?;
+    let addr = call.head.connection.peer.addr().to_string();
+    let addr = HeaderValue::try_from(addr).expect("an address is ASCII");
+
+    let mut request = Request::from_parts(call.head.http.clone(), body);
+    request.headers_mut().insert(CALLER_HEADER, name);
+    request.headers_mut().insert(RELAYED_HEADER, addr);
+    Ok(request)
 }

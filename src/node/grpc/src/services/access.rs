@@ -26,13 +26,8 @@ pub fn methods() -> Vec<GrpcMethod> {
         .route(CallRoute::ANY_GRANT)
         .unary("GetCaller", |call, _: v1::GetCallerRequest| async move {
             let user = call.caller.principal.name().unwrap_or_default().to_owned();
-            let grants = call
-                .user
-                .permissions
-                .grants()
-                .iter()
-                .map(grant_to_proto)
-                .collect();
+            let grants = call.user.permissions.grants();
+            let grants = grants.iter().map(grant_to_proto).collect();
             charge_reply(v1::GetCallerReply { user, grants })
         })
         .route(CallRoute::ADMIN)
@@ -174,15 +169,10 @@ impl AccessService {
     }
 
     async fn change_from_proto(&self, what: What) -> Result<AccessChange> {
-        let grant =
-            |grant: v1::Grant| Grant::new(grant.level.parse()?, grant.scope.parse()?, grant.target);
         Ok(match what {
             What::CreateUser(user) => {
-                let grants = user
-                    .grants
-                    .into_iter()
-                    .map(grant)
-                    .collect::<Result<Vec<_>>>()?;
+                let grants = user.grants.into_iter().map(grant_from_proto);
+                let grants = grants.collect::<Result<Vec<_>>>()?;
                 let record = UserRecord {
                     roles: user.roles.into_iter().collect(),
                     password_hash: self.passwords.hash(user.password).await?,
@@ -213,12 +203,12 @@ impl AccessService {
             },
             What::CreateRole(_) => AccessChange::CreateRole,
             What::DropRole(_) => AccessChange::DropRole,
-            What::Grant(added) => AccessChange::Grant(grant(added)?),
+            What::Grant(added) => AccessChange::Grant(grant_from_proto(added)?),
             // A grant is revoked by its scope and target, so any valid level will do.
-            What::Revoke(removed) => AccessChange::Revoke(grant(v1::Grant {
-                level: "write".into(),
-                ..removed
-            })?),
+            What::Revoke(removed) => {
+                let level = "write".into();
+                AccessChange::Revoke(grant_from_proto(v1::Grant { level, ..removed })?)
+            }
         })
     }
 }
@@ -227,14 +217,11 @@ impl AccessService {
 fn describe(change: &AccessChange) -> (&'static str, String) {
     match change {
         AccessChange::CreateUser(user) => ("user.create", user.roles.iter().join(",")),
-        AccessChange::CreateUserWithRole(user, grants) => (
-            "user.create",
-            user.roles
-                .iter()
-                .cloned()
-                .chain(grants.iter().map(Grant::to_string))
-                .join(","),
-        ),
+        AccessChange::CreateUserWithRole(user, grants) => {
+            let roles = user.roles.iter().cloned();
+            let grants = grants.iter().map(Grant::to_string);
+            ("user.create", roles.chain(grants).join(","))
+        }
         AccessChange::DropUser => ("user.drop", String::new()),
         AccessChange::SetPassword(..) => ("user.set_password", String::new()),
         AccessChange::AddRole(role) => ("user.add_role", role.clone()),
@@ -249,10 +236,13 @@ fn describe(change: &AccessChange) -> (&'static str, String) {
                 ("requests_per_s", requests_per_s),
                 ("memory_mib", memory_mib),
             ];
-            let set = limits
-                .iter()
-                .filter_map(|(name, limit)| Some(format!("{name}={}", (**limit)?)));
-            ("user.set_quota", set.collect::<Vec<_>>().join(" "))
+            let mut details = Vec::new();
+            for (name, limit) in limits {
+                if let Some(limit) = limit {
+                    details.push(format!("{name}={limit}"));
+                }
+            }
+            ("user.set_quota", details.join(" "))
         }
         AccessChange::CreateRole => ("role.create", String::new()),
         AccessChange::DropRole => ("role.drop", String::new()),
@@ -266,6 +256,10 @@ fn describe(change: &AccessChange) -> (&'static str, String) {
             ),
         ),
     }
+}
+
+fn grant_from_proto(grant: v1::Grant) -> Result<Grant> {
+    Grant::new(grant.level.parse()?, grant.scope.parse()?, grant.target)
 }
 
 fn grant_to_proto(grant: &Grant) -> v1::Grant {

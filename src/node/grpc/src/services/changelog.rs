@@ -99,28 +99,29 @@ async fn subscribe(
     request: v1::SubscribeRequest,
 ) -> Result<impl Stream<Item = Result<v1::SubscribeReply>>> {
     let permit = call.state.admit()?;
-    let since = match request.from {
-        Some(From::Cursor(cursor)) => Since::Cursor(Cursor::decode(&cursor)?),
-        Some(From::AfterTs(ts)) => Since::Timestamp(validate::timestamp("after_ts", ts)?),
-        Some(From::Scan(true)) => Since::Scan,
-        Some(From::Oldest(true)) => Since::Oldest,
-        Some(From::Now(true)) | None => Since::Now,
-        Some(From::Scan(false) | From::Oldest(false) | From::Now(false)) => {
-            return Err(Error::invalid(
-                "the start position is set to false; set one of scan, oldest and now to true, or set \
-                     cursor or after_ts",
-            ));
-        }
-    };
+    let since = start_position(request.from)?;
     let ranges = convert::subscribed_ranges(request.ranges, request.prefixes)?;
     let mut options = SubscribeOptions::ranges(ranges).since(since);
     options.before_images = request.before_images;
-    let changes = call.client_for(request.header).await?.subscribe_bounded(
-        options,
-        limits::MAX_STREAMED_CHANGES,
-        Oversized::Fail,
-    )?;
+
+    let client = call.client_for(request.header).await?;
+    let changes =
+        client.subscribe_bounded(options, limits::MAX_STREAMED_CHANGES, Oversized::Fail)?;
     Ok(reply_stream(changes, permit, call.node.stopping().clone()))
+}
+
+fn start_position(from: Option<From>) -> Result<Since> {
+    match from {
+        Some(From::Cursor(cursor)) => Ok(Since::Cursor(Cursor::decode(&cursor)?)),
+        Some(From::AfterTs(ts)) => Ok(Since::Timestamp(validate::timestamp("after_ts", ts)?)),
+        Some(From::Scan(true)) => Ok(Since::Scan),
+        Some(From::Oldest(true)) => Ok(Since::Oldest),
+        Some(From::Now(true)) | None => Ok(Since::Now),
+        Some(From::Scan(false) | From::Oldest(false) | From::Now(false)) => Err(Error::invalid(
+            "the start position is set to false; set one of scan, oldest and now to true, or set \
+             cursor or after_ts",
+        )),
+    }
 }
 
 /// Returns the events of a subscription, combined into messages. Only one message is prepared at a time, so
@@ -134,7 +135,7 @@ fn reply_stream(
     async_stream::try_stream! {
         let _permit = permit;
         // The event that didn't fit into the previous message, or the error that followed its events.
-        let mut pending: Option<Result<(v1::ChangeEvent, usize)>> = None;
+        let mut pending: Option<Result<SizedEvent>> = None;
         loop {
             let next = match pending.take() {
                 Some(next) => next,
@@ -143,15 +144,17 @@ fn reply_stream(
                     () = stopping.cancelled() => Err(stopped()),
                 },
             };
-            let (first, mut size_bytes) = next?;
-            let mut events = vec![first];
+            let first = next?;
+            let mut size_bytes = first.size_bytes;
+            let mut events = vec![first.event];
+
             // Add the events that are available without waiting.
             while pending.is_none() && events.len() < MAX_MESSAGE_EVENTS && size_bytes < MAX_MESSAGE_BYTES {
                 let Some(next) = changes.try_recv() else { break };
                 match next.map(event_to_proto) {
-                    Ok((event, added_bytes)) if size_bytes + added_bytes <= MAX_MESSAGE_BYTES => {
-                        size_bytes += added_bytes;
-                        events.push(event);
+                    Ok(next) if size_bytes + next.size_bytes <= MAX_MESSAGE_BYTES => {
+                        size_bytes += next.size_bytes;
+                        events.push(next.event);
                     }
                     other => pending = Some(other),
                 }
@@ -173,46 +176,50 @@ fn omit_large_before_images(changes: &mut Changes) {
     let other_bytes = changes.encoded_bytes() - before_bytes.sum::<usize>();
 
     // A transaction that is too large for those libraries anyway has only the usual limit.
-    let mut left = limits::MAX_BEFORE_IMAGE_BYTES;
+    let mut budget_bytes = limits::MAX_BEFORE_IMAGE_BYTES;
     if other_bytes <= PORTABLE_EVENT_BYTES {
-        left = left.min(PORTABLE_EVENT_BYTES - other_bytes);
+        budget_bytes = budget_bytes.min(PORTABLE_EVENT_BYTES - other_bytes);
     }
     for change in &mut changes.changes {
         if let BeforeImage::Value(value) = &change.before {
-            match left.checked_sub(value.len()) {
-                Some(rest) => left = rest,
+            match budget_bytes.checked_sub(value.len()) {
+                Some(rest) => budget_bytes = rest,
                 None => change.before = BeforeImage::TooLarge,
             }
         }
     }
 }
 
-/// Converts an event, and also returns the size of its data in bytes.
-fn event_to_proto(delivery: Delivery) -> (v1::ChangeEvent, usize) {
+struct SizedEvent {
+    event: v1::ChangeEvent,
+    /// The size of its data.
+    size_bytes: usize,
+}
+
+fn event_to_proto(delivery: Delivery) -> SizedEvent {
     use v1::change_event::Event as Proto;
+
     let cursor = delivery.cursor().encode();
-    let (size_bytes, event) = match delivery.event {
-        ChangeEvent::Row(row) => (
-            row.key.len() + row.record.value.len(),
+    let mut size_bytes = 0;
+    let event = match delivery.event {
+        ChangeEvent::Row(row) => {
+            size_bytes = row.key.len() + row.record.value.len();
             Proto::Row(v1::Row {
                 key: row.key,
                 record: Some(convert::record_to_proto(row.record)),
-            }),
-        ),
+            })
+        }
         ChangeEvent::Changes(mut changes) => {
             omit_large_before_images(&mut changes);
-            (
-                changes.encoded_bytes(),
-                Proto::Changes(convert::changes_to_proto(changes)),
-            )
+            size_bytes = changes.encoded_bytes();
+            Proto::Changes(convert::changes_to_proto(changes))
         }
-        ChangeEvent::Progress(ts) => (0, Proto::ProgressTs(ts.0)),
+        ChangeEvent::Progress(ts) => Proto::ProgressTs(ts.0),
     };
-    (
-        v1::ChangeEvent {
-            event: Some(event),
-            cursor,
-        },
-        size_bytes,
-    )
+
+    let event = v1::ChangeEvent {
+        event: Some(event),
+        cursor,
+    };
+    SizedEvent { event, size_bytes }
 }

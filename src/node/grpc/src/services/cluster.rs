@@ -117,14 +117,13 @@ async fn checksums(call: ClusterCall, request: v1::ChecksumRequest) -> Result<v1
     for group in groups {
         // Can't fail: the semaphore is never closed.
         let permit = call.state.checksums.clone().acquire_owned().await;
-        // Otherwise, rows could expire and disappear from the view while a large replica is read.
+
+        // Hold back the garbage collection. Otherwise, rows could disappear from the view while a large replica is read.
         let protected = match member.replica(group.id()) {
-            Ok(replica) => Some(
-                replica
-                    .context
-                    .gc_watermarks
-                    .protect(group.id(), group.state().safe_point)?,
-            ),
+            Ok(replica) => {
+                let watermarks = &replica.context.gc_watermarks;
+                Some(watermarks.protect(group.id(), group.state().safe_point)?)
+            }
             // A replica that is not running doesn't advance its safe point.
             Err(_) => None,
         };
@@ -139,7 +138,11 @@ async fn checksums(call: ClusterCall, request: v1::ChecksumRequest) -> Result<v1
 
 async fn compact(call: ClusterCall, request: v1::CompactRequest) -> Result<v1::CompactReply> {
     let shard = request.shard.map(ShardId);
-    let target = shard.map_or_else(|| "node".to_owned(), |shard| format!("shard {shard}"));
+    let target = match shard {
+        Some(shard) => format!("shard {shard}"),
+        None => "node".to_owned(),
+    };
+
     let before_bytes = call.state.core.status().store_bytes;
     call.audited(("cluster.compact", &target), call.state.core.compact(shard))
         .await?;
@@ -161,6 +164,8 @@ async fn change_placement(
             .await;
         reply.map(|reply| reply.0)
     };
+
+    // A dry run changes nothing, so it is not written to the audit log.
     match &request.0.what {
         Some(what) if !request.0.dry_run => {
             call.audited(("cluster.change", &format!("{what:?}")), change)
@@ -175,12 +180,17 @@ async fn replica_scan(
     request: v1::ReplicaScanRequest,
 ) -> Result<ReceiverStream<Result<v1::ReplicaScanReply>>> {
     let shard = ShardId(request.shard);
-    let found = async { group(&*call.state.core.member()?, shard) };
+    let find_group = async { group(&*call.state.core.member()?, shard) };
     let group = call
-        .audited(("cluster.scan_replica", &format!("shard {shard}")), found)
+        .audited(
+            ("cluster.scan_replica", &format!("shard {shard}")),
+            find_group,
+        )
         .await?;
+
     // Can't fail: the semaphore is never closed.
     let permit = call.state.replica_scans.clone().acquire_owned().await;
+
     // One page is buffered while the next one is read, so rows don't pile up if the client reads slowly.
     let page_bytes = limits::MAX_PAGE_BYTES + limits::MAX_VALUE_BYTES;
     let memory = call.reserve_stream_buffers(2 * page_bytes)?;
@@ -247,6 +257,7 @@ async fn scan_replica(
             rows: rows.collect::<Result<_>>()?,
             applied_index: applied.index(),
         };
+
         // Stop after the last page, or if the caller has disconnected.
         if replies.send(Ok(reply)).await.is_err() {
             return Ok(());

@@ -49,14 +49,7 @@ pub fn methods(core: Arc<NodeLifecycle>) -> Vec<GrpcMethod> {
         .unary("Batch", forward!(Batch))
         .unary("Commit", forward!(Commit))
         .unary("GetMany", get_many)
-        .unary(
-            "Timestamp",
-            |call, request: v1::TimestampRequest| async move {
-                Ok(v1::TimestampReply {
-                    ts: call.client_for(request.header).await?.timestamp().await?.0,
-                })
-            },
-        )
+        .unary("Timestamp", timestamp)
         .stream("Scan", scan)
         .route(CallRoute::ROUTING)
         .duplex("Session", |call, requests| async move {
@@ -68,12 +61,14 @@ pub fn methods(core: Arc<NodeLifecycle>) -> Vec<GrpcMethod> {
 async fn forward(call: &KvCall, request: Call) -> Result<Reply> {
     let header = convert::header_of(&request)?;
     header.check_cluster(call.node.cluster()?)?;
-    call.client()
-        .await?
-        .with_deadline(header.deadline)
-        .connection()
-        .forward(request, header.id)
-        .await
+    let client = call.client().await?.with_deadline(header.deadline);
+    client.connection().forward(request, header.id).await
+}
+
+async fn timestamp(call: KvCall, request: v1::TimestampRequest) -> Result<v1::TimestampReply> {
+    let client = call.client_for(request.header).await?;
+    let ts = client.timestamp().await?;
+    Ok(v1::TimestampReply { ts: ts.0 })
 }
 
 async fn get_many(call: KvCall, request: v1::GetManyRequest) -> Result<v1::GetManyReply> {
@@ -91,12 +86,13 @@ async fn get_many(call: KvCall, request: v1::GetManyRequest) -> Result<v1::GetMa
                 .await?
         }
     };
-    let served = values
+
+    let read_infos = values
         .read_info
         .into_iter()
         .map(convert::read_info_to_proto)
         .collect();
-    let mut reply = convert::get_many_reply(values.records, values.at_ts, served);
+    let mut reply = convert::get_many_reply(values.records, values.at_ts, read_infos);
     if let Some(limit_bytes) = request.limit_bytes {
         let fits = count_fitting(reply.records.iter().map(Message::encoded_len), limit_bytes);
         reply.records.truncate(fits);
@@ -118,13 +114,17 @@ async fn scan(
     options.keys_only = request.keys_only;
     options.limit_rows = request.limit_rows;
     options.limit_bytes = request.limit_bytes;
-    options.at = (request.at_ts != 0).then_some(Timestamp(request.at_ts));
-    Ok(reply_stream(match request.max_staleness_ms {
+    if request.at_ts != 0 {
+        options.at = Some(Timestamp(request.at_ts));
+    }
+
+    let scan = match request.max_staleness_ms {
         None => client.scan(options),
         Some(max_ms) => client
             .bounded(Duration::from_millis(max_ms.into()))
             .scan(options),
-    }))
+    };
+    Ok(reply_stream(scan))
 }
 
 /// Returns the rows of a scan, combined into messages. Only one message is prepared at a time, so that rows

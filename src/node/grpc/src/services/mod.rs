@@ -3,6 +3,7 @@
 
 mod session_memory;
 mod session_replies;
+mod session_stream;
 
 mod session;
 

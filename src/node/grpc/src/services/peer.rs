@@ -23,10 +23,11 @@ pub struct PeerService(pub Arc<NodeLifecycle>);
 #[tonic::async_trait]
 impl Node for PeerService {
     async fn probe(&self, request: Request<ProbeRequest>) -> Result<Response<ProbeReply>, Status> {
-        Ok(Response::new(match self.0.member() {
+        let reply = match self.0.member() {
             Ok(member) => addresses::answer_probe(&member, request.into_inner(), self.0.probe()),
             Err(_) => self.0.probe(),
-        }))
+        };
+        Ok(Response::new(reply))
     }
 
     async fn adopt(&self, request: Request<AdoptRequest>) -> Result<Response<AdoptReply>, Status> {
@@ -40,7 +41,8 @@ impl Node for PeerService {
         });
         let aborted =
             |error| Status::internal(format!("the assignment to a cluster was aborted: {error}"));
-        respond(adopting.await.map_err(aborted)?.map(|()| AdoptReply {}))
+        let adopted = adopting.await.map_err(aborted)?;
+        respond(adopted.map(|()| AdoptReply {}))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {

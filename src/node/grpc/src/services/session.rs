@@ -1,7 +1,9 @@
 //! Sessions: many concurrent requests over one stream.
 //!
 //! ```text
-//! one task reads messages ──> one task for each message runs its requests ──> the response stream sends the replies
+//! run, start_all           one task reads the messages, and gives each request a ticket
+//! start, reply_to_all      one task for each message runs its requests concurrently
+//! ReplyStream              the response stream sends the replies
 //! ```
 //!
 //! All memory of a session counts towards the account of its caller. If the caller has used up its share, or has too
@@ -11,9 +13,9 @@
 //! A request starts when it has a *ticket*: its part of the message's memory, and a *slot*, which counts it towards the
 //! session's limit until its reply is sent.
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 use std::vec::IntoIter;
 
 use bytes::Bytes;
@@ -22,14 +24,14 @@ use futures::{Stream, StreamExt};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::coop::has_budget_remaining;
 use tokio::task::yield_now;
-use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use super::session_memory::{ReceivedMessage, RequestMemory, SessionMemory, SharedMessageMemory};
 use super::session_replies::{ReplyMessage, ReplyResources};
+use super::session_stream::ReplyStream;
 use kvorum_control_plane::lifecycle::NodeLifecycle;
-use kvorum_gateway::{Caller, FRAME_HEADER_BYTES, MessageReader};
+use kvorum_gateway::{Caller, MessageReader};
 use kvorum_member::requests::admission::{RequestAdmission, delegated_user};
 use kvorum_member::requests::request_kind;
 use kvorum_platform::task;
@@ -44,10 +46,6 @@ const MAX_IN_FLIGHT: usize = 1024;
 /// It is higher than the node's limit for waiting requests, so that the node rejects excess requests before
 /// the session has to delay them.
 const MAX_WAITING: usize = 16 * 1024;
-
-/// While a large message arrives, the session sends empty ones. They tell the client that a slow link still works.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
-const EMPTY_MESSAGE: Bytes = Bytes::from_static(&[0; FRAME_HEADER_BYTES]);
 
 struct ServedSession {
     core: Arc<NodeLifecycle>,
@@ -69,15 +67,12 @@ struct RequestTicket {
     memory: RequestMemory,
 }
 
-/// The side of a session that sends its replies.
-struct ReplyStream {
-    ready: mpsc::UnboundedReceiver<ReplyMessage>,
-    /// The replies that didn't fit into the last message.
-    left_over: Option<ReplyMessage>,
-    /// Notified whenever a part of a large request has arrived.
-    progress: Arc<Notify>,
-    /// Since when such parts have been arriving without any message to the client.
-    receiving_since: Option<Instant>,
+/// Why a task has stopped polling its calls, although they are not all waiting.
+enum Turn {
+    /// The task has done enough work for now, and lets other tasks run.
+    Yield,
+    /// All calls have their replies.
+    Finished,
 }
 
 /// Serves a session, and returns the encoded messages with its replies. The session ends when the client closes it, the
@@ -103,53 +98,13 @@ pub fn serve(
     requests.progress = Some(progress.clone());
     let reader = task::spawn(session.run(requests));
 
-    let mut replies = ReplyStream {
-        ready,
-        left_over: None,
-        progress,
-        receiving_since: None,
-    };
+    let mut replies = ReplyStream::new(ready, progress);
     async_stream::stream! {
         while let Some(frame) = replies.next_frame().await {
             yield frame;
         }
         if let Ok(Err(status)) = reader.await {
             yield Err(status);
-        }
-    }
-}
-
-impl ReplyStream {
-    /// Returns the next encoded message, or `None` after the last reply.
-    async fn next_frame(&mut self) -> Option<Result<Bytes, Status>> {
-        let mut message = match self.left_over.take() {
-            Some(message) => message,
-            None => tokio::select! {
-                biased;
-                message = self.ready.recv() => message?,
-                () = long_receive(&self.progress, &mut self.receiving_since) => return Some(Ok(EMPTY_MESSAGE)),
-            },
-        };
-        self.receiving_since = None;
-
-        // Add the replies that are already waiting, until the message is full.
-        while self.left_over.is_none()
-            && let Ok(other) = self.ready.try_recv()
-        {
-            self.left_over = message.append(other);
-        }
-        Some(message.into_frame())
-    }
-}
-
-/// Waits until parts of requests have been arriving for [`PROGRESS_INTERVAL`].
-async fn long_receive(progress: &Notify, since: &mut Option<Instant>) {
-    loop {
-        progress.notified().await;
-        let now = Instant::now();
-        if now - *since.get_or_insert(now) >= PROGRESS_INTERVAL {
-            *since = Some(now);
-            return;
         }
     }
 }
@@ -186,33 +141,38 @@ impl ServedSession {
         } = message;
         let shared_memory = SharedMessageMemory::default();
 
-        // `requests` holds those that have not been started. The first of them already have a ticket.
-        let mut requests = requests.into_iter();
-        let mut tickets = Vec::with_capacity(requests.len().min(MAX_IN_FLIGHT));
-        while let Some(request) = requests.as_slice().get(tickets.len()) {
-            let slots = self.slots_for(request);
+        // `tickets[n]` belongs to the n-th of the `unstarted` requests. Each round adds one ticket.
+        let mut unstarted = requests.into_iter();
+        let mut tickets = Vec::with_capacity(unstarted.len().min(MAX_IN_FLIGHT));
+        while tickets.len() < unstarted.len() {
+            let slots = self.slots_for(&unstarted.as_slice()[tickets.len()]);
             let slot = match slots.clone().try_acquire_owned() {
                 Ok(slot) => slot,
                 Err(_) => {
                     // Start the earlier requests first. Otherwise they would never release their slots.
-                    let earlier: Vec<_> = requests.by_ref().take(tickets.len()).collect();
+                    let earlier: Vec<_> = unstarted.by_ref().take(tickets.len()).collect();
                     let their_tickets = std::mem::take(&mut tickets);
                     self.start(earlier.into_iter(), their_tickets, shared_memory.clone());
-
-                    // The session reads nothing while it waits, but the client can still fill the stream's window.
-                    let _window = self.memory.reserve_window()?;
-                    let slot = slots.clone().acquire_owned().await;
-                    slot.map_err(|_| Status::internal("the session is closed"))?
+                    self.wait_for_slot(slots).await?
                 }
             };
-            let memory = memory.split_off(&requests.as_slice()[tickets.len()]);
+
+            let request = &unstarted.as_slice()[tickets.len()];
+            let memory = memory.split_off(request);
             tickets.push(RequestTicket { slot, memory });
         }
 
         // The rest of the message's memory stays reserved until all of its tasks have ended.
         shared_memory.get_or_init(|| memory);
-        self.start(requests, tickets, shared_memory);
+        self.start(unstarted, tickets, shared_memory);
         Ok(())
+    }
+
+    async fn wait_for_slot(&self, slots: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Status> {
+        // The session reads nothing while it waits, but the client can still fill the stream's window.
+        let _window = self.memory.reserve_window()?;
+        let slot = slots.clone().acquire_owned().await;
+        slot.map_err(|_| Status::internal("the session is closed"))
     }
 
     fn slots_for(&self, request: &SessionRequest) -> &Arc<Semaphore> {
@@ -262,39 +222,48 @@ impl ServedSession {
         mut calls: impl Iterator<Item: Future<Output = (SessionReply, ReplyResources)>>,
     ) {
         let mut in_flight = FuturesUnordered::new();
+        loop {
+            let turn = poll_fn(|context| {
+                let mut message = ReplyMessage::default();
+                let turn = self.poll_calls(context, &mut calls, &mut in_flight, &mut message);
 
-        // Collects and sends one message. Is ready with true if the task should yield and continue, and with false at the end.
-        let mut poll_message = |context: &mut Context<'_>| {
-            let mut message = ReplyMessage::default();
-            let has_more = loop {
-                // Tokio's cooperative budget for this task is used up, so every further poll would return `Pending`.
-                if !has_budget_remaining() {
-                    break Poll::Ready(true);
+                // Replies that are ready never wait for the other calls.
+                if let Some(message) = message.take() {
+                    self.send(message);
                 }
-
-                if let Poll::Ready(Some((reply, held))) = in_flight.poll_next_unpin(context) {
-                    if let Some(full) = message.push(&reply, held) {
-                        self.send(full);
-                        break Poll::Ready(true);
-                    }
-                } else if let Some(call) = calls.next() {
-                    in_flight.push(call);
-                } else if in_flight.is_empty() {
-                    break Poll::Ready(false);
-                } else {
-                    break Poll::Pending;
-                }
-            };
-
-            if let Some(message) = message.take() {
-                self.send(message);
+                turn
+            });
+            match turn.await {
+                Turn::Yield => yield_now().await,
+                Turn::Finished => return,
             }
-            has_more
-        };
-
-        while std::future::poll_fn(&mut poll_message).await {
-            yield_now().await;
         }
+    }
+
+    /// Starts and polls calls, and adds their replies to `message`. Returns `Pending` if all remaining calls wait.
+    fn poll_calls<F: Future<Output = (SessionReply, ReplyResources)>>(
+        &self,
+        context: &mut Context<'_>,
+        unstarted: &mut impl Iterator<Item = F>,
+        in_flight: &mut FuturesUnordered<F>,
+        message: &mut ReplyMessage,
+    ) -> Poll<Turn> {
+        // Once Tokio's cooperative budget for this task is used up, every further poll would return `Pending`.
+        while has_budget_remaining() {
+            if let Poll::Ready(Some((reply, resources))) = in_flight.poll_next_unpin(context) {
+                if let Some(full) = message.push(&reply, resources) {
+                    self.send(full);
+                    return Poll::Ready(Turn::Yield);
+                }
+            } else if let Some(call) = unstarted.next() {
+                in_flight.push(call);
+            } else if in_flight.is_empty() {
+                return Poll::Ready(Turn::Finished);
+            } else {
+                return Poll::Pending;
+            }
+        }
+        Poll::Ready(Turn::Yield)
     }
 
     fn send(&self, message: ReplyMessage) {
@@ -309,41 +278,44 @@ impl ServedSession {
         request: SessionRequest,
         ticket: RequestTicket,
     ) -> impl Future<Output = (SessionReply, ReplyResources)> {
-        let SessionRequest {
-            call: number,
-            request,
-        } = request;
-        let user = request
-            .as_ref()
-            .and_then(|request| delegated_user(&self.caller, request));
-        let (call, memory) = self
-            .memory
-            .begin_request(ticket.memory, request.as_ref(), user);
-        let mut held = ReplyResources {
+        let call_number = request.call;
+        let request = request.request;
+
+        // A request that a node has forwarded uses the memory of its user.
+        let user = match &request {
+            Some(request) => delegated_user(&self.caller, request),
+            None => None,
+        };
+        let (call_memory, response_memory) =
+            self.memory
+                .begin_request(ticket.memory, request.as_ref(), user);
+        let mut resources = ReplyResources {
             _slot: ticket.slot,
-            memory,
+            memory: response_memory,
         };
 
-        let prepared = call.and_then(|call| {
+        // The request fails at once without memory, before the node has joined a cluster, or if it is empty.
+        let prepared = call_memory.and_then(|call_memory| {
             let admission = admission.as_ref().map_err(Error::clone)?;
             let request = request.ok_or_else(unknown_request)?;
-            Ok((call, admission, Box::new(request)))
+            Ok((call_memory, admission, Box::new(request)))
         });
 
         async move {
             let reply = match prepared {
-                Ok((call, admission, request)) => {
-                    let memory = &mut held.memory.reply;
-                    call.scope(admission.call(&self.caller, request, memory))
+                Ok((call_memory, admission, request)) => {
+                    let reply_memory = &mut resources.memory.reply;
+                    call_memory
+                        .scope(admission.call(&self.caller, request, reply_memory))
                         .await
                 }
                 Err(error) => Reply::Error(convert::error_to_proto(&error)),
             };
             let reply = SessionReply {
-                call: number,
+                call: call_number,
                 reply: Some(reply),
             };
-            (reply, held)
+            (reply, resources)
         }
     }
 }

@@ -30,7 +30,7 @@ pub struct ReplyResources {
     pub memory: ResponseMemory,
 }
 
-/// A message with encoded replies, which each hold a `T`.
+/// A message with encoded replies. It keeps the resources of each reply, a `T`, until it is sent.
 pub struct ReplyMessage<T = ReplyResources> {
     /// Begins with space for the header, unless there are no replies.
     frame: Vec<u8>,
@@ -53,7 +53,10 @@ impl<T> ReplyMessage<T> {
 
     /// Removes and returns all replies, if there are any.
     pub fn take(&mut self) -> Option<Self> {
-        (!self.held.is_empty()).then(|| std::mem::take(self))
+        if self.held.is_empty() {
+            return None;
+        }
+        Some(std::mem::take(self))
     }
 
     /// Adds a reply. If there is no room for it, removes and returns the earlier ones.

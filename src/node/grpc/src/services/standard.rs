@@ -40,15 +40,16 @@ pub fn health(
     methods: &[GrpcMethod],
 ) -> Vec<GrpcMethod> {
     let (reporter, service) = health_reporter();
-    let names = methods
-        .iter()
-        .filter_map(|method| method.path.split('/').nth(1))
-        .chain([""]);
-    task::spawn(report_health(
-        node,
-        reporter,
-        names.map(str::to_owned).collect(),
-    ));
+
+    // The empty name stands for the whole node. A path has the form `/SERVICE/METHOD`.
+    let mut services = BTreeSet::from([String::new()]);
+    for method in methods {
+        if let Some(name) = method.path.split('/').nth(1) {
+            services.insert(name.to_owned());
+        }
+    }
+    task::spawn(report_health(node, reporter, services));
+
     let handler = |call: ServiceCall<TonicService>, requests: MessageReader| async move {
         let request = requests.only_message(call.head.path()).await?;
         forward(call, futures::stream::iter([Ok(request)]).boxed()).await
@@ -100,7 +101,8 @@ pub fn reflection() -> Result<Vec<GrpcMethod>> {
         .map_err(|error| {
             Error::corrupt(format!("can't start the gRPC reflection service: {error}"))
         })?;
-    Ok(GrpcService::new(
+
+    let methods = GrpcService::new(
         "grpc.reflection.v1.ServerReflection",
         CallRoute::ANY_GRANT,
         TonicService::new(service),
@@ -112,7 +114,8 @@ pub fn reflection() -> Result<Vec<GrpcMethod>> {
         let requests = requests.into_stream(&call.head.connection)?;
         forward(call, requests).await
     })
-    .finish())
+    .finish();
+    Ok(methods)
 }
 
 /// Passes the requests that the gateway has received to tonic, and returns its replies.
@@ -129,7 +132,11 @@ async fn forward(
         while let Some(frame) = response.frame().await {
             match frame?.into_data() {
                 Ok(replies) => yield replies,
-                Err(frame) => frame.trailers_ref().map_or(Ok(()), check_status)?,
+                Err(frame) => {
+                    if let Some(trailers) = frame.trailers_ref() {
+                        check_status(trailers)?;
+                    }
+                }
             }
         }
     }))
