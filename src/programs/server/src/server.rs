@@ -77,33 +77,17 @@ impl Node {
                 .iter()
                 .flat_map(|feature| (feature.methods)())
                 .collect();
+            let own_port = kvorum_grpc::serve(&core, &gateway, listener, &settings, methods)?;
             let ports = [
-                Some(kvorum_grpc::serve(
-                    &core, &gateway, listener, &settings, methods,
-                )?),
+                Some(own_port),
                 #[cfg(feature = "etcd")]
                 etcd.map(|listener| crate::etcd::serve(&core, &gateway, listener, &settings)),
                 #[cfg(feature = "temporal")]
-                temporal.map(|(listener, _)| {
-                    let port = kvorum_temporal_server::TemporalApi::new(gateway.clone()).port();
-                    let settings = PortSettings {
-                        version: kvorum_tls::HttpVersion::Both,
-                        ..settings
-                    };
-                    kvorum_gateway::serve(listener, settings, port, core.stopping.clone())
-                }),
+                temporal.map(|(listener, _)| serve_temporal(&core, &gateway, listener, settings)),
             ];
-            let ports = join_all(Vec::from_iter(ports.into_iter().flatten()));
+            let ports = join_all(ports.into_iter().flatten().collect::<Vec<_>>());
 
-            task::spawn(consumer_lag::run(
-                Arc::downgrade(&core),
-                core.stopping.clone(),
-            ));
-            task::spawn(
-                core.security
-                    .clone()
-                    .reload_certificates(core.stopping.clone()),
-            );
+            spawn_background_tasks(&core);
             let server = AbortOnDropHandle::new(task::spawn(async { drop(ports.await) }));
             Ok(Self {
                 core,
@@ -232,6 +216,25 @@ pub(crate) async fn open(
     }
 }
 
+fn spawn_background_tasks(core: &Arc<NodeLifecycle>) {
+    let stopping = &core.stopping;
+    task::spawn(consumer_lag::run(Arc::downgrade(core), stopping.clone()));
+    task::spawn(core.security.clone().reload_certificates(stopping.clone()));
+}
+
+/// Returns a future that serves Temporal's API until the node stops.
+#[cfg(feature = "temporal")]
+fn serve_temporal(
+    core: &NodeLifecycle,
+    gateway: &Arc<dyn GatewayNode>,
+    listener: TcpListener,
+    mut settings: PortSettings,
+) -> BoxFuture<'static, ()> {
+    settings.version = kvorum_tls::HttpVersion::Both;
+    let port = kvorum_temporal_server::TemporalApi::new(gateway.clone()).port();
+    kvorum_gateway::serve(listener, settings, port, core.stopping.clone())
+}
+
 /// Returns the settings that the gRPC ports share. Their connections count towards one limit.
 fn port_settings(core: &NodeLifecycle, files: FileBudget) -> PortSettings {
     let max_connections = files
@@ -263,18 +266,18 @@ async fn bind_optional(
 
 /// Listens on `address`, which is the value of `option`.
 pub(crate) async fn bind(option: &str, address: &str) -> Result<(TcpListener, SocketAddr)> {
-    let bound = TcpListener::bind(address)
-        .await
-        .and_then(|listener| Ok((listener.local_addr()?, listener)));
-    bound.map(|(addr, listener)| (listener, addr)).map_err(|error| match error.kind() {
-        std::io::ErrorKind::InvalidInput => {
-            Error::invalid(format!("invalid address {address:?} in {option}: give host:port ({error})"))
-        }
+    let explain = |error: std::io::Error| match error.kind() {
+        std::io::ErrorKind::InvalidInput => Error::invalid(format!(
+            "invalid address {address:?} in {option}: give host:port ({error})"
+        )),
         _ => Error::unavailable(format!(
             "can't listen on {address}: {error}; set another address with {option}, or stop the process that \
              uses it"
         )),
-    })
+    };
+    let listener = TcpListener::bind(address).await.map_err(explain)?;
+    let addr = listener.local_addr().map_err(explain)?;
+    Ok((listener, addr))
 }
 
 /// Returns the address to advertise: the configured one, or by default the address of the listener.

@@ -49,25 +49,19 @@ impl ConsoleNode for ConsoleHost {
 
     fn members(&self) -> Result<(ClusterId, Vec<NodeRecord>)> {
         let member = self.core.member()?;
-        let all = member
-            .multiraft()
-            .peers()
-            .all()
-            .into_iter()
-            .chain([member.record.clone()]);
-        let by_id: BTreeMap<NodeId, NodeRecord> = all.map(|node| (node.id, node)).collect();
+        let mut by_id = BTreeMap::new();
+        for peer in member.multiraft().peers().all() {
+            by_id.insert(peer.id, peer);
+        }
+        by_id.insert(member.record.id, member.record.clone());
         Ok((member.cluster, by_id.into_values().collect()))
     }
 
     fn sample(&self, node: NodeId, request: SampleRequest) -> BoxFuture<'_, Result<NodeSample>> {
         Box::pin(async move {
-            samples::CALL
-                .send(
-                    self.core.member()?.multiraft(),
-                    node,
-                    &request,
-                    SAMPLE_TIMEOUT,
-                )
+            let member = self.core.member()?;
+            let call = samples::CALL;
+            call.send(member.multiraft(), node, &request, SAMPLE_TIMEOUT)
                 .await
         })
     }
@@ -77,9 +71,8 @@ impl ConsoleNode for ConsoleHost {
         known_unix_ms: u64,
     ) -> BoxFuture<'_, Result<Option<(u64, v1::GetPlacementReply)>>> {
         Box::pin(async move {
-            let newer = self
-                .core
-                .member()?
+            let member = self.core.member()?;
+            let newer = member
                 .call_system_leader(placement::LAST_REPORT, &known_unix_ms)
                 .await?;
             Ok(newer.map(|(unix_ms, report)| (unix_ms, report.0)))

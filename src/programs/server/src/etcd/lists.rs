@@ -45,13 +45,8 @@ pub fn announce(node: &FeatureContext, list: AnnouncedList) {
     deliver(node, &list);
     let multiraft = node.member.multiraft().clone();
     let own = node.member.record.id;
-    let peers: Vec<_> = multiraft
-        .peers()
-        .all()
-        .into_iter()
-        .map(|peer| peer.id)
-        .filter(|id| *id != own)
-        .collect();
+    let mut peers = multiraft.peers().all();
+    peers.retain(|peer| peer.id != own);
     if peers.is_empty() {
         return;
     }
@@ -64,14 +59,12 @@ pub fn announce(node: &FeatureContext, list: AnnouncedList) {
     task::spawn(async move {
         let calls: Vec<_> = peers
             .into_iter()
-            .map(|peer| CALL.send(&multiraft, peer, &list, TIMEOUT))
+            .map(|peer| CALL.send(&multiraft, peer.id, &list, TIMEOUT))
             .collect();
-        for error in futures::future::join_all(calls)
-            .await
-            .into_iter()
-            .filter_map(Result::err)
-        {
-            tracing::trace!(%error, "can't announce a list to another node");
+        for reply in futures::future::join_all(calls).await {
+            if let Err(error) = reply {
+                tracing::trace!(%error, "can't announce a list to another node");
+            }
         }
         drop(permit);
     });

@@ -39,11 +39,9 @@ pub fn serve(
     (listener, addr): (TcpListener, SocketAddr),
     settings: &PortSettings,
 ) -> BoxFuture<'static, ()> {
-    task::spawn(
-        core.stopping
-            .clone()
-            .run_until_cancelled_owned(advertise(core.clone(), addr)),
-    );
+    let publish_url = advertise(core.clone(), addr);
+    task::spawn(core.stopping.clone().run_until_cancelled_owned(publish_url));
+
     let config = &core.config;
     let window_bytes = u32::try_from(config.memory_mib.saturating_mul(128)).unwrap_or(u32::MAX);
     let settings = PortSettings {
@@ -140,19 +138,19 @@ impl EtcdNode for EtcdHost {
         if health.lacks_system_shard {
             return false;
         }
-        match health
+        let system = health
             .outages
             .iter()
-            .find(|(shard, _)| *shard == ShardId::SYSTEM)
-        {
-            Some((_, outage)) => !matches!(
-                outage,
-                ReplicaOutage::NoLeader
-                    | ReplicaOutage::LeaderSilent(_)
-                    | ReplicaOutage::LeaderStuck(_)
-            ),
-            None => true,
-        }
+            .find(|(shard, _)| *shard == ShardId::SYSTEM);
+        let Some((_, outage)) = system else {
+            return true;
+        };
+        !matches!(
+            outage,
+            ReplicaOutage::NoLeader
+                | ReplicaOutage::LeaderSilent(_)
+                | ReplicaOutage::LeaderStuck(_)
+        )
     }
 
     fn exceeds_quota(&self) -> bool {

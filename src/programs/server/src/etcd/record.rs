@@ -91,30 +91,38 @@ async fn answer(
     let system = node.rows.system()?;
     let records = node.rows.records(&system, Instant::now() + TIMEOUT / 2);
     records.check_leads()?;
-    let change = |old: Option<EtcdRecord>, _| {
-        let mut record = old.unwrap_or_default();
-        match &call {
-            EtcdRecordCall::Read => {}
-            EtcdRecordCall::Compact(revision) => {
-                record.compacted = record.compacted.max(Some(*revision))
-            }
-            EtcdRecordCall::Advertise(node, url) => {
-                record.client_urls.insert(*node, url.clone());
-            }
-            EtcdRecordCall::SetAlarm(alarm, true) => _ = record.alarms.insert(*alarm),
-            EtcdRecordCall::SetAlarm(alarm, false) => _ = record.alarms.remove(alarm),
-        }
-        if record.alarms.len() > MAX_ALARMS {
-            return Err(Error::invalid(format!(
-                "{MAX_ALARMS} alarms are active, which is the limit. Nothing was done: deactivate some"
-            )));
-        }
-        Ok(Some(record))
-    };
+
+    let change = |old: Option<EtcdRecord>, _| apply(old.unwrap_or_default(), &call).map(Some);
     let key = Bytes::from_static(keyspace::ETCD_RECORD);
     let old = match call {
         EtcdRecordCall::Read => records.find(&key, RECORD).await?,
         _ => records.change(&key, RECORD, change).await?.0,
     };
     Ok((old.unwrap_or_default(), records.now().await?))
+}
+
+/// Returns the record after a call.
+fn apply(mut record: EtcdRecord, call: &EtcdRecordCall) -> Result<EtcdRecord> {
+    match call {
+        EtcdRecordCall::Read => {}
+        EtcdRecordCall::Compact(revision) => {
+            record.compacted = record.compacted.max(Some(*revision));
+        }
+        EtcdRecordCall::Advertise(node, url) => {
+            record.client_urls.insert(*node, url.clone());
+        }
+        EtcdRecordCall::SetAlarm(alarm, true) => {
+            record.alarms.insert(*alarm);
+        }
+        EtcdRecordCall::SetAlarm(alarm, false) => {
+            record.alarms.remove(alarm);
+        }
+    }
+
+    if record.alarms.len() > MAX_ALARMS {
+        return Err(Error::invalid(format!(
+            "{MAX_ALARMS} alarms are active, which is the limit. Nothing was done: deactivate some"
+        )));
+    }
+    Ok(record)
 }

@@ -1,6 +1,7 @@
 //! Uses this node's own replicas for serializable reads, and prepares them for counts.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvorum_member::FeatureContext;
@@ -23,34 +24,45 @@ const RECOUNT_TIME: Duration = Duration::from_secs(600);
 
 /// See [`kvorum_etcd::EtcdNode::stale_timestamp`].
 pub fn stale_timestamp(replicas: &LocalReplicas, stored: &[KeyRange]) -> Option<Timestamp> {
-    let mut found = Vec::new();
-    let mut is_stale = false;
-    for range in stored.iter().map(keyspace::user_range) {
-        let mut missing = Some(range.start.clone());
-        while let Some(key) = missing {
+    let needed = replicas_of(replicas, stored)?;
+
+    // Ignore the age of locks: a large deletion holds them for seconds in a healthy cluster.
+    let is_stale = |replica: &Arc<Replica>| {
+        let age_ms = replica.age_ms(replica.closed_ts());
+        age_ms.is_none_or(|age_ms| age_ms > STALE_MS)
+    };
+    if !needed.iter().any(is_stale) {
+        return None;
+    }
+
+    // Find the newest timestamp at which all of the replicas can be read.
+    let mut readable_ts = Timestamp::MAX;
+    for replica in &needed {
+        readable_ts = readable_ts.min(replica.resolved_ts().ok()?);
+    }
+    if readable_ts == Timestamp::ZERO {
+        return None;
+    }
+    Some(readable_ts)
+}
+
+/// Returns the replicas that contain ranges of user keys, or `None` if this node lacks one of them.
+fn replicas_of(replicas: &LocalReplicas, ranges: &[KeyRange]) -> Option<Vec<Arc<Replica>>> {
+    let mut needed = Vec::new();
+    for range in ranges.iter().map(keyspace::user_range) {
+        let mut next_key = Some(range.start.clone());
+        while let Some(key) = next_key {
             let replica = replicas.containing(&key)?;
             let shard = replica.group().state().descriptor.range.clone();
             // The shard may have been split after it was found.
             if !shard.contains(&key) {
                 return None;
             }
-            // Ignore the age of locks: a large deletion holds them for seconds in a healthy cluster.
-            is_stale |= replica
-                .age_ms(replica.closed_ts())
-                .is_none_or(|age_ms| age_ms > STALE_MS);
-            missing = shard.end.filter(|end| range.contains(end));
-            found.push(replica);
+            next_key = shard.end.filter(|end| range.contains(end));
+            needed.push(replica);
         }
     }
-    if !is_stale {
-        return None;
-    }
-    let resolved: Result<Vec<_>> = found.iter().map(|replica| replica.resolved_ts()).collect();
-    resolved
-        .ok()?
-        .into_iter()
-        .min()
-        .filter(|oldest| *oldest > Timestamp::ZERO)
+    Some(needed)
 }
 
 /// The total number of a shard's changes at the last check, and at the last count.
@@ -61,13 +73,14 @@ struct CountHistory {
 }
 
 impl CountHistory {
+    /// Returns whether to count the shard now, and if so, records the count. `changes` is its total number of changes.
     fn begin_count_if_due(&mut self, changes: u64) -> bool {
         let is_busy = changes.abs_diff(self.checked) > BUSY_CHANGES;
         self.checked = changes;
 
         let is_outdated = match self.counted {
             None => true,
-            Some((counted, at)) if at.elapsed() < RECOUNT_TIME => {
+            Some((counted, counted_at)) if counted_at.elapsed() < RECOUNT_TIME => {
                 changes.abs_diff(counted) >= RECOUNT_CHANGES
             }
             Some((counted, _)) => changes != counted,

@@ -33,25 +33,25 @@ pub fn render(recorded: &PrometheusHandle, status: Option<&GetStatusReply>) -> S
 
 /// Renders the standard `process_*` metrics. They bypass the recorder, whose counters can't hold fractions of a second.
 fn process_metrics() -> String {
-    let series = |name: &str, kind: &str, help: &str, value: Option<f64>| {
-        let text = |value| format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n");
-        value.map(text).unwrap_or_default()
-    };
-    let cpu_s = usage::cpu_time().map(|time| time.as_secs_f64());
-    let memory_bytes = usage::resident_bytes().map(|bytes| bytes as f64);
-    let cpu = series(
-        "process_cpu_seconds_total",
-        "counter",
-        "User and system CPU time of the process.",
-        cpu_s,
-    );
-    let memory = series(
-        "process_resident_memory_bytes",
-        "gauge",
-        "Resident memory of the process.",
-        memory_bytes,
-    );
-    cpu + &memory
+    let mut text = String::new();
+    if let Some(time) = usage::cpu_time() {
+        let help = "User and system CPU time of the process.";
+        text += &series(
+            "process_cpu_seconds_total",
+            "counter",
+            help,
+            time.as_secs_f64(),
+        );
+    }
+    if let Some(bytes) = usage::resident_bytes() {
+        let help = "Resident memory of the process.";
+        text += &series("process_resident_memory_bytes", "gauge", help, bytes as f64);
+    }
+    text
+}
+
+fn series(name: &str, kind: &str, help: &str, value: f64) -> String {
+    format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n")
 }
 
 fn set(status: &GetStatusReply) {

@@ -63,39 +63,43 @@ pub fn describe_gauges() {
 
 /// Returns all combinations of labels that a counter can have.
 fn label_sets(counter: &str) -> Vec<Vec<Label>> {
-    let kinds = RequestKind::ALL
-        .into_iter()
-        .map(|kind| Label::new("kind", kind.name()));
+    let mut sets = Vec::new();
     match counter {
-        "kvorum_requests_total" => kinds
-            .flat_map(|kind| {
-                RequestKind::outcomes()
-                    .map(move |outcome| vec![kind.clone(), Label::new("outcome", outcome)])
-            })
-            .collect(),
-        "kvorum_slow_requests_total" => kinds.map(|kind| vec![kind]).collect(),
-        "kvorum_reads_total" => ReadLevel::ALL
-            .into_iter()
-            .flat_map(|level| {
-                ReplicaRole::ALL.map(|role| {
-                    vec![
+        "kvorum_requests_total" => {
+            for kind in RequestKind::ALL {
+                for outcome in RequestKind::outcomes() {
+                    sets.push(vec![
+                        Label::new("kind", kind.name()),
+                        Label::new("outcome", outcome),
+                    ]);
+                }
+            }
+        }
+        "kvorum_slow_requests_total" => {
+            for kind in RequestKind::ALL {
+                sets.push(vec![Label::new("kind", kind.name())]);
+            }
+        }
+        "kvorum_reads_total" => {
+            for level in ReadLevel::ALL {
+                for role in ReplicaRole::ALL {
+                    sets.push(vec![
                         Label::new("level", level.name()),
                         Label::new("role", role.name()),
-                    ]
-                })
-            })
-            .collect(),
-        "kvorum_etcd_calls_total" | "kvorum_temporal_calls_total" => (0
-            ..=tonic::Code::Unauthenticated as i32)
-            .map(|code| {
-                vec![Label::new(
-                    "code",
-                    format!("{:?}", tonic::Code::from_i32(code)),
-                )]
-            })
-            .collect(),
-        _ => vec![Vec::new()],
+                    ]);
+                }
+            }
+        }
+        "kvorum_etcd_calls_total" | "kvorum_temporal_calls_total" => {
+            let last_code = tonic::Code::Unauthenticated as i32;
+            for number in 0..=last_code {
+                let code = tonic::Code::from_i32(number);
+                sets.push(vec![Label::new("code", format!("{code:?}"))]);
+            }
+        }
+        _ => sets.push(Vec::new()),
     }
+    sets
 }
 
 const GAUGES: &[(&str, &str)] = &[

@@ -11,11 +11,14 @@ use kvorum_types::Result;
 /// Each parameter `exclude=KIND` of `uri` ignores one kind of problem.
 pub fn readiness(status: Result<GetStatusReply>, uri: &Uri) -> (StatusCode, Value) {
     let parameters = uri.query().unwrap_or_default().split('&');
-    let excluded = parameters.filter_map(|parameter| parameter.strip_prefix("exclude="));
-    if excluded
-        .clone()
-        .any(|name| ProblemKind::from_name(name).is_none())
-    {
+    let excluded: Vec<&str> = parameters
+        .filter_map(|parameter| parameter.strip_prefix("exclude="))
+        .collect();
+
+    let has_unknown_kind = excluded
+        .iter()
+        .any(|name| ProblemKind::from_name(name).is_none());
+    if has_unknown_kind {
         let names: Vec<&str> = ProblemKind::ALL.iter().map(|kind| kind.name()).collect();
         let message = format!(
             "unknown kind of problem in `exclude`; expected one of: {}",
@@ -26,9 +29,10 @@ pub fn readiness(status: Result<GetStatusReply>, uri: &Uri) -> (StatusCode, Valu
             json!({ "error": { "kind": "invalid", "message": message } }),
         );
     }
+
     match status {
         Ok(status) => verdict("ready", &status.problems, |problem| {
-            !problem.is_warning && !excluded.clone().any(|name| name == problem.kind)
+            !problem.is_warning && !excluded.contains(&problem.kind.as_str())
         }),
         Err(error) => (
             StatusCode::SERVICE_UNAVAILABLE,
@@ -45,6 +49,7 @@ pub fn liveness(status: Result<GetStatusReply>) -> (StatusCode, Value) {
     })
 }
 
+/// Returns the response of a probe. The member `name` of its body is false if `fails` selects any of the problems.
 fn verdict(
     name: &str,
     problems: &[NodeProblem],
