@@ -37,12 +37,19 @@ impl Calendar {
             && contains(&self.months, local.month())
             && contains(&self.years, local.year().unsigned_abs())
             && self.matches_day(local.date());
-        let unit_s = match (self.seconds.len() == 60, self.minutes.len() == 60) {
-            (true, true) => QUARTER_HOUR_S,
-            (true, false) => 60,
-            (false, _) => 1,
+        if !matches {
+            return None;
+        }
+
+        // If all seconds of a minute match, so does the rest of this minute. Likewise for the minutes of an hour.
+        let unit_s = if self.seconds.len() != 60 {
+            1
+        } else if self.minutes.len() != 60 {
+            60
+        } else {
+            QUARTER_HOUR_S
         };
-        matches.then_some((at_s / unit_s + 1) * unit_s)
+        Some((at_s / unit_s + 1) * unit_s)
     }
 
     /// Returns the first matching time at or after `from`.
@@ -106,11 +113,8 @@ impl Calendar {
             }
         }
 
-        NaiveTime::from_hms_opt(
-            first_from(&self.hours, hour + 1)?,
-            first_minute,
-            first_second,
-        )
+        let next_hour = first_from(&self.hours, hour + 1)?;
+        NaiveTime::from_hms_opt(next_hour, first_minute, first_second)
     }
 
     fn matches_day(&self, date: NaiveDate) -> bool {
@@ -135,9 +139,8 @@ impl Calendar {
 }
 
 fn values_from(values: &[u16], from: u32) -> impl Iterator<Item = u32> {
-    values[values.partition_point(|value| u32::from(*value) < from)..]
-        .iter()
-        .map(|value| u32::from(*value))
+    let start = values.partition_point(|value| u32::from(*value) < from);
+    values[start..].iter().map(|value| u32::from(*value))
 }
 
 fn first_from(values: &[u16], from: u32) -> Option<u32> {

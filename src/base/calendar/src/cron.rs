@@ -39,23 +39,14 @@ pub fn parse_cron(expression: &str, time_zone: &str) -> Result<(Calendar, Tz)> {
              month and day of the week, such as \"30 9 * * MON-FRI\""
         ))
     })?;
-    let [seconds, minutes, hours, months, years] = [
-        &pattern.seconds,
-        &pattern.minutes,
-        &pattern.hours,
-        &pattern.months,
-        &pattern.years,
-    ]
-    .map(|field| field.values());
-    Ok((
-        Calendar {
-            seconds,
-            minutes,
-            hours,
-            days: CalendarDays::Cron(Box::new(pattern)),
-            months,
-            years,
-        },
-        zone,
-    ))
+
+    let calendar = Calendar {
+        seconds: pattern.seconds.values(),
+        minutes: pattern.minutes.values(),
+        hours: pattern.hours.values(),
+        months: pattern.months.values(),
+        years: pattern.years.values(),
+        days: CalendarDays::Cron(Box::new(pattern)),
+    };
+    Ok((calendar, zone))
 }

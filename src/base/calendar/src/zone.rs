@@ -65,39 +65,52 @@ impl Calendar {
         } else {
             first_s
         };
+        let is_behind_utc = offset_s(zone, second_s)? < 0;
+        if at_s != ignored_s || is_behind_utc {
+            return None;
+        }
+
+        // The same time is left in both passes.
         let left_s = change_within_a_day(zone, first_s)? - first_s;
-        (at_s == ignored_s && offset_s(zone, second_s)? >= 0).then_some(at_s + left_s)
+        Some(at_s + left_s)
     }
 
     /// Returns the first instant from `from_s` at which the clocks reach or pass a matching time for the first time.
     fn first_reached(&self, zone: Tz, from_s: i64) -> Option<i64> {
         // After the clocks have gone back from 03:00, the latest time that they have shown is 02:59:59 for an hour.
         let change_s = change_within_a_day(zone, from_s - DAY_S).unwrap_or(from_s);
-        let latest = local_time(zone, from_s - 1)?.max(local_time(zone, change_s - 1)?);
-        let local = self.first_local(latest.checked_add_signed(TimeDelta::seconds(1))?)?;
-        let at = zone
-            .from_local_datetime(&local)
-            .earliest()
-            .or_else(|| GapInfo::new(&local, &zone)?.end)?;
-        Some(at.timestamp())
+        let just_shown = local_time(zone, from_s - 1)?;
+        let shown_before_change = local_time(zone, change_s - 1)?;
+        let latest_shown = just_shown.max(shown_before_change);
+
+        let first_new = latest_shown.checked_add_signed(TimeDelta::seconds(1))?;
+        let local = self.first_local(first_new)?;
+        let instant = match zone.from_local_datetime(&local).earliest() {
+            Some(instant) => instant,
+            // The clocks skip this time, so they pass it at the end of the gap.
+            None => GapInfo::new(&local, &zone)?.end?,
+        };
+        Some(instant.timestamp())
     }
 
     /// Returns the first instant from `from_s` at which the clocks show a matching time.
     fn first_shown(&self, zone: Tz, mut from_s: i64) -> Option<i64> {
         loop {
-            // The match is computed with the current offset, so it is only valid until the offset changes.
             let offset = offset_s(zone, from_s)?;
-            let found_s = self
-                .first_local(naive(from_s + offset)?)
-                .map(|at| at.and_utc().timestamp() - offset);
+            let local = self.first_local(naive(from_s + offset)?);
+            let match_s = local.map(|local| local.and_utc().timestamp() - offset);
+
+            // The match was computed with the current offset, so it is only valid until the offset may change.
             let change_s = change_within_a_day(zone, from_s);
-            if found_s.is_some_and(|found_s| found_s < change_s.unwrap_or(from_s + DAY_S)) {
-                return found_s;
+            let valid_until_s = change_s.unwrap_or(from_s + DAY_S);
+            if match_s.is_some_and(|match_s| match_s < valid_until_s) {
+                return match_s;
             }
+
             from_s = match change_s {
                 Some(change_s) => change_s,
                 // Offsets differ by less than two days, so this skips no match.
-                None => (found_s? - 2 * DAY_S).max(from_s + DAY_S),
+                None => (match_s? - 2 * DAY_S).max(from_s + DAY_S),
             };
         }
     }
@@ -113,12 +126,8 @@ fn naive(at_s: i64) -> Option<NaiveDateTime> {
 }
 
 fn offset_s(zone: Tz, at_s: i64) -> Option<i64> {
-    Some(
-        zone.offset_from_utc_datetime(&naive(at_s)?)
-            .fix()
-            .local_minus_utc()
-            .into(),
-    )
+    let offset = zone.offset_from_utc_datetime(&naive(at_s)?);
+    Some(offset.fix().local_minus_utc().into())
 }
 
 /// Returns the first instant within a day after `from_s` at which the UTC offset changes.

@@ -166,7 +166,8 @@ struct AccountState {
     /// 0 if there is no quota.
     quota_bytes: AtomicUsize,
     /// The queues for large and for small reservations. Only the first waiter of a queue watches the pool.
-    queues: [tokio::sync::Mutex<()>; 2],
+    large_queue: tokio::sync::Mutex<()>,
+    small_queue: tokio::sync::Mutex<()>,
 }
 
 /// The memory that one user or connection has reserved. Clones refer to the same account.
@@ -182,7 +183,8 @@ impl MemoryAccount {
             owner,
             used_bytes: AtomicUsize::new(0),
             quota_bytes: AtomicUsize::new(0),
-            queues: Default::default(),
+            large_queue: Default::default(),
+            small_queue: Default::default(),
         }))
     }
 
@@ -264,7 +266,11 @@ impl MemoryAccount {
     }
 
     pub(crate) fn try_add(&self, request: MemoryRequest) -> Result<(), ExceededLimit> {
-        let _deciding = (!request.is_small()).then(|| self.0.pool.deciding.lock());
+        let _deciding = if request.is_small() {
+            None
+        } else {
+            Some(self.0.pool.deciding.lock())
+        };
         let checked = self.check(request);
         match checked {
             Ok(()) => self.add(request.purpose, request.more_bytes),
@@ -353,7 +359,11 @@ impl MemoryAccount {
         timeout: Duration,
     ) -> Result<(), ExceededLimit> {
         let pool = &self.0.pool;
-        let queue = &self.0.queues[usize::from(request.is_small())];
+        let queue = if request.is_small() {
+            &self.0.small_queue
+        } else {
+            &self.0.large_queue
+        };
         let is_final = |result: &Result<(), ExceededLimit>| match result {
             Ok(()) | Err(ExceededLimit::TooLarge) => true,
             Err(ExceededLimit::Quota) => request.mode == ReservationMode::Brief,
@@ -365,7 +375,8 @@ impl MemoryAccount {
         let mut result = if is_first {
             self.try_add(request)
         } else {
-            self.check(request).and(Err(ExceededLimit::Share))
+            let refusal = self.check(request).err();
+            Err(refusal.unwrap_or(ExceededLimit::Share))
         };
         if is_final(&result) {
             return result;

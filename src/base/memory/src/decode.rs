@@ -36,6 +36,7 @@ enum FieldContent {
     Message(usize),
 }
 
+#[derive(Clone, Copy)]
 struct FieldLayout {
     number: u32,
     content: FieldContent,
@@ -66,22 +67,22 @@ impl DecodeCosts {
     pub fn new(descriptors: &[u8]) -> Result<Self> {
         let set = FileDescriptorSet::decode(descriptors)
             .map_err(|error| Error::corrupt(format!("invalid descriptors: {error}")))?;
+
+        // Give each message type a position, by which fields refer to it.
         let mut messages = Vec::new();
         for file in &set.file {
-            collect(
-                &format!(".{}", file.package()),
-                &file.message_type,
-                &mut messages,
-            );
+            let package = format!(".{}", file.package());
+            collect(&package, &file.message_type, &mut messages);
         }
-        let positions: HashMap<&str, usize> =
-            messages.iter().map(|(name, _)| &**name).zip(0..).collect();
+        let mut positions = HashMap::new();
+        for (position, (name, _)) in messages.iter().enumerate() {
+            positions.insert(name.as_str(), position);
+        }
+
         let mut costs = Self::default();
-        costs.types.extend(
-            messages
-                .iter()
-                .map(|(_, message)| shape(message, &positions)),
-        );
+        for (_, message) in &messages {
+            costs.types.push(shape(message, &positions));
+        }
         for position in 0..costs.types.len() {
             costs.measure(position);
         }
@@ -103,31 +104,35 @@ impl DecodeCosts {
 
     /// Computes the size of a generated struct, which contains its nested messages unless they are repeated.
     fn measure(&mut self, position: usize) -> usize {
-        if self.types[position].struct_bytes == 0 {
-            // A message that contains itself is boxed.
-            self.types[position].struct_bytes = SCALAR_BYTES;
-            let mut plain_bytes = SCALAR_BYTES;
-            let mut oneof_bytes = HashMap::new();
-            for nth in 0..self.types[position].fields.len() {
-                let FieldLayout {
-                    content,
-                    is_repeated,
-                    oneof,
-                    ..
-                } = self.types[position].fields[nth];
-                let size_bytes = match content {
-                    FieldContent::Scalar if !is_repeated => SCALAR_BYTES,
-                    FieldContent::Message(nested) if !is_repeated => self.measure(nested),
-                    _ => HANDLE_BYTES,
-                };
-                match oneof.map(|oneof| oneof_bytes.entry(oneof).or_insert(0)) {
-                    Some(largest) => *largest = (size_bytes + SCALAR_BYTES).max(*largest),
-                    None => plain_bytes += size_bytes,
-                }
-            }
-            self.types[position].struct_bytes = plain_bytes + oneof_bytes.values().sum::<usize>();
+        if self.types[position].struct_bytes > 0 {
+            return self.types[position].struct_bytes;
         }
-        self.types[position].struct_bytes
+
+        // A message that contains itself is boxed, so the recursion must find the size of a pointer.
+        self.types[position].struct_bytes = SCALAR_BYTES;
+
+        let mut plain_bytes = SCALAR_BYTES;
+        let mut oneof_bytes: HashMap<i32, usize> = HashMap::new();
+        for nth in 0..self.types[position].fields.len() {
+            let field = self.types[position].fields[nth];
+            let size_bytes = match field.content {
+                FieldContent::Scalar if !field.is_repeated => SCALAR_BYTES,
+                FieldContent::Message(nested) if !field.is_repeated => self.measure(nested),
+                _ => HANDLE_BYTES,
+            };
+
+            // A `oneof` is an enum: a tag, and its largest field.
+            if let Some(oneof) = field.oneof {
+                let largest = oneof_bytes.entry(oneof).or_insert(0);
+                *largest = (size_bytes + SCALAR_BYTES).max(*largest);
+            } else {
+                plain_bytes += size_bytes;
+            }
+        }
+
+        let struct_bytes = plain_bytes + oneof_bytes.values().sum::<usize>();
+        self.types[position].struct_bytes = struct_bytes;
+        struct_bytes
     }
 }
 
@@ -210,9 +215,14 @@ impl DecodeCosts {
             if estimate.fields > MAX_FIELDS || depth > MAX_DEPTH {
                 return None;
             }
+
+            // Read the next field. `data` is what remains of it after its key and any varint.
             let (number, wire_type) = decode_key(&mut rest).ok()?;
             let length = match wire_type {
-                WireType::Varint => decode_varint(&mut rest).ok().map(|_| 0)?,
+                WireType::Varint => {
+                    decode_varint(&mut rest).ok()?;
+                    0
+                }
                 WireType::SixtyFourBit => 8,
                 WireType::ThirtyTwoBit => 4,
                 WireType::LengthDelimited => {
@@ -222,6 +232,8 @@ impl DecodeCosts {
                 WireType::StartGroup | WireType::EndGroup => 0,
             };
             let data = rest.split_off(..length)?;
+
+            // Add the memory for its decoded form. Unknown fields need none.
             let Ok(nth) = fields.binary_search_by_key(&number, |field| field.number) else {
                 continue;
             };

@@ -50,18 +50,17 @@ impl RateLimiter {
     /// Changes the rate and the size to those of [`Self::per_second`]. Keeps the tokens that are left.
     pub fn set_rate(&mut self, rate_per_s: f64, now: Instant) {
         let quota = Self::per_second(rate_per_s).quota;
-        if quota != self.quota {
-            let saved = self
-                .quota
-                .burst_size_replenished_in()
-                .saturating_sub(self.fill_time(now));
-            let tokens = saved.div_duration_f64(self.quota.replenish_interval());
-            let missing = (f64::from(quota.burst_size().get()) - tokens).max(0.0);
-            *self = Self {
-                quota,
-                full_at: Some(now + quota.replenish_interval().mul_f64(missing)),
-            };
+        if quota == self.quota {
+            return;
         }
+
+        let empty_fill_time = self.quota.burst_size_replenished_in();
+        let saved_time = empty_fill_time.saturating_sub(self.fill_time(now));
+        let tokens = saved_time.div_duration_f64(self.quota.replenish_interval());
+
+        let missing_tokens = (f64::from(quota.burst_size().get()) - tokens).max(0.0);
+        self.quota = quota;
+        self.full_at = Some(now + quota.replenish_interval().mul_f64(missing_tokens));
     }
 
     /// Takes all `tokens`, or returns the time until they are available: ten years if they exceed the bucket's size.
@@ -72,6 +71,8 @@ impl RateLimiter {
         if tokens > self.quota.burst_size() {
             return Err(MAX_FILL_TIME);
         }
+
+        // Let a temporary limiter of governor decide, and take its state back.
         let state = FillTime(Cell::new(self.fill_time(now).into()));
         let limiter = governor::RateLimiter::<_, _, _, NoOpMiddleware<Duration>>::new(
             self.quota, state, ZeroClock,
@@ -80,7 +81,8 @@ impl RateLimiter {
             .check_n(tokens)
             .map_err(|_| MAX_FILL_TIME)?
             .map_err(|refusal| refusal.earliest_possible())?;
-        self.full_at = Some(now + Duration::from(limiter.into_state_store().0.get()));
+        let FillTime(fill_time) = limiter.into_state_store();
+        self.full_at = Some(now + Duration::from(fill_time.get()));
         Ok(())
     }
 

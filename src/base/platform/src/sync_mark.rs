@@ -33,16 +33,22 @@ impl SyncMark {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             bytes => bytes?,
         };
-        let Some(numbers) = bytes.as_chunks().0.first_chunk() else {
+
+        let (words, _) = bytes.as_chunks::<8>();
+        let [file, length_bytes, checksum, ..] = words else {
             return Ok(None);
         };
-        let [file, length_bytes, checksum] = numbers.map(u64::from_be_bytes);
-        Ok(Some(Self {
-            file,
-            length_bytes,
-            checksum,
-        })
-        .filter(|mark| bytes.starts_with(mark.encode().as_flattened())))
+        let mark = Self {
+            file: u64::from_be_bytes(*file),
+            length_bytes: u64::from_be_bytes(*length_bytes),
+            checksum: u64::from_be_bytes(*checksum),
+        };
+
+        // The mark is intact if the inverses of its numbers follow.
+        if !bytes.starts_with(mark.encode().as_flattened()) {
+            return Ok(None);
+        }
+        Ok(Some(mark))
     }
 
     /// Opens the mark of a directory for [`write`](Self::write).

@@ -114,11 +114,10 @@ impl DedicatedThread {
             work.now_or_never()
                 .expect("a dedicated thread blocks instead of yielding")
         };
-        Ok(Self(Some(
-            std::thread::Builder::new()
-                .name(name.to_owned())
-                .spawn(run)?,
-        )))
+        let thread = std::thread::Builder::new()
+            .name(name.to_owned())
+            .spawn(run)?;
+        Ok(Self(Some(thread)))
     }
 
     /// Blocks until the thread has ended. Returns immediately on the thread itself, and in a simulation.
@@ -172,6 +171,7 @@ pub struct ThreadInbox<T> {
 impl<T> ThreadInbox<T> {
     /// Blocks until a message arrives. Returns `None` if the queue has been dropped.
     pub async fn recv(&mut self) -> Option<T> {
+        // A simulation has only one thread, which must not block.
         while simulator().is_some() {
             match self.receiver.try_recv() {
                 Err(mpsc::TryRecvError::Empty) => {}

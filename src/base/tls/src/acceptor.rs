@@ -69,12 +69,12 @@ impl NodeNames {
             return Ok(());
         };
 
-        let host = addr
-            .rsplit_once(':')
-            .map_or(addr, |(host, _)| host)
-            .trim_matches(['[', ']']);
+        let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
+        let host = host.trim_matches(['[', ']']);
         let name = ServerName::try_from(host).map_err(setup_error)?;
-        ParsedCertificate::try_from(own).and_then(|own| verify_server_name(&own, &name)).map_err(|error| {
+        let verified =
+            ParsedCertificate::try_from(own).and_then(|own| verify_server_name(&own, &name));
+        verified.map_err(|error| {
             Error::invalid(format!(
                 "clients and other nodes could not connect to {addr} ({error}): change --advertise, or run `kvorum cert \
                  create-node {host}`"
@@ -155,10 +155,10 @@ impl Acceptor {
             let left = invalid_at
                 .duration_since(SystemTime::now())
                 .unwrap_or_default();
-            let was_reloaded =
-                tokio::time::timeout(left.min(EXPIRY_CHECK_INTERVAL), reloaded.changed())
-                    .await
-                    .is_ok();
+            let pause = left.min(EXPIRY_CHECK_INTERVAL);
+            let was_reloaded = tokio::time::timeout(pause, reloaded.changed())
+                .await
+                .is_ok();
             if (was_reloaded || SystemTime::now() >= invalid_at)
                 && let Err(error) = verify(&*self.configs.get().verifier, &chain)
             {
@@ -202,6 +202,8 @@ fn listener_configs(material: &KeyMaterial, names: &NodeNames) -> Result<Listene
         .ok_or_else(|| unusable(&own.path, "it is empty"))?;
     let info = CertificateInfo::parse(&own_der)?;
     names.check(&own_der, &info.name)?;
+
+    // Find the CA that expires first. The rest of the node's chain are intermediate CAs.
     let authorities = material.authorities.iter().chain(own.chain.iter().skip(1));
     let authorities: Vec<_> = authorities
         .map(|der| CertificateInfo::parse(der))
@@ -210,6 +212,7 @@ fn listener_configs(material: &KeyMaterial, names: &NodeNames) -> Result<Listene
         .into_iter()
         .min_by_key(|ca| ca.expires)
         .ok_or_else(|| setup_error("no CA is trusted"))?;
+
     let builder =
         ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let builder = builder
@@ -222,14 +225,15 @@ fn listener_configs(material: &KeyMaterial, names: &NodeNames) -> Result<Listene
     // A resumed session would skip the check of the certificate, which may have expired.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
-    let speaking = |protocols: &[&[u8]]| {
+
+    let with_protocols = |protocols: &[&[u8]]| {
         let mut config = config.clone();
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         Arc::new(config)
     };
-    let http1 = speaking(&[b"http/1.1"]);
-    let http2 = speaking(&[b"h2"]);
-    let both = speaking(&[b"h2", b"http/1.1"]);
+    let http1 = with_protocols(&[b"http/1.1"]);
+    let http2 = with_protocols(&[b"h2"]);
+    let both = with_protocols(&[b"h2", b"http/1.1"]);
     Ok(ListenerConfigs {
         http1,
         http2,

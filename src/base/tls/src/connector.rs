@@ -35,10 +35,10 @@ impl Connector {
     ///
     /// `Invalid` if a file can't be read or used.
     pub fn new(files: Option<TlsFiles>) -> Result<Self> {
-        let tls = files
-            .map(|files| Reloadable::load(files, client_config))
-            .transpose()?
-            .map(Arc::new);
+        let tls = match files {
+            Some(files) => Some(Arc::new(Reloadable::load(files, client_config)?)),
+            None => None,
+        };
         Ok(Self {
             tls,
             resolver: Resolver::default(),
@@ -83,10 +83,10 @@ impl Connector {
     ///
     /// See [`connection_error`].
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<Channel> {
-        Ok(self
+        let (_, channel) = self
             .race(endpoint, &|channel| Box::pin(async { Ok(channel) }))
-            .await?
-            .1)
+            .await?;
+        Ok(channel)
     }
 
     /// Like [`connect`](Self::connect), but skips the addresses at which `call` fails or hangs, and returns its result.
@@ -111,14 +111,11 @@ impl Connector {
     ///
     /// `Unavailable` if the lookup fails.
     pub async fn is_ambiguous(&self, endpoint: &Endpoint) -> Result<bool> {
-        Ok(self
-            .resolver
-            .resolve(&authority(endpoint.uri()))
-            .await?
-            .len()
-            > 1)
+        let addresses = self.resolver.resolve(&authority(endpoint.uri())).await?;
+        Ok(addresses.len() > 1)
     }
 
+    /// Connects to the addresses of a host, and returns the first one at which `call` succeeds, with its result.
     async fn race<'a, T: 'a>(
         &self,
         endpoint: &Endpoint,
@@ -162,6 +159,7 @@ impl Connector {
     }
 }
 
+/// The first call on a new connection. It shows whether the address leads to a working node.
 type FirstCall<'c, 'a, T> = &'c (dyn Fn(Channel) -> BoxFuture<'a, Result<T>> + Sync);
 
 fn authority(uri: &Uri) -> String {
@@ -227,6 +225,7 @@ fn dial(connector: Connector, mut first: Option<SocketAddr>) -> impl FnMut(Uri) 
             let Some(config) = connector.tls else {
                 return Ok(TokioIo::new(CoalescingStream::new(Either::Left(stream))));
             };
+
             let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
                 .map_err(io::Error::other)?;
             if let Err(error) = config.reload() {

@@ -70,46 +70,58 @@ impl TlsFiles {
     }
 
     #[allow(clippy::disallowed_methods)] // Simulated nodes don't use TLS.
-    pub(crate) fn read(&self) -> Result<Vec<Vec<u8>>> {
-        let identity = self
-            .identity
-            .iter()
-            .flat_map(|(certificate, key)| [certificate, key]);
+    pub(crate) fn read(&self) -> Result<FileContents> {
         let read = |path: &PathBuf| {
             std::fs::read(path)
                 .map_err(|error| Error::invalid(format!("can't read {}: {error}", path.display())))
         };
-        std::iter::once(&self.ca)
-            .chain(identity)
-            .map(read)
-            .collect()
+        let mut contents = FileContents {
+            ca: read(&self.ca)?,
+            ..FileContents::default()
+        };
+        if let Some((certificate, key)) = &self.identity {
+            contents.certificate = read(certificate)?;
+            contents.key = read(key)?;
+        }
+        Ok(contents)
     }
 
-    pub(crate) fn parse(&self, contents: &[Vec<u8>]) -> Result<KeyMaterial> {
-        let content = |nth: usize| contents.get(nth).map_or(&[][..], Vec::as_slice);
+    pub(crate) fn parse(&self, contents: &FileContents) -> Result<KeyMaterial> {
         let mut roots = RootCertStore::empty();
-        let authorities = certificates(&self.ca, content(0))?;
+        let authorities = certificates(&self.ca, &contents.ca)?;
         for ca in &authorities {
             roots
                 .add(ca.clone())
                 .map_err(|error| unusable(&self.ca, error))?;
         }
 
-        let identity = self.identity.as_ref().map(|(certificate, key)| {
-            Ok::<_, Error>(TlsIdentity {
-                path: certificate.clone(),
-                chain: certificates(certificate, content(1))?,
-                key: PrivateKeyDer::from_pem_slice(content(2)).map_err(|_| {
-                    unusable(key, "it contains no unencrypted private key in PEM format")
-                })?,
-            })
-        });
+        let mut identity = None;
+        if let Some((certificate_path, key_path)) = &self.identity {
+            let chain = certificates(certificate_path, &contents.certificate)?;
+            let key = PrivateKeyDer::from_pem_slice(&contents.key).map_err(|_| {
+                unusable(
+                    key_path,
+                    "it contains no unencrypted private key in PEM format",
+                )
+            })?;
+            let path = certificate_path.clone();
+            identity = Some(TlsIdentity { path, chain, key });
+        }
+
         Ok(KeyMaterial {
             roots: Arc::new(roots),
             authorities,
-            identity: identity.transpose()?,
+            identity,
         })
     }
+}
+
+/// The bytes of [`TlsFiles`]. Without an identity, the certificate and the key are empty.
+#[derive(Default, PartialEq, Eq)]
+pub(crate) struct FileContents {
+    ca: Vec<u8>,
+    certificate: Vec<u8>,
+    key: Vec<u8>,
 }
 
 fn certificates(path: &Path, content: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
@@ -173,7 +185,7 @@ pub(crate) struct Reloadable<T> {
     files: TlsFiles,
     build: Box<dyn Fn(KeyMaterial) -> Result<T> + Send + Sync>,
     /// The contents of the files, and the configuration that was built from them.
-    current: Mutex<(Vec<Vec<u8>>, Arc<T>)>,
+    current: Mutex<(FileContents, Arc<T>)>,
 }
 
 impl<T> Reloadable<T> {

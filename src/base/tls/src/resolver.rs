@@ -39,32 +39,32 @@ impl Resolver {
             return Ok(vec![address]);
         }
 
-        let (lookup, known) = {
-            let mut names = self.0.lock();
-            if names.len() >= MAX_NAMES {
-                names.clear();
-            }
-            let known = names.entry(name.to_owned()).or_default();
-            (
-                known
-                    .lookup
-                    .get_or_insert_with(|| self.start_lookup(name))
-                    .clone(),
-                known.clone(),
-            )
-        };
+        let (lookup, known) = self.join_lookup(name);
         let mut addresses = if known.addresses.is_empty() {
             lookup.await?
         } else {
-            tokio::time::timeout(ATTEMPT_DELAY, lookup)
-                .await
-                .ok()
-                .and_then(Result::ok)
-                .unwrap_or(known.addresses)
+            // If the lookup is slow or fails, use the previous result.
+            match tokio::time::timeout(ATTEMPT_DELAY, lookup).await {
+                Ok(Ok(addresses)) => addresses,
+                Ok(Err(_)) | Err(_) => known.addresses,
+            }
         };
+
         addresses.shuffle(&mut rand::rng());
         addresses.sort_by_key(|address| Some(*address) != known.preferred);
         Ok(addresses)
+    }
+
+    /// Returns the running lookup of a name, and what is known so far. Starts a lookup if none is running.
+    fn join_lookup(&self, name: &str) -> (PendingLookup, DnsCacheEntry) {
+        let mut names = self.0.lock();
+        if names.len() >= MAX_NAMES {
+            names.clear();
+        }
+        let known = names.entry(name.to_owned()).or_default();
+        let lookup = known.lookup.get_or_insert_with(|| self.start_lookup(name));
+        let lookup = lookup.clone();
+        (lookup, known.clone())
     }
 
     /// The lookup continues if its caller gives up, so that the next caller has its result.

@@ -30,14 +30,14 @@ impl AuthorityKey {
             .key_provider
             .load_private_key(key)
             .map_err(|_| unsupported)?;
-        if key
-            .public_key()
-            .is_some_and(|own| own[..] != *certificate.public_key().raw)
+        if let Some(public_key) = key.public_key()
+            && public_key[..] != *certificate.public_key().raw
         {
             return Err("ca.key doesn't belong to the first certificate in ca.crt");
         }
 
-        let (signer, algorithm) = [
+        // Find the scheme with which the key can sign, and rcgen's name for it.
+        let schemes = [
             (
                 SignatureScheme::ECDSA_NISTP256_SHA256,
                 &rcgen::PKCS_ECDSA_P256_SHA256,
@@ -48,15 +48,17 @@ impl AuthorityKey {
             ),
             (SignatureScheme::ED25519, &rcgen::PKCS_ED25519),
             (SignatureScheme::RSA_PKCS1_SHA256, &rcgen::PKCS_RSA_SHA256),
-        ]
-        .into_iter()
-        .find_map(|(scheme, algorithm)| Some((key.choose_scheme(&[scheme])?, algorithm)))
-        .ok_or(unsupported)?;
-        Ok(Self {
-            signer,
-            algorithm,
-            public_key: certificate.public_key().subject_public_key.data.to_vec(),
-        })
+        ];
+        for (scheme, algorithm) in schemes {
+            if let Some(signer) = key.choose_scheme(&[scheme]) {
+                return Ok(Self {
+                    signer,
+                    algorithm,
+                    public_key: certificate.public_key().subject_public_key.data.to_vec(),
+                });
+            }
+        }
+        Err(unsupported)
     }
 }
 

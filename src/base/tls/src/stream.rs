@@ -89,6 +89,7 @@ impl ServerStream {
         &self.peer
     }
 
+    /// Completes the handshake, and returns the socket unless the client's certificate has become invalid.
     fn poll_socket(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Socket>>> {
         if let StreamPhase::Handshake(handshake) = &mut self.phase {
             match ready!(handshake.poll_unpin(context)) {
@@ -129,23 +130,18 @@ async fn handshake(
     let (config, reloaded) = acceptor.config(version);
     let stream =
         tokio::time::timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(config).accept(stream)).await??;
-    let chain = stream
-        .get_ref()
-        .1
-        .peer_certificates()
-        .unwrap_or_default()
-        .to_vec();
-    let info = chain
-        .first()
-        .map(|first| CertificateInfo::parse(first))
-        .transpose()
-        .map_err(io::Error::other)?;
-    let invalidated = info.map(|info| {
-        peer.certificate_name.get_or_init(|| info.name);
-        acceptor
-            .until_invalid(chain, info.expires, reloaded)
-            .boxed()
-    });
+
+    // If the client has sent a certificate, record its name, and watch its validity.
+    let (_, session) = stream.get_ref();
+    let chain = session.peer_certificates().unwrap_or_default().to_vec();
+    let mut invalidated = None;
+    if let Some(certificate) = chain.first() {
+        let CertificateInfo { name, expires } =
+            CertificateInfo::parse(certificate).map_err(io::Error::other)?;
+        peer.certificate_name.get_or_init(|| name);
+        invalidated = Some(acceptor.until_invalid(chain, expires, reloaded).boxed());
+    }
+
     Ok(OpenSocket {
         socket: Box::new(stream),
         invalidated,

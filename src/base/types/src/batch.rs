@@ -186,20 +186,21 @@ impl BatchAsTxn {
             }
             results.push(result);
         }
-        let changed = executor
-            .written()
-            .filter(|(key, record)| record.is_some() || stored(key).is_some());
-        let writes = changed.map(|(key, record)| match record {
-            Some(Record { value, lease, .. }) if lease != 0 => {
-                TxnWrite::leased_put(key, value, crate::PutLease::new(lease))
-            }
-            Some(record) => TxnWrite::expiring_put(key, record.value, record.expiry),
-            None => TxnWrite::Delete { key },
-        });
-        Ok(Self {
-            results,
-            writes: writes.collect(),
-        })
+
+        let mut writes = Vec::new();
+        for (key, record) in executor.written() {
+            let write = match record {
+                Some(Record { value, lease, .. }) if lease != 0 => {
+                    TxnWrite::leased_put(key, value, crate::PutLease::new(lease))
+                }
+                Some(record) => TxnWrite::expiring_put(key, record.value, record.expiry),
+                None if stored(&key).is_some() => TxnWrite::Delete { key },
+                // The key didn't exist before either.
+                None => continue,
+            };
+            writes.push(write);
+        }
+        Ok(Self { results, writes })
     }
 }
 
@@ -219,19 +220,24 @@ fn continue_from(result: &mut BatchResult, stored: &Record) {
 
 /// Completes the results of a [`BatchAsTxn`].
 pub fn set_commit_ts(results: &mut [BatchResult], commit_ts: Timestamp) {
-    let timestamps = results.iter_mut().flat_map(|result| match result {
-        BatchResult::Put { create_ts, .. } => vec![create_ts],
-        BatchResult::Get {
-            record: Some(record),
-        } => {
-            record.expiry = record.expiry.fixed(commit_ts);
-            vec![&mut record.create_ts, &mut record.commit_ts]
+    let replace_placeholder = |ts: &mut Timestamp| {
+        if *ts == PLACEHOLDER_TS {
+            *ts = commit_ts;
         }
-        BatchResult::Get { record: None }
-        | BatchResult::Delete { .. }
-        | BatchResult::Add { .. } => Vec::new(),
-    });
-    timestamps
-        .filter(|ts| **ts == PLACEHOLDER_TS)
-        .for_each(|ts| *ts = commit_ts);
+    };
+    for result in results {
+        match result {
+            BatchResult::Put { create_ts, .. } => replace_placeholder(create_ts),
+            BatchResult::Get {
+                record: Some(record),
+            } => {
+                record.expiry = record.expiry.fixed(commit_ts);
+                replace_placeholder(&mut record.create_ts);
+                replace_placeholder(&mut record.commit_ts);
+            }
+            BatchResult::Get { record: None }
+            | BatchResult::Delete { .. }
+            | BatchResult::Add { .. } => {}
+        }
+    }
 }

@@ -206,14 +206,8 @@ fn shortened(message: String) -> String {
         return message;
     }
 
-    let boundary = |at: usize| {
-        (0..=at)
-            .rev()
-            .find(|at| message.is_char_boundary(*at))
-            .unwrap_or_default()
-    };
-    let head = boundary(KEPT_BYTES);
-    let tail = boundary(message.len() - KEPT_BYTES);
+    let head = message.floor_char_boundary(KEPT_BYTES);
+    let tail = message.floor_char_boundary(message.len() - KEPT_BYTES);
     format!(
         "{}... ({} bytes omitted) ...{}",
         &message[..head],

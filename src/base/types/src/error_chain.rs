@@ -18,13 +18,12 @@ pub fn causes<'a>(
 
 /// Returns the messages of an error and its causes, without repetitions.
 pub fn describe(error: &(dyn Error + 'static)) -> String {
-    causes(error)
-        .map(ToString::to_string)
-        .fold(error.to_string(), |text, cause| {
-            if text.contains(&cause) {
-                text
-            } else {
-                format!("{text}: {cause}")
-            }
-        })
+    let mut text = error.to_string();
+    for cause in causes(error) {
+        let message = cause.to_string();
+        if !text.contains(&message) {
+            text = format!("{text}: {message}");
+        }
+    }
+    text
 }

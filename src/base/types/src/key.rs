@@ -96,23 +96,32 @@ impl KeyRange {
     pub fn overlapping<'r>(&self, sorted: &'r [KeyRange]) -> &'r [KeyRange] {
         let is_before =
             |a: &KeyRange, b: &KeyRange| a.end.as_ref().is_some_and(|end| *end <= b.start);
-        let rest = &sorted[sorted.partition_point(|other| is_before(other, self))..];
-        &rest[..rest.partition_point(|other| !is_before(self, other))]
+        let first = sorted.partition_point(|other| is_before(other, self));
+        let rest = &sorted[first..];
+        let count = rest.partition_point(|other| !is_before(self, other));
+        &rest[..count]
     }
 
     /// Returns the parts of this range that are in none of the given ranges, which must be sorted.
     pub fn without<'r>(&self, sorted: impl IntoIterator<Item = &'r KeyRange>) -> Vec<KeyRange> {
         let mut parts = Vec::new();
-        let mut rest = Some(self.clone());
+        let mut rest = self.clone();
         for hole in sorted {
-            let Some(range) = rest.take() else { break };
-            parts.extend(range.intersect(&Self::new(Bytes::new(), Some(hole.start.clone()))));
-            rest = hole
-                .end
-                .clone()
-                .and_then(|end| range.intersect(&Self::new(end, None)));
+            let before_hole = Self::new(Bytes::new(), Some(hole.start.clone()));
+            parts.extend(rest.intersect(&before_hole));
+
+            // Continue with what is left after the hole.
+            if let Some(hole_end) = &hole.end
+                && let Some(after_hole) = rest.intersect(&Self::new(hole_end.clone(), None))
+            {
+                rest = after_hole;
+            } else {
+                return parts;
+            }
         }
-        parts.extend(rest.filter(|rest| !rest.is_empty()));
+        if !rest.is_empty() {
+            parts.push(rest);
+        }
         parts
     }
 
@@ -139,7 +148,7 @@ impl KeyRange {
             (Some(a), Some(b)) => Some(a.min(b).clone()),
         };
         let range = KeyRange { start, end };
-        (!range.is_empty()).then_some(range)
+        if range.is_empty() { None } else { Some(range) }
     }
 
     /// Merges overlapping and adjacent ranges. Returns the smallest set of ranges that covers the same keys,
@@ -147,10 +156,12 @@ impl KeyRange {
     pub fn merge(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
         ranges.retain(|range| !range.is_empty());
         ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start));
+
+        // Remove each range that touches the last remaining one, and extend that one instead.
         ranges.dedup_by(|next, last| {
             let touches = last.end.as_ref().is_none_or(|end| *end >= next.start);
             if touches {
-                last.end = last.end.take().zip(next.end.take()).map(|(a, b)| a.max(b));
+                last.end = later_end(last.end.take(), next.end.take());
             }
             touches
         });
@@ -169,6 +180,14 @@ impl fmt::Debug for KeyRange {
             Some(end) => write!(f, "[{:?}, {:?})", self.start, end),
             None => write!(f, "[{:?}, end)", self.start),
         }
+    }
+}
+
+/// Returns the later of the ends of two ranges. `None` is later than all keys.
+pub(crate) fn later_end(a: Option<Bytes>, b: Option<Bytes>) -> Option<Bytes> {
+    match (a, b) {
+        (Some(a), Some(b)) => Some(a.max(b)),
+        _ => None,
     }
 }
 

@@ -8,17 +8,15 @@ const MAX_SHOWN_BYTES: usize = 64;
 
 /// Formats a key for a message: as a tuple, or quoted and escaped. A long key is truncated.
 pub fn printable(key: &[u8]) -> String {
-    if let Some(text) = Some(key)
-        .filter(|key| key.len() <= MAX_KEY_BYTES)
-        .and_then(tuple::display)
+    if key.len() <= MAX_KEY_BYTES
+        && let Some(text) = tuple::display(key)
     {
-        return match text
-            .char_indices()
-            .find(|(offset, _)| *offset >= 2 * MAX_SHOWN_BYTES)
-        {
-            Some((end, _)) => format!("{}... ({} bytes)", &text[..end], key.len()),
-            None => text,
-        };
+        // Twice as much of a tuple's text is shown.
+        let end = text.ceil_char_boundary(text.len().min(2 * MAX_SHOWN_BYTES));
+        if end == text.len() {
+            return text;
+        }
+        return format!("{}... ({} bytes)", &text[..end], key.len());
     }
 
     let shown = &key[..key.len().min(MAX_SHOWN_BYTES)];

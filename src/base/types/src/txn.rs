@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     BudgetExceeded, Condition, Expiry, KeyRange, Refusal, Timestamp, TxnId, VersionOrigin,
 };
+use crate::key::later_end;
 use crate::refusal::Lock;
 
 /// A write of a transaction.
@@ -182,12 +183,7 @@ impl TxnPart {
     /// Returns all keys that were read or are written, sorted and without duplicates. A STAGING record lists
     /// these keys.
     pub fn keys(&self) -> Vec<Bytes> {
-        let mut keys: Vec<Bytes> = self
-            .reads
-            .iter()
-            .chain(self.writes.iter().map(TxnWrite::key))
-            .cloned()
-            .collect();
+        let mut keys: Vec<Bytes> = self.single_keys().cloned().collect();
         keys.sort_unstable();
         keys.dedup();
         keys
@@ -195,10 +191,13 @@ impl TxnPart {
 
     /// Returns the smallest key that was read or is written.
     pub fn first_key(&self) -> Option<&Bytes> {
-        self.reads
-            .iter()
-            .chain(self.writes.iter().map(TxnWrite::key))
-            .min()
+        self.single_keys().min()
+    }
+
+    /// Returns the keys that were read, and then those that are written.
+    fn single_keys(&self) -> impl Iterator<Item = &Bytes> {
+        let written = self.writes.iter().map(TxnWrite::key);
+        self.reads.iter().chain(written)
     }
 
     /// Returns the ranges that were read or are deleted.
@@ -209,10 +208,7 @@ impl TxnPart {
     /// Returns the keys that are read or written, and the start of each range. A key can occur more than once.
     pub fn named_keys(&self) -> impl Iterator<Item = &Bytes> {
         let ranges = self.all_ranges().map(|range| &range.start);
-        self.reads
-            .iter()
-            .chain(self.writes.iter().map(TxnWrite::key))
-            .chain(ranges)
+        self.single_keys().chain(ranges)
     }
 
     /// Returns the size of all keys and values in bytes, which counts towards the limits.
@@ -271,21 +267,23 @@ impl TxnPart {
 
     /// Returns the smallest range that contains all keys and read ranges, or `None` if there are none.
     pub fn span(&self) -> Option<KeyRange> {
-        let last_key = self
-            .reads
-            .iter()
-            .chain(self.writes.iter().map(TxnWrite::key))
-            .max();
-        let of_keys = self.first_key().zip(last_key);
-        let of_keys =
-            of_keys.map(|(first, last)| KeyRange::new(first.clone(), Some(crate::key_after(last))));
-        of_keys
-            .into_iter()
-            .chain(self.ranges.iter().cloned())
-            .reduce(|a, b| KeyRange {
-                start: a.start.min(b.start),
-                end: a.end.zip(b.end).map(|(a, b)| a.max(b)),
-            })
+        let mut span = None;
+        if let Some(first) = self.first_key()
+            && let Some(last) = self.single_keys().max()
+        {
+            span = Some(KeyRange::new(first.clone(), Some(crate::key_after(last))));
+        }
+
+        for range in self.ranges.iter().cloned() {
+            span = Some(match span {
+                None => range,
+                Some(span) => KeyRange {
+                    start: span.start.min(range.start),
+                    end: later_end(span.end, range.end),
+                },
+            });
+        }
+        span
     }
 }
 

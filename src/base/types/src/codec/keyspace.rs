@@ -41,7 +41,10 @@ pub fn user_key(key: &[u8]) -> Bytes {
 
 /// Returns the user key of an internal key, or `None` if the key is in another keyspace.
 pub fn strip_user(internal: &Bytes) -> Option<Bytes> {
-    (internal.first() == Some(&USER)).then(|| internal.slice(1..))
+    if internal.first() != Some(&USER) {
+        return None;
+    }
+    Some(internal.slice(1..))
 }
 
 /// Returns the range of internal keys for a range of user keys.
@@ -127,9 +130,8 @@ pub fn lease_record(lease: u64) -> Bytes {
 
 /// Returns the id of the lease whose record has this key.
 pub fn lease_of_record(key: &[u8]) -> Option<u64> {
-    Some(u64::from_be_bytes(
-        key.strip_prefix(LEASES)?.try_into().ok()?,
-    ))
+    let id = key.strip_prefix(LEASES)?.try_into().ok()?;
+    Some(u64::from_be_bytes(id))
 }
 
 /// Returns the range of the records of all leases.
@@ -197,6 +199,7 @@ pub fn is_inside_index(key: &[u8]) -> bool {
 
 /// Returns the largest key at or before `key` at which a shard may begin, or `None` if there is none.
 pub fn split_key_before(key: &Bytes) -> Option<Bytes> {
+    // The lengths of the prefixes that may be split keys, longest first.
     let mut lengths = match *key.first()? {
         INDEX => vec![
             key.len().min(crate::limits::MAX_KEY_BYTES),

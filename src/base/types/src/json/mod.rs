@@ -20,19 +20,28 @@ pub fn check_names(json: &[u8]) -> serde_json::Result<()> {
     if !json.contains(&b'$') && !json.contains(&b'\\') {
         return Ok(());
     }
-    let is_reserved = |(text, next): (&[u8], &[u8])| {
-        matches!(text, [b'$' | b'\\', ..])
-            && next.trim_ascii_start().starts_with(b":")
-            && serde_json::from_slice::<String>(&[b"\"", text, b"\""].concat())
-                .is_ok_and(|name| name.starts_with(RESERVED_PREFIX))
-    };
-    let parts = json.split(|byte| *byte == b'"');
-    if parts.clone().zip(parts.skip(1)).any(is_reserved) {
-        return Err(Error::custom(format!(
-            "names that begin with {RESERVED_PREFIX:?} are reserved"
-        )));
+
+    // Split the text at its quotes. A part is a name if the next part begins with a colon.
+    let mut previous: &[u8] = b"";
+    for part in json.split(|byte| *byte == b'"') {
+        let follows_name = part.trim_ascii_start().starts_with(b":");
+        if follows_name && is_reserved(previous) {
+            return Err(Error::custom(format!(
+                "names that begin with {RESERVED_PREFIX:?} are reserved"
+            )));
+        }
+        previous = part;
     }
     Ok(())
+}
+
+/// `name` is the text between the quotes, in which any character may be escaped.
+fn is_reserved(name: &[u8]) -> bool {
+    if !matches!(name, [b'$' | b'\\', ..]) {
+        return false;
+    }
+    let quoted = [b"\"", name, b"\""].concat();
+    serde_json::from_slice::<String>(&quoted).is_ok_and(|name| name.starts_with(RESERVED_PREFIX))
 }
 
 /// Parses JSON after [`check_names`].

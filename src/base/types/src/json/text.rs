@@ -88,11 +88,14 @@ fn number_length(text: &[u8]) -> usize {
 /// Returns the length of the string literal at the start of the text, including its quotes. If the string is
 /// not terminated, returns the length of the text.
 fn string_length(text: &[u8]) -> usize {
-    let mut is_escaped = false;
-    let end = text.iter().skip(1).position(|byte| {
-        let is_end = *byte == b'"' && !is_escaped;
-        is_escaped = *byte == b'\\' && !is_escaped;
-        is_end
-    });
-    end.map_or(text.len(), |end| end + 2)
+    let mut position = 1;
+    while let Some(byte) = text.get(position) {
+        match byte {
+            b'"' => return position + 1,
+            // Skip the escaped character too.
+            b'\\' => position += 2,
+            _ => position += 1,
+        }
+    }
+    text.len()
 }

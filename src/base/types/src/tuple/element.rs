@@ -98,7 +98,9 @@ fn put_element(key: &mut Vec<u8>, element: &Element) {
             key.push(NESTED);
             for element in elements {
                 put_element(key, element);
-                key.extend((*element == Element::Null).then_some(ESCAPE));
+                if *element == Element::Null {
+                    key.push(ESCAPE);
+                }
             }
             key.push(NULL);
         }
@@ -123,11 +125,15 @@ fn put_string(key: &mut Vec<u8>, code: u8, bytes: &[u8]) {
     key.push(code);
     for byte in bytes {
         key.push(*byte);
-        key.extend((*byte == NULL).then_some(ESCAPE));
+        if *byte == NULL {
+            key.push(ESCAPE);
+        }
     }
     key.push(NULL);
 }
 
+/// Appends a code for the sign and the length, and the digits in base 256. For a negative number, the length and the
+/// digits are inverted, so that a larger magnitude sorts first.
 fn put_int(key: &mut Vec<u8>, number: i128) {
     let magnitude = number.unsigned_abs();
     let length = 16 - (magnitude.leading_zeros() / 8) as u8;
@@ -201,22 +207,28 @@ fn take_string(rest: &mut &[u8]) -> Option<Vec<u8>> {
 }
 
 fn take_float<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
-    take::<N>(rest).map(|bytes| flip_float(bytes, bytes[0] < 0x80))
+    let bytes = take::<N>(rest)?;
+    let is_negative = bytes[0] < 0x80;
+    Some(flip_float(bytes, is_negative))
 }
 
 /// Also accepts the long form for short integers, because FoundationDB's Python library uses it for 2^64 - 1.
 fn take_int(rest: &mut &[u8], code: u8) -> Option<i128> {
+    // The bytes of a negative number are inverted.
     let mask: u8 = if code < ZERO { 0xff } else { 0 };
     let length = match code {
         LONG_NEGATIVE | LONG_POSITIVE => *rest.split_off_first()? ^ mask,
         _ => code.abs_diff(ZERO),
     };
-    let digits = rest
-        .split_off(..usize::from(length))
-        .filter(|digits| digits.len() <= 16)?;
-    let magnitude = digits
-        .iter()
-        .fold(0_u128, |sum, digit| (sum << 8) | u128::from(*digit ^ mask));
+    let digits = rest.split_off(..usize::from(length))?;
+    if digits.len() > 16 {
+        return None;
+    }
+
+    let mut magnitude = 0_u128;
+    for digit in digits {
+        magnitude = (magnitude << 8) | u128::from(*digit ^ mask);
+    }
     if code < ZERO {
         0_i128.checked_sub_unsigned(magnitude)
     } else {

@@ -16,15 +16,8 @@ impl fmt::Display for Element {
             Self::Bytes(bytes) => write!(f, "b{}", quoted(bytes)),
             Self::String(text) => f.write_str(&quoted(text.as_bytes())),
             Self::Tuple(elements) => {
-                write!(
-                    f,
-                    "({})",
-                    elements
-                        .iter()
-                        .map(Self::to_string)
-                        .collect::<Vec<_>>()
-                        .join(", ")
-                )
+                let texts: Vec<String> = elements.iter().map(Self::to_string).collect();
+                write!(f, "({})", texts.join(", "))
             }
             Self::Int(number) => write!(f, "{number}"),
             Self::Float(number) => write!(f, "{number:?}f32"),
@@ -42,7 +35,10 @@ pub fn display(key: &[u8]) -> Option<String> {
         return None;
     }
     let text = Element::Tuple(decode(key).ok()?).to_string();
-    (parse(&text).ok()?? == key).then_some(text)
+    match parse(&text) {
+        Ok(Some(parsed)) if parsed == key => Some(text),
+        _ => None,
+    }
 }
 
 /// Returns the key for a text such as `("users", 42)` or `(7, true)`, or `None` if the text is not a tuple with at least
@@ -113,17 +109,22 @@ fn take_quoted(rest: &mut &str) -> Option<Vec<u8>> {
 
 fn parse_word(word: &str) -> Option<Element> {
     // An integer that is too large must not become a float or a UUID.
-    if word
-        .trim_start_matches(['-', '+'])
-        .bytes()
-        .all(|byte| byte.is_ascii_digit())
-    {
+    let digits = word.trim_start_matches(['-', '+']);
+    if digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return word.parse().ok().map(Element::Int);
     }
-    (word == "null")
-        .then_some(Element::Null)
-        .or_else(|| word.parse().ok().map(Element::Bool))
-        .or_else(|| word.parse().ok().map(Element::Double))
-        .or_else(|| word.strip_suffix("f32")?.parse().ok().map(Element::Float))
-        .or_else(|| word.parse().ok().map(Element::Uuid))
+
+    if word == "null" {
+        Some(Element::Null)
+    } else if let Ok(value) = word.parse() {
+        Some(Element::Bool(value))
+    } else if let Ok(number) = word.parse() {
+        Some(Element::Double(number))
+    } else if let Some(number) = word.strip_suffix("f32")
+        && let Ok(number) = number.parse()
+    {
+        Some(Element::Float(number))
+    } else {
+        word.parse().ok().map(Element::Uuid)
+    }
 }
