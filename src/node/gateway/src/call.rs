@@ -5,7 +5,7 @@
 //! ```
 //!
 //! A port calls [`admit`] before it reads the request. From then on, all memory of the call counts towards the caller's
-//! account.
+//! *account*, which limits the memory of one user or, without TLS, of one connection.
 //!
 //! A *route* says who may make a call, and which limit counts it. A call is *relayed* if another node has passed it on
 //! for its client. `GatewayNode` is the interface through which all ports reach the node.
@@ -56,13 +56,13 @@ pub trait GatewayNode: Send + Sync + 'static {
     fn authenticate<'a>(
         &'a self,
         token: &'a str,
-        age: RulesFreshness,
+        freshness: RulesFreshness,
     ) -> BoxFuture<'a, Result<Principal>>;
     /// Returns the current rights. Fails with `Denied` if the user or the token is no longer valid.
     fn rights<'a>(
         &'a self,
         principal: &'a Principal,
-        age: RulesFreshness,
+        freshness: RulesFreshness,
     ) -> BoxFuture<'a, Result<Arc<UserPermissions>>>;
     /// Counts a connection towards the user's quota.
     fn count_connection(&self, user: &UserPermissions) -> Result<QuotaPermit>;
@@ -152,8 +152,8 @@ pub async fn admit(
         permit: None,
     };
 
-    // If this node runs at the address of another cluster's node, it doesn't know that cluster's users. Report this
-    // instead of a denial, after which their clients would not try another node.
+    // Authenticate the caller, unless it is logging in. This node may have taken over the address of a node of a
+    // *foreign* cluster, whose users it doesn't know. Report that instead of a denial, so that they try another node.
     if route.rule == AccessPolicy::Login {
         node.check_no_foreign_cluster()?;
     } else if node.uses_tls()
@@ -172,7 +172,7 @@ pub async fn admit(
         }
     }
 
-    // Open the call on the caller's account.
+    // From now on, the memory of the call counts towards the caller's account.
     let mut memory = call.account().reservation(Purpose::Requests);
     if route.rule != AccessPolicy::Nodes {
         memory.grow(CALL_BYTES)?;
@@ -222,7 +222,9 @@ impl AdmittedCall {
     async fn principal_of_token(&self, header: &str) -> Result<Principal> {
         match header.split_once(' ') {
             Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
-                self.node.authenticate(token.trim(), self.route.rules).await
+                self.node
+                    .authenticate(token.trim(), self.route.freshness)
+                    .await
             }
             _ => Err(Error::denied(
                 "the header `authorization` must have the form `Bearer TOKEN`",
@@ -260,8 +262,10 @@ impl AdmittedCall {
     async fn current_rights(&self) -> Result<Arc<UserPermissions>, Rejection> {
         let user = self
             .node
-            .rights(&self.caller.principal, self.route.rules)
+            .rights(&self.caller.principal, self.route.freshness)
             .await;
+
+        // If the user is denied, the problem depends on whether it has sent a certificate or a token.
         let problem = match self.caller.principal {
             Principal::User { token: None, .. } => CredentialProblem::UnknownUser,
             _ => CredentialProblem::InvalidToken,

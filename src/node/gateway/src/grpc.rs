@@ -1,5 +1,11 @@
 //! The table of the methods of a gRPC API, and the steps of each call.
 //!
+//! ```text
+//! check the encoding -> find the method -> admit -> receive the request -> run the handler -> send the replies
+//! ```
+//!
+//! A *dialect* has the errors and settings that differ between kvorum's, etcd's and Temporal's API.
+//!
 //! Handlers take and return encoded messages. So this code is compiled only once, and not for each method.
 
 use std::collections::HashMap;
@@ -146,8 +152,8 @@ impl GrpcApi {
         };
         Ok(match replies {
             GrpcReplies::One(reply) => GrpcReplies::One(reply),
-            GrpcReplies::Stream(replies) => GrpcReplies::Stream(until(deadline, replies)),
-            GrpcReplies::Pieces(pieces) => GrpcReplies::Pieces(until(deadline, pieces)),
+            GrpcReplies::Stream(replies) => GrpcReplies::Stream(with_deadline(deadline, replies)),
+            GrpcReplies::Pieces(pieces) => GrpcReplies::Pieces(with_deadline(deadline, pieces)),
         })
     }
 
@@ -204,11 +210,14 @@ impl PortHandler for GrpcApi {
 }
 
 /// Ends a stream with an error when its deadline passes.
-fn until(deadline: Instant, mut replies: MessageStream<Bytes>) -> MessageStream<Bytes> {
+fn with_deadline(deadline: Instant, mut replies: MessageStream<Bytes>) -> MessageStream<Bytes> {
     Box::pin(async_stream::stream! {
-        while Instant::now() < deadline && let Ok(reply) = timeout_at(deadline, replies.next()).await {
-            let Some(reply) = reply else { return };
-            yield reply;
+        while Instant::now() < deadline {
+            match timeout_at(deadline, replies.next()).await {
+                Ok(Some(reply)) => yield reply,
+                Ok(None) => return,
+                Err(_) => break,
+            }
         }
         yield Err(deadline_exceeded());
     })
@@ -217,7 +226,7 @@ fn until(deadline: Instant, mut replies: MessageStream<Bytes>) -> MessageStream<
 fn respond(replies: GrpcReplies, compresses: bool) -> Response<Body> {
     let body = match replies {
         GrpcReplies::One(reply) if !compresses => {
-            let frames = [Frame::data(reply), success()].map(Ok::<_, Infallible>);
+            let frames = [Frame::data(reply), success_trailers()].map(Ok::<_, Infallible>);
             Body::new(StreamBody::new(futures::stream::iter(frames)))
         }
         GrpcReplies::One(reply) => {
@@ -235,6 +244,7 @@ fn respond(replies: GrpcReplies, compresses: bool) -> Response<Body> {
     response
 }
 
+/// Returns a body with a frame for each reply, followed by the trailers with the status of the call.
 fn streamed_body(mut replies: MessageStream<Bytes>, compresses: bool) -> Body {
     let frames = async_stream::stream! {
         loop {
@@ -246,7 +256,7 @@ fn streamed_body(mut replies: MessageStream<Bytes>, compresses: bool) -> Body {
                     return;
                 }
                 None => {
-                    yield success();
+                    yield success_trailers();
                     return;
                 }
             }
@@ -255,6 +265,6 @@ fn streamed_body(mut replies: MessageStream<Bytes>, compresses: bool) -> Body {
     Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)))
 }
 
-fn success() -> Frame<Bytes> {
+fn success_trailers() -> Frame<Bytes> {
     Frame::trailers(HeaderMap::from_iter([(Status::GRPC_STATUS, SUCCESS)]))
 }

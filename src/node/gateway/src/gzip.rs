@@ -19,7 +19,7 @@ pub const MIN_COMPRESSED_BYTES: usize = 4 * 1024;
 const ENCODER_BYTES: usize = 512 * 1024;
 /// The memory for the decoder of a body: its window, its output, and the three optional fields of gzip's header.
 const DECODER_BYTES: usize = 384 * 1024;
-/// The weight of a byte for [`run_work`].
+/// Tells [`run_work`] that gzip needs about as long for one byte as other work needs for this many.
 const WORK_PER_BYTE: usize = 8;
 
 /// Whether a header with a list of encodings allows gzip.

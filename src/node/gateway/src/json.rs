@@ -21,8 +21,8 @@ pub struct JsonScan {
 }
 
 impl JsonScan {
-    /// Continues the search, and returns its result once the first object is complete. Parsing an incomplete
-    /// object again after each read would take quadratic time.
+    /// Examines the bytes of `data` that are new since the last call. If they complete the first object, returns the
+    /// finished scan, and resets `self`. Parsing an incomplete object again after each read would take quadratic time.
     pub fn find_end(&mut self, data: &[u8]) -> Option<Self> {
         for byte in &data[self.position..] {
             self.position += 1;

@@ -3,6 +3,8 @@
 //! ```text
 //! limit_memory -> enforce_deadline -> compress_http -> PortHandler
 //! ```
+//!
+//! Each layer is a function that wraps an `inner` service. `Either` lets it return one of two types of futures.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -40,7 +42,8 @@ pub trait PortHandler: Send + Sync + 'static {
 
 type PortRequest = (Box<CallHead>, Body);
 
-/// A service that is always ready. Overload is refused during admission, when the caller is known.
+/// An alias for the bounds that all layers share. The services are always ready, so `poll_ready` is never called:
+/// overload is refused during admission, when the caller is known.
 pub trait PortService:
     Service<PortRequest, Response = Response<Body>, Error = Infallible, Future: Send + 'static>
     + Clone
@@ -54,10 +57,11 @@ impl<S: Clone + Send + 'static> PortService for S where
 {
 }
 
+/// Wraps a handler in all layers.
 pub fn stack(handler: Arc<dyn PortHandler>) -> impl PortService {
-    let limited = handler.clone();
+    let for_memory_layer = handler.clone();
     ServiceBuilder::new()
-        .layer_fn(|inner| limit_memory(limited.clone(), inner))
+        .layer_fn(|inner| limit_memory(for_memory_layer.clone(), inner))
         .layer_fn(enforce_deadline)
         .layer_fn(compress_http)
         .service_fn(move |(head, body): PortRequest| {
@@ -70,6 +74,8 @@ fn limit_memory<S: PortService>(handler: Arc<dyn PortHandler>, mut inner: S) -> 
     service_fn(move |(head, body): PortRequest| {
         let node = handler.node(&head).cloned();
         let is_grpc = head.is_grpc();
+
+        // `admit` later assigns an unopened call to its caller's account. The default `CallMemory` counts nothing.
         let call = if node.is_some() {
             CallMemory::unopened()
         } else {
@@ -103,7 +109,7 @@ fn enforce_deadline<S: PortService>(mut inner: S) -> impl PortService {
         };
         let is_grpc = head.is_grpc();
         let handled = inner.call((head, body));
-        let limited = async move {
+        let with_timeout = async move {
             // `timeout_at` would start the call even after the deadline.
             if Instant::now() < deadline
                 && let Ok(response) = timeout_at(deadline, handled).await
@@ -112,7 +118,7 @@ fn enforce_deadline<S: PortService>(mut inner: S) -> impl PortService {
             }
             Ok(timeout_response(is_grpc))
         };
-        Either::Right(limited.boxed())
+        Either::Right(with_timeout.boxed())
     })
 }
 

@@ -36,6 +36,7 @@ pub type MessageStream<T> = BoxStream<'static, Result<T, Status>>;
 
 /// What differs between the gRPC APIs. Their clients recognise errors by their codes and texts.
 pub struct GrpcDialect {
+    /// Converts the error of a call that was refused.
     pub refused: fn(Rejection) -> Status,
     pub too_large: fn(size_bytes: usize, max_bytes: usize) -> Status,
     pub unknown_method: fn(path: &str) -> Status,
@@ -65,7 +66,7 @@ fn put_header(mut frame: impl BufMut, is_compressed: bool, size_bytes: usize) {
     frame.put_u32(size_bytes as u32);
 }
 
-fn check_size(size_bytes: usize, max_bytes: usize) -> Result<(), Status> {
+fn check_reply_size(size_bytes: usize, max_bytes: usize) -> Result<(), Status> {
     if size_bytes <= max_bytes {
         return Ok(());
     }
@@ -77,7 +78,7 @@ fn check_size(size_bytes: usize, max_bytes: usize) -> Result<(), Status> {
 /// Encodes a message with its header. `max_bytes` must be less than 4 GiB.
 pub fn encode_frame(message: &impl Message, max_bytes: usize) -> Result<Bytes, Status> {
     let size_bytes = message.encoded_len();
-    check_size(size_bytes, max_bytes)?;
+    check_reply_size(size_bytes, max_bytes)?;
     let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + size_bytes);
     put_header(&mut frame, false, size_bytes);
     message.encode_raw(&mut frame);
@@ -87,7 +88,7 @@ pub fn encode_frame(message: &impl Message, max_bytes: usize) -> Result<Bytes, S
 /// Like [`encode_frame`], for a message that is already encoded after [`FRAME_HEADER_BYTES`] of free space.
 pub fn finish_frame(mut frame: Vec<u8>, max_bytes: usize) -> Result<Bytes, Status> {
     let size_bytes = frame.len() - FRAME_HEADER_BYTES;
-    check_size(size_bytes, max_bytes)?;
+    check_reply_size(size_bytes, max_bytes)?;
     put_header(&mut frame[..], false, size_bytes);
     // Until a frame is sent, only its length counts as memory in use.
     frame.shrink_to_fit();
@@ -198,8 +199,8 @@ impl MessageReader {
         Ok(messages.boxed())
     }
 
-    /// Doesn't wait for memory: the unread data of waiting calls would use up the flow-control window of the
-    /// connection, and block the calls that have memory.
+    /// Reserves the memory for a message, and reads it. Without free memory, fails instead of waiting: the unread data
+    /// of waiting calls would use up the flow-control window of the connection, and block the calls that have memory.
     async fn reserve_and_read(
         &mut self,
         header: FrameHeader,
@@ -234,8 +235,8 @@ impl MessageReader {
         }))
     }
 
-    /// Reads and decompresses the message after `header`. `memory` covers [`REQUEST_COPIES`] of the announced message,
-    /// and afterwards of the returned one.
+    /// Reads and decompresses the message after `header`. `memory` must cover [`REQUEST_COPIES`] times the size in the
+    /// header. It is returned with the message, and then covers as many copies of the decompressed size.
     pub async fn message(
         &mut self,
         header: FrameHeader,
@@ -270,6 +271,7 @@ impl MessageReader {
     ) -> Result<(), Status> {
         let mut last_progress = Instant::now();
         loop {
+            // Read for one interval, and then check the progress.
             let expected_bytes = message.len() + MIN_PROGRESS_BYTES;
             if let Ok(read) = timeout(PROGRESS_INTERVAL, self.read_into(message, size_bytes)).await
             {

@@ -93,8 +93,8 @@ impl CallLimits {
     }
 }
 
-/// Whether the current call may exceed a limit of `limit` calls, of which `in_progress` are in use. Callers with few
-/// calls get an eighth more, so that one caller who uses up a limit doesn't lock out the others.
+/// Whether the current call is admitted although `limit` is reached. The limit is an eighth higher for callers with few
+/// calls of their own, so that one caller who uses it up doesn't lock out the others.
 pub fn may_exceed(limit: u32, in_progress: u64) -> bool {
     let raised_limit = u64::from(limit) + u64::from(limit / 8);
     if in_progress >= raised_limit {

@@ -1,4 +1,5 @@
-//! Who may make a call, and which limit counts it.
+//! The *route* of a gRPC method or an HTTP path: who may call it, and which limit counts its calls. `admit` enforces
+//! the route, and returns a `Rejection` if the call is refused.
 
 use derive_more::From;
 use tonic::{Code, Status};
@@ -15,12 +16,14 @@ pub const MAX_LOGIN_BYTES: usize = 16 * 1024;
 /// The conditions for the admission of a gRPC method or an HTTP path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CallRoute {
+    /// Who may make the call.
     pub rule: AccessPolicy,
+    /// Which limit counts the call.
     pub class: CallClass,
-    pub rules: RulesFreshness,
+    pub freshness: RulesFreshness,
 }
 
-/// The users and roles against which a call is checked.
+/// How recent the *rules* must be against which a call is checked: this node's copy of all users and roles.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RulesFreshness {
     /// At most a second old. Without a quorum, the call fails.
@@ -44,12 +47,12 @@ impl CallRoute {
 
     /// For status and metrics, which are needed most when the cluster is down.
     pub const STATUS: Self = Self {
-        rules: RulesFreshness::LastKnown,
+        freshness: RulesFreshness::LastKnown,
         ..Self::READ_CLUSTER
     };
-    /// For the map and the caller's own permissions, without which no status can be shown.
+    /// For the cluster map and the caller's own permissions, which a client needs before it can show the status.
     pub const DISCOVERY: Self = Self {
-        rules: RulesFreshness::LastKnown,
+        freshness: RulesFreshness::LastKnown,
         ..Self::ROUTING
     };
 
@@ -57,7 +60,7 @@ impl CallRoute {
         Self {
             rule,
             class,
-            rules: RulesFreshness::Current,
+            freshness: RulesFreshness::Current,
         }
     }
 

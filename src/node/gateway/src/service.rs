@@ -40,6 +40,7 @@ pub const KVORUM_DIALECT: GrpcDialect = GrpcDialect {
     metric: None,
 };
 
+/// Estimates the memory for the structs of a decoded request, from the protobuf descriptors of its method.
 fn decoded_bytes(path: &str, request: &[u8]) -> Result<usize> {
     static COSTS: LazyLock<Result<DecodeCosts>> = LazyLock::new(|| DecodeCosts::new(DESCRIPTORS));
     let declared = COSTS
@@ -99,7 +100,7 @@ pub fn required<T>(field: Option<T>, name: &str) -> Result<T> {
     field.ok_or_else(|| Error::invalid(format!("the request is incomplete: set `{name}`")))
 }
 
-/// Collects the methods of a service.
+/// Collects the methods of a service. In their signatures, `Q` is the type of the request, and `R` that of a reply.
 pub struct GrpcService<S> {
     name: &'static str,
     state: S,

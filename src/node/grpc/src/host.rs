@@ -1,4 +1,5 @@
-//! Connects [`kvorum_gateway`] to this node.
+//! Implements [`GatewayNode`], the interface through which the ports in [`kvorum_gateway`] reach this node. Most methods
+//! only pass the call on to the `NodeLifecycle`, or to the *member*: the part of a node that exists once it is in a cluster.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -99,19 +100,25 @@ impl GatewayNode for GatewayHost {
     fn authenticate<'a>(
         &'a self,
         token: &'a str,
-        age: RulesFreshness,
+        freshness: RulesFreshness,
     ) -> BoxFuture<'a, Result<Principal>> {
-        Box::pin(async move { self.core.admission()?.rules.authenticate(token, age).await })
+        Box::pin(async move {
+            let admission = self.core.admission()?;
+            admission.rules.authenticate(token, freshness).await
+        })
     }
 
     fn rights<'a>(
         &'a self,
         principal: &'a Principal,
-        age: RulesFreshness,
+        freshness: RulesFreshness,
     ) -> BoxFuture<'a, Result<Arc<UserPermissions>>> {
         Box::pin(async move {
             match principal {
-                Principal::User { .. } => self.core.admission()?.rules.rights(principal, age).await,
+                Principal::User { .. } => {
+                    let admission = self.core.admission()?;
+                    admission.rules.rights(principal, freshness).await
+                }
                 Principal::Anonymous | Principal::Node | Principal::Root => {
                     Ok(UserPermissions::root())
                 }
@@ -167,12 +174,12 @@ async fn watch_memory(core: Weak<NodeLifecycle>, responses: Arc<InFlightResponse
         && !core.stopping.is_cancelled()
     {
         let memory = &core.memory;
-        let plan = MemoryBudget::new(core.config.memory_mib);
+        let budget = MemoryBudget::new(core.config.memory_mib);
         let cancelled =
             responses.cancel_unread(Instant::now(), memory.node_account().is_memory_short());
         metrics::counter!("kvorum_unread_responses_total").increment(cancelled);
-        metrics::gauge!("kvorum_memory_limit_bytes").set(plan.limit_bytes as f64);
-        for (part, size_bytes) in plan.parts() {
+        metrics::gauge!("kvorum_memory_limit_bytes").set(budget.limit_bytes as f64);
+        for (part, size_bytes) in budget.parts() {
             metrics::gauge!("kvorum_memory_budget_bytes", "part" => part).set(size_bytes as f64);
         }
         for purpose in Purpose::ALL {
@@ -180,6 +187,8 @@ async fn watch_memory(core: Weak<NodeLifecycle>, responses: Arc<InFlightResponse
             metrics::gauge!("kvorum_memory_used_bytes", "purpose" => purpose.name())
                 .set(used_bytes as f64);
         }
+
+        // This task must not keep the node alive while it waits.
         drop(core);
         timer.tick().await;
     }

@@ -1,5 +1,5 @@
-//! Passes a call on to the node that it [names](kvorum_protocol::relay), so that clients need to reach only one node, and
-//! nodes can reach each other across a cut link.
+//! Relays a call whose [header](kvorum_protocol::relay) names another node. So clients need to reach only one node, and
+//! two nodes can reach each other through a third one if their own link is cut.
 //!
 //! Both nodes authenticate the caller and check the route. The messages are not decoded here, so only the named node
 //! checks the requests in them. A call is relayed at most once, on a connection of its own.
@@ -33,8 +33,8 @@ pub fn is_internal(head: &CallHead) -> bool {
     head.path().starts_with("/kvorum.internal.v1.Node/")
 }
 
-/// Returns the route of a call that names a node other than this one. Calls without credentials are never relayed,
-/// because they would arrive with those of this node.
+/// Returns the route of a call that must be relayed, or `None` if it is for this node. Logins are never relayed,
+/// because they have no credentials, and would arrive with those of this node.
 pub fn route_if_needed(core: &NodeLifecycle, api: &GrpcApi, head: &CallHead) -> Option<CallRoute> {
     let destination = head.header(NODE_HEADER)?;
     if let Some(own) = core.membership()
@@ -105,6 +105,7 @@ fn destination(core: &NodeLifecycle, head: &CallHead) -> Result<String> {
     }
 }
 
+/// Connects to the named node, sends it the call, and returns its response.
 async fn forward(core: &NodeLifecycle, call: AdmittedCall, body: Body) -> Result<Response<Body>> {
     let endpoint = Connector::endpoint(&destination(core, &call.head)?)?
         .connect_timeout(CONNECT_TIMEOUT)

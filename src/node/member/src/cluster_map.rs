@@ -5,7 +5,9 @@
 //! replica of the system shard requests the map from another node.
 //!
 //! In a merge, a shard is first *frozen*, and then *absorbed* by its left neighbour. Its entry can remain in the
-//! catalogue for some time. The module also reads the node registry, and other rows of the local system shard.
+//! catalogue for some time. A shard's *epoch* increases with such changes, and so shows which of two entries is newer.
+//!
+//! The module also reads the node registry, and other rows of the local system shard.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

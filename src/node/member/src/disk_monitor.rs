@@ -1,5 +1,8 @@
 //! Measures this node's disk, and keeps its reserve file at the right size. A node with a full disk tells all other nodes,
 //! so that a write is [refused](DiskSpace::admit) before any shard has stored a part of it.
+//!
+//! The *reserve* is a file that only occupies space, so that the node can release it when the disk is full. *Spare* space
+//! is what the node can use, including the reserve.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -192,9 +195,10 @@ impl DiskMonitor {
     }
 }
 
-/// Measures the disk, and gives replication its budget. Blocks.
+/// Measures the disk, and tells the Raft groups how much of it they may fill. Blocks.
 fn measure(multiraft: &MultiRaft, data_dir: &Path, min_free_bytes: Option<u64>) -> Measurement {
-    // In this order, an entry that is applied in between counts twice instead of not at all.
+    // Raft entries will need more space when they are applied. Count them before measuring the disk: an entry that is
+    // applied in between then counts twice instead of not at all.
     let unapplied_bytes = multiraft.unapplied_bytes();
     let usage = disk_space::measure(data_dir, min_free_bytes).map(|usage| DiskUsage {
         unapplied_bytes,
@@ -202,6 +206,8 @@ fn measure(multiraft: &MultiRaft, data_dir: &Path, min_free_bytes: Option<u64>) 
         ..usage
     });
 
+    // The budget is the space for entries and snapshots from other nodes. A follower that catches up must leave the
+    // margin free, and deletions must leave the floor free.
     let log_bytes = multiraft.log_bytes();
     let replication_bytes = usage.map(|usage| usage.replication_bytes(log_bytes));
     let margin_bytes = usage.map_or(0, |usage| usage.margin_bytes(log_bytes));

@@ -4,8 +4,9 @@
 //! The *reserve* is a file that only occupies space. The node shrinks it when it needs that space, for example to start
 //! on a full disk. *Spare* space is what the node can use, including the reserve.
 //!
-//! A write is refused if a shard has no majority without the full disks. Deletions need space only temporarily, so they
-//! continue on a full disk. They pause if they have used a quarter of its spare space, or if almost none is left.
+//! A write has a *lasting* need for space, and is refused unless a majority of its shard's replicas have space. A deletion
+//! has only a *temporary* need, so deletions continue on a full disk. They pause if they have used a quarter of its spare
+//! space, or if almost none is left.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -210,6 +211,7 @@ pub struct LocalDisk {
 }
 
 impl LocalDisk {
+    /// Stores a new measurement.
     pub fn update(&mut self, usage: Option<DiskUsage>) {
         self.usage = usage;
         self.level = usage

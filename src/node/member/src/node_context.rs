@@ -118,7 +118,8 @@ impl NodeContext {
         request: &Q,
     ) -> Result<R> {
         let call = &call;
-        // The outer error lets the next node be tried. The inner one is final.
+
+        // `try_each` tries the next node after an `Err`. So an error that another node can't fix is wrapped in `Ok`.
         let send = |node, timeout| async move {
             match call.send(&self.multiraft, node, request, timeout).await {
                 Ok(reply) => Ok(Ok(reply)),

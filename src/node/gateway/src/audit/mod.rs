@@ -35,7 +35,8 @@ use kvorum_types::{Error, ErrorKind, Result};
 const MAX_TEXT_BYTES: usize = 512;
 /// A longer action is not the path of any gRPC method.
 const MAX_ACTION_BYTES: usize = 128;
-/// With these rates, the old files cover at least three weeks.
+
+// The budgets of one caller, and of all callers together. With these rates, the old files cover at least three weeks.
 const USER_ACTIONS: ByteRate = ByteRate {
     burst_bytes: 1024 * 1024,
     bytes_per_s: 16,
@@ -71,9 +72,9 @@ struct BudgetedFile {
 impl BudgetedFile {
     fn open(path: &Path, on_failure: WriteFailurePolicy, budgets: AuditBudgets) -> Result<Self> {
         let budgets = Arc::new(Mutex::new(budgets));
-        let counted = budgets.clone();
+        let summary_budgets = budgets.clone();
         let summary = move || {
-            let omitted = counted.lock().summarise(Instant::now());
+            let omitted = summary_budgets.lock().summarise(Instant::now());
             if omitted.is_empty() {
                 return None;
             }
@@ -137,7 +138,7 @@ impl AuditLog {
         let mut unfinished = UnfinishedAction {
             files,
             target: target.borrow(),
-            entry: Some(entry(caller, action, "")),
+            entry: Some(new_entry(caller, action, "")),
         };
 
         let result = run.await;
@@ -171,7 +172,7 @@ impl AuditLog {
         }
         metrics::counter!("kvorum_denied_requests_total").increment(1);
         if let Some(files) = &self.0 {
-            let line = line(entry(caller, action, target), Some(&error));
+            let line = finish_line(new_entry(caller, action, target), Some(&error));
             if files.denials.admits(&denied_caller(caller, action), &line) {
                 files.denials.file.push(line, None);
             }
@@ -209,7 +210,8 @@ fn now() -> String {
     humantime::format_rfc3339_millis(SystemTime::now()).to_string()
 }
 
-fn entry(caller: &Caller, action: &str, target: &str) -> Value {
+/// Returns an entry that has no outcome yet.
+fn new_entry(caller: &Caller, action: &str, target: &str) -> Value {
     // The action can be the path of a request, which its caller controls.
     let is_plain_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"/._- ".contains(&byte);
     let is_plain = action.len() <= MAX_ACTION_BYTES && action.bytes().all(is_plain_byte);
@@ -222,7 +224,8 @@ fn entry(caller: &Caller, action: &str, target: &str) -> Value {
     })
 }
 
-fn line(mut entry: Value, error: Option<&Error>) -> String {
+/// Adds the outcome to an entry, and returns it as a line of the log.
+fn finish_line(mut entry: Value, error: Option<&Error>) -> String {
     entry["outcome"] = error.map_or("ok", |error| error.kind.name()).into();
     if let Some(error) = error {
         entry["reason"] = truncated(&error.message).into();
@@ -242,6 +245,7 @@ struct UnfinishedAction<'a> {
 }
 
 impl UnfinishedAction<'_> {
+    /// Returns `None` if the entry was already taken, or if the action has not set its target.
     fn take_entry(&mut self) -> Option<Value> {
         let mut entry = self.entry.take()?;
         entry["target"] = truncated(self.target.get()?).into();
@@ -259,6 +263,7 @@ impl Drop for UnfinishedAction<'_> {
 }
 
 impl AuditFiles {
+    /// Queues the entry of an action for `audit.log`, or for `audit-excess.log` if it is over the budget.
     fn push_action(
         &self,
         entry: Value,
@@ -266,7 +271,7 @@ impl AuditFiles {
         on_disk: Option<oneshot::Sender<()>>,
     ) {
         let user = entry["user"].as_str().unwrap_or_default().to_owned();
-        let line = line(entry, error);
+        let line = finish_line(entry, error);
         let file = if self.actions.admits(&user, &line) {
             &self.actions.file
         } else {

@@ -15,7 +15,7 @@ use kvorum_client::ScanOptions;
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, ServiceCall, count_fitting};
 use kvorum_protocol::v1::session_reply::Reply;
-use kvorum_protocol::v1::session_request::Request as Call;
+use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1, validate};
 use kvorum_types::{Error, ReadAt, Result, Timestamp};
 
@@ -25,11 +25,12 @@ const MAX_MESSAGE_BYTES: usize = 256 * 1024;
 
 type KvCall = ServiceCall<Arc<NodeLifecycle>>;
 
-/// Returns a handler that forwards its request. A reply of another kind is a bug in the node that sent it.
+/// Returns the handler of a method such as `Put`. It wraps the request in the session request of the same name, lets the
+/// internal client send that to the right node, and unwraps the reply. A reply of another kind is a bug in that node.
 macro_rules! forward {
     ($kind:ident) => {
         |call, request| async move {
-            match forward(&call, Call::$kind(request)).await? {
+            match forward(&call, Request::$kind(request)).await? {
                 Reply::$kind(reply) => Ok(reply),
                 other => Err(Error::undetermined(format!(
                     "the node returned a reply of the wrong type: {other:?}"
@@ -58,7 +59,7 @@ pub fn methods(core: Arc<NodeLifecycle>) -> Vec<GrpcMethod> {
         .finish()
 }
 
-async fn forward(call: &KvCall, request: Call) -> Result<Reply> {
+async fn forward(call: &KvCall, request: Request) -> Result<Reply> {
     let header = convert::header_of(&request)?;
     header.check_cluster(call.node.cluster()?)?;
     let client = call.client().await?.with_deadline(header.deadline);

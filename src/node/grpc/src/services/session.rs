@@ -1,10 +1,10 @@
 //! Sessions: many concurrent requests over one stream.
 //!
-//! ```text
-//! run, start_all           one task reads the messages, and gives each request a ticket
-//! start, reply_to_all      one task for each message runs its requests concurrently
-//! ReplyStream              the response stream sends the replies
-//! ```
+//! A message from the client contains many requests, and a message to the client many replies. There are three stages:
+//!
+//! 1. One task reads the messages, and gives each request a ticket (`run`, `start_all`).
+//! 2. One task for each message runs its requests concurrently (`start`, `reply_to_all`).
+//! 3. The response stream sends the replies (`ReplyStream`).
 //!
 //! All memory of a session counts towards the account of its caller. If the caller has used up its share, or has too
 //! many requests in progress, the session stops receiving messages until earlier requests have ended and their replies
@@ -67,7 +67,7 @@ struct RequestTicket {
     memory: RequestMemory,
 }
 
-/// Why a task has stopped polling its calls, although they are not all waiting.
+/// What the task of a message does after `poll_calls`.
 enum Turn {
     /// The task has done enough work for now, and lets other tasks run.
     Yield,
@@ -149,7 +149,7 @@ impl ServedSession {
             let slot = match slots.clone().try_acquire_owned() {
                 Ok(slot) => slot,
                 Err(_) => {
-                    // Start the earlier requests first. Otherwise they would never release their slots.
+                    // No slot is free. Start the requests that have tickets, or they would never release theirs.
                     let earlier: Vec<_> = unstarted.by_ref().take(tickets.len()).collect();
                     let their_tickets = std::mem::take(&mut tickets);
                     self.start(earlier.into_iter(), their_tickets, shared_memory.clone());
@@ -175,6 +175,7 @@ impl ServedSession {
         slot.map_err(|_| Status::internal("the session is closed"))
     }
 
+    /// Returns the limit that counts a request.
     fn slots_for(&self, request: &SessionRequest) -> &Arc<Semaphore> {
         let is_wait = request.request.as_ref().is_some_and(request_kind::is_wait);
         if is_wait {

@@ -1,4 +1,5 @@
-//! The memory of a session. All of it counts towards the account of the session's caller.
+//! The memory of a session: a stream whose messages each contain many requests. All of it counts towards the *account*
+//! of the session's caller, which limits the memory of one user or connection.
 //!
 //! A message reserves the memory for all its requests, in three steps. Each request then takes its part:
 //!
@@ -105,8 +106,8 @@ impl SessionMemory {
         Ok(Some(message))
     }
 
-    /// Reserves `more_bytes`. While it waits, it keeps only the `allocated_bytes`, so that sessions don't wait for each
-    /// other's unused memory.
+    /// Grows a reservation by `more_bytes`, and waits for the memory if necessary. `allocated_bytes` is the part of the
+    /// reservation that is really in use.
     async fn grow(
         &self,
         memory: &mut Reservation,
@@ -119,6 +120,7 @@ impl SessionMemory {
             Err(_) => {}
         }
 
+        // Give the unused part back while waiting. Otherwise, sessions could wait for each other's unused memory.
         let missing_bytes = memory.size_bytes() + more_bytes - allocated_bytes;
         memory.shrink_to(allocated_bytes);
         let _window = self.reserve_window()?;
@@ -134,7 +136,7 @@ impl SessionMemory {
             return Ok(memory);
         };
 
-        // An idle account can still get a brief reservation when the pool is nearly used up.
+        // The node's memory is nearly used up. A caller with few calls can still get some by the rule for short reads.
         let brief = self.call.reserve_for_read(size_bytes, Duration::ZERO);
         brief.now_or_never().unwrap_or(Err(error)).map_err(status)
     }
@@ -185,7 +187,7 @@ async fn decode(
     memory: MessageMemory,
 ) -> Result<ReceivedMessage, Status> {
     if decoded_bytes <= MAX_INLINE_DECODED_BYTES {
-        // The estimate counts each request three times.
+        // Allocate the list in advance. `decoded_bytes` includes three structs for each request.
         let count = decoded_bytes / (3 * size_of::<SessionRequest>());
         let requests = Vec::with_capacity(count.min(MAX_REPLIES));
         let SessionRequests { requests } =
@@ -202,6 +204,7 @@ async fn decode(
     decoded.await.map_err(aborted)?
 }
 
+/// Returns the memory scope in which one request runs. It keeps `reserved` until the request ends.
 fn open_call(mut reserved: Reservation, user_account: Option<MemoryAccount>) -> Result<CallMemory> {
     // A request that a node has forwarded counts for its user.
     if let Some(account) = user_account {

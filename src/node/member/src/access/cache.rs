@@ -38,7 +38,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long a request waits for a refresh.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a request waits before it falls back to the last known rules. Further requests then don't wait for as long again.
+/// How long a request waits before it falls back to the last known rules. For the same time afterwards, further requests
+/// use these rules without waiting.
 const FALLBACK_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Default)]

@@ -1,4 +1,5 @@
-//! Batches without writes. They are reads at one timestamp, and never reach the sequencer.
+//! Executes batches without writes. A *batch* has conditions, and two branches of steps: `then` and `otherwise`. If all
+//! steps are gets, it is a read at one timestamp, and needs no entry in the Raft log.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,7 @@
 //! Requests for closed-timestamp updates, and the leader's replies.
 //!
+//! A timestamp is *closed* if a replica has all changes up to it, and so can serve reads at it without asking the leader.
+//!
 //! Each node sends a small request to each leader a few times a second. An update consists of a timestamp,
 //! and a log index for each shard; see [`closed_timestamps`](kvorum_replica::closed_timestamps). The messages
 //! also contain reports about nodes that stall; see [`stall_detector`](crate::stall_detector).
@@ -165,8 +167,8 @@ impl ClosedTimestampUpdater {
 
     /// Updates the timestamp at which all `replicas` can be read without finding locks.
     fn update_node_wide(&self, replicas: &[Arc<Replica>]) {
-        // A search for locks is slow, because it steps over all that were released since the last compaction. So skip
-        // it unless a read has recently used the result.
+        // A search for locks is slow, because it steps over the tombstones of released locks. So if there are any locks,
+        // update the timestamp only if a read has recently used it.
         let is_wanted = self.known.begin_update();
         let has_locks = |replica: &Arc<Replica>| replica.group().state().counts.locks > 0;
         if !is_wanted && replicas.iter().any(has_locks) {

@@ -18,7 +18,7 @@
 //!
 //! A timestamp is *closed* if the replica has all changes up to it, as values or as locks. `closed_timestamp_updates`
 //! requests such timestamps from the leaders. [`kvorum_replica::reads`] reads one replica, and [`ReplicaReader`] resolves
-//! the locks.
+//! the locks. A *read index* is the position in the Raft log that a replica must have applied before it may read.
 
 mod batch;
 pub mod closed_timestamp_updates;
@@ -191,8 +191,8 @@ impl ReplicaReader<'_> {
         Ok(expires_at <= now)
     }
 
-    /// Waits until the clock has reached an expiry that is not after the timestamp `at`, so that no client sees a key
-    /// disappear early. Only the first seconds of a new oracle need this (rule R18).
+    /// Delays a read at `at` that has omitted expired keys, until the clock has really reached `expires_at`. The
+    /// timestamps of a new oracle are a few seconds ahead of the clock, so a key could otherwise disappear early (rule R18).
     async fn wait_for_expiry(&self, expires_at: Option<Timestamp>, at: Timestamp) -> Result<()> {
         let Some(expires_at) = expires_at else {
             return Ok(());
@@ -252,7 +252,7 @@ impl ReplicaReader<'_> {
         Ok(response)
     }
 
-    /// Waits until the replica is readable, and calls `attempt`. Repeats this until no lock hides the result.
+    /// Chooses the timestamp, and reads at it with `attempt`.
     async fn read<T, F: Future<Output = Result<ReadAttempt<T>>>>(
         &self,
         at: ReadAt,
@@ -262,6 +262,7 @@ impl ReplicaReader<'_> {
         self.read_as_planned(plan, attempt).await
     }
 
+    /// Waits until the replica is readable, and calls `attempt`. Repeats this until no lock hides the result.
     async fn read_as_planned<T, F: Future<Output = Result<ReadAttempt<T>>>>(
         &self,
         mut plan: ReadPlan,

@@ -1,15 +1,22 @@
-//! Executes puts, additions and batches on constrained keys as transactions, exactly once (rule R8).
+//! Executes puts, additions and batches on constrained keys as transactions, exactly once (rule R8 in
+//! docs/architecture/rules.md).
+//!
+//! A key is *constrained* if a feature must check its new values, for example for a unique index. A *command*, which is
+//! a write within one shard, can't make this check. So the shard writes nothing, and only records a timestamp as the
+//! command's outcome. This module then makes the same writes in a transaction that starts at that timestamp. After a
+//! conflict, both steps are repeated:
 //!
 //! ```text
-//! command (id 5, u)    the shard evaluates it, and records "constrained at 20" instead of writing
-//! transaction (20, u)  the same writes, computed from the snapshot at 20: aborted by a conflict
-//! command (20, !u)     "constrained at 31"
-//! transaction (31, !u) committed
+//! step          id         result
+//! command       (5, u)     "constrained at 20"
+//! transaction   (20, u)    aborted by a conflict
+//! command       (20, !u)   "constrained at 31"
+//! transaction   (31, !u)   committed
 //! ```
 //!
-//! A key is *constrained* if a feature must check its new values, for example for a unique index.
-//! Each id follows from a recorded outcome, so a retry on any node follows the same chain to the same result.
-//! An id is a timestamp and a unique number `u`. `!u` is that number with all bits inverted.
+//! An id is a timestamp and a unique number `u`. `!u` is that number with all bits inverted. Each id follows from the
+//! previous result, and shards remember the result for each id. So if the client retries, on any node, it gets the same
+//! ids and the same results, and nothing is written twice.
 
 use std::collections::BTreeMap;
 
@@ -75,7 +82,7 @@ impl ConstrainedWrites {
                 None
             };
 
-            // The command writes nothing if a constraint applies. It only fixes the snapshot and the branch of a batch.
+            // The command writes nothing if a constraint applies. It only chooses the snapshot and the branch of a batch.
             let outcome = replica.execute(id, operation, deadline).await?;
             let Outcome::Refused(Refusal::Constrained { at, succeeded }) = outcome else {
                 return Ok(outcome);
@@ -115,8 +122,8 @@ impl ConstrainedWrites {
         }
     }
 
-    /// Takes unreplicated locks that last for both the command and its transaction. If each queued separately, others
-    /// could always write in between. After half of the remaining time, it continues without the missing locks.
+    /// Locks the keys in the leader's memory, so that nobody writes them between the command and its transaction. Waits
+    /// for at most half of the remaining time, and then continues without the missing locks.
     async fn lock_keys(
         &self,
         id: RequestId,
@@ -170,7 +177,8 @@ impl ConstrainedWrites {
         Ok(command_outcome(operation, commit_ts, succeeded, results))
     }
 
-    /// Reads the keys of `steps`. Keeps only the values that a step uses, whose size the shard has already checked.
+    /// Reads the records of the keys of `steps`. To limit the memory, drops the values that no step reads. The shard has
+    /// already checked the size of the others.
     async fn read(
         &self,
         steps: &[BatchStep],

@@ -1,5 +1,7 @@
 //! Named consumers of the changelog, whose cursors are stored in the cluster.
 //!
+//! A *cursor* is a position in the changelog, or in the initial scan of the keys that precedes the changes.
+//!
 //! A consumer is a record in the system keyspace (see `system_records`). Opening a consumer increases its
 //! epoch, which fences off earlier processes: acknowledgements with an older epoch are rejected. The cursor
 //! moves backwards only if the consumer is opened with `reset`, or if it belongs to a sink (see `sinks`).
@@ -144,7 +146,8 @@ impl ConsumerState {
     }
 }
 
-/// Returns the sort key of a cursor. Cursors are sorted by timestamp. At the same timestamp, cursors of the
+/// Returns the sort key of a cursor: its timestamp, whether it is streaming, and the next key of its scan.
+/// Cursors are sorted by timestamp. At the same timestamp, cursors of the
 /// initial scan come before cursors of the change stream.
 fn position(state: &CursorState) -> (Timestamp, bool, &[u8]) {
     match state {

@@ -120,12 +120,16 @@ impl Dispatcher {
                 Box::pin(self.lock(owner, request, deadline))
             }
             ValidatedRequest::ScanPage(scan) => Box::pin(self.scan_page(scan, deadline)),
-            ValidatedRequest::Commit { id, part, sagas } => {
+            ValidatedRequest::Commit {
+                id,
+                part,
+                sagas: feature_operations,
+            } => {
                 let commit = TxnCommit { id, part };
-                if sagas.is_empty() {
+                if feature_operations.is_empty() {
                     Box::pin(self.commit(commit, TxnCommit::normalise, deadline))
                 } else {
-                    Box::pin(self.commit_with_features(commit, sagas, deadline))
+                    Box::pin(self.commit_with_features(commit, feature_operations, deadline))
                 }
             }
             ValidatedRequest::ChangesPage(query) => Box::pin(self.changes_page(query, deadline)),
@@ -144,7 +148,7 @@ impl Dispatcher {
         id: Option<RequestId>,
         deadline: Instant,
     ) -> Result<Reply> {
-        // Stop early, so that the client learns if nothing was done. After its own timeout, it couldn't know.
+        // Give up shortly before the client does. It then gets an error that says whether anything was written.
         let time_left = deadline.saturating_duration_since(Instant::now());
         let reply_time = MAX_REPLY_TIME.min(time_left / 8);
         let deadline = deadline - reply_time;

@@ -1,12 +1,12 @@
 //! The start of the cluster's history.
 //!
 //! Timestamps come from the clock, so those of a lost cluster look valid in the cluster that replaces it. A client that
-//! continued with such a timestamp would miss everything that was lost. These timestamps are therefore too old:
+//! continued with such a timestamp would never notice the loss. So two kinds of timestamps are rejected as `TooOld`:
 //!
-//! ```text
-//! before the cluster's first timestamp    each node rejects them, with `check`
-//! before the end of a restore             each shard rejects them, after `discard`
-//! ```
+//! | Timestamps | Rejected by |
+//! | --- | --- |
+//! | from before this cluster was created | each node, in [`HistoryStart::check`] |
+//! | from before the end of a restore | each shard, once the restore has called [`discard`] for it |
 //!
 //! A restore also moves the cluster's time past that of its backup, with `advance`.
 
@@ -27,7 +27,7 @@ use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_shard::check_in_history;
 use kvorum_types::{Error, Operation, Outcome, ReadAt, RequestId, Result, ShardId, Timestamp};
 
-/// The call for [`advance_past`].
+/// Tells the oracle to issue only timestamps above the one in the request. It replies with the start of the history.
 pub const CALL: PeerCall<Timestamp, Timestamp> = PeerCall::new(CallKind::AdvanceTime);
 
 kvorum_replica::peer_calls!(CALL);

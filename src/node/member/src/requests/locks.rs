@@ -26,7 +26,7 @@ use kvorum_types::{Direction, Error, KeyRange, ReadAt, Result, Timestamp, key_af
 /// After this time, a waiting client must ask again. That shows that it is alive, and leads it to a new leader.
 const MAX_WAIT: Duration = Duration::from_millis(500);
 /// The pauses between the checks for a new holder. Each new holder causes a search for a deadlock.
-const DEADLOCK_SEARCHES: Backoff = Backoff::from_millis(2, 100);
+const HOLDER_CHECK_BACKOFF: Backoff = Backoff::from_millis(2, 100);
 /// A scan reads this many additional keys, because concurrent scans may lock keys in the meantime.
 const SPARE_KEYS: usize = 16;
 
@@ -158,12 +158,13 @@ impl LockAcquirer<'_> {
         // Only a transaction that holds other locks can be part of a deadlock.
         let may_deadlock = request.holds_others || position > 0;
 
-        // The first attempt doesn't wait, so that a deadlock is found at once.
+        // Each attempt waits for the lock until `wake_at`. Between attempts, the holder is checked for a deadlock. The
+        // first attempt doesn't wait, so that a deadlock is found at once.
         let mut wake_at = Instant::now();
         let mut reported_holder = None;
 
-        // The number of checks since the last new holder. It determines the next pause.
-        let mut searches = 0;
+        // The pause grows while the holder stays the same.
+        let mut checks_of_holder = 0;
         loop {
             let options = LockOptions {
                 takes_provisional,
@@ -195,10 +196,11 @@ impl LockAcquirer<'_> {
                     metrics::counter!("kvorum_deadlocks_total").increment(1);
                     return LockWait::Deadlock;
                 }
-                searches = 0;
+                checks_of_holder = 0;
             }
-            wake_at = wait_deadline.min(Instant::now() + DEADLOCK_SEARCHES.ceiling(searches));
-            searches += 1;
+            wake_at =
+                wait_deadline.min(Instant::now() + HOLDER_CHECK_BACKOFF.ceiling(checks_of_holder));
+            checks_of_holder += 1;
         }
     }
 }
@@ -221,7 +223,7 @@ pub async fn scan(
     let mut response = reader.page(request, at).await?;
     let page = &mut response.value;
 
-    // A repeated request finds the locks of its first attempt.
+    // If this request is a retry, keep the locks of its first attempt alive.
     locks.renew(owner);
 
     // `owned` has a flag for each key that was examined: whether the owner now has its lock.

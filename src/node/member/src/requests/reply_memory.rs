@@ -1,8 +1,9 @@
 //! Reserves the memory for the reply to a request: for the largest possible reply before the request runs, and for the
 //! actual reply afterwards. Each byte counts twice, because encoding copies it.
 //!
-//! If there is no memory for a reply, it is dropped. A read then fails as overloaded. A change has taken effect by
-//! then, so it may exceed its caller's share, and beyond that fails as undetermined.
+//! If there is no memory for the reply to a read, the reply is dropped, and the read fails as overloaded. A write has
+//! already taken effect, so its reply may exceed the caller's share of the memory. If even that is not enough, the write
+//! fails as undetermined.
 //!
 //! ```text
 //! ReplyEstimate::of -> ReplyMemory::reserve -> the request runs -> ReplyMemory::settle
@@ -45,7 +46,8 @@ pub struct ReplyEstimate {
 impl ReplyEstimate {
     /// The estimate for any read of up to a page.
     pub const PAGE: Self = Self::read(PAGE_BYTES);
-    const CHANGE: Self = Self {
+    /// The estimate for a request that may change data. Its reply is usually small.
+    const WRITE: Self = Self {
         reserved_bytes: 0,
         is_read: false,
         awaited_after_ts: None,
@@ -62,7 +64,8 @@ impl ReplyEstimate {
     pub fn of(request: &Request) -> Self {
         match request {
             Request::Get(_) | Request::Lock(_) => Self::read(0),
-            // With less, concurrent requests could each hold a part of the memory, and none could keep its reply.
+            // Reserve for the largest values. Otherwise, concurrent requests could each hold a part of the memory, and
+            // none would get enough for its reply.
             Request::GetMany(many) => {
                 let value_bytes = many.keys.len().saturating_mul(limits::MAX_VALUE_BYTES);
                 Self::read(REPLY_COPIES * value_bytes.min(limits::MAX_GET_BYTES) + 64 * 1024)
@@ -79,12 +82,12 @@ impl ReplyEstimate {
             Request::Backup(backup) => Self::of_backup(backup),
             Request::Consumer(consumer) => match consumer.what {
                 Some(consumer_request::What::List(_)) => Self::PAGE,
-                _ => Self::CHANGE,
+                _ => Self::WRITE,
             },
             _ => match feature::effect(request) {
                 RequestEffect::ReadsPage => Self::PAGE,
                 RequestEffect::Reads => Self::read(0),
-                RequestEffect::MayChange => Self::CHANGE,
+                RequestEffect::MayChange => Self::WRITE,
             },
         }
     }
@@ -98,7 +101,7 @@ impl ReplyEstimate {
             Some(What::Protection(request)) if request.action() == Action::Unspecified => {
                 Self::PAGE
             }
-            _ => Self::CHANGE,
+            _ => Self::WRITE,
         }
     }
 
@@ -171,14 +174,15 @@ impl ReplyMemory {
         let reserved = if estimate.is_read {
             self.reserved.keep_result(size_bytes)
         } else {
-            self.keep_reply_of_change(&reply, size_bytes, encoded_bytes)
+            self.keep_reply_of_write(&reply, size_bytes, encoded_bytes)
         };
         let Err(error) = reserved else {
             return Ok(reply);
         };
         self.release();
 
-        // The client sees that there are changes, and asks for them with a request that waits for the memory.
+        // A request that has waited for the changelog doesn't fail. Its reply only says that there are new changes. The
+        // client then asks for them with another request, which reserves its memory in advance.
         if let Some(after_ts) = estimate.awaited_after_ts
             && let Reply::ChangesPage(mut page) = reply
         {
@@ -190,7 +194,7 @@ impl ReplyMemory {
     }
 
     /// Reserves `size_bytes` for the reply to a request that may have taken effect, even beyond the caller's share.
-    fn keep_reply_of_change(
+    fn keep_reply_of_write(
         &mut self,
         reply: &Reply,
         size_bytes: usize,
@@ -371,7 +375,7 @@ mod tests {
             results: vec![v1::StepResult { result: Some(got) }],
             ..Default::default()
         };
-        let kinds = [ReplyEstimate::read(0), ReplyEstimate::CHANGE].map(|estimate| {
+        let kinds = [ReplyEstimate::read(0), ReplyEstimate::WRITE].map(|estimate| {
             let settled = ReplyMemory::new(&account, Duration::ZERO)
                 .settle(estimate, Reply::Batch(reply.clone()));
             settled.expect_err("no memory").kind

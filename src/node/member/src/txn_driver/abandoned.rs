@@ -1,5 +1,7 @@
 //! Scans a shard for transactions that their coordinators have abandoned. `recover` completes them.
 //!
+//! A committed transaction keeps a *COMMITTED record* in one of its shards until its *cleanup* has released all its locks.
+//!
 //! | Evidence | Meaning | Scanned |
 //! | --- | --- | --- |
 //! | an expired lock | the outcome is unknown | whenever the shard has locks |

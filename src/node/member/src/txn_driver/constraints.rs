@@ -24,14 +24,16 @@ pub(super) async fn rules_for(
     deadline: Instant,
 ) -> Result<Vec<Bytes>> {
     let writes = &commit.part.writes;
+
+    // The shard of the first new value of a user key knows all constraints that affect the commit.
     let is_user_value =
         |write: &&TxnWrite| !write.is_delete() && write.key().first() == Some(&keyspace::USER);
     let Some(key) = writes.iter().find(is_user_value).map(TxnWrite::key) else {
         return Ok(Vec::new());
     };
 
-    // A constraint that is announced after the start has no rule at the start timestamp. So any state of the shard
-    // that includes the start will do.
+    // Only the rules that existed at the start timestamp matter. So this node's replica suffices if it has caught up to
+    // that timestamp, or is about to.
     let start_ts = commit.start_ts();
     let mut state = router.state_including(key, start_ts);
     if state.is_none() {
@@ -41,7 +43,7 @@ pub(super) async fn rules_for(
         return Ok(state.constraints.rules_for(start_ts, writes));
     }
 
-    // This node has no such state.
+    // Otherwise, ask the leader of the shard.
     match timeout_at(deadline, Box::pin(ask_leader(router, commit.id, key))).await {
         Ok(constraints) => Ok(constraints.rules_for(start_ts, writes)),
         Err(_) => Err(Error::unavailable(format!(
@@ -84,8 +86,8 @@ pub(super) async fn check(
     })
 }
 
-/// Like [`check`], for a transaction whose start timestamp may be from before its request, because it reads nothing
-/// or was cached. If a rejection is outdated, the transaction only has a conflict.
+/// Like [`check`], but verifies a rejection at a new timestamp. The start timestamp can be older than the client's
+/// request, so a duplicate value may have been deleted since. The commit then fails with an ordinary conflict instead.
 pub(super) async fn check_and_confirm(
     router: &TxnRouter,
     mut commit: TxnCommit,
@@ -103,8 +105,8 @@ pub(super) async fn check_and_confirm(
     }
 }
 
-/// Advances a constraint to its stage in all shards that need it, and waits until they have no earlier write locks.
-/// Retries until it succeeds.
+/// Stores a constraint with its new stage (announced, enforced or ended) in all shards that need it, and waits until they
+/// have no earlier write locks. Retries until it succeeds.
 pub async fn set_constraint(router: &TxnRouter, constraint: &WriteConstraint) {
     let end = constraint.range.end.as_ref();
     let mut next_key = Some(keyspace::user_key(b""));

@@ -47,7 +47,8 @@ impl RecentTxns {
     }
 }
 
-/// Only a coordinator on the leader of the primary key's shard defers its cleanup.
+/// Sends the request to the leader of the shard of the transaction's primary key. Coordinators on other nodes never defer
+/// their cleanup.
 async fn expedite(router: &TxnRouter, Lock { txn, primary, .. }: Lock) {
     kvorum_platform::reached("txn_expedited");
     if let Err(error) = router.attempt(txn, &primary, TxnRequest::Expedite).await {

@@ -1,17 +1,18 @@
-//! The commands that wait for the next list to one shard.
+//! The commands that wait for the next *list* to one shard: a call with the commands of many transactions.
 //!
-//! If no list to the shard is in flight, a command is sent at once. Otherwise, commands are collected, and paced like
-//! the batches of a sequencer.
+//! If no list to the shard is in flight, a command is sent at once. Otherwise, commands are collected until
+//! [`BatchPacing`] allows the next list.
 //!
-//! No client waits for the cleanup of a committed transaction. So in a busy outbox, it doesn't cause a list, but joins
-//! the next one:
+//! A transaction is committed once its `prepare` commands have succeeded. No client waits for the rest, its *cleanup*:
+//! `decide`, `resolve` and `forget`. So in a busy outbox, cleanup doesn't cause a list, but joins the next one. Here are the
+//! lists for the transactions 1 to 4:
 //!
 //! ```text
 //! primary's shard   [prepare 1]   [decide 1, prepare 2]   [decide 2, prepare 3]    [forget 1, decide 3, prepare 4]
 //! other shard       [prepare 1]   [prepare 2]             [resolve 1, prepare 3]   [resolve 2, prepare 4]
 //! ```
 //!
-//! It causes a list after [`MAX_DELAY`], or when its transaction is *expedited* because a request has found one of its
+//! Cleanup causes a list after [`MAX_DELAY`], or when its transaction is *expedited* because a request has found one of its
 //! locks. The commit protocol allows any delay of any command, so none of this affects correctness.
 
 use std::collections::VecDeque;
@@ -21,9 +22,9 @@ use tokio::time::Instant;
 
 use kvorum_replica::sequencer::{BatchPacing, Pipeline};
 
-/// How long cleanup waits for another command. A lock waits for two commands in a row, and must not expire meanwhile.
+/// How long cleanup waits for another command. Releasing a lock can take two such delays, and it must not expire meanwhile.
 const MAX_DELAY: Duration = Duration::from_millis(250);
-/// An outbox is busy if its last lists, this many, began at an average interval of at most half of [`MAX_DELAY`].
+/// An outbox is busy if it has sent this many lists within `BUSY_PERIOD`: on average, two in each [`MAX_DELAY`].
 const RECENT_LISTS: usize = 8;
 const BUSY_PERIOD: Duration = MAX_DELAY.saturating_mul(RECENT_LISTS as u32 / 2);
 

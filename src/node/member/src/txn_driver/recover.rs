@@ -1,6 +1,9 @@
 //! Completes the transactions that their coordinators have abandoned (rules R5 and R11 in docs/architecture/rules.md).
 //!
-//! For example, the coordinator's node dies after both shards of a transaction have prepared:
+//! The outcome of a transaction is stored in a record at one of its keys, the *primary*. While the record says STAGING,
+//! it lists the other keys, and the transaction counts as committed if all of them are locked.
+//!
+//! For example, the coordinator's node dies after both shards of a transaction have prepared, which locks their keys:
 //!
 //! ```text
 //! run                       wakes twice a second, and more often after the failure of a node

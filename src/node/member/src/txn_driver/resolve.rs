@@ -1,5 +1,8 @@
 //! Lock resolution: when a read finds a lock, determines the outcome of the transaction that holds it (rules
 //! R3, R4 and R6 in docs/architecture/rules.md). Writes nothing.
+//!
+//! [`LockResolver`] is the pure state machine that decides what to ask. It begins with the shard of the transaction's
+//! *primary key*, which stores the outcome. This module sends its queries, and repeats those that fail.
 
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};

@@ -136,15 +136,16 @@ impl TxnRouter {
         ))
     }
 
-    /// Returns a state of a key's shard that includes all commands that were acknowledged before `ts` was issued, if
-    /// this node has one without asking others.
+    /// Returns the state of this node's replica of a key's shard, if it has caught up to `ts`: it must include all
+    /// commands that were acknowledged before `ts` was issued. Asks no other node.
     pub(super) fn state_including(&self, key: &Bytes, ts: Timestamp) -> Option<Arc<ShardState>> {
         let replica = self.local_replica(key)?;
         let group = replica.group();
         let state = if ts <= replica.closed_ts() {
             group.state()
         } else if group.id() == ShardId::SYSTEM {
-            // The ceiling limits the timestamps of this leader's oracle. Later leaders only issue larger ones.
+            // The leader of the system shard runs the oracle, which issues timestamps up to its *ceiling*. Later leaders
+            // only issue larger ones. So if `ts` is within the ceiling, no later leader existed when it was issued.
             group
                 .state_in_own_term()
                 .filter(|state| ts <= state.ceiling)?
@@ -156,8 +157,8 @@ impl TxnRouter {
         if owns_key { Some(state) } else { None }
     }
 
-    /// Like [`state_including`](Self::state_including), after waiting for a batch in flight that closes `ts`. In a busy
-    /// shard, this takes no longer than asking a majority, and needs no message.
+    /// Like [`state_including`](Self::state_including), but first waits for a batch of writes in flight with which the
+    /// replica catches up to `ts`. In a busy shard, this takes no longer than asking a majority, and needs no message.
     pub(super) async fn next_state_including(
         &self,
         key: &Bytes,

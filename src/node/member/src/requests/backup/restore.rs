@@ -49,6 +49,7 @@ pub async fn restore_transaction(
             return Err(not_in_backups(&row.key));
         }
 
+        // Deleting the restore record ends the restore.
         let ends_restore = row.key == keyspace::RESTORE_PROGRESS && row.value.is_none();
         if ends_restore {
             add_final_writes(&mut part);
@@ -143,7 +144,7 @@ fn row_to_write(row: v1::BackupRow, start_ts: Timestamp) -> Result<TxnWrite> {
         });
     }
 
-    // Otherwise, it keeps its metadata, if that is possible.
+    // Otherwise, it keeps the metadata from the backup, which must be plausible.
     let is_in_order = 1 <= create_ts && create_ts <= original_ts && original_ts <= start_ts.0;
     if !is_in_order || version > Timestamp::MAX.0 {
         return Err(Error::invalid(format!(

@@ -70,7 +70,8 @@ impl ConsumerState {
             };
             report.replaced_until_ts = last.replaced_until_ts.max(replaced_until.0);
 
-            // A rebuild can fail before it clears the target. Without the checkpoint, the next run would miss deletions.
+            // Keep the checkpoint even after a reset. The new process may fail before it has cleared the target, and
+            // without the checkpoint, the next one would miss deletions.
             report.checkpoint = last.checkpoint;
             report.receipt = last.receipt;
             if !open.reset {
@@ -81,7 +82,8 @@ impl ConsumerState {
         Self::open(old, open, ranges, now).with_report(&report, clock)
     }
 
-    /// Stores a report of the current epoch. The cursor only determines the lag, and moves back if the target was restored.
+    /// Stores a report from the active process. A sink's cursor only serves to show its lag, so it may move backwards,
+    /// for example if the target was restored from a backup.
     pub(super) fn report(
         self,
         report: &v1::SinkReport,
@@ -138,7 +140,7 @@ impl ConsumerState {
 }
 
 fn has_lease(report: &v1::SinkReport, reported: Timestamp, now: Timestamp) -> bool {
-    // The timestamp of a release can be ahead of `now`.
+    // A process releases its lease by reporting a length of 0. That must count at once, even if `reported` is after `now`.
     report.lease_ms > 0 && now < lease_end(report, reported)
 }
 

@@ -3,8 +3,8 @@
 //! | The query has | The reply has |
 //! | --- | --- |
 //! | `count_only` | the number of changes after the timestamp `after` |
-//! | no `up_to` | what has happened since `after`; the request waits for it |
 //! | `up_to` | one page of the changes between `after` and `up_to` |
+//! | neither | the next changes after `after`, or only their timestamp; the request waits for them |
 
 use std::time::Duration;
 

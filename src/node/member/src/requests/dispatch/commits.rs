@@ -34,7 +34,7 @@ impl Dispatcher {
             ));
         }
         let mut commit = normalise(commit)?;
-        self.check_coordinates(&commit).await?;
+        self.check_can_coordinate(&commit).await?;
 
         // Some writes need rows of a feature too, such as a put with a lease.
         let mut writes = commit.part.writes.iter();
@@ -87,7 +87,7 @@ impl Dispatcher {
             Error::invalid("the request has no id: set `request_id` in its header")
         })?;
         let mut commit = backup::restore_transaction(&self.node.rows, id, write, deadline).await?;
-        self.check_coordinates(&commit).await?;
+        self.check_can_coordinate(&commit).await?;
         for feature in self.features.all() {
             commit = feature.before_restore(commit, deadline).await?;
         }
@@ -96,7 +96,7 @@ impl Dispatcher {
 
     /// Checks that this node is the right coordinator, and that the transaction's start timestamp is valid.
     /// A shard would reject a future timestamp too, but by then, other shards may have locked keys.
-    async fn check_coordinates(&self, commit: &TxnCommit) -> Result<()> {
+    async fn check_can_coordinate(&self, commit: &TxnCommit) -> Result<()> {
         if let Some(key) = commit.first_written() {
             let replica = self.containing(key)?;
             replica.check_leads()?;
