@@ -5,7 +5,7 @@
 //! ```
 //!
 //! A port calls [`admit`] before it reads the request. From then on, all memory of the call counts towards the caller's
-//! account.
+//! *account*, which limits the memory of one user or, without TLS, of one connection.
 //!
 //! A *route* says who may make a call, and which limit counts it. A call is *relayed* if another node has passed it on
 //! for its client. `GatewayNode` is the interface through which all ports reach the node.
@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::audit::AuditLog;
 use crate::caller::{Caller, Principal, UserPermissions};
-use crate::connections::ConnectionInfo;
+use crate::connection_info::ConnectionInfo;
 use crate::overload::{CallClass, CallLimits, QuotaPermit};
 use crate::responses::InFlightResponses;
 use crate::route::{AccessPolicy, CallRoute, CredentialProblem, Rejection, RulesFreshness};
@@ -56,13 +56,13 @@ pub trait GatewayNode: Send + Sync + 'static {
     fn authenticate<'a>(
         &'a self,
         token: &'a str,
-        age: RulesFreshness,
+        freshness: RulesFreshness,
     ) -> BoxFuture<'a, Result<Principal>>;
     /// Returns the current rights. Fails with `Denied` if the user or the token is no longer valid.
     fn rights<'a>(
         &'a self,
         principal: &'a Principal,
-        age: RulesFreshness,
+        freshness: RulesFreshness,
     ) -> BoxFuture<'a, Result<Arc<UserPermissions>>>;
     /// Counts a connection towards the user's quota.
     fn count_connection(&self, user: &UserPermissions) -> Result<QuotaPermit>;
@@ -152,7 +152,8 @@ pub async fn admit(
         permit: None,
     };
 
-    // The users of a foreign cluster are unknown here. After a denial, their clients would not try another node.
+    // Authenticate the caller, unless it is logging in. This node may have taken over the address of a node of a
+    // *foreign* cluster, whose users it doesn't know. Report that instead of a denial, so that they try another node.
     if route.rule == AccessPolicy::Login {
         node.check_no_foreign_cluster()?;
     } else if node.uses_tls()
@@ -171,7 +172,7 @@ pub async fn admit(
         }
     }
 
-    // Open the call on the caller's account.
+    // From now on, the memory of the call counts towards the caller's account.
     let mut memory = call.account().reservation(Purpose::Requests);
     if route.rule != AccessPolicy::Nodes {
         memory.grow(CALL_BYTES)?;
@@ -199,14 +200,15 @@ impl AdmittedCall {
             self.caller.addr = Some(addr);
         }
 
-        let (principal, problem) = match self.head.header(header::AUTHORIZATION) {
-            Some(header) => (
-                self.principal_of_token(header).await,
-                CredentialProblem::InvalidToken,
-            ),
-            None => (self.principal_of_certificate(), CredentialProblem::Missing),
+        self.caller.principal = match self.head.header(header::AUTHORIZATION) {
+            Some(header) => self
+                .principal_of_token(header)
+                .await
+                .map_err(|error| self.unauthenticated(error, CredentialProblem::InvalidToken))?,
+            None => self
+                .principal_of_certificate()
+                .map_err(|error| self.unauthenticated(error, CredentialProblem::Missing))?,
         };
-        self.caller.principal = principal.map_err(|error| self.unauthenticated(error, problem))?;
 
         // Calls between nodes also occur before there is a cluster, and therefore before there are users.
         if self.route.rule != AccessPolicy::Nodes {
@@ -220,7 +222,9 @@ impl AdmittedCall {
     async fn principal_of_token(&self, header: &str) -> Result<Principal> {
         match header.split_once(' ') {
             Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
-                self.node.authenticate(token.trim(), self.route.rules).await
+                self.node
+                    .authenticate(token.trim(), self.route.freshness)
+                    .await
             }
             _ => Err(Error::denied(
                 "the header `authorization` must have the form `Bearer TOKEN`",
@@ -231,8 +235,10 @@ impl AdmittedCall {
     fn principal_of_certificate(&self) -> Result<Principal> {
         if self.is_from_node() {
             // A node that relays a call names its caller.
-            let relayed_for = self.head.header(CALLER_HEADER);
-            return Ok(relayed_for.map_or(Principal::Node, Principal::named));
+            return match self.head.header(CALLER_HEADER) {
+                Some(name) => Ok(Principal::named(name)),
+                None => Ok(Principal::Node),
+            };
         }
         match self.certificate_name() {
             Some(name) => Ok(Principal::named(name)),
@@ -256,8 +262,10 @@ impl AdmittedCall {
     async fn current_rights(&self) -> Result<Arc<UserPermissions>, Rejection> {
         let user = self
             .node
-            .rights(&self.caller.principal, self.route.rules)
+            .rights(&self.caller.principal, self.route.freshness)
             .await;
+
+        // If the user is denied, the problem depends on whether it has sent a certificate or a token.
         let problem = match self.caller.principal {
             Principal::User { token: None, .. } => CredentialProblem::UnknownUser,
             _ => CredentialProblem::InvalidToken,
@@ -290,12 +298,10 @@ impl AdmittedCall {
             }
             // All logins share an account, because anyone can open more connections.
             Principal::Anonymous if self.node.uses_tls() => memory.user_account(ANONYMOUS),
-            Principal::Anonymous => self
-                .head
-                .connection
-                .account
-                .clone()
-                .unwrap_or_else(|| memory.connection_account()),
+            Principal::Anonymous => match &self.head.connection.account {
+                Some(account) => account.clone(),
+                None => memory.connection_account(),
+            },
         }
     }
 

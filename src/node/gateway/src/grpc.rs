@@ -1,5 +1,11 @@
 //! The table of the methods of a gRPC API, and the steps of each call.
 //!
+//! ```text
+//! check the encoding -> find the method -> admit -> receive the request -> run the handler -> send the replies
+//! ```
+//!
+//! A *dialect* has the errors and settings that differ between kvorum's, etcd's and Temporal's API.
+//!
 //! Handlers take and return encoded messages. So this code is compiled only once, and not for each method.
 
 use std::collections::HashMap;
@@ -121,7 +127,7 @@ impl GrpcApi {
             token.expires_unix_s = u64::MAX;
         }
 
-        // Only the limit for waiting calls also counts a call while its replies are streamed. The others end with this function.
+        // A waiting call keeps its permit while its replies are streamed. Other calls release it when this function ends.
         let _permit = if method.route.class == CallClass::Waiting {
             None
         } else {
@@ -146,8 +152,8 @@ impl GrpcApi {
         };
         Ok(match replies {
             GrpcReplies::One(reply) => GrpcReplies::One(reply),
-            GrpcReplies::Stream(replies) => GrpcReplies::Stream(until(deadline, replies)),
-            GrpcReplies::Pieces(pieces) => GrpcReplies::Pieces(until(deadline, pieces)),
+            GrpcReplies::Stream(replies) => GrpcReplies::Stream(with_deadline(deadline, replies)),
+            GrpcReplies::Pieces(pieces) => GrpcReplies::Pieces(with_deadline(deadline, pieces)),
         })
     }
 
@@ -176,20 +182,25 @@ impl PortHandler for GrpcApi {
         body: Body,
     ) -> BoxFuture<'static, Response<Body>> {
         Box::pin(async move {
-            let encoding = head
-                .header(&ENCODING)
-                .filter(|encoding| *encoding != "identity");
-            let is_encoded = encoding.is_some();
+            let encoding = head.header(&ENCODING).unwrap_or("identity");
+            let is_encoded = encoding != "identity";
+            let is_supported = !is_encoded || encoding == "gzip";
             // Most libraries always accept gzip. Like grpc-go, use it only if the client does.
             let compresses = is_encoded && gzip::is_accepted(head.header(&ACCEPT_ENCODING));
-            let replies = match encoding {
-                _ if !head.is_grpc() => Err(Status::invalid_argument("this port serves only gRPC")),
-                None | Some("gzip") => self.call(head, body).await,
-                Some(_) => Err(Status::unimplemented(ONLY_GZIP)),
+
+            let replies = if !head.is_grpc() {
+                Err(Status::invalid_argument("this port serves only gRPC"))
+            } else if !is_supported {
+                Err(Status::unimplemented(ONLY_GZIP))
+            } else {
+                self.call(head, body).await
             };
             self.count(replies.as_ref().err());
-            let mut response =
-                replies.map_or_else(Status::into_http, |replies| respond(replies, compresses));
+
+            let mut response = match replies {
+                Ok(replies) => respond(replies, compresses),
+                Err(status) => status.into_http(),
+            };
             if is_encoded {
                 response.headers_mut().insert(&ACCEPT_ENCODING, GZIP);
             }
@@ -199,20 +210,23 @@ impl PortHandler for GrpcApi {
 }
 
 /// Ends a stream with an error when its deadline passes.
-fn until(deadline: Instant, mut replies: MessageStream<Bytes>) -> MessageStream<Bytes> {
+fn with_deadline(deadline: Instant, mut replies: MessageStream<Bytes>) -> MessageStream<Bytes> {
     Box::pin(async_stream::stream! {
-        while Instant::now() < deadline && let Ok(reply) = timeout_at(deadline, replies.next()).await {
-            let Some(reply) = reply else { return };
-            yield reply;
+        while Instant::now() < deadline {
+            match timeout_at(deadline, replies.next()).await {
+                Ok(Some(reply)) => yield reply,
+                Ok(None) => return,
+                Err(_) => break,
+            }
         }
         yield Err(deadline_exceeded());
     })
 }
 
 fn respond(replies: GrpcReplies, compresses: bool) -> Response<Body> {
-    let mut response = Response::new(match replies {
+    let body = match replies {
         GrpcReplies::One(reply) if !compresses => {
-            let frames = [Frame::data(reply), success()].map(Ok::<_, Infallible>);
+            let frames = [Frame::data(reply), success_trailers()].map(Ok::<_, Infallible>);
             Body::new(StreamBody::new(futures::stream::iter(frames)))
         }
         GrpcReplies::One(reply) => {
@@ -220,7 +234,9 @@ fn respond(replies: GrpcReplies, compresses: bool) -> Response<Body> {
         }
         GrpcReplies::Stream(replies) => streamed_body(replies, compresses),
         GrpcReplies::Pieces(pieces) => streamed_body(pieces, false),
-    });
+    };
+
+    let mut response = Response::new(body);
     response.headers_mut().insert(header::CONTENT_TYPE, GRPC);
     if compresses {
         response.headers_mut().insert(&ENCODING, GZIP);
@@ -228,20 +244,27 @@ fn respond(replies: GrpcReplies, compresses: bool) -> Response<Body> {
     response
 }
 
+/// Returns a body with a frame for each reply, followed by the trailers with the status of the call.
 fn streamed_body(mut replies: MessageStream<Bytes>, compresses: bool) -> Body {
     let frames = async_stream::stream! {
         loop {
             match replies.next().await {
                 Some(Ok(reply)) if compresses => yield Frame::data(compress_frame(reply).await),
                 Some(Ok(reply)) => yield Frame::data(reply),
-                Some(Err(status)) => return yield trailers(status),
-                None => return yield success(),
+                Some(Err(status)) => {
+                    yield trailers(status);
+                    return;
+                }
+                None => {
+                    yield success_trailers();
+                    return;
+                }
             }
         }
     };
     Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)))
 }
 
-fn success() -> Frame<Bytes> {
+fn success_trailers() -> Frame<Bytes> {
     Frame::trailers(HeaderMap::from_iter([(Status::GRPC_STATUS, SUCCESS)]))
 }

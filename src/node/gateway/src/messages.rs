@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout};
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::connections::ConnectionInfo;
+use crate::connection_info::ConnectionInfo;
 use crate::gzip;
 use crate::route::Rejection;
 use kvorum_memory::{CallMemory, Purpose, REQUEST_COPIES, Reservation};
@@ -36,6 +36,7 @@ pub type MessageStream<T> = BoxStream<'static, Result<T, Status>>;
 
 /// What differs between the gRPC APIs. Their clients recognise errors by their codes and texts.
 pub struct GrpcDialect {
+    /// Converts the error of a call that was refused.
     pub refused: fn(Rejection) -> Status,
     pub too_large: fn(size_bytes: usize, max_bytes: usize) -> Status,
     pub unknown_method: fn(path: &str) -> Status,
@@ -65,7 +66,7 @@ fn put_header(mut frame: impl BufMut, is_compressed: bool, size_bytes: usize) {
     frame.put_u32(size_bytes as u32);
 }
 
-fn check_size(size_bytes: usize, max_bytes: usize) -> Result<(), Status> {
+fn check_reply_size(size_bytes: usize, max_bytes: usize) -> Result<(), Status> {
     if size_bytes <= max_bytes {
         return Ok(());
     }
@@ -77,7 +78,7 @@ fn check_size(size_bytes: usize, max_bytes: usize) -> Result<(), Status> {
 /// Encodes a message with its header. `max_bytes` must be less than 4 GiB.
 pub fn encode_frame(message: &impl Message, max_bytes: usize) -> Result<Bytes, Status> {
     let size_bytes = message.encoded_len();
-    check_size(size_bytes, max_bytes)?;
+    check_reply_size(size_bytes, max_bytes)?;
     let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + size_bytes);
     put_header(&mut frame, false, size_bytes);
     message.encode_raw(&mut frame);
@@ -87,7 +88,7 @@ pub fn encode_frame(message: &impl Message, max_bytes: usize) -> Result<Bytes, S
 /// Like [`encode_frame`], for a message that is already encoded after [`FRAME_HEADER_BYTES`] of free space.
 pub fn finish_frame(mut frame: Vec<u8>, max_bytes: usize) -> Result<Bytes, Status> {
     let size_bytes = frame.len() - FRAME_HEADER_BYTES;
-    check_size(size_bytes, max_bytes)?;
+    check_reply_size(size_bytes, max_bytes)?;
     put_header(&mut frame[..], false, size_bytes);
     // Until a frame is sent, only its length counts as memory in use.
     frame.shrink_to_fit();
@@ -103,21 +104,27 @@ pub fn frame(message: &[u8]) -> Bytes {
 
 /// Compresses the message in a frame, if that is possible and worthwhile.
 pub async fn compress_frame(frame: Bytes) -> Bytes {
-    // tonic's services may combine several frames. A large frame may come in pieces, of which only the first
-    // begins with 0.
-    if frame.first() != Some(&0)
-        || frame.len() != FRAME_HEADER_BYTES + (&frame[1..]).get_u32() as usize
-    {
+    if !is_one_whole_frame(&frame) {
         return frame;
     }
-    let Some(mut compressed) =
-        gzip::compress(frame.slice(FRAME_HEADER_BYTES..), FRAME_HEADER_BYTES).await
-    else {
+    let message = frame.slice(FRAME_HEADER_BYTES..);
+    let Some(mut compressed) = gzip::compress(message, FRAME_HEADER_BYTES).await else {
         return frame;
     };
     let size_bytes = compressed.len() - FRAME_HEADER_BYTES;
     put_header(&mut compressed[..], true, size_bytes);
     compressed.into()
+}
+
+/// Whether `data` is exactly one uncompressed frame. tonic's services may combine several frames, and may send a large
+/// one in pieces. Only the first piece begins with 0.
+fn is_one_whole_frame(mut data: &[u8]) -> bool {
+    if data.first() != Some(&0) {
+        return false;
+    }
+    data.advance(1);
+    let size_bytes = data.get_u32() as usize;
+    data.len() == size_bytes
 }
 
 #[derive(Clone, Copy)]
@@ -192,8 +199,8 @@ impl MessageReader {
         Ok(messages.boxed())
     }
 
-    /// Doesn't wait for memory: the unread data of waiting calls would use up the flow-control window of the
-    /// connection, and block the calls that have memory.
+    /// Reserves the memory for a message, and reads it. Without free memory, fails instead of waiting: the unread data
+    /// of waiting calls would use up the flow-control window of the connection, and block the calls that have memory.
     async fn reserve_and_read(
         &mut self,
         header: FrameHeader,
@@ -210,13 +217,16 @@ impl MessageReader {
         let mut header = [0; FRAME_HEADER_BYTES];
         for (nth, byte) in header.iter_mut().enumerate() {
             if self.rest.is_empty() && !self.fill().await? {
+                // The body may end only between messages.
                 return if nth == 0 { Ok(None) } else { Err(malformed()) };
             }
             *byte = self.rest.get_u8();
         }
-        let [flag @ 0..=1, length @ ..] = header else {
+
+        let [flag, length @ ..] = header;
+        if flag > 1 {
             return Err(malformed());
-        };
+        }
         let size_bytes = u32::from_be_bytes(length) as usize;
         self.check_size(size_bytes)?;
         Ok(Some(FrameHeader {
@@ -225,8 +235,8 @@ impl MessageReader {
         }))
     }
 
-    /// Reads and decompresses the message after `header`. `memory` covers [`REQUEST_COPIES`] of the announced message,
-    /// and afterwards of the returned one.
+    /// Reads and decompresses the message after `header`. `memory` must cover [`REQUEST_COPIES`] times the size in the
+    /// header. It is returned with the message, and then covers as many copies of the decompressed size.
     pub async fn message(
         &mut self,
         header: FrameHeader,
@@ -259,15 +269,16 @@ impl MessageReader {
         message: &mut Vec<u8>,
         size_bytes: usize,
     ) -> Result<(), Status> {
-        let mut progressed = Instant::now();
+        let mut last_progress = Instant::now();
         loop {
+            // Read for one interval, and then check the progress.
             let expected_bytes = message.len() + MIN_PROGRESS_BYTES;
             if let Ok(read) = timeout(PROGRESS_INTERVAL, self.read_into(message, size_bytes)).await
             {
                 return read;
             }
             if message.len() >= expected_bytes {
-                progressed = Instant::now();
+                last_progress = Instant::now();
                 continue;
             }
 
@@ -275,7 +286,7 @@ impl MessageReader {
             let account = self.call.account();
             let blocks_others = size_bytes > MIN_PROGRESS_BYTES
                 && account.is_some_and(|account| account.is_memory_short());
-            if blocks_others || progressed.elapsed() >= MESSAGE_TIMEOUT {
+            if blocks_others || last_progress.elapsed() >= MESSAGE_TIMEOUT {
                 return Err(late());
             }
         }

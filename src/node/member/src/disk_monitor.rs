@@ -1,5 +1,8 @@
 //! Measures this node's disk, and keeps its reserve file at the right size. A node with a full disk tells all other nodes,
 //! so that a write is [refused](DiskSpace::admit) before any shard has stored a part of it.
+//!
+//! The *reserve* is a file that only occupies space, so that the node can release it when the disk is full. *Spare* space
+//! is what the node can use, including the reserve.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -88,10 +91,14 @@ impl DiskMonitor {
             self.check(&context).await;
 
             let usage = self.space.own().usage;
-            let is_near = usage.is_some_and(|usage| {
+            let is_nearly_full = usage.is_some_and(|usage| {
                 usage.spare_bytes().saturating_sub(NEAR_BYTES) < usage.limit_bytes()
             });
-            timer.set_period(if is_near { NEAR_INTERVAL } else { INTERVAL });
+            timer.set_period(if is_nearly_full {
+                NEAR_INTERVAL
+            } else {
+                INTERVAL
+            });
         }
     }
 
@@ -166,8 +173,8 @@ impl DiskMonitor {
         let is_due = match (disk, self.reported) {
             (None, None) => false,
             (Some(new), Some(old)) => {
-                new.pauses_deletions != old.pauses_deletions
-                    || self.reported_at.elapsed() >= INTERVAL / 2
+                let has_changed = new.pauses_deletions != old.pauses_deletions;
+                has_changed || self.reported_at.elapsed() >= INTERVAL / 2
             }
             (Some(_), None) | (None, Some(_)) => true,
         };
@@ -188,9 +195,10 @@ impl DiskMonitor {
     }
 }
 
-/// Measures the disk, and gives replication its budget. Blocks.
+/// Measures the disk, and tells the Raft groups how much of it they may fill. Blocks.
 fn measure(multiraft: &MultiRaft, data_dir: &Path, min_free_bytes: Option<u64>) -> Measurement {
-    // In this order, an entry that is applied in between counts twice instead of not at all.
+    // Raft entries will need more space when they are applied. Count them before measuring the disk: an entry that is
+    // applied in between then counts twice instead of not at all.
     let unapplied_bytes = multiraft.unapplied_bytes();
     let usage = disk_space::measure(data_dir, min_free_bytes).map(|usage| DiskUsage {
         unapplied_bytes,
@@ -198,6 +206,8 @@ fn measure(multiraft: &MultiRaft, data_dir: &Path, min_free_bytes: Option<u64>) 
         ..usage
     });
 
+    // The budget is the space for entries and snapshots from other nodes. A follower that catches up must leave the
+    // margin free, and deletions must leave the floor free.
     let log_bytes = multiraft.log_bytes();
     let replication_bytes = usage.map(|usage| usage.replication_bytes(log_bytes));
     let margin_bytes = usage.map_or(0, |usage| usage.margin_bytes(log_bytes));

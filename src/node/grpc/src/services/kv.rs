@@ -15,7 +15,7 @@ use kvorum_client::ScanOptions;
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, ServiceCall, count_fitting};
 use kvorum_protocol::v1::session_reply::Reply;
-use kvorum_protocol::v1::session_request::Request as Call;
+use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1, validate};
 use kvorum_types::{Error, ReadAt, Result, Timestamp};
 
@@ -25,11 +25,12 @@ const MAX_MESSAGE_BYTES: usize = 256 * 1024;
 
 type KvCall = ServiceCall<Arc<NodeLifecycle>>;
 
-/// Returns a handler that forwards its request. A reply of another kind is a bug in the node that sent it.
+/// Returns the handler of a method such as `Put`. It wraps the request in the session request of the same name, lets the
+/// internal client send that to the right node, and unwraps the reply. A reply of another kind is a bug in that node.
 macro_rules! forward {
     ($kind:ident) => {
         |call, request| async move {
-            match forward(&call, Call::$kind(request)).await? {
+            match forward(&call, Request::$kind(request)).await? {
                 Reply::$kind(reply) => Ok(reply),
                 other => Err(Error::undetermined(format!(
                     "the node returned a reply of the wrong type: {other:?}"
@@ -49,14 +50,7 @@ pub fn methods(core: Arc<NodeLifecycle>) -> Vec<GrpcMethod> {
         .unary("Batch", forward!(Batch))
         .unary("Commit", forward!(Commit))
         .unary("GetMany", get_many)
-        .unary(
-            "Timestamp",
-            |call, request: v1::TimestampRequest| async move {
-                Ok(v1::TimestampReply {
-                    ts: call.client_for(request.header).await?.timestamp().await?.0,
-                })
-            },
-        )
+        .unary("Timestamp", timestamp)
         .stream("Scan", scan)
         .route(CallRoute::ROUTING)
         .duplex("Session", |call, requests| async move {
@@ -65,15 +59,17 @@ pub fn methods(core: Arc<NodeLifecycle>) -> Vec<GrpcMethod> {
         .finish()
 }
 
-async fn forward(call: &KvCall, request: Call) -> Result<Reply> {
+async fn forward(call: &KvCall, request: Request) -> Result<Reply> {
     let header = convert::header_of(&request)?;
     header.check_cluster(call.node.cluster()?)?;
-    call.client()
-        .await?
-        .with_deadline(header.deadline)
-        .connection()
-        .forward(request, header.id)
-        .await
+    let client = call.client().await?.with_deadline(header.deadline);
+    client.connection().forward(request, header.id).await
+}
+
+async fn timestamp(call: KvCall, request: v1::TimestampRequest) -> Result<v1::TimestampReply> {
+    let client = call.client_for(request.header).await?;
+    let ts = client.timestamp().await?;
+    Ok(v1::TimestampReply { ts: ts.0 })
 }
 
 async fn get_many(call: KvCall, request: v1::GetManyRequest) -> Result<v1::GetManyReply> {
@@ -91,12 +87,13 @@ async fn get_many(call: KvCall, request: v1::GetManyRequest) -> Result<v1::GetMa
                 .await?
         }
     };
-    let served = values
+
+    let read_infos = values
         .read_info
         .into_iter()
         .map(convert::read_info_to_proto)
         .collect();
-    let mut reply = convert::get_many_reply(values.records, values.at_ts, served);
+    let mut reply = convert::get_many_reply(values.records, values.at_ts, read_infos);
     if let Some(limit_bytes) = request.limit_bytes {
         let fits = count_fitting(reply.records.iter().map(Message::encoded_len), limit_bytes);
         reply.records.truncate(fits);
@@ -118,13 +115,17 @@ async fn scan(
     options.keys_only = request.keys_only;
     options.limit_rows = request.limit_rows;
     options.limit_bytes = request.limit_bytes;
-    options.at = (request.at_ts != 0).then_some(Timestamp(request.at_ts));
-    Ok(reply_stream(match request.max_staleness_ms {
+    if request.at_ts != 0 {
+        options.at = Some(Timestamp(request.at_ts));
+    }
+
+    let scan = match request.max_staleness_ms {
         None => client.scan(options),
         Some(max_ms) => client
             .bounded(Duration::from_millis(max_ms.into()))
             .scan(options),
-    }))
+    };
+    Ok(reply_stream(scan))
 }
 
 /// Returns the rows of a scan, combined into messages. Only one message is prepared at a time, so that rows

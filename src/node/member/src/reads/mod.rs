@@ -16,8 +16,9 @@
 //! get a, b at 100 -> a, and the value of b that T has staged
 //! ```
 //!
-//! [`kvorum_replica::reads`] reads one replica and [`ReplicaReader`] resolves the locks, `closed_timestamp_updates` requests
-//! closed timestamps from the leaders, and [`kvorum_replica::changes`] reads the changelog.
+//! A timestamp is *closed* if the replica has all changes up to it, as values or as locks. `closed_timestamp_updates`
+//! requests such timestamps from the leaders. [`kvorum_replica::reads`] reads one replica, and [`ReplicaReader`] resolves
+//! the locks. A *read index* is the position in the Raft log that a replica must have applied before it may read.
 
 mod batch;
 pub mod closed_timestamp_updates;
@@ -82,20 +83,6 @@ impl<T> ReadResponse<T> {
             load,
         }
     }
-}
-
-fn count_read(level: ReadLevel, role: ReplicaRole) {
-    // Look up the counters only once, since there are many reads. The metrics recorder is installed before
-    // the first read.
-    static COUNTERS: LazyLock<[[metrics::Counter; ReplicaRole::ALL.len()]; ReadLevel::ALL.len()]> =
-        LazyLock::new(|| {
-            let counter = |level: ReadLevel, role: ReplicaRole| {
-                let labels = [("level", level.name()), ("role", role.name())];
-                metrics::counter!("kvorum_reads_total", &labels)
-            };
-            ReadLevel::ALL.map(|level| ReplicaRole::ALL.map(|role| counter(level, role)))
-        });
-    COUNTERS[level as usize][role as usize].increment(1);
 }
 
 /// The timestamp and consistency level of a read. The timestamp may change when the read finds locks.
@@ -195,7 +182,7 @@ impl ReplicaReader<'_> {
         Ok(response)
     }
 
-    /// Compares the expiry of a record that was read without a timestamp with a new one (rule R18).
+    /// Whether a record that was read without a timestamp has expired by now (rule R18).
     async fn may_have_expired(&self, record: Option<&Record>) -> Result<bool> {
         let Some(expires_at) = record.and_then(|record| record.expiry.timestamp()) else {
             return Ok(false);
@@ -204,8 +191,8 @@ impl ReplicaReader<'_> {
         Ok(expires_at <= now)
     }
 
-    /// Waits until the clock has reached an expiry that is not after the timestamp `at`, so that no client sees a key
-    /// disappear early. Only the first seconds of a new oracle need this (rule R18).
+    /// Delays a read at `at` that has omitted expired keys, until the clock has really reached `expires_at`. The
+    /// timestamps of a new oracle are a few seconds ahead of the clock, so a key could otherwise disappear early (rule R18).
     async fn wait_for_expiry(&self, expires_at: Option<Timestamp>, at: Timestamp) -> Result<()> {
         let Some(expires_at) = expires_at else {
             return Ok(());
@@ -265,7 +252,7 @@ impl ReplicaReader<'_> {
         Ok(response)
     }
 
-    /// Waits until the replica is readable, and calls `attempt`. Repeats this until no lock hides the result.
+    /// Chooses the timestamp, and reads at it with `attempt`.
     async fn read<T, F: Future<Output = Result<ReadAttempt<T>>>>(
         &self,
         at: ReadAt,
@@ -275,6 +262,7 @@ impl ReplicaReader<'_> {
         self.read_as_planned(plan, attempt).await
     }
 
+    /// Waits until the replica is readable, and calls `attempt`. Repeats this until no lock hides the result.
     async fn read_as_planned<T, F: Future<Output = Result<ReadAttempt<T>>>>(
         &self,
         mut plan: ReadPlan,
@@ -365,9 +353,10 @@ impl ReplicaReader<'_> {
         // A follower may still have locks that the leader released long ago. In this case, the next attempt
         // needs a read index from the leader (rule R6).
         plan.confirm |= resolutions.iter().any(|resolution| resolution.confirm);
-        let visibilities = resolutions.iter().map(|resolution| resolution.visibility);
-        plan.resolved
-            .extend(holders.iter().map(|lock| lock.txn).zip(visibilities));
+
+        for (lock, resolution) in holders.iter().zip(&resolutions) {
+            plan.resolved.insert(lock.txn, resolution.visibility);
+        }
         Ok(())
     }
 
@@ -381,7 +370,10 @@ impl ReplicaReader<'_> {
 
         let at = first_lock.prev();
         let age_ms = self.replica.age_ms(at)?;
-        (age_ms <= max_ms).then(|| ReadPlan::bounded(at, Staleness { max_ms, age_ms }))
+        if age_ms > max_ms {
+            return None;
+        }
+        Some(ReadPlan::bounded(at, Staleness { max_ms, age_ms }))
     }
 }
 
@@ -422,6 +414,20 @@ impl ReadPlan {
             staleness_ms,
         }
     }
+}
+
+fn count_read(level: ReadLevel, role: ReplicaRole) {
+    // Look up the counters only once, since there are many reads. The metrics recorder is installed before
+    // the first read.
+    static COUNTERS: LazyLock<[[metrics::Counter; ReplicaRole::ALL.len()]; ReadLevel::ALL.len()]> =
+        LazyLock::new(|| {
+            let counter = |level: ReadLevel, role: ReplicaRole| {
+                let labels = [("level", level.name()), ("role", role.name())];
+                metrics::counter!("kvorum_reads_total", &labels)
+            };
+            ReadLevel::ALL.map(|level| ReplicaRole::ALL.map(|role| counter(level, role)))
+        });
+    COUNTERS[level as usize][role as usize].increment(1);
 }
 
 /// Returns the total size of the values in a page of records.

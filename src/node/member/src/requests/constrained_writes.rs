@@ -1,15 +1,22 @@
-//! Executes puts, additions and batches on constrained keys as transactions, exactly once (rule R8).
+//! Executes puts, additions and batches on constrained keys as transactions, exactly once (rule R8 in
+//! docs/architecture/rules.md).
+//!
+//! A key is *constrained* if a feature must check its new values, for example for a unique index. A *command*, which is
+//! a write within one shard, can't make this check. So the shard writes nothing, and only records a timestamp as the
+//! command's outcome. This module then makes the same writes in a transaction that starts at that timestamp. After a
+//! conflict, both steps are repeated:
 //!
 //! ```text
-//! command (id 5, u)    the shard evaluates it, and records "constrained at 20" instead of writing
-//! transaction (20, u)  the same writes, computed from the snapshot at 20: aborted by a conflict
-//! command (20, !u)     "constrained at 31"
-//! transaction (31, !u) committed
+//! step          id         result
+//! command       (5, u)     "constrained at 20"
+//! transaction   (20, u)    aborted by a conflict
+//! command       (20, !u)   "constrained at 31"
+//! transaction   (31, !u)   committed
 //! ```
 //!
-//! A key is *constrained* if a feature must check its new values, for example for a unique index.
-//! Each id follows from a recorded outcome, so a retry on any node follows the same chain to the same result.
-//! An id is a timestamp and a unique number `u`. `!u` is that number with all bits inverted.
+//! An id is a timestamp and a unique number `u`. `!u` is that number with all bits inverted. Each id follows from the
+//! previous result, and shards remember the result for each id. So if the client retries, on any node, it gets the same
+//! ids and the same results, and nothing is written twice.
 
 use std::collections::BTreeMap;
 
@@ -45,23 +52,6 @@ impl ConstrainedWrites {
         }
     }
 
-    /// Waits for the earlier commands with the same first constrained key, if there is such a key.
-    async fn wait_for_turn(
-        &self,
-        replica: &Replica,
-        operation: &Operation,
-        deadline: Instant,
-    ) -> Result<Option<OwnedMutexGuard<()>>> {
-        let is_constrained = |key: &&Bytes| replica.group().state().constraints.covers(key);
-        let Some(key) = operation.keys().into_iter().find(is_constrained) else {
-            return Ok(None);
-        };
-
-        let queue = self.queues.of(key.to_vec());
-        let turn = timeout_at(deadline, queue.lock_owned()).await;
-        turn.map(Some).map_err(|_| contended())
-    }
-
     /// Returns whether a command may need [`execute`](Self::execute).
     pub fn applies(replica: &Replica, operation: &Operation) -> bool {
         let state = replica.group().state();
@@ -83,39 +73,57 @@ impl ConstrainedWrites {
         let _turn = self.wait_for_turn(replica, operation, deadline).await?;
 
         let mut backoff = Backoff::from_millis(1, 25);
-
-        // Whether an earlier transaction of this command has had a conflict.
-        let mut has_lost = false;
+        let mut had_conflict = false;
         while Instant::now() < deadline {
             // Without locks, a stream of transactions that only write these keys would win every time.
-            let _locks = if has_lost || replica.unreplicated_locks.is_used() {
+            let _locks = if had_conflict || replica.unreplicated_locks.is_used() {
                 Some(self.lock_keys(id, operation, deadline).await?)
             } else {
                 None
             };
 
-            // The command writes nothing if a constraint applies. It only fixes the snapshot and the branch of a batch.
+            // The command writes nothing if a constraint applies. It only chooses the snapshot and the branch of a batch.
             let outcome = replica.execute(id, operation, deadline).await?;
             let Outcome::Refused(Refusal::Constrained { at, succeeded }) = outcome else {
                 return Ok(outcome);
             };
 
+            // Make the same writes in a transaction that starts at this snapshot.
             id.seen_ts = at;
-            let result = self.commit(id, operation, succeeded, deadline).await;
-            if !result.as_ref().is_err_and(is_final_conflict) {
-                return result;
+            match self.commit(id, operation, succeeded, deadline).await {
+                Err(error) if is_final_conflict(&error) => {}
+                result => return result,
             }
 
             // The transaction was aborted for good, so the next command needs another id.
-            has_lost = true;
+            had_conflict = true;
             id.unique = !id.unique;
             backoff.wait().await;
         }
         Err(contended())
     }
 
-    /// Takes unreplicated locks that last for both the command and its transaction. If each queued separately, others
-    /// could always write in between. After half of the remaining time, it continues without the missing locks.
+    /// Waits for the earlier commands with the same first constrained key, if there is such a key.
+    async fn wait_for_turn(
+        &self,
+        replica: &Replica,
+        operation: &Operation,
+        deadline: Instant,
+    ) -> Result<Option<OwnedMutexGuard<()>>> {
+        let is_constrained = |key: &&Bytes| replica.group().state().constraints.covers(key);
+        let Some(key) = operation.keys().into_iter().find(is_constrained) else {
+            return Ok(None);
+        };
+
+        let queue = self.queues.of(key.to_vec());
+        match timeout_at(deadline, queue.lock_owned()).await {
+            Ok(turn) => Ok(Some(turn)),
+            Err(_) => Err(contended()),
+        }
+    }
+
+    /// Locks the keys in the leader's memory, so that nobody writes them between the command and its transaction. Waits
+    /// for at most half of the remaining time, and then continues without the missing locks.
     async fn lock_keys(
         &self,
         id: RequestId,
@@ -150,6 +158,8 @@ impl ConstrainedWrites {
             writes,
         } = BatchAsTxn::new(&records, &steps)
             .map_err(|refusal| convert::refusal_to_error(&refusal))?;
+
+        // The transaction fails if a key of a step or of a condition has changed since the snapshot.
         let mut part = TxnPart {
             reads: records.into_keys().collect(),
             writes,
@@ -164,25 +174,11 @@ impl ConstrainedWrites {
         let commit_ts = txn_driver::commit_command(&self.rows.router, commit, deadline).await?;
         set_commit_ts(&mut results, commit_ts);
 
-        // Return the outcome that the command itself would have had.
-        let is_batch = matches!(operation, Operation::Batch { .. });
-        let single = if is_batch { None } else { results.first() };
-        Ok(match single {
-            Some(&BatchResult::Put { version, create_ts }) => Outcome::Put {
-                commit_ts,
-                version,
-                create_ts,
-            },
-            Some(&BatchResult::Add { value }) => Outcome::Added { commit_ts, value },
-            _ => Outcome::Batch {
-                commit_ts,
-                succeeded,
-                results,
-            },
-        })
+        Ok(command_outcome(operation, commit_ts, succeeded, results))
     }
 
-    /// Reads the keys of `steps`. Keeps only the values that a step uses, whose size the shard has already checked.
+    /// Reads the records of the keys of `steps`. To limit the memory, drops the values that no step reads. The shard has
+    /// already checked the size of the others.
     async fn read(
         &self,
         steps: &[BatchStep],
@@ -199,12 +195,12 @@ impl ConstrainedWrites {
         let keys = uses_value.keys().cloned().collect::<Vec<_>>();
         let mut records = BTreeMap::new();
         while records.len() < keys.len() {
-            let rest = &keys[records.len()..];
-            let (_, found) = self
+            let unread = &keys[records.len()..];
+            let (_, page) = self
                 .rows
-                .read_first(rest, ReadAt::Snapshot(at), deadline)
+                .read_first(unread, ReadAt::Snapshot(at), deadline)
                 .await?;
-            for (key, mut record) in rest.iter().zip(found) {
+            for (key, mut record) in unread.iter().zip(page) {
                 if !uses_value[key]
                     && let Some(record) = &mut record
                 {
@@ -234,6 +230,29 @@ fn steps(operation: &Operation, succeeded: bool) -> Vec<BatchStep> {
         Operation::Batch { otherwise, .. } => otherwise,
         // The client has reused the id of another command. A transaction without writes is rejected.
         _ => Vec::new(),
+    }
+}
+
+/// Returns the outcome that a command would have had without constraints.
+fn command_outcome(
+    operation: &Operation,
+    commit_ts: Timestamp,
+    succeeded: bool,
+    results: Vec<BatchResult>,
+) -> Outcome {
+    let is_batch = matches!(operation, Operation::Batch { .. });
+    match results.first() {
+        Some(&BatchResult::Put { version, create_ts }) if !is_batch => Outcome::Put {
+            commit_ts,
+            version,
+            create_ts,
+        },
+        Some(&BatchResult::Add { value }) if !is_batch => Outcome::Added { commit_ts, value },
+        _ => Outcome::Batch {
+            commit_ts,
+            succeeded,
+            results,
+        },
     }
 }
 

@@ -1,8 +1,9 @@
 //! Reserves the memory for the reply to a request: for the largest possible reply before the request runs, and for the
 //! actual reply afterwards. Each byte counts twice, because encoding copies it.
 //!
-//! If there is no memory for a reply, it is dropped. A read then fails as overloaded. A change has taken effect by
-//! then, so it may exceed its caller's share, and beyond that fails as undetermined.
+//! If there is no memory for the reply to a read, the reply is dropped, and the read fails as overloaded. A write has
+//! already taken effect, so its reply may exceed the caller's share of the memory. If even that is not enough, the write
+//! fails as undetermined.
 //!
 //! ```text
 //! ReplyEstimate::of -> ReplyMemory::reserve -> the request runs -> ReplyMemory::settle
@@ -45,7 +46,8 @@ pub struct ReplyEstimate {
 impl ReplyEstimate {
     /// The estimate for any read of up to a page.
     pub const PAGE: Self = Self::read(PAGE_BYTES);
-    const CHANGE: Self = Self {
+    /// The estimate for a request that may change data. Its reply is usually small.
+    const WRITE: Self = Self {
         reserved_bytes: 0,
         is_read: false,
         awaited_after_ts: None,
@@ -60,10 +62,10 @@ impl ReplyEstimate {
     }
 
     pub fn of(request: &Request) -> Self {
-        let page_if = |is_page| if is_page { Self::PAGE } else { Self::CHANGE };
         match request {
             Request::Get(_) | Request::Lock(_) => Self::read(0),
-            // With less, concurrent requests could each hold a part of the memory, and none could keep its reply.
+            // Reserve for the largest values. Otherwise, concurrent requests could each hold a part of the memory, and
+            // none would get enough for its reply.
             Request::GetMany(many) => {
                 let value_bytes = many.keys.len().saturating_mul(limits::MAX_VALUE_BYTES);
                 Self::read(REPLY_COPIES * value_bytes.min(limits::MAX_GET_BYTES) + 64 * 1024)
@@ -71,45 +73,58 @@ impl ReplyEstimate {
             Request::ScanPage(_) => Self::PAGE,
             Request::Batch(batch) => Self::of_batch(batch),
             Request::ChangesPage(page) if page.count_only => Self::read(0),
+            // Without an end, the request waits for new changes. It must not hold memory meanwhile.
             Request::ChangesPage(page) if page.up_to_ts == 0 => Self {
                 awaited_after_ts: Some(page.after_ts),
                 ..Self::read(0)
             },
             Request::ChangesPage(_) => Self::read(limits::MAX_MESSAGE_BYTES),
-            Request::Backup(it) => match &it.what {
-                Some(backup_request::What::Read(_) | backup_request::What::Divide(_)) => Self::PAGE,
-                Some(backup_request::What::Protection(request)) => {
-                    page_if(request.action() == v1::protection_request::Action::Unspecified)
-                }
-                _ => Self::CHANGE,
+            Request::Backup(backup) => Self::of_backup(backup),
+            Request::Consumer(consumer) => match consumer.what {
+                Some(consumer_request::What::List(_)) => Self::PAGE,
+                _ => Self::WRITE,
             },
-            Request::Consumer(it) => {
-                page_if(matches!(it.what, Some(consumer_request::What::List(_))))
-            }
             _ => match feature::effect(request) {
                 RequestEffect::ReadsPage => Self::PAGE,
                 RequestEffect::Reads => Self::read(0),
-                RequestEffect::MayChange => Self::CHANGE,
+                RequestEffect::MayChange => Self::WRITE,
             },
         }
     }
 
+    fn of_backup(backup: &v1::BackupRequest) -> Self {
+        use backup_request::What;
+        use v1::protection_request::Action;
+        match &backup.what {
+            Some(What::Read(_) | What::Divide(_)) => Self::PAGE,
+            // A request without an action lists all protections.
+            Some(What::Protection(request)) if request.action() == Action::Unspecified => {
+                Self::PAGE
+            }
+            _ => Self::WRITE,
+        }
+    }
+
     fn of_batch(batch: &v1::BatchRequest) -> Self {
-        let gets = |steps: &[v1::Step]| {
-            steps
-                .iter()
-                .filter(|it| matches!(it.step, Some(step::Step::Get(_))))
-                .count()
-        };
-        let then = gets(&batch.then);
-        let otherwise = gets(&batch.otherwise);
-        let value_bytes = then.max(otherwise).saturating_mul(limits::MAX_VALUE_BYTES);
+        let then_gets = count_gets(&batch.then);
+        let otherwise_gets = count_gets(&batch.otherwise);
+        let has_only_gets =
+            then_gets == batch.then.len() && otherwise_gets == batch.otherwise.len();
+
+        // Only one of the two branches runs.
+        let max_gets = then_gets.max(otherwise_gets);
+        let value_bytes = max_gets.saturating_mul(limits::MAX_VALUE_BYTES);
         Self {
             reserved_bytes: REPLY_COPIES * value_bytes.min(limits::MAX_BATCH_RESULT_BYTES),
-            is_read: then + otherwise == batch.then.len() + batch.otherwise.len(),
+            is_read: has_only_gets,
             awaited_after_ts: None,
         }
     }
+}
+
+fn count_gets(steps: &[v1::Step]) -> usize {
+    let is_get = |step: &&v1::Step| matches!(step.step, Some(step::Step::Get(_)));
+    steps.iter().filter(is_get).count()
 }
 
 /// The memory for one reply.
@@ -154,18 +169,20 @@ impl ReplyMemory {
             self.release();
             return Ok(reply);
         }
+
         let size_bytes = memory_of(&mut reply, encoded_bytes);
         let reserved = if estimate.is_read {
             self.reserved.keep_result(size_bytes)
         } else {
-            self.keep_reply_of_change(&reply, size_bytes, encoded_bytes)
+            self.keep_reply_of_write(&reply, size_bytes, encoded_bytes)
         };
         let Err(error) = reserved else {
             return Ok(reply);
         };
         self.release();
 
-        // The client sees that there are changes, and asks for them with a request that waits for the memory.
+        // A request that has waited for the changelog doesn't fail. Its reply only says that there are new changes. The
+        // client then asks for them with another request, which reserves its memory in advance.
         if let Some(after_ts) = estimate.awaited_after_ts
             && let Reply::ChangesPage(mut page) = reply
         {
@@ -177,7 +194,7 @@ impl ReplyMemory {
     }
 
     /// Reserves `size_bytes` for the reply to a request that may have taken effect, even beyond the caller's share.
-    fn keep_reply_of_change(
+    fn keep_reply_of_write(
         &mut self,
         reply: &Reply,
         size_bytes: usize,
@@ -273,8 +290,8 @@ fn visit_items(reply: &mut Reply, visit: &mut dyn FnMut(&mut Bytes)) {
         Reply::CompareAndSwap(swap) => visit(value(&mut swap.current)),
         Reply::Lock(v1::LockReply { records, .. })
         | Reply::GetMany(v1::GetManyReply { records, .. }) => {
-            for found in records {
-                visit(value(&mut found.record));
+            for entry in records {
+                visit(value(&mut entry.record));
             }
         }
         Reply::Batch(batch) => {
@@ -304,10 +321,10 @@ fn visit_items(reply: &mut Reply, visit: &mut dyn FnMut(&mut Bytes)) {
                 visit(Some(&mut change.key));
                 visit(change.value.as_mut());
                 visit(value(&mut change.replaced));
-                if let Some(before_image::Image::Value(before)) =
-                    change.before.as_mut().and_then(|it| it.image.as_mut())
+                if let Some(before) = &mut change.before
+                    && let Some(before_image::Image::Value(old_value)) = &mut before.image
                 {
-                    visit(Some(before));
+                    visit(Some(old_value));
                 }
             }
         }
@@ -358,7 +375,7 @@ mod tests {
             results: vec![v1::StepResult { result: Some(got) }],
             ..Default::default()
         };
-        let kinds = [ReplyEstimate::read(0), ReplyEstimate::CHANGE].map(|estimate| {
+        let kinds = [ReplyEstimate::read(0), ReplyEstimate::WRITE].map(|estimate| {
             let settled = ReplyMemory::new(&account, Duration::ZERO)
                 .settle(estimate, Reply::Batch(reply.clone()));
             settled.expect_err("no memory").kind

@@ -125,24 +125,27 @@ impl TxnRouter {
 
     /// Returns the check of the feature whose keyspace contains `rule`, the key of a constraint's record.
     pub(super) fn write_check(&self, rule: &Bytes) -> Result<Arc<dyn WriteCheck>> {
-        let mut checks = self.checks.get().into_iter().flatten();
-        let found = checks.find(|(keyspace, _)| keyspace.contains(rule));
-        found.and_then(|(_, check)| check.upgrade()).ok_or_else(|| {
-            Error::unavailable(
-                "this node doesn't run the feature that checks these keys. Nothing was written: retry",
-            )
-        })
+        if let Some(checks) = self.checks.get()
+            && let Some((_, check)) = checks.iter().find(|(keyspace, _)| keyspace.contains(rule))
+            && let Some(check) = check.upgrade()
+        {
+            return Ok(check);
+        }
+        Err(Error::unavailable(
+            "this node doesn't run the feature that checks these keys. Nothing was written: retry",
+        ))
     }
 
-    /// Returns a state of a key's shard that includes all commands that were acknowledged before `ts` was issued, if
-    /// this node has one without asking others.
+    /// Returns the state of this node's replica of a key's shard, if it has caught up to `ts`: it must include all
+    /// commands that were acknowledged before `ts` was issued. Asks no other node.
     pub(super) fn state_including(&self, key: &Bytes, ts: Timestamp) -> Option<Arc<ShardState>> {
         let replica = self.local_replica(key)?;
         let group = replica.group();
         let state = if ts <= replica.closed_ts() {
             group.state()
         } else if group.id() == ShardId::SYSTEM {
-            // The ceiling limits the timestamps of this leader's oracle. Later leaders only issue larger ones.
+            // The leader of the system shard runs the oracle, which issues timestamps up to its *ceiling*. Later leaders
+            // only issue larger ones. So if `ts` is within the ceiling, no later leader existed when it was issued.
             group
                 .state_in_own_term()
                 .filter(|state| ts <= state.ceiling)?
@@ -151,11 +154,11 @@ impl TxnRouter {
         };
         // A frozen shard waits to be merged, and its neighbour may already have taken over its keys.
         let owns_key = state.descriptor.range.contains(key) && state.frozen.is_none();
-        owns_key.then_some(state)
+        if owns_key { Some(state) } else { None }
     }
 
-    /// Like [`state_including`](Self::state_including), after waiting for a batch in flight that closes `ts`. In a busy
-    /// shard, this takes no longer than asking a majority, and needs no message.
+    /// Like [`state_including`](Self::state_including), but first waits for a batch of writes in flight with which the
+    /// replica catches up to `ts`. In a busy shard, this takes no longer than asking a majority, and needs no message.
     pub(super) async fn next_state_including(
         &self,
         key: &Bytes,
@@ -186,7 +189,8 @@ impl TxnRouter {
     pub fn reserve_memory(&self, size_bytes: usize) -> Result<OwnedSemaphorePermit> {
         // Count the commit's size twice, for the coordinator and its requests, and add 4 KiB.
         let kib = size_bytes / 512 + 4;
-        self.commit_memory_kib.clone().try_acquire_many_owned(kib as u32).map_err(|_| {
+        let memory = self.commit_memory_kib.clone();
+        memory.try_acquire_many_owned(kib as u32).map_err(|_| {
             Error::unavailable(format!(
                 "this node is already processing {MAX_COMMIT_MEMORY_KIB} KiB of commits; nothing was \
                  started, try again later"
@@ -209,9 +213,9 @@ impl TxnRouter {
 
         let state = replica.group().state();
         let range = &state.descriptor.range;
-        let is_inside = commit.part.named_keys().all(|key| range.contains(key))
+        let is_in_shard = commit.part.named_keys().all(|key| range.contains(key))
             && commit.part.ranges.iter().all(|read| range.covers(read));
-        if !is_inside || state.counts.locks > 0 || !replica.is_leader() {
+        if !is_in_shard || state.counts.locks > 0 || !replica.is_leader() {
             return None;
         }
 
@@ -323,6 +327,7 @@ impl TxnRouter {
             let mut next_key = Some(span.start.clone());
             while let Some(key) = next_key {
                 let Some(range) = self.range_containing(&host.context, &key).await? else {
+                    // This node knows no shard for the key.
                     return self.newest_ranges().await;
                 };
                 let is_before_end = |key: &Bytes| span.end.as_ref().is_none_or(|end| key < end);
@@ -389,5 +394,7 @@ async fn send(
         &(trace::current(), message),
         timeout,
     );
+
+    // Stop waiting if this node's replica learns that the shard has another leader.
     unless_replaced(own_group, node, reply).await
 }
