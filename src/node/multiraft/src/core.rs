@@ -25,7 +25,7 @@ use super::log::writer::LogWriter;
 use super::net::active_followers::ActiveFollowers;
 use super::net::network::NetworkFactory;
 use super::net::send_times::LogPositions;
-use super::net::snapshot_transfer::SnapshotSender;
+use super::net::snapshot_sender::SnapshotSender;
 use super::storage::records::{self, ReplicaRecord};
 use super::storage::replica_data::ReplicaData;
 use super::storage::state_machine::{ReplicaStateMachine, RowCoordination};

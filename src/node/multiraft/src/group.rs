@@ -21,7 +21,7 @@ use super::core::{Env, RaftCore};
 use super::disk_budget::SpaceBackoff;
 use super::health::GroupProgress;
 use super::hibernation::GroupActivity;
-use super::net::snapshot_server::IncomingCopy;
+use super::net::incoming_copy::IncomingCopy;
 use super::storage::replica_data::{ApplyProgress, ReplicaData};
 use super::{LeaderId, LeaderToken, Leadership, Payload, Proposal};
 use kvorum_platform::{ErasedBox, task};

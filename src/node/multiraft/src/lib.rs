@@ -37,7 +37,7 @@
 //! - `network`: openraft's interface to the transport.
 //! - `append_start`: avoids sending entries that a follower has, or would reject.
 //! - `inbound` and `registry`: dispatch received frames to the groups.
-//! - `snapshot_transfer` and `snapshot_server`: send and receive snapshots.
+//! - `snapshot_sender` and `snapshot_server`: send and receive snapshots.
 //! - `snapshot_copies`: the progress of the transfers, and the log entries that their receivers need.
 //! - `link_backoff`: adapts the transfers to slow and unreliable links.
 //! - `peers`: the addresses of other nodes.
@@ -117,11 +117,12 @@ pub use proposal::{Proposal, ProposeError};
 pub use registry::CallHandler;
 pub use status::{GroupStatus, Role};
 pub use storage::bootstrap::{create_empty_replica, create_groups, list_groups, put_group};
+pub use storage::installation::recover;
 pub use storage::key_subscribers::KeyChange;
 pub use storage::offline_replica::OfflineReplica;
 pub use storage::records::{AppliedRecord, SnapshotMeta, StoredMembership, Vote};
 pub use storage::replica_data::{ApplyProgress, ReplicaData};
-pub use storage::snapshot::{ReceivedSnapshot, SnapshotData, recover};
+pub use storage::snapshot::{ReceivedSnapshot, SnapshotData};
 pub use storage::state_machine::{NewShard, ReplicaStateMachine};
 pub use stored_version::StoredVersion;
 pub use timing::Timing;

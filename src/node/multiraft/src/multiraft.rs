@@ -28,13 +28,13 @@ use super::hibernation::{self, Hibernation};
 use super::log::cache::LogCacheBudget;
 use super::log::purge::purge_logs;
 use super::log::writer::LogWriter;
-use super::net::snapshot_transfer::SnapshotSender;
+use super::net::snapshot_sender::SnapshotSender;
 use super::storage::bootstrap;
 use super::storage::removed_replicas::delete_removed_replicas;
 use super::suspend_detector::SuspendDetector;
 use super::transport::{CallId, Faults, FrameKind, FrameStream, LocalIdentity, Transport, accept};
 use super::{AddressBook, Group, NewShard, StoredVersion, Timing, Vote};
-use crate::net::snapshot_server;
+use crate::net::{incoming_copy, snapshot_server};
 use crate::registry::{CallHandler, GroupRegistry};
 use kvorum_platform::reached;
 use kvorum_platform::{ByteSemaphore, ErasedBox, task};
@@ -173,7 +173,7 @@ impl MultiRaft {
             // These tasks run until `closing` is cancelled.
             task::spawn(purge_logs(Arc::clone(&registry)));
             task::spawn(hibernation::run(Arc::clone(&registry)));
-            task::spawn(snapshot_server::discard_abandoned(Arc::clone(&registry)));
+            task::spawn(incoming_copy::discard_abandoned(Arc::clone(&registry)));
             task::spawn(health::run(Arc::clone(&registry)));
             task::spawn(crate::failover::detect_failures(Arc::clone(&registry)));
             task::spawn(delete_removed_replicas(Arc::clone(&env)));

@@ -1,19 +1,16 @@
-//! Hibernation of a single replica: when it may begin, and what ends it.
+//! Decides when a replica begins to hibernate, which turns off its timers.
+//!
+//! The leader decides first, and then asks its followers:
 //!
 //! ```text
-//! awake ── leader: the group is idle, and all voters have the whole log ──▶ hibernating
-//!       ── follower: its leader asks, and it has applied the same log ────▶ hibernating
-//! hibernating ── `wake` ──▶ woken ── leader: a majority replies ──▶ awake
+//! the leader hibernates if    no client has used the group for `hibernate_after`
+//!                             no background task has used it for a tenth of that time
+//!                             all voters have the whole log, and the members aren't being changed
+//!                             the shard has no locks, the leadership isn't being transferred, all followers are connected
+//! a follower hibernates if    its own leader asks, and it has applied the same log
 //! ```
 //!
-//! A *woken* replica runs its timers like one that is awake, and can hibernate again. But as the leader, it must hear
-//! from a majority before openraft accepts writes.
-//!
-//! A hibernating replica usually has a *role*, leader or follower, in the node's hibernation table. Without a role, it
-//! only waits for its turn to campaign (`wake_after`), for example after its leader has failed or its node has started.
-//!
-//! A *use* by a client keeps the leader awake for `hibernate_after`, and one by a background task for a tenth of that
-//! time. Uses don't wake a follower that has a role.
+//! The replica then has a *role*, leader or follower, in the node's hibernation table, until it [wakes](super::wake).
 
 use std::sync::atomic::Ordering;
 
@@ -22,7 +19,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Duration;
 
 use super::messages::IdleGroup;
-use super::table::HibernatingRole;
+use super::table::{HibernatingRole, HibernationTable};
 use crate::Group;
 use crate::core::RaftCore;
 use crate::leadership::leading_token;
@@ -42,141 +39,48 @@ pub struct IdleState {
 }
 
 impl Group {
-    /// Whether the replica hibernates: it sends and expects no heartbeats until the group is used again.
-    pub fn is_hibernating(&self) -> bool {
-        self.activity.is_hibernating()
-    }
-
-    /// Whether the replica hibernates, and receives the heartbeats for hibernating groups from `leader`.
-    pub(crate) fn hibernates_under(&self, leader: NodeId) -> bool {
-        self.env.hibernation.role(self.id()) == Some(HibernatingRole::Follower { leader })
-    }
-
-    /// Whether the replica was used recently. For a leader, this includes reads that its followers serve.
-    pub fn is_in_use(&self) -> bool {
-        self.activity.used.elapsed() < self.hibernate_after() / 2
-    }
-
-    /// The time after which the group hibernates if no client uses it. It is shorter if many replicas are awake,
-    /// for example after a client has scanned all shards. This limits the CPU time for heartbeats.
-    fn hibernate_after(&self) -> Duration {
-        let awake = self.env.hibernation.awake.load(Ordering::Relaxed);
-        let factor = MANY_AWAKE as f64 / awake.max(MANY_AWAKE) as f64;
-        self.env.timing.hibernate_after.mul_f64(factor)
-    }
-
-    fn min_background_idle(&self) -> Duration {
-        self.hibernate_after() / BACKGROUND_SHARE
-    }
-
-    /// Records that a client uses the replica. Wakes the group if this replica leads it. If the leader has failed,
-    /// the replica campaigns immediately.
-    pub fn mark_used(&self) {
-        self.activity.used.set_now();
-        if !self.is_hibernating() {
-            return;
-        }
-        match self.env.hibernation.role(self.id()) {
-            // Without a role, the replica was waiting for its turn to campaign.
-            Some(HibernatingRole::Leader) | None => self.wake(),
-            // The follower keeps hibernating, but periodic tasks must check it again.
-            Some(HibernatingRole::Follower { .. }) => self.mark_active(),
-        }
-    }
-
-    /// Records that a background task uses the replica, and wakes the group if this replica leads it. Unlike
-    /// [`mark_used`](Self::mark_used), this keeps the group awake only briefly.
-    pub(crate) fn mark_used_in_background(&self) {
-        self.activity.used_in_background.set_now();
-        if self.is_hibernating()
-            && self.env.hibernation.role(self.id()) == Some(HibernatingRole::Leader)
-        {
-            self.wake();
-        }
-    }
-
-    /// Ends the hibernation of this replica. If the replica leads its group, it sends heartbeats within a few
-    /// milliseconds, which wake the other replicas. A follower campaigns unless it has just heard from its leader.
-    pub(crate) fn wake(&self) {
-        if !self.is_hibernating() {
-            return;
-        }
-        let mut table = self.env.hibernation.table.lock();
-        // Another task may have woken the replica in the meantime.
-        if !self.is_hibernating() {
-            return;
-        }
-
-        // The state, the timer and the role change under one lock, here and in `hibernate`.
-        let role = table.remove(self.id());
-        self.activity.set_woken();
-        self.core().set_election_timer(true);
-        if role == Some(HibernatingRole::Leader) {
-            // Even if only a background task has used the group, it must not hibernate again immediately.
-            self.activity.used.set_now();
-            self.core().send_heartbeat();
-        }
-    }
-
-    /// Waits for the replies of a majority if the group was just woken. Until then, openraft rejects all writes.
-    pub(crate) async fn reach_majority_after_wake(&self) {
-        if self.activity.is_waking() && self.reaches_majority().await {
-            self.activity.set_awake();
-        }
-    }
-
-    /// Lets the replica hibernate in `role`. Returns `false` if it already hibernates with a role, or was just used.
-    ///
-    /// `idle_time` is the time since the last use, as the caller has measured it. A shorter time now shows a new use.
-    /// Followers pass zero, so their own uses never keep them awake.
-    fn hibernate(&self, core: &RaftCore, role: HibernatingRole, idle_time: Duration) -> bool {
-        let mut table = self.env.hibernation.table.lock();
-        // A replica without a role only waits for its turn to campaign, and may still be given a role.
-        if self.is_hibernating() && table.role(self.id()).is_some() {
-            return false;
-        }
-
-        // Set the state first, and then check for a use. `mark_used` does the opposite: it records the use, and then
-        // checks the state. So either it wakes the replica, or this check sees the use.
-        self.activity.set_hibernating();
-        let is_used_by_leader = role == HibernatingRole::Leader
-            && self.activity.used_in_background.elapsed() < self.min_background_idle();
-        if self.activity.used.elapsed() < idle_time || is_used_by_leader {
-            self.activity.set_woken();
-            core.set_election_timer(true);
-            return false;
-        }
-
-        core.set_election_timer(false);
-        table.insert(self.id(), role);
-        true
-    }
-
     /// Lets this replica hibernate if it leads an idle group whose replicas all have the same log. Returns `None` if it
     /// stays awake.
     pub(super) fn hibernate_as_leader(&self) -> Option<IdleState> {
-        let hibernate_after = self.hibernate_after();
+        let min_idle_time = self.hibernate_after();
         let idle_time = self.activity.used.elapsed();
-        if self.is_hibernating()
-            || idle_time < hibernate_after
-            || self.activity.used_in_background.elapsed() < self.min_background_idle()
-        {
+        if self.is_hibernating() || idle_time < min_idle_time || self.is_used_in_background() {
             return None;
         }
 
-        // Leadership transfers, locks of transactions and disconnected followers keep the group awake.
         let core = self.core();
         let state = self.idle_state()?;
-        let is_connected = |node: &NodeId| self.env.transport.is_connected(*node);
-        let is_ready = core.active_transfers.load(Ordering::SeqCst) == 0
-            && self.state().counts.locks == 0
-            && state.followers.iter().all(is_connected);
-        if !is_ready {
+        if self.must_stay_awake(&core, &state.followers) {
             return None;
         }
 
-        let hibernates = self.hibernate(&core, HibernatingRole::Leader, idle_time);
-        if hibernates { Some(state) } else { None }
+        // The state, the timer and the role change under one lock, here and in `wake`.
+        let mut table = self.env.hibernation.table.lock();
+        if self.hibernates_with_role(&table) {
+            return None;
+        }
+
+        // A request may arrive right now. It records its use, and then reads the state. This code does the opposite, so
+        // either the request wakes the replica, or the use is seen here.
+        self.activity.set_hibernating();
+        let was_just_used =
+            self.is_used_in_background() || self.activity.used.elapsed() < idle_time;
+        if was_just_used {
+            self.activity.set_woken();
+            core.set_election_timer(true);
+            return None;
+        }
+
+        core.set_election_timer(false);
+        table.insert(self.id(), HibernatingRole::Leader);
+        Some(state)
+    }
+
+    fn must_stay_awake(&self, core: &RaftCore, followers: &[NodeId]) -> bool {
+        let is_disconnected = |node: &NodeId| !self.env.transport.is_connected(*node);
+        core.active_transfers.load(Ordering::SeqCst) > 0
+            || self.state().counts.locks != 0
+            || followers.iter().any(is_disconnected)
     }
 
     /// Returns `None` unless this replica leads the group, all voters have the complete log, and the members aren't
@@ -234,10 +138,48 @@ impl Group {
             return false;
         }
 
-        let role = HibernatingRole::Follower {
-            leader: idle.leader.node_id,
-        };
-        // The leader decides whether the group is idle, so recent reads of this follower don't count.
-        self.hibernate(&core, role, Duration::ZERO)
+        // The leader decides whether the group is idle, so the uses of this follower aren't checked.
+        let mut table = self.env.hibernation.table.lock();
+        if self.hibernates_with_role(&table) {
+            return false;
+        }
+        self.activity.set_hibernating();
+        core.set_election_timer(false);
+        let leader = idle.leader.node_id;
+        table.insert(self.id(), HibernatingRole::Follower { leader });
+        true
+    }
+
+    /// A replica that hibernates without a role only waits for its turn to campaign, and may still be given a role.
+    fn hibernates_with_role(&self, table: &HibernationTable) -> bool {
+        self.is_hibernating() && table.role(self.id()).is_some()
+    }
+
+    /// Whether the replica hibernates: it sends and expects no heartbeats until the group is used again.
+    pub fn is_hibernating(&self) -> bool {
+        self.activity.is_hibernating()
+    }
+
+    /// Whether the replica hibernates, and receives the heartbeats for hibernating groups from `leader`.
+    pub(crate) fn hibernates_under(&self, leader: NodeId) -> bool {
+        self.env.hibernation.role(self.id()) == Some(HibernatingRole::Follower { leader })
+    }
+
+    /// Whether the replica was used recently. For a leader, this includes reads that its followers serve.
+    pub fn is_in_use(&self) -> bool {
+        self.activity.used.elapsed() < self.hibernate_after() / 2
+    }
+
+    /// The time after which the group hibernates if no client uses it. It is shorter if many replicas are awake,
+    /// for example after a client has scanned all shards. This limits the CPU time for heartbeats.
+    fn hibernate_after(&self) -> Duration {
+        let awake = self.env.hibernation.awake.load(Ordering::Relaxed);
+        // 1 for up to `MANY_AWAKE` replicas, and 0.5 for twice as many.
+        let factor = MANY_AWAKE as f64 / awake.max(MANY_AWAKE) as f64;
+        self.env.timing.hibernate_after.mul_f64(factor)
+    }
+
+    fn is_used_in_background(&self) -> bool {
+        self.activity.used_in_background.elapsed() < self.hibernate_after() / BACKGROUND_SHARE
     }
 }

@@ -1,4 +1,7 @@
 //! The messages that a node sends to the followers of its hibernating groups.
+//!
+//! It first asks them to hibernate, too. After that, each of their nodes regularly gets one heartbeat for all groups. The
+//! heartbeat contains a digest of these groups, which shows whether both nodes still agree on them.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -26,34 +29,6 @@ pub struct PreparingGroup {
     pub state: IdleState,
 }
 
-async fn call(
-    env: &Env,
-    to: NodeId,
-    request: &HibernationRequest,
-    timeout: Duration,
-) -> Result<HibernationReply> {
-    let body = Bytes::from(codec::encode_message(request));
-    // Hibernation concerns all groups, so the frame contains no group.
-    let reply = env
-        .transport
-        .call(to, FrameKind::Hibernation, 0, body, timeout)
-        .await?;
-    codec::decode_message(&reply, "a reply about hibernation")
-}
-
-/// Asks a node to let its replicas of these groups hibernate. Returns the groups for which it agrees.
-async fn ask(
-    env: &Env,
-    to: NodeId,
-    groups: Vec<IdleGroup>,
-    timeout: Duration,
-) -> Result<HashSet<ShardId>> {
-    match call(env, to, &HibernationRequest::Hibernate(groups), timeout).await? {
-        HibernationReply::Hibernating(agreed) => Ok(agreed.into_iter().collect()),
-        _ => Err(Error::corrupt("unexpected reply to a request to hibernate")),
-    }
-}
-
 /// Asks the followers of the groups to hibernate. Wakes the groups whose followers don't all agree.
 pub async fn ask_followers(env: Arc<Env>, groups: Vec<PreparingGroup>) {
     // Send one message to each node, about all of its groups.
@@ -68,6 +43,8 @@ pub async fn ask_followers(env: Arc<Env>, groups: Vec<PreparingGroup>) {
         .into_iter()
         .map(|(node, idle)| ask_and_record(&env, node, idle));
     let replies = join_all(requests).await;
+
+    // `join_all` keeps the order, so each reply belongs to the node at the same position.
     let agreed: BTreeMap<NodeId, HashSet<ShardId>> = nodes.into_iter().zip(replies).collect();
 
     for PreparingGroup { group, state } in groups {
@@ -130,6 +107,7 @@ async fn send_heartbeat(registry: &GroupRegistry, node: NodeId) -> Result<()> {
         }
     };
 
+    // The digests differ, so the reply lists all groups that hibernate on the other node.
     let differences = env.hibernation.table.lock().compare(node, &followed);
     ask_again(registry, node, &differences.only_here).await?;
     if !differences.only_there.is_empty() {
@@ -159,4 +137,32 @@ async fn ask_again(registry: &GroupRegistry, node: NodeId, shards: &[ShardId]) -
         }
     }
     Ok(())
+}
+
+async fn call(
+    env: &Env,
+    to: NodeId,
+    request: &HibernationRequest,
+    timeout: Duration,
+) -> Result<HibernationReply> {
+    let body = Bytes::from(codec::encode_message(request));
+    // Hibernation concerns all groups, so the frame contains no group.
+    let reply = env
+        .transport
+        .call(to, FrameKind::Hibernation, 0, body, timeout)
+        .await?;
+    codec::decode_message(&reply, "a reply about hibernation")
+}
+
+/// Asks a node to let its replicas of these groups hibernate. Returns the groups for which it agrees.
+async fn ask(
+    env: &Env,
+    to: NodeId,
+    groups: Vec<IdleGroup>,
+    timeout: Duration,
+) -> Result<HashSet<ShardId>> {
+    match call(env, to, &HibernationRequest::Hibernate(groups), timeout).await? {
+        HibernationReply::Hibernating(agreed) => Ok(agreed.into_iter().collect()),
+        _ => Err(Error::corrupt("unexpected reply to a request to hibernate")),
+    }
 }

@@ -37,6 +37,7 @@ mod scan;
 mod state;
 mod table;
 mod timers;
+mod wake;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -49,16 +50,15 @@ pub(super) use activity::GroupActivity;
 pub use scan::GroupScan;
 pub(super) use state::Hibernation;
 
+use super::Timing;
 use super::core::Env;
-use super::{Group, Leadership, Timing};
 use crate::failover::GiveWay;
 use crate::registry::GroupRegistry;
 use kvorum_platform::AlignedTimer;
 use kvorum_platform::task;
 use kvorum_types::codec;
-use kvorum_types::{Error, NodeId, Result, ShardId};
+use kvorum_types::{NodeId, Result, ShardId};
 use messages::{HibernationReply, HibernationRequest};
-use table::HibernatingRole;
 
 /// The average interval at which a node starts elections if many groups need a leader.
 pub const ELECTION_INTERVAL: Duration = Duration::from_millis(10);
@@ -76,9 +76,14 @@ pub(super) async fn run(registry: Arc<GroupRegistry>) {
     let mut give_way = GiveWay::default();
     let mut timer = AlignedTimer::new(interval);
     loop {
-        let Some(_) = env.closing.run_until_cancelled(timer.tick()).await else {
+        if env
+            .closing
+            .run_until_cancelled(timer.tick())
+            .await
+            .is_none()
+        {
             return;
-        };
+        }
 
         // If this process was paused, messages of other nodes may be waiting. So don't count the whole pause.
         let passed = last_round.elapsed().min(interval * 2);
@@ -137,7 +142,8 @@ pub(super) fn election_delay(timing: &Timing, shard: ShardId, count: usize) -> D
     if count <= 1 || shard == ShardId::SYSTEM {
         return timeout;
     }
-    timeout + ELECTION_INTERVAL.mul_f64(count as f64 * rand::random::<f64>())
+    let position_in_queue = count as f64 * rand::random::<f64>();
+    timeout + ELECTION_INTERVAL.mul_f64(position_in_queue)
 }
 
 /// Wakes all groups that `leader` leads, because it has sent no heartbeats for `silence`. The groups then elect
@@ -163,54 +169,6 @@ pub(super) fn wake_followers_of_failed(registry: &GroupRegistry, leader: NodeId)
         let timing = &registry.env.timing;
         let silence = timing.election_max + timing.election_min;
         wake_followers_of(registry, leader, silence);
-    }
-}
-
-impl Group {
-    /// Wakes the replica after `delay`, or earlier if it is used or receives a message from its group. Until
-    /// then, it doesn't campaign, but it may already vote for other candidates.
-    pub(super) fn wake_after(self: Arc<Self>, delay: Duration) {
-        self.env.hibernation.table.lock().remove(self.id());
-        task::spawn(async move {
-            tokio::select! {
-                () = tokio::time::sleep(delay) => {}
-                () = self.closing.cancelled() => return,
-            }
-            // If the replica is in the table, it was woken in the meantime and hibernates again.
-            if self.is_hibernating() && self.env.hibernation.role(self.id()).is_none() {
-                self.wake();
-            }
-        });
-    }
-
-    /// Whether this replica is a leader that was just woken. Until a majority has replied, Raft would
-    /// grant its vote. This state ends after `election_max`, because a group may need the vote of a leader without a majority.
-    fn is_waking_leader(&self) -> bool {
-        self.activity.is_waking()
-            && self.activity.quorum_check_start.elapsed() < self.env.timing.election_max
-            && matches!(self.leadership(), Leadership::Leading(_))
-    }
-
-    /// Returns an error if this replica must not vote for `candidate`, because the group hibernates or is waking up, and
-    /// its leader is running.
-    pub(super) fn check_vote(&self, candidate: NodeId) -> Result<()> {
-        let leader = match self.env.hibernation.role(self.id()) {
-            Some(HibernatingRole::Leader) => {
-                // The candidate doesn't know that the group has a leader. After waking up, this replica sends
-                // it heartbeats.
-                self.wake();
-                self.node()
-            }
-            Some(HibernatingRole::Follower { leader }) if leader != candidate => leader,
-            None if self.is_waking_leader() => self.node(),
-            Some(HibernatingRole::Follower { .. }) | None => return Ok(()),
-        };
-        Err(Error::unavailable(format!(
-            "shard {} was idle, and its leader, node {leader}, is running: node {} does not vote for another \
-             leader",
-            self.id(),
-            self.node()
-        )))
     }
 }
 
@@ -247,10 +205,13 @@ pub(super) fn answer(registry: &GroupRegistry, from: NodeId, body: &[u8]) -> Res
             }
         }
         HibernationRequest::Wake(shards) => {
-            let groups = shards.into_iter().filter_map(|shard| registry.group(shard));
-            for group in groups.filter(|group| group.hibernates_under(from)) {
-                // Usually, the leader is awake and sends a heartbeat very soon.
-                group.wake_after(env.timing.election_max);
+            for shard in shards {
+                if let Some(group) = registry.group(shard)
+                    && group.hibernates_under(from)
+                {
+                    // Usually, the leader is awake and sends a heartbeat very soon.
+                    group.wake_after(env.timing.election_max);
+                }
             }
             HibernationReply::Ok
         }

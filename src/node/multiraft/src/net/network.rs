@@ -27,7 +27,7 @@ use serde::de::DeserializeOwned;
 use super::append_start::{LogProber, SlowStart};
 use super::append_stream::{AppendResult, send_before, stream_appends, unreachable};
 use super::send_times::LogPositions;
-use super::snapshot_transfer::SnapshotSender;
+use super::snapshot_sender::SnapshotSender;
 use crate::log::reader::Log;
 use crate::transport::{CallError, FrameKind, PeerLink, Transport};
 use crate::{LogId, SnapshotData, TypeConfig};

@@ -2,6 +2,7 @@
 
 pub(super) mod absorbed;
 pub(super) mod bootstrap;
+pub(super) mod installation;
 pub(super) mod kept_ranges;
 pub(super) mod key_subscribers;
 mod needed_index;

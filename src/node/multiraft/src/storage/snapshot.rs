@@ -1,55 +1,30 @@
-//! Opens a snapshot of a replica's rows on the sender, and installs it on the receiver.
-//!
-//! The receiver *stages* the [ranges](super::snapshot_ranges) of a snapshot next to its store. It *keeps* those in which its
-//! outdated replica [already has the same rows](super::kept_ranges).
-//!
-//! ```text
-//! sender                                        receiver
-//!  one view: applied record + rows  ──────▶  stage each range of rows, verify its digest
-//!                                            record "installing" (synced)
-//!                                            delete the rows outside of the kept ranges, and note this (synced)
-//!                                            move the ranges into the store
-//!                                            update the applied record, delete "installing"
-//! ```
+//! A snapshot of a replica's rows: opened on the sender, and checked on the receiver.
 //!
 //! On the sender, a snapshot is only a handle without data (`SnapshotSource`). When the snapshot is sent, the
 //! rows and the applied record are read from the same view, so they match. The applied record contains the id
 //! of the last applied entry and the state of the shard. Both the rows and the record can be newer than the
 //! metadata that openraft has seen.
 //!
-//! A crash leaves either the old replica or the new one: if the "installing" record exists when the group is
-//! opened, the installation continues.
+//! The receiver *stages* the [ranges](super::snapshot_ranges) of a snapshot next to its store. It *keeps* those in which its
+//! outdated replica [already has the same rows](super::kept_ranges). Together, they form a `ReceivedSnapshot`, which is then
+//! [installed](super::installation).
 
 use std::sync::Arc;
 
 use tokio::sync::OwnedMutexGuard;
 
-use super::bootstrap::groups_with;
-use super::kept_ranges::{KeptKeys, KeptRanges};
-use super::records::{self, AppliedRecord, InstallingRecord, SnapshotMeta, SnapshotRecord};
+use super::kept_ranges::KeptRanges;
+use super::records::{self, AppliedRecord, InstallingRecord, SnapshotMeta};
 use super::reserved_ranges::{ReservedRange, ReservedRanges};
-use super::row_deletion;
 use super::snapshot_ranges::{RangeHasher, RowPosition, SnapshotRange, SnapshotSpans, list_digest};
 use super::staged_ranges::{self, RangeReceiver};
-use crate::keys::{self, RecordKind};
+use crate::keys::RecordKind;
 use kvorum_platform::reached;
 use kvorum_raft_log::entry::LeaderId;
-use kvorum_rows::engine::{
-    Durability, Engine, Family, GcPause, SharedEngine, StagedName, View, WriteBatch,
-};
+use kvorum_rows::engine::{Engine, GcPause, SharedEngine, StagedName, View};
 use kvorum_rows::mvcc::ReplicaSpans;
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{Direction, Error, NodeId, Result, ShardId};
-
-/// Checks that a received snapshot is one of `group`.
-pub(crate) fn check_group(group: ShardId, received: &AppliedRecord) -> Result<()> {
-    match received.state.descriptor.id {
-        id if id == group => Ok(()),
-        id => Err(Error::corrupt(format!(
-            "group {group} received a snapshot of group {id}"
-        ))),
-    }
-}
+use kvorum_types::{Error, NodeId, Result, ShardId};
 
 /// The data of a snapshot, as exchanged with openraft.
 #[derive(Debug)]
@@ -124,6 +99,7 @@ impl SnapshotSource {
                 self.group
             )));
         }
+
         let applied = AppliedRecord::read(view.as_ref(), self.group)?.ok_or_else(|| {
             Error::unavailable(format!("group {} has nothing to send yet", self.group))
         })?;
@@ -137,6 +113,7 @@ impl SnapshotSource {
                 self.group
             )));
         }
+
         let spans = SnapshotSpans::new(view.as_ref(), &applied.state)?;
         Ok(SnapshotView {
             view,
@@ -163,6 +140,7 @@ impl SnapshotSource {
                 .read(&*snapshot.view, &start, &end, range_bytes)?;
             hasher.add(&chunk.rows);
             let range = hasher.finish(start, chunk.next);
+
             let mut receiver = RangeReceiver::begin(engine, &snapshot.applied.state)?;
             receiver.rows(&chunk.rows)?;
             receiver.finish(range.clone())?;
@@ -232,11 +210,11 @@ impl ReceivedSnapshot {
             )));
         }
         reached("snapshot_staged");
+
+        let staged_sizes = staged.keys().map(|range| range.size_bytes);
+        let largest_staged_bytes = staged_sizes.max().unwrap_or(0);
         Ok(Self {
-            largest_staged_bytes: staged
-                .keys()
-                .map(|range| range.size_bytes)
-                .fold(0, u64::max),
+            largest_staged_bytes,
             staged: Some(staged.into_values().collect()),
             kept: Box::new(kept),
             ..Self::without_rows(applied)
@@ -293,7 +271,8 @@ impl ReceivedSnapshot {
     /// rows.
     pub(crate) fn into_record(self, previous: ReplicaSpans) -> Option<InstallingRecord> {
         let absorbed = self.absorbed.into_iter().map(|(_, spans)| spans);
-        let replaced = self.applied.state.spans().union(absorbed.chain([previous]));
+        let old_spans = absorbed.chain([previous]);
+        let replaced = self.applied.state.spans().union(old_spans);
         let kept = self.kept.keys(&self.applied);
         Some(InstallingRecord {
             staged: self.staged?,
@@ -329,78 +308,13 @@ fn cover_all_rows(ranges: &[SnapshotRange]) -> bool {
     position == RowPosition::end()
 }
 
-/// Deletes the rows that a snapshot replaces. This must not be repeated once a range has been moved into the store.
-fn clear_replica(engine: &dyn Engine, group: ShardId, record: &InstallingRecord) -> Result<()> {
-    row_deletion::delete_mixed_rows(engine, &record.replaced, &|| false)?;
-    reached("install_histories_deleted");
-    let mut batch = WriteBatch::new();
-    for (family, replaced) in row_deletion::ranges_by_key(&record.replaced) {
-        for range in replaced.without(record.kept.of(family)) {
-            // Even the deletion of an empty range would make compactions rewrite all new rows.
-            let view = engine.view();
-            let has_rows = view
-                .scan(family, &range, Direction::Forward)
-                .next()
-                .is_some();
-            if has_rows {
-                batch.delete_range(family, range);
-            }
-        }
-    }
-
-    // The same write notes the deletion, so that it is not repeated after a crash.
-    let cleared = InstallingRecord {
-        is_cleared: true,
-        ..record.clone()
-    };
-    records::put(&mut batch, group, RecordKind::Installing, &cleared);
-    engine.write(batch, Durability::Synced)?;
-    reached("install_rows_deleted");
-    if record.kept != KeptKeys::default() {
-        reached("install_rows_kept");
+/// Checks that a received snapshot is one of `group`.
+pub(crate) fn check_group(group: ShardId, received: &AppliedRecord) -> Result<()> {
+    let id = received.state.descriptor.id;
+    if id != group {
+        return Err(Error::corrupt(format!(
+            "group {group} received a snapshot of group {id}"
+        )));
     }
     Ok(())
-}
-
-/// Installs the snapshot named by a group's "installing" record, if there is one. It is safe to repeat this
-/// after a crash.
-pub(crate) fn finish_install(engine: &dyn Engine, group: ShardId) -> Result<()> {
-    let Some(record) = records::read::<InstallingRecord>(engine, group, RecordKind::Installing)?
-    else {
-        return Ok(());
-    };
-    tracing::info!(%group, last_log_id = ?record.applied.last_log_id, "installing a snapshot");
-    if !record.is_cleared || bugs::on(Bug::InstallDeletesRowsTwice) {
-        clear_replica(engine, group, &record)?;
-    }
-    engine.ingest(&record.staged)?;
-    reached("install_rows_replaced");
-
-    // This write makes the snapshot the state of the replica.
-    let mut batch = WriteBatch::new();
-    record.applied.put(&mut batch);
-    records::put(
-        &mut batch,
-        group,
-        RecordKind::Snapshot,
-        &SnapshotRecord(record.applied.last_log_id),
-    );
-    batch.delete(Family::Group, keys::record(group, RecordKind::Installing));
-    batch.delete(Family::Group, keys::record(group, RecordKind::Diverged));
-    engine.write(batch, Durability::Synced)?;
-    reached("install_finished");
-
-    record
-        .staged
-        .iter()
-        .try_for_each(|name| engine.discard_staged(name))
-}
-
-/// Completes the snapshot installations that a crash has interrupted. Must run before any group is opened.
-pub fn recover(engine: &dyn Engine) -> Result<()> {
-    for group in groups_with(engine, RecordKind::Installing)? {
-        reached("install_resumed");
-        finish_install(engine, group)?;
-    }
-    staged_ranges::discard_unlabelled(engine)
 }

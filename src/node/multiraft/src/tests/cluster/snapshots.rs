@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 
 use super::*;
-use crate::net::snapshot_server::check_staged;
+use crate::net::incoming_copy::check_staged;
 use crate::tests::rows;
 use crate::{CopyPhase, CopyProgress};
 use kvorum_types::bugs::{self, Bug};

@@ -1,0 +1,207 @@
+//! Answers the calls `Offer` and `Compare`, with which the sender of a snapshot finds out what it needn't send.
+//!
+//! The *base* is the rows that this node already has at a position of the snapshot. It is the first of these that exists:
+//!
+//! ```text
+//! a staged range    received from an earlier snapshot, and stored next to the store
+//! a kept range      a part of the outdated replica that was equal to an earlier snapshot
+//! the replica       outdated, and not compared yet
+//! nothing
+//! ```
+//!
+//! `Offer` describes the base. `Compare` keeps a range in place if the replica has the same rows. Otherwise, it returns
+//! the hashes of the base's [blocks](crate::storage::snapshot_delta), so that the sender can omit the equal ones.
+
+use tokio::time::Instant;
+
+use super::SnapshotCall;
+use crate::AppliedRecord;
+use crate::net::snapshot_protocol::{
+    CompareReply, EarlierRange, MAX_RANGE_BYTES, OfferReply, RangeBase,
+};
+use crate::storage::bootstrap::check_free;
+use crate::storage::kept_ranges::KeptRanges;
+use crate::storage::snapshot_delta::{RangeBounds, RangeSummary};
+use crate::storage::snapshot_ranges::{RowPosition, SnapshotRange, SnapshotSpans, list_digest};
+use crate::storage::staged_ranges::{self, StagedRanges};
+use kvorum_platform::reached;
+use kvorum_types::{Error, Result};
+
+/// A comparison reads at most this multiple of a range's size from the base, which is larger after many deletions.
+const MAX_BASE_FACTOR: u64 = 4;
+
+/// The rows that the receiver has from some position up to `limit`.
+struct BoundedBase {
+    base: RangeBase,
+    limit: RowPosition,
+}
+
+impl SnapshotCall {
+    /// Checks that this node can take the snapshot, and describes its base at `start`.
+    pub(super) fn offer(
+        self,
+        start: &RowPosition,
+        remaining_bytes: u64,
+        is_disk_full: bool,
+    ) -> Result<OfferReply> {
+        let engine = &**self.group.engine();
+        let shard = self.group.id();
+        let state = &self.snapshot.state;
+        // Check the range now, because the transfer can take a long time. It is checked again before the installation.
+        check_free(engine, shard, state.stored_range(), state.closed)?;
+
+        // A full disk doesn't stop a transfer that has begun, or that will free space.
+        let staged = staged_ranges::of_group(engine, shard)?;
+        let has_begun = !staged.is_empty();
+        if is_disk_full && !has_begun && !self.shrinks_replica(remaining_bytes) {
+            return Err(Error::unavailable(
+                "the disk of this node is too full for a snapshot",
+            ));
+        }
+
+        self.check_space_backoff(remaining_bytes)?;
+        reached("snapshot_offered");
+
+        // The digest of the earlier ranges shows the sender whether this node has lost any.
+        let kept = self.kept_before(start);
+        let mut earlier: Vec<SnapshotRange> = staged.keys().chain(kept.ranges()).cloned().collect();
+        earlier.retain(|range| range.end <= *start);
+        earlier.sort();
+
+        let BoundedBase { base, limit } = self.base_at(start, &staged);
+        Ok(OfferReply {
+            earlier_digest: list_digest(&earlier),
+            base,
+            limit,
+        })
+    }
+
+    /// Refuses the snapshot during the pause that follows an attempt that has run out of space.
+    fn check_space_backoff(&self, remaining_bytes: u64) -> Result<()> {
+        let group = &self.group;
+        let missing_bytes = group.env.disk_budget.excess_bytes(remaining_bytes);
+        if missing_bytes == 0 {
+            // The snapshot fits next to the replica, so the placement driver needn't remove the replica.
+            *group.crowded_at.lock() = None;
+        }
+
+        let allowed = group
+            .space_backoff
+            .lock()
+            .check(missing_bytes, Instant::now());
+        allowed.map_err(|error| self.refuse(error))
+    }
+
+    /// Whether a snapshot of this size frees space. The sizes are estimates, so it must be clearly smaller than the replica.
+    fn shrinks_replica(&self, snapshot_bytes: u64) -> bool {
+        self.group.has_data() && snapshot_bytes < self.replica_bytes() / 10 * 9
+    }
+
+    /// Returns the rows that this node has at a position. They end at the next bound of a staged or kept range, so that
+    /// a new sender divides its snapshot at the same places.
+    fn base_at(&self, start: &RowPosition, staged: &StagedRanges) -> BoundedBase {
+        let replica = self.group.replica().applied();
+        let has_data = self.group.has_data();
+        let incoming = self.group.incoming_copy.lock();
+        let earlier = |range: &SnapshotRange| EarlierRange {
+            range: range.clone(),
+            snapshot_at: incoming.received.snapshot_of(range),
+        };
+
+        // A staged range has priority. If it begins later, it only limits the base.
+        let mut limit = RowPosition::end();
+        if let Some(next) = staged_ranges::next_after(staged, start) {
+            if next.start <= *start {
+                return BoundedBase {
+                    base: RangeBase::Staged(earlier(next)),
+                    limit: next.end.clone(),
+                };
+            }
+            limit = next.start.clone();
+        }
+
+        // Next comes a range that was kept for an earlier snapshot.
+        if let Some(next) = incoming.received.next_kept(start, &self.snapshot, &replica)
+            && next.end <= limit
+        {
+            if next.start <= *start {
+                return BoundedBase {
+                    base: RangeBase::Kept(earlier(next)),
+                    limit: next.end.clone(),
+                };
+            }
+            limit = next.start.clone();
+        }
+
+        let base = if has_data {
+            RangeBase::Replica
+        } else {
+            RangeBase::Nothing
+        };
+        BoundedBase { base, limit }
+    }
+
+    /// Returns the valid kept ranges before a position, and forgets all others.
+    pub(super) fn kept_before(&self, position: &RowPosition) -> KeptRanges {
+        let replica = self.group.replica().applied();
+        let kept = &mut self.group.incoming_copy.lock().kept;
+        kept.rewind(&replica, &self.snapshot, position);
+        kept.clone()
+    }
+
+    /// Compares a range with the base, and keeps it if it is equal and in the store.
+    pub(super) fn compare(self, range: &SnapshotRange) -> Result<CompareReply> {
+        let engine = &**self.group.engine();
+        let staged = staged_ranges::view_at(engine, self.group.id(), &range.start)?;
+
+        // The replica may already have been compared with the same range of an earlier snapshot.
+        if staged.is_none() {
+            let replica = self.group.replica().applied();
+            if self.was_kept(range, &replica) && self.try_keep(range, &replica) {
+                return Ok(CompareReply::Kept);
+            }
+        }
+
+        // Otherwise, read the base and compute its digest.
+        let base = staged.unwrap_or_else(|| engine.view());
+        let max_bytes = MAX_BASE_FACTOR * range.size_bytes.clamp(1, MAX_RANGE_BYTES);
+        let bounds = RangeBounds {
+            start: range.start.clone(),
+            limit: range.end.clone(),
+            max_bytes,
+        };
+        let spans = SnapshotSpans::new(&*base, &self.snapshot.state)?;
+        let summary = RangeSummary::read(&spans, &*base, bounds)?;
+
+        // Only the store has an applied record. It is read from the same view, so it describes the compared rows.
+        if summary.range == *range
+            && let Some(replica) = AppliedRecord::read(&*base, self.group.id())?
+            && self.try_keep(range, &replica)
+        {
+            return Ok(CompareReply::Kept);
+        }
+        Ok(CompareReply::BlockHashes(summary.block_hashes))
+    }
+
+    fn was_kept(&self, range: &SnapshotRange, replica: &AppliedRecord) -> bool {
+        let incoming = self.group.incoming_copy.lock();
+        let next_kept = incoming
+            .received
+            .next_kept(&range.start, &self.snapshot, replica);
+        next_kept == Some(range)
+    }
+
+    /// Notes that the replica has the rows of a range. Returns `false` if they can't stay in place.
+    fn try_keep(&self, range: &SnapshotRange, replica: &AppliedRecord) -> bool {
+        let mut incoming = self.group.incoming_copy.lock();
+        if !incoming.kept.try_add(replica, &self.snapshot, range) {
+            return false;
+        }
+        incoming
+            .received
+            .record_kept(range, &self.snapshot, replica);
+        drop(incoming);
+        reached("snapshot_rows_kept");
+        true
+    }
+}
