@@ -6,7 +6,8 @@
 //! while it is installed.
 //!
 //! The last part of the budget is the *margin*. Only uncommitted entries may use it, because their shard may be waiting
-//! for this node. Committed entries and snapshots are the *backlog*, and can wait.
+//! for this node. Committed entries and snapshots are the *backlog*, and can wait. On an exhausted disk, even
+//! deletions must leave a last part, the *floor*.
 
 use openraft::EntryPayload;
 use parking_lot::Mutex;
@@ -54,7 +55,7 @@ struct BudgetState {
 
 #[derive(Clone, Copy)]
 struct SpaceRefusal {
-    at: Instant,
+    refused_at: Instant,
     missing_bytes: u64,
 }
 
@@ -80,22 +81,6 @@ impl BudgetState {
     }
 }
 
-/// A malformed entry counts as data. It fails when it is applied.
-fn stores_data(entry: &LogEntry) -> bool {
-    match &entry.payload {
-        EntryPayload::Normal(payload) => {
-            EntrySummary::of(&payload.0).map_or(true, |summary| summary.stores_data)
-        }
-        EntryPayload::Blank | EntryPayload::Membership(_) => false,
-    }
-}
-
-fn out_of_space(missing_bytes: u64) -> Error {
-    Error::unavailable(format!(
-        "replication needs {missing_bytes} more bytes on the receiver's disk: free or add disk space"
-    ))
-}
-
 impl DiskBudget {
     /// Takes the space for entries from a leader that has committed up to the index `leader_commit`.
     ///
@@ -119,7 +104,7 @@ impl DiskBudget {
             return Ok(());
         };
         state.last_refusal = Some(SpaceRefusal {
-            at: Instant::now(),
+            refused_at: Instant::now(),
             missing_bytes,
         });
         Err(out_of_space(missing_bytes))
@@ -174,7 +159,7 @@ impl DiskBudget {
     pub fn missing_bytes(&self) -> u64 {
         let last_refusal = self.0.lock().last_refusal;
         match last_refusal {
-            Some(refusal) if refusal.at.elapsed() < REFUSAL_TTL => refusal.missing_bytes,
+            Some(refusal) if refusal.refused_at.elapsed() < REFUSAL_TTL => refusal.missing_bytes,
             _ => 0,
         }
     }
@@ -183,9 +168,10 @@ impl DiskBudget {
     pub fn excess_bytes(&self, size_bytes: u64) -> u64 {
         let state = self.0.lock();
         let needed_bytes = size_bytes.saturating_add(state.margin_bytes);
-        state
-            .left_bytes
-            .map_or(0, |left_bytes| needed_bytes.saturating_sub(left_bytes))
+        match state.left_bytes {
+            Some(left_bytes) => needed_bytes.saturating_sub(left_bytes),
+            None => 0,
+        }
     }
 
     /// Takes the space for a chunk of a snapshot.
@@ -207,6 +193,7 @@ impl DiskBudget {
     /// `Unavailable` if it doesn't fit.
     pub fn hold(&self, size_bytes: u64) -> Result<SnapshotReservation<'_>> {
         let mut state = self.0.lock();
+        // Check that it fits, but don't take it: a new measurement would forget that.
         state.take(0, size_bytes).map_err(out_of_space)?;
         state.held_bytes += size_bytes;
         Ok(SnapshotReservation {
@@ -274,6 +261,23 @@ impl SpaceBackoff {
             factor.min(600)
         }
     }
+}
+
+/// A malformed entry counts as data. It fails when it is applied.
+fn stores_data(entry: &LogEntry) -> bool {
+    match &entry.payload {
+        EntryPayload::Normal(payload) => match EntrySummary::of(&payload.0) {
+            Ok(summary) => summary.stores_data,
+            Err(_) => true,
+        },
+        EntryPayload::Blank | EntryPayload::Membership(_) => false,
+    }
+}
+
+fn out_of_space(missing_bytes: u64) -> Error {
+    Error::unavailable(format!(
+        "replication needs {missing_bytes} more bytes on the receiver's disk: free or add disk space"
+    ))
 }
 
 #[cfg(test)]

@@ -2,14 +2,13 @@
 //!
 //! [`Group`] is the handle through which the node proposes entries, reads the applied state, and follows the leadership.
 //! The work is done by its *core*, a running openraft instance. Other modules add methods for their own topics:
-//! `confirmation` for reads, `membership`, `hibernation`, `failover` and `health`.
+//! `confirmation` for reads, `membership`, `leader_transfer`, `hibernation`, `failover` and `health`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::ProgressResponder;
 use openraft::{Instant, LinearizerOption};
@@ -24,19 +23,14 @@ use super::hibernation::GroupActivity;
 use super::net::incoming_copy::IncomingCopy;
 use super::storage::replica_data::{ApplyProgress, ReplicaData};
 use super::{LeaderId, LeaderToken, Leadership, Payload, Proposal};
-use kvorum_platform::{ErasedBox, task};
+use kvorum_platform::ErasedBox;
 use kvorum_rows::engine::SharedEngine;
 use kvorum_shard::ShardState;
 use kvorum_types::{Error, LeaderHint, Moved, NodeId, Result, ShardId};
 
-/// Leadership can be transferred to a replica that lags by at most this many entries.
-pub(crate) const TRANSFER_LAG_ENTRIES: u64 = 1000;
 /// The pause after the first election attempt in a new group. Each further pause is longer by the same
 /// amount.
 const FIRST_ELECTION_PAUSE: Duration = Duration::from_millis(20);
-/// The longest time to wait for openraft to register a snapshot before a purge. openraft purges only entries
-/// that are included in a snapshot.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// This node's member of a shard's Raft group. If its core fails, the core is restarted and the `Group` remains
 /// valid.
@@ -79,7 +73,8 @@ impl Group {
     /// Starts the replica that is stored on disk. The caller must start its supervisor. The replica
     /// doesn't campaign before `delay` has passed, unless it receives a message from its group earlier.
     pub(super) async fn start(env: Arc<Env>, shard: ShardId, delay: Duration) -> Result<Arc<Self>> {
-        let core = Arc::new(RaftCore::start(&env, shard, delay.is_zero()).await?);
+        let may_campaign = delay.is_zero();
+        let core = Arc::new(RaftCore::start(&env, shard, may_campaign).await?);
         let damage = &env.rollback_detector().damage;
         let closing = damage.replicas_closing.child_token();
         let group = Arc::new(Self {
@@ -105,7 +100,7 @@ impl Group {
         });
 
         // A delayed replica hibernates without a role, so a use or a message can wake it early.
-        if !delay.is_zero() {
+        if !may_campaign {
             group.activity.set_hibernating();
             Arc::clone(&group).wake_after(delay);
         }
@@ -281,47 +276,42 @@ impl Group {
 
     /// Returns the error for a request that needs the leader: `Moved` if `leader` is another node, or else `Unavailable`.
     pub(super) fn not_leader(&self, leader: Option<NodeId>) -> Error {
-        let Some(leader) = leader.filter(|leader| *leader != self.env.node_id) else {
-            return Error::unavailable(format!(
-                "node {} knows no leader of shard {}: retry",
-                self.env.node_id, self.shard
-            ));
+        let leader = match leader {
+            Some(leader) if leader != self.env.node_id => leader,
+            _ => {
+                return Error::unavailable(format!(
+                    "node {} knows no leader of shard {}: retry",
+                    self.env.node_id, self.shard
+                ));
+            }
         };
 
         let message = format!(
             "node {leader} leads shard {}, not node {}",
             self.shard, self.env.node_id
         );
-        let leader = self.leader_hint(leader).unwrap_or(LeaderHint {
+        let without_address = LeaderHint {
             node: leader,
             grpc_addr: String::new(),
-        });
-        Error::moved(
-            message,
-            Moved {
-                shard: None,
-                leader: Some(leader),
-            },
-        )
+        };
+        let hint = self.leader_hint(leader).unwrap_or(without_address);
+        let moved = Moved {
+            shard: None,
+            leader: Some(hint),
+        };
+        Error::moved(message, moved)
     }
 
     /// Returns `Moved` with the shard's descriptor, and with the address of `leader` if it is known.
     pub fn moved(&self, message: String, leader: Option<NodeId>) -> Error {
         let leader = leader.and_then(|node| self.leader_hint(node));
-        Error::moved(
-            message,
-            Moved {
-                shard: Some(self.state().descriptor.clone()),
-                leader,
-            },
-        )
+        let shard = Some(self.state().descriptor.clone());
+        Error::moved(message, Moved { shard, leader })
     }
 
     fn leader_hint(&self, node: NodeId) -> Option<LeaderHint> {
-        Some(LeaderHint {
-            node,
-            grpc_addr: self.env.transport.peers.get(node)?.grpc_addr,
-        })
+        let grpc_addr = self.env.transport.peers.get(node)?.grpc_addr;
+        Some(LeaderHint { node, grpc_addr })
     }
 
     /// Returns how long the machine has been running since it was last suspended, or since the node was
@@ -388,7 +378,7 @@ impl Group {
     /// leader that it doesn't know yet.
     pub(super) async fn campaign_until_led(self: Arc<Self>) {
         let mut leadership = self.watch_leadership();
-        let led =
+        let has_leader =
             leadership.wait_for(|leadership| *leadership != Leadership::Following { leader: None });
         let campaigns = async {
             for attempt in 1.. {
@@ -401,7 +391,7 @@ impl Group {
         };
         tokio::select! {
             // `wait_for` returns an error only when the group has been dropped.
-            _ = led => {}
+            _ = has_leader => {}
             () = campaigns => {}
             () = self.closing.cancelled() => {}
         }
@@ -413,161 +403,5 @@ impl Group {
             "shard {} on node {} is not running: {error}",
             self.shard, self.env.node_id
         ))
-    }
-
-    /// Transfers the leadership to another voter that is connected and has caught up. Writes pause until the
-    /// new leader takes over. Returns when this replica has given up leadership. Fails after `timeout`, but
-    /// the transfer may then still happen.
-    ///
-    /// # Errors
-    ///
-    /// `Moved` if this replica does not lead. `Invalid` if the target is not a voter. `Unavailable` if the
-    /// target is not connected or lags behind (nothing has changed then), or if it has not taken over in
-    /// time.
-    pub fn transfer_leader(
-        self: &Arc<Self>,
-        to: NodeId,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move {
-            self.mark_used();
-            self.reach_majority_after_wake().await;
-
-            let core = self.core();
-            let metrics = core.metrics();
-            if !metrics.state.is_leader() {
-                return Err(self.not_leader(metrics.current_leader));
-            }
-            if to == self.env.node_id {
-                return Ok(());
-            }
-            let membership = metrics.membership_config.membership();
-            let is_voter = membership.voter_ids().any(|voter| voter == to);
-            if !is_voter {
-                return Err(Error::invalid(format!(
-                    "node {to} is not a voter of shard {}",
-                    self.shard
-                )));
-            }
-            self.check_can_take_over(to)?;
-
-            let released = task::spawn(Arc::clone(self).release_leadership(core, to));
-            match tokio::time::timeout(timeout, released).await {
-                Ok(Ok(result)) => result,
-                Ok(Err(error)) => Err(self.stopped(error)),
-                Err(_) => Err(Error::unavailable(format!(
-                    "node {to} has not become leader of shard {} within {timeout:?}",
-                    self.shard
-                ))),
-            }
-        })
-    }
-
-    /// Returns `Unavailable` if the voter `to` could not lead the group now.
-    fn check_can_take_over(&self, to: NodeId) -> Result<()> {
-        if !self.env.transport.is_connected(to) {
-            return Err(Error::unavailable(format!(
-                "node {to} is not connected and can't take over leadership"
-            )));
-        }
-        if self.env.is_damaged(to) {
-            return Err(Error::unavailable(format!(
-                "node {to} has damaged data and can't take over leadership"
-            )));
-        }
-        if self.env.would_give_way(to) {
-            return Err(Error::unavailable(format!(
-                "the disk of node {to} is slow or full, so it can't take over leadership"
-            )));
-        }
-        let lag_entries = self.lag_of(to).unwrap_or(u64::MAX);
-        if lag_entries > TRANSFER_LAG_ENTRIES {
-            return Err(Error::unavailable(format!(
-                "node {to} lacks more than {TRANSFER_LAG_ENTRIES} entries of shard {}: wait until it has caught up",
-                self.shard
-            )));
-        }
-        Ok(())
-    }
-
-    /// Requests a transfer of the leadership to `to`, and returns when this replica no longer leads. Run this in
-    /// its own task, so that it finishes even if the caller stops waiting.
-    async fn release_leadership(self: Arc<Self>, core: Arc<RaftCore>, to: NodeId) -> Result<()> {
-        // An error below leaves the count raised. That is harmless, because the count ends with the stopped core.
-        core.active_transfers.fetch_add(1, Ordering::SeqCst);
-        core.raft
-            .trigger()
-            .transfer_leader(to)
-            .await
-            .map_err(|error| self.stopped(error))?;
-
-        let released_at = loop {
-            // This request is queued behind the transfer, so it never returns a state from before the
-            // transfer.
-            let (leads, vote) = core
-                .raft
-                .with_raft_state(|state| (state.server_state.is_leader(), *state.vote_ref()))
-                .await
-                .map_err(|error| self.stopped(error))?;
-            if !leads {
-                break vote;
-            }
-            // Writes pause until the new leader has the last entry.
-            core.replicate_without_delay();
-            tokio::time::sleep(self.env.timing.heartbeat / 10).await;
-        };
-
-        // Wait until the published metrics show the transfer too, because the status of the replica comes from them.
-        let mut metrics = core.metrics.clone();
-        let caught_up = metrics.wait_until(|metrics| {
-            metrics.vote > released_at
-                || (metrics.vote == released_at && !metrics.state.is_leader())
-        });
-        caught_up.await.map_err(|error| self.stopped(error))?;
-        core.active_transfers.fetch_sub(1, Ordering::SeqCst);
-        Ok(())
-    }
-
-    /// Registers the applied rows as a snapshot that includes `index`. openraft purges only the entries of a snapshot.
-    ///
-    /// # Errors
-    ///
-    /// `Unavailable` if the replica is not running.
-    pub(super) async fn register_snapshot(&self, index: u64) -> Result<()> {
-        let core = self.core();
-        let snapshot_index = |metrics: &openraft::RaftMetrics<super::TypeConfig>| {
-            metrics.snapshot.as_ref().map_or(0, |log_id| log_id.index)
-        };
-        let mut metrics = core.metrics.clone();
-        if snapshot_index(&metrics.borrow_watched()) >= index {
-            return Ok(());
-        }
-
-        let trigger = core.raft.trigger();
-        trigger
-            .snapshot()
-            .await
-            .map_err(|error| self.stopped(error))?;
-        let registered = metrics.wait_until(|metrics| snapshot_index(metrics) >= index);
-        match tokio::time::timeout(SNAPSHOT_TIMEOUT, registered).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(error)) => Err(self.stopped(error)),
-            Err(_) => Err(self.stopped("openraft has not registered a snapshot in time")),
-        }
-    }
-
-    /// Purges the log up to and including `index`. A registered snapshot must include this entry, and its rows must be
-    /// on disk. A replica that still needs the purged entries receives a snapshot.
-    ///
-    /// # Errors
-    ///
-    /// `Unavailable` if the replica is not running.
-    pub(super) async fn purge_log(&self, index: u64) -> Result<()> {
-        self.core()
-            .raft
-            .trigger()
-            .purge_log(index)
-            .await
-            .map_err(|error| self.stopped(error))
     }
 }

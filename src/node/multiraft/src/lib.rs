@@ -25,7 +25,7 @@
 //! - [`LogWriter`]: the thread that writes to the segment log.
 //! - [`LogStore`]: the log of one group.
 //! - [`ReplicaStateMachine`]: applies committed entries to a replica's rows.
-//! - `snapshot`: reads and installs the rows of a replica.
+//! - `snapshot` and `installation`: read and replace the rows of a replica.
 //! - `snapshot_ranges` and `staged_ranges`: the parts in which a snapshot is sent and stored.
 //! - `snapshot_delta` and `kept_ranges`: reuse the rows that the receiver of a snapshot already has.
 //! - `bootstrap`: creates and deletes replicas.
@@ -76,14 +76,17 @@ mod group;
 mod health;
 mod hibernation;
 pub mod keys;
+mod leader_transfer;
 mod leadership;
 mod log;
 mod maintenance;
 mod membership;
 mod multiraft;
 mod net;
+mod peer_calls;
 mod proposal;
 mod registry;
+mod startup;
 mod status;
 mod storage;
 mod stored_version;
@@ -109,12 +112,13 @@ pub use log::reader::{Log, LogReader};
 pub use log::store::{DEFAULT_CACHE_BYTES, LogStore};
 pub use log::writer::LogWriter;
 pub use membership::{GroupMembers, RemovalVote};
-pub use multiraft::{MultiRaft, MultiRaftConfig};
+pub use multiraft::MultiRaft;
 pub use net::identity_conflicts::{DuplicateNode, ForeignCallers, IdentityConflicts, process_id};
 pub use net::peers::AddressBook;
 pub use net::snapshot_copies::{CopyPhase, CopyProgress};
 pub use proposal::{Proposal, ProposeError};
 pub use registry::CallHandler;
+pub use startup::MultiRaftConfig;
 pub use status::{GroupStatus, Role};
 pub use storage::bootstrap::{create_empty_replica, create_groups, list_groups, put_group};
 pub use storage::installation::recover;

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use tokio::time::{Duration, Instant};
 
-use crate::log::purge::{change_files, last_unneeded, purge};
+use crate::log::purge::last_unneeded;
+use crate::log::purge_steps::{change_files, purge};
 use crate::{DiskPressure, Group, GroupScan, MultiRaft};
 use kvorum_types::Result;
 

@@ -1,6 +1,6 @@
 //! [`MultiRaft`]: all Raft groups of a node, and the connections to other nodes.
 //!
-//! Most methods here start or remove a replica:
+//! `startup` creates it, and `peer_calls` has its methods for the network. Most methods here start or remove a replica:
 //!
 //! ```text
 //! how a replica begins                            how it ends
@@ -15,84 +15,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
-use tokio_util::sync::CancellationToken;
-use tonic::{Status, Streaming};
 
 use super::core::Env;
-use super::disk_budget::DiskBudget;
-use super::health::{self, DamageState, LivenessTable, RollbackDetector};
-use super::hibernation::{self, Hibernation};
-use super::log::cache::LogCacheBudget;
-use super::log::purge::purge_logs;
-use super::log::writer::LogWriter;
-use super::net::snapshot_sender::SnapshotSender;
+use super::hibernation;
 use super::storage::bootstrap;
-use super::storage::removed_replicas::delete_removed_replicas;
-use super::suspend_detector::SuspendDetector;
-use super::transport::{CallId, Faults, FrameKind, FrameStream, LocalIdentity, Transport, accept};
-use super::{AddressBook, Group, NewShard, StoredVersion, Timing, Vote};
-use crate::net::{incoming_copy, snapshot_server};
-use crate::registry::{CallHandler, GroupRegistry};
+use super::{Group, NewShard, StoredVersion, Vote};
+use crate::registry::GroupRegistry;
 use kvorum_platform::reached;
-use kvorum_platform::{ByteSemaphore, ErasedBox, task};
-use kvorum_protocol::internal::v1::{Frames, SnapshotChunk, SnapshotReply};
-use kvorum_raft_log::{SegmentDirectory, SegmentLog};
-use kvorum_rows::engine::SharedEngine;
-use kvorum_types::{
-    ClusterId, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId,
-};
+use kvorum_platform::{ErasedBox, task};
+use kvorum_types::{Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId};
 
 /// The maximum number of replicas that are opened at the same time when a node starts.
 const CONCURRENT_STARTS: usize = 16;
-
-pub struct MultiRaftConfig {
-    pub engine: SharedEngine,
-    /// The directory of the node's Raft log. [`SegmentLog::create`] must have created the log.
-    pub log: Arc<dyn SegmentDirectory>,
-    pub cluster: ClusterId,
-    pub node: NodeRecord,
-    /// Records of other nodes. If this node has already stored a record of one of them, it keeps the stored
-    /// record. When another node connects, it sends its current record, which replaces the stored one.
-    pub peers: Vec<NodeRecord>,
-    pub timing: Timing,
-    pub version: Arc<StoredVersion>,
-    pub connector: kvorum_tls::Connector,
-}
-
-/// The parts of a node that are read from its disk when it starts.
-struct OpenedStore {
-    peers: AddressBook,
-    rollback_detector: Arc<RollbackDetector>,
-    writer: Arc<LogWriter>,
-}
-
-impl OpenedStore {
-    /// Opens the log, and completes the work that a crash has interrupted. Can block.
-    fn open(config: &MultiRaftConfig, damage: DamageState) -> Result<Self> {
-        let engine = &config.engine;
-        super::recover(engine.as_ref())?;
-        let segments = SegmentLog::open(Arc::clone(&config.log))?;
-        let segments = Arc::new(segments.with_recycling(config.timing.log_keep_bytes));
-        engine.track_operations(Arc::clone(&segments.pending));
-        bootstrap::forget_removed(engine.as_ref(), &segments)?;
-
-        let rollback_detector = RollbackDetector::open(
-            Arc::clone(engine),
-            Arc::clone(&segments),
-            config.cluster,
-            &config.node,
-            damage,
-        )?;
-        Ok(Self {
-            peers: AddressBook::open(Arc::clone(engine), config.node.id, &config.peers)?,
-            rollback_detector: Arc::new(rollback_detector),
-            writer: LogWriter::start(segments)?,
-        })
-    }
-}
 
 /// All Raft groups of a node, and the connections to other nodes. Call [`shutdown`](Self::shutdown) to stop
 /// them.
@@ -100,92 +36,10 @@ pub struct MultiRaft {
     pub(super) env: ErasedBox<Arc<Env>>,
     pub(super) registry: Arc<GroupRegistry>,
     /// Serializes the creation of groups, so that none is started twice.
-    create_lock: tokio::sync::Mutex<()>,
+    pub(super) create_lock: tokio::sync::Mutex<()>,
 }
 
 impl MultiRaft {
-    /// Starts the `MultiRaft` without any groups. [`open_groups`](Self::open_groups) starts the groups on disk.
-    ///
-    /// # Errors
-    ///
-    /// `Invalid` for unusable timing, `Corrupt` if stored data is damaged or missing, `Unavailable` if a file
-    /// can't be read or written.
-    pub fn start(config: MultiRaftConfig) -> BoxFuture<'static, Result<Arc<Self>>> {
-        Box::pin(async move {
-            // Reject unusable timing before anything is written.
-            config.timing.raft_config(true)?;
-            let closing = CancellationToken::new();
-            let damage = DamageState::new(&closing);
-            let open = move || Ok((OpenedStore::open(&config, damage)?, config));
-            let (store, config) = task::run_blocking("opening the store", open).await?;
-
-            // Connect to the other nodes.
-            let timing = config.timing;
-            let node_id = config.node.id;
-            let identity = LocalIdentity {
-                cluster: config.cluster,
-                node: config.node,
-                election_max_ms: timing.election_max.as_millis() as u64,
-                rollback_detector: store.rollback_detector,
-                version: config.version,
-            };
-            let peers = Arc::new(store.peers);
-            let transport = Arc::new(Transport::new(
-                identity,
-                peers,
-                timing.clone(),
-                config.connector,
-            ));
-            for peer in transport.peers.ids() {
-                // `link` connects in the background. A peer that accepts the connection learns this node's
-                // current address.
-                transport.link(peer);
-            }
-
-            let snapshot_sender = Arc::new(SnapshotSender::new(Arc::clone(&transport), &timing));
-            let suspend_detector = SuspendDetector::new(
-                timing.clock_tolerance(),
-                tokio::time::Instant::now(),
-                kvorum_platform::wall_time(),
-            );
-            let env = Arc::new(Env {
-                engine: config.engine,
-                writer: store.writer,
-                log_caches: LogCacheBudget::new(timing.log_caches_bytes),
-                large_applies: ByteSemaphore::new(timing.log_caches_bytes),
-                disk_budget: DiskBudget::default(),
-                transport,
-                snapshot_sender,
-                node_id,
-                timing,
-                suspend_detector,
-                vote_queries: Default::default(),
-                hibernation: Hibernation::default(),
-                node_heartbeats: LivenessTable::default(),
-                failures: Default::default(),
-                disk_stall: Default::default(),
-                rows: Arc::default(),
-                replica_removed: tokio::sync::Notify::new(),
-                closing,
-            });
-            let registry = Arc::new(GroupRegistry::new(Arc::clone(&env)));
-
-            // These tasks run until `closing` is cancelled.
-            task::spawn(purge_logs(Arc::clone(&registry)));
-            task::spawn(hibernation::run(Arc::clone(&registry)));
-            task::spawn(incoming_copy::discard_abandoned(Arc::clone(&registry)));
-            task::spawn(health::run(Arc::clone(&registry)));
-            task::spawn(crate::failover::detect_failures(Arc::clone(&registry)));
-            task::spawn(delete_removed_replicas(Arc::clone(&env)));
-
-            Ok(Arc::new(Self {
-                env: ErasedBox::new(env),
-                registry,
-                create_lock: tokio::sync::Mutex::new(()),
-            }))
-        })
-    }
-
     /// Starts every group on disk that is not running yet. Call [`on_call`](Self::on_call) first: without a
     /// handler, the `MultiRaft` refuses all calls.
     ///
@@ -448,14 +302,18 @@ impl MultiRaft {
         group.stop().await;
         let removal = match is_removed().await {
             Ok(Some(removal)) => removal,
-            member_or_error => {
-                self.registry.remove(shard);
-                self.reopen(shard).await;
-                return member_or_error.map(|_| false);
+            Ok(None) => {
+                self.restart_replica(shard).await;
+                return Ok(false);
+            }
+            Err(error) => {
+                self.restart_replica(shard).await;
+                return Err(error);
             }
         };
 
-        let vote = bootstrap::newer_vote(Some(removal.vote), group.core().log.state.lock().vote);
+        let own_vote = group.core().log.state.lock().vote;
+        let vote = bootstrap::newer_vote(Some(removal.vote), own_vote);
         group.replica().close();
         self.begin_removal(shard, vote)
             .await
@@ -465,8 +323,9 @@ impl MultiRaft {
         Ok(true)
     }
 
-    /// Starts a replica again, and retries until it succeeds or the node shuts down.
-    async fn reopen(&self, shard: ShardId) {
+    /// Starts a stopped replica again, and retries until it succeeds or the node shuts down.
+    async fn restart_replica(&self, shard: ShardId) {
+        self.registry.remove(shard);
         while let Err(error) = self.open(shard).await {
             tracing::error!(%shard, %error, "can't start a replica again; retrying");
             tokio::select! {
@@ -532,24 +391,6 @@ impl MultiRaft {
         self.env.node_id
     }
 
-    pub fn peers(&self) -> &Arc<AddressBook> {
-        &self.env.transport.peers
-    }
-
-    /// Adds a node to the address book, and connects to it. Does nothing if the node is known, because only the node
-    /// itself can change its record. Blocks while a new record is synced.
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`AddressBook::learn`].
-    pub fn add_peer(&self, record: &NodeRecord) -> Result<()> {
-        if record.id != self.env.node_id && self.peers().get(record.id).is_none() {
-            self.peers().learn(record)?;
-            self.env.transport.link(record.id).wake();
-        }
-        Ok(())
-    }
-
     /// Calls `act` while no replica on this node changes its rows. Blocks the current thread, and delays all
     /// writes until `act` returns. Returns `None` without calling `act` if a snapshot is being installed, or
     /// if the node is too busy.
@@ -571,114 +412,6 @@ impl MultiRaft {
     /// after that, so the owner must shut down the `MultiRaft`.
     pub async fn disk_failed(&self) -> Error {
         self.env.writer.failed().await
-    }
-
-    /// Sends a small request to another node, or to this one, over the connection used for Raft messages.
-    /// `call` and `body` are defined by the caller.
-    ///
-    /// # Errors
-    ///
-    /// `Unavailable` if the node can't be reached or does not answer within `timeout`; it may still have
-    /// received the call. Otherwise the handler's error.
-    pub fn call(
-        &self,
-        to: NodeId,
-        call: CallId,
-        body: Bytes,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Result<Bytes>> {
-        Box::pin(async move {
-            if to == self.env.node_id {
-                let call = self.registry.call(to, call.number, body);
-                return match tokio::time::timeout(timeout, call).await {
-                    Ok(answer) => answer,
-                    Err(_) => Err(Error::unavailable(format!(
-                        "node {to} has not answered its own call within {timeout:?}"
-                    ))),
-                };
-            }
-
-            kvorum_platform::count_work("calls", 1);
-            // A call belongs to no group, so the group field of the frame contains the kind of call.
-            let transport = &self.env.transport;
-            let answer = transport
-                .call(to, FrameKind::Call, call.encode(), body, timeout)
-                .await?;
-            Ok(answer)
-        })
-    }
-
-    pub fn on_call(&self, handler: CallHandler) {
-        *self.registry.handler.write() = Some(handler);
-    }
-
-    pub fn faults(&self) -> &Arc<Faults> {
-        &self.env.transport.faults
-    }
-
-    /// Serves the `Channel` RPC of the node service: waits for the peer's Hello, answers it, then handles its
-    /// frames until the connection ends.
-    ///
-    /// Requirements on the gRPC server:
-    ///
-    /// - It must accept messages of [`MAX_MESSAGE_BYTES`](super::MAX_MESSAGE_BYTES).
-    /// - It must set `TCP_NODELAY` on accepted connections. Otherwise each response waits for a TCP
-    ///   acknowledgement, which adds 10 ms or more per write.
-    /// - It should use a stream window of [`STREAM_WINDOW_BYTES`](super::STREAM_WINDOW_BYTES).
-    /// - It should ping idle connections, so that connections to crashed nodes are closed.
-    ///
-    /// # Errors
-    ///
-    /// `PERMISSION_DENIED` if the peer belongs to another cluster, or has lost its data.
-    /// `FAILED_PRECONDITION` if the peer expected another node, or uses another election timeout.
-    /// After a malformed frame, the returned stream ends with `INVALID_ARGUMENT`.
-    pub fn accept_channel(
-        &self,
-        frames: Streaming<Frames>,
-    ) -> BoxFuture<'_, Result<FrameStream, Status>> {
-        Box::pin(accept(
-            Arc::clone(&self.env.transport),
-            self.registry.clone(),
-            frames,
-        ))
-    }
-
-    /// Serves the `Snapshot` RPC of the node service: one step of the transfer of a snapshot. With `is_disk_full`, only
-    /// transfers that have already begun, or that shrink a replica, are accepted.
-    ///
-    /// # Errors
-    ///
-    /// The same as for [`accept_channel`](Self::accept_channel). `NOT_FOUND` if this node has no replica of
-    /// the group, `RESOURCE_EXHAUSTED` if the group is already receiving a snapshot, `ABORTED` if the sender
-    /// must begin again with a new snapshot.
-    pub fn accept_snapshot(
-        &self,
-        mut chunks: Streaming<SnapshotChunk>,
-        is_disk_full: bool,
-    ) -> BoxFuture<'_, Result<SnapshotReply, Status>> {
-        Box::pin(async move {
-            let timeout = self.env.timing.snapshot_stall;
-            let Ok(first) = tokio::time::timeout(timeout, chunks.message()).await else {
-                return Err(Status::deadline_exceeded(
-                    "the first chunk did not arrive in time",
-                ));
-            };
-            let first = first?;
-            let head = first.and_then(|chunk| chunk.head).ok_or_else(|| {
-                Status::invalid_argument("the first chunk of a snapshot must contain its header")
-            })?;
-
-            snapshot_server::check(&self.env.transport.identity, &head)?;
-            if self.faults().is_blocked(NodeId(head.from_node)) {
-                return Err(Status::unavailable("blocked by an injected network fault"));
-            }
-
-            let shard = ShardId(head.group);
-            let group = self.registry.group(shard).ok_or_else(|| {
-                Status::not_found(format!("this node has no replica of shard {shard}"))
-            })?;
-            snapshot_server::receive(group, head, chunks, is_disk_full).await
-        })
     }
 
     /// Stops all groups and connections, then flushes the engine. Acknowledged writes are already on disk.

@@ -95,9 +95,8 @@ impl GroupRegistry {
 
     /// Returns the core that handles a vote request, or an error while this replica must not vote.
     ///
-    /// Some replicas without data don't vote; see [`RaftCore::can_vote`].
-    ///
-    /// A hibernating replica doesn't vote for another leader while its leader is running.
+    /// A replica protects a running leader, unless that leader is handing over (`is_transfer`). Some replicas without data
+    /// never vote; see [`RaftCore::can_vote`].
     fn voting_core(
         &self,
         candidate: NodeId,
@@ -121,7 +120,7 @@ impl GroupRegistry {
 
     /// Passes the heartbeat of a leader to its group, and returns the encoded response.
     async fn handle_heartbeat(&self, group: u64, body: &[u8]) -> HandlerResult {
-        let request: AppendEntriesRequest<TypeConfig> = request(body, "an append request")?;
+        let request: AppendEntriesRequest<TypeConfig> = decode_request(body, "an append request")?;
         let group = self.find(group)?;
         group.check_append(&request)?;
 
@@ -165,21 +164,22 @@ impl GroupRegistry {
         let answer = match kind {
             FrameKind::Append => return self.handle_heartbeat(group, &body).await,
             FrameKind::Vote => {
-                let request: VoteRequest<TypeConfig> = request(&body, "a vote request")?;
+                let request: VoteRequest<TypeConfig> = decode_request(&body, "a vote request")?;
                 let is_transfer = request.leadership_transfer_from.is_some();
                 let core = self.voting_core(from, group, is_transfer)?;
                 let answer = core.raft.vote(request).await.map_err(stopped)?;
                 codec::encode_message(&answer)
             }
             FrameKind::PreVote => {
-                let request: VoteRequest<TypeConfig> = request(&body, "a pre-vote request")?;
-                let core = self.voting_core(from, group, false)?;
+                let request: VoteRequest<TypeConfig> = decode_request(&body, "a pre-vote request")?;
+                let is_transfer = false;
+                let core = self.voting_core(from, group, is_transfer)?;
                 let answer = core.raft.pre_vote(request).await.map_err(stopped)?;
                 codec::encode_message(&answer)
             }
             FrameKind::TransferLeader => {
                 let request: TransferLeaderRequest<TypeConfig> =
-                    request(&body, "a transfer request")?;
+                    decode_request(&body, "a transfer request")?;
                 let group = self.find(group)?;
                 let answer = group
                     .core()
@@ -214,7 +214,10 @@ impl GroupRegistry {
 }
 
 /// Decodes the body of a request. A failure closes the connection.
-pub(crate) fn request<T: DeserializeOwned>(body: &[u8], what: &str) -> Result<T, HandlerError> {
+pub(crate) fn decode_request<T: DeserializeOwned>(
+    body: &[u8],
+    what: &str,
+) -> Result<T, HandlerError> {
     codec::decode_message(body, what).map_err(HandlerError::Malformed)
 }
 

@@ -82,9 +82,14 @@ async fn supervise(_ended: DropGuard, group: Arc<Group>) {
 /// Restarts the core, retrying until it succeeds. Returns `false` if the node shuts down first.
 async fn restart(group: &Arc<Group>, backoff: &mut Backoff) -> bool {
     loop {
-        let Some(_) = group.closing.run_until_cancelled(backoff.wait()).await else {
+        if group
+            .closing
+            .run_until_cancelled(backoff.wait())
+            .await
+            .is_none()
+        {
             return false;
-        };
+        }
         match RaftCore::start(&group.env, group.id(), true).await {
             Ok(core) => {
                 tracing::info!(shard = %group.id(), "the replica has been restarted");
@@ -137,8 +142,8 @@ async fn watch_core(group: &Group, core: &RaftCore) -> String {
         }
         group.publish(current.leadership);
 
-        // The full metrics change several times for each entry, so ignore them while the role stays the same. If the
-        // core ends, both channels are closed.
+        // The full metrics change several times for each entry, so first wait for a new role: a follower without a limit,
+        // and a leader until it may note its commit index again. If the core ends, both channels are closed.
         let new_role = server_metrics.wait_until(|new| {
             new.state != current.state
                 || new.vote != current.vote

@@ -111,20 +111,20 @@ impl LogIndex {
     /// Returns entries that are stored in a segment, until their total size reaches `limit_bytes`. The entry
     /// that reaches the limit is included.
     pub fn entries_in(&self, segment: u64, limit_bytes: u64) -> Vec<(ShardId, IndexedEntry)> {
-        let mut found = Vec::new();
+        let mut entries = Vec::new();
         let mut size_bytes = 0;
         for (group, index) in &self.groups {
             for entry in index.entries.values() {
                 if size_bytes >= limit_bytes {
-                    return found;
+                    return entries;
                 }
                 if entry.location.segment == segment {
                     size_bytes += u64::from(entry.location.length);
-                    found.push((*group, *entry));
+                    entries.push((*group, *entry));
                 }
             }
         }
-        found
+        entries
     }
 
     /// Returns changes with the current vote and purge position of each group. Each new segment begins with
@@ -164,17 +164,17 @@ impl LogIndex {
             }
         }
 
-        for (group, index) in &self.groups {
-            let mut next = index.purged.map(|purged| purged.index + 1);
-            for found in index.entries.keys() {
-                if let Some(missing) = next
-                    && missing != *found
+        for (group, log) in &self.groups {
+            let mut next = log.purged.map(|purged| purged.index + 1);
+            for index in log.entries.keys() {
+                if let Some(expected) = next
+                    && expected != *index
                 {
                     return Err(Error::corrupt(format!(
-                        "the log of group {group} has a gap: entry {missing} is missing before {found}"
+                        "the log of group {group} has a gap: entry {expected} is missing before {index}"
                     )));
                 }
-                next = Some(found + 1);
+                next = Some(index + 1);
             }
         }
         Ok(())

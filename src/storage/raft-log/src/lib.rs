@@ -11,19 +11,17 @@
 //! A write appends one record with the changes of any number of groups. An index in memory knows where each
 //! entry is.
 //!
-//! Each segment starts with the votes and purge positions of all groups. So the oldest segment can be deleted
-//! when its entries have been purged. If a group that is rarely written keeps an old segment alive, its
-//! entries are copied to the end of the log. This is called *cleaning*, and each write does at most one step of it.
+//! Each file is a *segment*, and starts with the votes and purge positions of all groups. So the oldest segment can be
+//! deleted when its entries have been purged.
 //!
-//! A busy log doesn't delete its oldest file, but *recycles* it for the next segment. Overwriting a file allocates no
-//! blocks and doesn't change its size, so a sync writes no metadata. For the same reason, a new file is *padded* with zeros
-//! ahead of small records.
+//! This file opens the log, and reads from it. `writing` appends to it, and `cleaning` deletes old segments.
 //!
 //! [Raft Engine]: https://github.com/tikv/raft-engine
 
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
+mod cleaning;
 pub mod entry;
 mod files;
 mod index;
@@ -31,12 +29,13 @@ mod record;
 mod recovery;
 #[cfg(test)]
 mod tests;
+mod writing;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, RwLock};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use files::{DiskSegments, MemorySegments, SegmentDirectory, SegmentFile};
@@ -45,20 +44,12 @@ pub use record::{LogChange, RecordPosition};
 
 use entry::{LogId, StoredEntry, Vote};
 use index::LogIndex;
-use kvorum_platform::{reached, tunable};
+use kvorum_platform::tunable;
 use kvorum_rows::pending_operations::{DiskOperation, PendingOperations};
 use kvorum_types::{Error, Result, ShardId};
 
 /// When a segment has reached this size, a new segment is started.
 const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
-const MAX_PADDING_BYTES: u64 = 256 * 1024;
-/// If the oldest segment still has needed entries, cleaning can copy them to the end of the log, and then
-/// delete the segment. It does this only if most of the log is unused: the log must be larger than this
-/// number of full segments plus twice the size of all needed entries.
-const MIN_SEGMENTS: u64 = 4;
-/// The approximate number of bytes that cleaning copies at once. It is small, because a write waits for the
-/// copy.
-const COPIED_BYTES: u64 = 1024 * 1024;
 
 /// The state of a group's log when it is opened.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
@@ -68,6 +59,24 @@ pub struct LogSummary {
     pub purged: Option<LogId>,
     pub first: Option<IndexedEntry>,
     pub last: Option<IndexedEntry>,
+}
+
+/// The log of all groups of a node.
+pub struct SegmentLog {
+    directory: Arc<dyn SegmentDirectory>,
+    segment_bytes: u64,
+    /// Unused segments are kept for recycling while the log is smaller than this.
+    recycling_limit_bytes: u64,
+    tail: Mutex<Tail>,
+    /// The end of the log at the last sync. Unlike `tail`, this is never locked during a write.
+    synced_end: Mutex<RecordPosition>,
+    /// The first error of reading a damaged entry.
+    corruption: OnceLock<Error>,
+    index: RwLock<LogIndex>,
+    files: RwLock<BTreeMap<u64, Arc<dyn SegmentFile>>>,
+    size_bytes: AtomicU64,
+    /// The operations of the whole node. The log registers its reads here.
+    pub pending: Arc<PendingOperations>,
 }
 
 /// The last segment, to which records are appended.
@@ -83,7 +92,7 @@ struct Tail {
     /// The number of bytes of the segment that are on disk.
     synced: u64,
     /// Whether old segments may have to be deleted before the next write.
-    cleans: bool,
+    needs_cleaning: bool,
     /// The first write error. All later writes return the same error, because the contents of the disk are
     /// unknown.
     failed: Option<Error>,
@@ -107,24 +116,6 @@ impl Tail {
             offset: self.length,
         }
     }
-}
-
-/// The log of all groups of a node.
-pub struct SegmentLog {
-    directory: Arc<dyn SegmentDirectory>,
-    segment_bytes: u64,
-    /// Unused segments are kept for recycling while the log is smaller than this.
-    recycling_limit_bytes: u64,
-    tail: Mutex<Tail>,
-    /// The end of the log at the last sync. Unlike `tail`, this is never locked during a write.
-    synced_end: Mutex<RecordPosition>,
-    /// The first error of reading a damaged entry.
-    corruption: OnceLock<Error>,
-    index: RwLock<LogIndex>,
-    files: RwLock<BTreeMap<u64, Arc<dyn SegmentFile>>>,
-    size_bytes: AtomicU64,
-    /// The operations of the whole node. The log registers its reads here.
-    pub pending: Arc<PendingOperations>,
 }
 
 impl SegmentLog {
@@ -151,7 +142,11 @@ impl SegmentLog {
         let Some(last) = directory.list()?.pop() else {
             return Ok(false);
         };
-        Ok(last > 1 || directory.open(last)?.length()? > record::HEADER_BYTES as u64)
+        if last > 1 {
+            return Ok(true);
+        }
+        let first_segment = directory.open(last)?;
+        Ok(first_segment.length()? > record::HEADER_BYTES as u64)
     }
 
     /// Opens the intact records of a log for reading. [`corruption`](Self::corruption) returns the first damage.
@@ -211,7 +206,7 @@ impl SegmentLog {
             length,
             file_bytes: length,
             synced: length,
-            cleans: true,
+            needs_cleaning: true,
             failed: None,
             buffer: Vec::new(),
         };
@@ -266,255 +261,6 @@ impl SegmentLog {
         let index = self.index.read();
         let last_old = index.groups.get(&group)?.entries.values().rfind(is_old)?;
         Some(last_old.log_id.index)
-    }
-
-    /// Completes the cleaning of old segments, of which each write does only one step.
-    ///
-    /// # Errors
-    ///
-    /// The same as for [`write`](Self::write).
-    pub fn finish_cleaning(&self) -> Result<()> {
-        loop {
-            let mut tail = self.tail.lock();
-            let has_more = tail.try_write(|tail| self.clean(tail, MIN_SEGMENTS))?;
-            if !has_more {
-                return Ok(());
-            }
-            // Let a waiting write go first.
-            MutexGuard::unlock_fair(tail);
-        }
-    }
-
-    /// Writes all `changes` in one record, and returns its size in bytes. If `sync` is true, this record and
-    /// all earlier ones are on disk when this returns. Otherwise a crash may lose them.
-    ///
-    /// # Errors
-    ///
-    /// `Unavailable` if the disk fails. All later writes return the same error.
-    pub fn write(&self, changes: &[LogChange], sync: bool) -> Result<u64> {
-        self.tail.lock().try_write(|tail| {
-            // A new segment may allow old ones to be deleted. Each write then does one step of this, until none is
-            // left.
-            if tail.length >= self.segment_bytes {
-                self.start_segment(tail)?;
-                tail.cleans = true;
-            }
-            if tail.cleans {
-                tail.cleans = self.clean(tail, MIN_SEGMENTS)?;
-            }
-            self.append(tail, changes, sync)
-        })
-    }
-
-    /// Deletes the segments now, including the current one, and copies their remaining entries to a new one. Stops at a
-    /// segment in which these entries exceed `max_copied_bytes`.
-    ///
-    /// # Errors
-    ///
-    /// The same as for [`write`](Self::write).
-    pub fn shrink(&self, max_copied_bytes: u64) -> Result<()> {
-        let last = self.tail.lock().number;
-        // Release the lock after each step, so that writes continue.
-        loop {
-            let step = |tail: &mut Tail| self.shrink_step(tail, last, max_copied_bytes);
-            let has_more = self.tail.lock().try_write(step)?;
-            if !has_more {
-                return Ok(());
-            }
-        }
-    }
-
-    /// Does one step to delete the oldest segment, unless it is newer than `last`. Returns whether there may be more to do.
-    fn shrink_step(&self, tail: &mut Tail, last: u64, max_copied_bytes: u64) -> Result<bool> {
-        let oldest = self.oldest_segment(tail);
-        if oldest > last || self.index.read().used_bytes(oldest) > max_copied_bytes {
-            return Ok(false);
-        }
-        if oldest == tail.number {
-            // The tail can't be deleted, so start a new one first.
-            self.start_segment(tail)?;
-            return Ok(true);
-        }
-        self.clean(tail, 0)
-    }
-
-    fn oldest_segment(&self, tail: &Tail) -> u64 {
-        let files = self.files.read();
-        files.keys().next().copied().unwrap_or(tail.number)
-    }
-
-    /// Rejects all further writes with this error.
-    pub fn stop(&self, error: &Error) {
-        self.tail.lock().failed.get_or_insert_with(|| error.clone());
-    }
-
-    /// Appends one record to the tail, and returns its size in bytes. Without changes, only syncs.
-    fn append(&self, tail: &mut Tail, changes: &[LogChange], sync: bool) -> Result<u64> {
-        let mut record_bytes = 0;
-        let mut locations = Vec::new();
-        if !changes.is_empty() {
-            tail.buffer.clear();
-            locations = record::encode(
-                changes,
-                tail.end(),
-                tail.salt,
-                tail.synced,
-                &mut tail.buffer,
-            )?;
-            tail.file.append(&tail.buffer)?;
-            reached("log_appended");
-
-            record_bytes = tail.buffer.len() as u64;
-            tail.length += record_bytes;
-            if tail.length > tail.file_bytes {
-                self.grow(tail, record_bytes)?;
-            }
-        }
-
-        if sync {
-            tail.file.sync()?;
-            reached("log_synced");
-            tail.synced = tail.length;
-            self.directory.set_synced_end(Some(tail.end()))?;
-            *self.synced_end.lock() = tail.end();
-        }
-
-        // Readers see the changes only now, after the write has succeeded.
-        let mut index = self.index.write();
-        for (change, location) in changes.iter().zip(locations) {
-            index.apply(change, location);
-        }
-        Ok(record_bytes)
-    }
-
-    /// Accounts for a record that has extended the file, and pads the file if several such records fit into the padding.
-    fn grow(&self, tail: &mut Tail, record_bytes: u64) -> Result<()> {
-        let remaining_bytes = self.segment_bytes.saturating_sub(tail.length);
-        let padding_bytes = MAX_PADDING_BYTES.min(tail.length / 4).min(remaining_bytes);
-        if padding_bytes >= 4 * record_bytes {
-            tail.file.pad(padding_bytes)?;
-        }
-        self.set_file_bytes(tail, tail.file.length()?);
-        Ok(())
-    }
-
-    /// Records the new size of the tail's file.
-    fn set_file_bytes(&self, tail: &mut Tail, file_bytes: u64) {
-        // The addition wraps around if the file shrinks.
-        self.size_bytes
-            .fetch_add(file_bytes.wrapping_sub(tail.file_bytes), Ordering::Relaxed);
-        tail.file_bytes = file_bytes;
-    }
-
-    /// Removes a segment from the state in memory. The caller deletes or recycles its file.
-    fn forget_segment(&self, number: u64) -> Result<()> {
-        let removed = self.files.write().remove(&number);
-        if let Some(file) = removed {
-            self.size_bytes.fetch_sub(file.length()?, Ordering::Relaxed);
-        }
-        self.index.write().forget_segment(number);
-        Ok(())
-    }
-
-    /// Syncs the current segment, and starts a new one.
-    fn start_segment(&self, tail: &mut Tail) -> Result<()> {
-        // Remove the padding or the recycled bytes, so that the finished segment ends with its last record.
-        tail.file.trim()?;
-        reached("segment_trimmed");
-        self.set_file_bytes(tail, tail.length);
-        tail.file.sync()?;
-
-        // The new segment begins with everything from the older ones, except for their entries.
-        let number = tail.number + 1;
-        let salt = rand::random();
-        let mut contents = record::header(salt);
-        let changes = self.index.read().votes_and_purges();
-        if !changes.is_empty() {
-            let position = RecordPosition {
-                segment: number,
-                offset: contents.len() as u64,
-            };
-            record::encode(&changes, position, salt, 0, &mut contents)?;
-        }
-
-        // Reuse the file of the oldest segment if nothing in it is needed.
-        let oldest = self.oldest_segment(tail);
-        let can_recycle = oldest < tail.number && self.index.read().used_bytes(oldest) == 0;
-        tail.file = if can_recycle {
-            self.forget_segment(oldest)?;
-            self.directory.recycle(oldest, number, &contents)?
-        } else {
-            self.directory.create(number, &contents)?
-        };
-
-        tail.file_bytes = tail.file.length()?;
-        tail.number = number;
-        tail.salt = salt;
-        tail.length = contents.len() as u64;
-        tail.synced = tail.length;
-        self.size_bytes
-            .fetch_add(tail.file_bytes, Ordering::Relaxed);
-        self.files.write().insert(number, tail.file.clone());
-        Ok(())
-    }
-
-    /// Deletes the oldest segment if its entries are no longer needed, unless it will be recycled. If few of them are
-    /// needed, or most of the log is unused, copies some to the end of the log. Returns whether there may be more to
-    /// do.
-    ///
-    /// Nothing is copied unless the log has more than `min_segments`. With 0, no segment is kept for recycling either.
-    fn clean(&self, tail: &mut Tail, min_segments: u64) -> Result<bool> {
-        let oldest = self.oldest_segment(tail);
-        if oldest == tail.number {
-            return Ok(false);
-        }
-        let segments = self.files.read().len() as u64;
-        let used_bytes = self.index.read().used_bytes(oldest);
-        let total_used_bytes = self.used_bytes();
-
-        // Entries that are still needed must first be copied, which is not always worth it.
-        if used_bytes > 0 {
-            let extra_segments = segments.saturating_sub(min_segments);
-            let is_log_mostly_unused = extra_segments * self.segment_bytes > 2 * total_used_bytes;
-            let is_cheap = extra_segments > 0 && used_bytes <= self.segment_bytes / 64;
-            if !is_log_mostly_unused && !is_cheap {
-                return Ok(false);
-            }
-            self.copy_to_end(tail, oldest)?;
-            reached("segment_copied");
-            return Ok(true);
-        }
-
-        // A busy log keeps the unused segment, and recycles it later.
-        let is_shrinking = min_segments == 0;
-        let is_busy = total_used_bytes >= self.segment_bytes;
-        if !is_shrinking && is_busy && self.size_bytes() <= self.recycling_limit_bytes {
-            return Ok(false);
-        }
-
-        // The copies and purges that make the segment unnecessary must be on disk before it is deleted.
-        tail.file.sync()?;
-        tail.synced = tail.length;
-        self.forget_segment(oldest)?;
-        self.directory.remove(oldest)?;
-        reached("segment_removed");
-        Ok(true)
-    }
-
-    /// Copies about [`COPIED_BYTES`] of a segment's entries to the end of the log. The index then refers to the copies.
-    fn copy_to_end(&self, tail: &mut Tail, segment: u64) -> Result<()> {
-        let entries = self.index.read().entries_in(segment, COPIED_BYTES);
-        let mut changes = Vec::with_capacity(entries.len());
-        for (group, indexed) in entries {
-            let stored = self.read_entry(group, &indexed)?;
-            changes.push(LogChange::Append {
-                group,
-                entry: stored.entry,
-                end_position: stored.end_position,
-            });
-        }
-        self.append(tail, &changes, false)?;
-        Ok(())
     }
 
     pub fn summary(&self, group: ShardId) -> LogSummary {

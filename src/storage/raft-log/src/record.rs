@@ -149,9 +149,11 @@ pub(super) fn salt_of(contents: &[u8]) -> Option<u64> {
 
 /// Returns the salt of a segment whose header is damaged: the copy with which the first record is valid.
 pub(super) fn guess_salt(segment: u64, contents: &Bytes) -> Option<u64> {
-    let mut salts = contents.get(MAGIC.len()..HEADER_BYTES)?;
-    let salts = [salts.get_u64(), !salts.get_u64()];
-    salts
+    // The header has the salt twice: as it is, and inverted.
+    let mut copies = contents.get(MAGIC.len()..HEADER_BYTES)?;
+    let plain = copies.get_u64();
+    let inverted = copies.get_u64();
+    [plain, !inverted]
         .into_iter()
         .find(|salt| LogRecord::read(segment, *salt, contents, HEADER_BYTES).is_some())
 }

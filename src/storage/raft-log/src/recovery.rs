@@ -26,7 +26,7 @@ pub(super) struct Recovered {
     /// The last segment without its invalid end. After a crash, it may end with an incomplete record, with padding, or
     /// with the old bytes of a recycled file.
     pub tail: Bytes,
-    /// The salt of the last segment.
+    /// The random number in the header of the last segment, on which the checksums of its records depend.
     pub salt: u64,
     /// The first sign that synced data is damaged or missing. The index then has only the intact records.
     pub damage: Option<Error>,
@@ -64,20 +64,9 @@ pub(super) fn recover(directory: &dyn SegmentDirectory) -> Result<Recovered> {
 
     // Check that nothing is missing at the end of the log, or from a group.
     let synced_end = directory.synced_end()?;
-    if let Some(last) = numbers.last() {
-        let end = RecordPosition {
-            segment: *last,
-            offset: log.tail.len() as u64,
-        };
-        if let Some(synced) = synced_end
-            && end < synced
-        {
-            log.report(format!(
-                "the Raft log is damaged: it ends at {end}, but was synced up to {synced}"
-            ));
-        }
-    } else {
-        log.report("the Raft log of this node is missing".into());
+    match numbers.last() {
+        Some(last) => log.check_end(*last, synced_end),
+        None => log.report("the Raft log of this node is missing".into()),
     }
     if let Err(gap) = log.index.check(&log.reached) {
         log.report(gap.message);
@@ -88,6 +77,21 @@ pub(super) fn recover(directory: &dyn SegmentDirectory) -> Result<Recovered> {
 impl Recovered {
     fn report(&mut self, damage: String) {
         self.damage.get_or_insert_with(|| Error::corrupt(damage));
+    }
+
+    /// Reports damage if the log ends before the position that was noted as synced.
+    fn check_end(&mut self, last_segment: u64, synced_end: Option<RecordPosition>) {
+        let end = RecordPosition {
+            segment: last_segment,
+            offset: self.tail.len() as u64,
+        };
+        if let Some(synced) = synced_end
+            && end < synced
+        {
+            self.report(format!(
+                "the Raft log is damaged: it ends at {end}, but was synced up to {synced}"
+            ));
+        }
     }
 
     /// Adds the changes of a segment to the index, and makes it the tail.
@@ -125,7 +129,7 @@ impl Recovered {
             self.report(format!(
                 "segment {number} of the Raft log is damaged at byte {offset}, although it was on disk"
             ));
-            let next_record = later_offsets.find(|at| read(*at).is_some());
+            let next_record = later_offsets.find(|later| read(*later).is_some());
             offset = next_record.unwrap_or(contents.len());
         }
 

@@ -8,6 +8,7 @@ use openraft::impls::EntryPayload;
 use proptest::prelude::*;
 
 use super::*;
+use crate::cleaning::MIN_SEGMENTS;
 use crate::entry::Payload;
 use crate::entry::counted_bytes;
 use crate::entry::{LeaderId, LogEntry};
@@ -257,7 +258,7 @@ proptest! {
         }
         // Normally, the cleaning of old segments (see `MIN_SEGMENTS`) begins when a new segment is started.
         // Each write then does a part of it. Begin the cleaning here, and make enough writes to complete it.
-        log.tail.lock().cleans = true;
+        log.tail.lock().needs_cleaning = true;
         for _ in 0..200 {
             log.write(&[], true).expect("writes");
         }

@@ -54,8 +54,8 @@ pub struct DuePage {
 pub fn read_page(view: &dyn View, range: &KeyRange) -> Result<DuePage> {
     let mut page = DuePage::default();
     let mut size_bytes = 0;
-    for found in view.scan(Family::Expiry, range, Direction::Forward) {
-        let (row, _) = found?;
+    for entry in view.scan(Family::Expiry, range, Direction::Forward) {
+        let (row, _) = entry?;
         if page.keys.len() >= MAX_PAGE_KEYS || size_bytes >= MAX_PAGE_BYTES {
             page.rest = Some(KeyRange::new(row, range.end.clone()));
             break;

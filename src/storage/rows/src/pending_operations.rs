@@ -47,33 +47,6 @@ pub struct OverdueOperation {
     pub delay: Duration,
 }
 
-/// Has its own cache line, so that threads don't slow each other down.
-#[derive(Default)]
-#[repr(align(64))]
-struct Slot(AtomicU64);
-
-impl Slot {
-    fn try_occupy(&self, kind: DiskOperation, due_ms: u64) -> bool {
-        let value = due_ms << KIND_BITS | kind as u64;
-        let exchanged = self
-            .0
-            .compare_exchange(FREE, value, Ordering::Relaxed, Ordering::Relaxed);
-        exchanged.is_ok()
-    }
-
-    /// Returns the operation in this slot if it is due at `now_ms`.
-    fn overdue(&self, now_ms: u64) -> Option<OverdueOperation> {
-        let value = self.0.load(Ordering::Relaxed);
-        if value == FREE {
-            return None;
-        }
-        let due_ms = value >> KIND_BITS;
-        let kind = DiskOperation::ALL[usize::from(value as u8)];
-        let delay = Duration::from_millis(now_ms.checked_sub(due_ms)?);
-        Some(OverdueOperation { kind, delay })
-    }
-}
-
 /// The operations that are in progress on a node.
 pub struct PendingOperations {
     clock_ms: AtomicU64,
@@ -132,6 +105,33 @@ impl Drop for PendingOperation<'_> {
         if let Some(slot) = self.0 {
             slot.0.store(FREE, Ordering::Relaxed);
         }
+    }
+}
+
+/// Has its own cache line, so that threads don't slow each other down.
+#[derive(Default)]
+#[repr(align(64))]
+struct Slot(AtomicU64);
+
+impl Slot {
+    fn try_occupy(&self, kind: DiskOperation, due_ms: u64) -> bool {
+        let value = due_ms << KIND_BITS | kind as u64;
+        let exchanged = self
+            .0
+            .compare_exchange(FREE, value, Ordering::Relaxed, Ordering::Relaxed);
+        exchanged.is_ok()
+    }
+
+    /// Returns the operation in this slot if it is due at `now_ms`.
+    fn overdue(&self, now_ms: u64) -> Option<OverdueOperation> {
+        let value = self.0.load(Ordering::Relaxed);
+        if value == FREE {
+            return None;
+        }
+        let due_ms = value >> KIND_BITS;
+        let kind = DiskOperation::ALL[usize::from(value as u8)];
+        let delay = Duration::from_millis(now_ms.checked_sub(due_ms)?);
+        Some(OverdueOperation { kind, delay })
     }
 }
 

@@ -113,7 +113,7 @@ pub fn between(shard: ShardId, after: Timestamp, through: Timestamp) -> KeyRange
 ///
 /// Errors of the engine, and `Corrupt` if a key is too short.
 pub fn stored(view: &dyn View, family: Family) -> Result<Vec<ShardId>> {
-    let mut found = Vec::new();
+    let mut shards = Vec::new();
     let mut next = Some(0);
     while let Some(first) = next {
         let rest = KeyRange::new(key(ShardId(first), Timestamp::ZERO, &[]), None);
@@ -122,10 +122,11 @@ pub fn stored(view: &dyn View, family: Family) -> Result<Vec<ShardId>> {
         };
         let (row, _) = first_row?;
         let (shard, ..) = parse_key(&row)?;
-        found.push(shard);
+        shards.push(shard);
+        // Jump over the other rows of this history.
         next = shard.0.checked_add(1);
     }
-    Ok(found)
+    Ok(shards)
 }
 
 #[cfg(test)]

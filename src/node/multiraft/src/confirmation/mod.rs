@@ -205,17 +205,21 @@ impl Group {
     /// Asks the other voters for their votes, until they form a majority with `supporters`. Begins with as few as
     /// possible, and asks the others after [`HEDGE_DELAY`].
     async fn ask_voters(&self, view: &LeaderView, mut supporters: Vec<NodeId>) -> Result<()> {
-        let mut voters = Vec::from_iter(view.voter_sets.iter().flatten().copied());
+        let mut voters: Vec<NodeId> = Vec::new();
+        for voter_set in &view.voter_sets {
+            voters.extend(voter_set);
+        }
         self.env.vote_queries.sort_by_preference(&mut voters);
 
-        let mut asked = supporters.clone();
+        // A voter is spare if those before it can already form a majority.
+        let mut counted = supporters.clone();
         let mut replies = FuturesUnordered::new();
         for voter in voters {
-            if asked.contains(&voter) {
+            if counted.contains(&voter) {
                 continue;
             }
-            let is_spare = is_majority(&view.voter_sets, &asked);
-            asked.push(voter);
+            let is_spare = is_majority(&view.voter_sets, &counted);
+            counted.push(voter);
             replies.push(async move {
                 if is_spare {
                     tokio::time::sleep(HEDGE_DELAY).await;

@@ -52,9 +52,12 @@ async fn detect(registry: &GroupRegistry) {
     loop {
         // Sleep until the first node may have been silent for too long, or a connection is refused.
         let trusted = trusted_nodes(env);
-        let suspicion_times = trusted.iter().filter_map(|node| env.suspicion_time(*node));
-        let latest = Instant::now() + env.timing.failure_timeout();
-        let due = suspicion_times.fold(latest, Instant::min);
+        let mut due = Instant::now() + env.timing.failure_timeout();
+        for node in &trusted {
+            if let Some(time) = env.suspicion_time(*node) {
+                due = due.min(time);
+            }
+        }
         tokio::select! {
             () = sleep_until(due) => {}
             () = env.transport.connection_refused.notified() => {}

@@ -48,7 +48,7 @@ async fn replace_leader(group: &Arc<Group>, failed: NodeId) -> Result<()> {
     }
     *group.suspected_leader.lock() = Some(vote.leader_id);
 
-    // A transfer to another node has no other effect on this replica than to lift the rule.
+    // Pretend that the leader hands over to itself. On this replica, that only lifts the rule against campaigning.
     let request = TransferLeaderRequest::new(vote, failed, None);
     let lifted = core
         .raft
@@ -66,6 +66,7 @@ async fn replace_leader(group: &Arc<Group>, failed: NodeId) -> Result<()> {
     };
     let turn = (position as u64 + group.id().0) % voters.len() as u64;
 
+    // The pauses grow with each attempt, and leave a turn for every other voter.
     let step = group.env.timing.heartbeat / 10;
     sleep(step * turn as u32).await;
     for attempt in 1..=MAX_ATTEMPTS {

@@ -14,7 +14,7 @@ use futures::FutureExt;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::core::Env;
-use crate::group::TRANSFER_LAG_ENTRIES;
+use crate::leader_transfer::TRANSFER_LAG_ENTRIES;
 use crate::membership::has_majority;
 use crate::registry::GroupRegistry;
 use crate::{DiskPressure, Group};
@@ -32,23 +32,15 @@ impl GiveWay {
     /// Must be called by the task that sends the heartbeats, so that a leader without this check sends none.
     pub fn check(&mut self, registry: &GroupRegistry, passed: Duration) {
         let env = &registry.env;
-        let pending = &env.writer.segments.pending;
-        pending.advance_clock(passed);
-
-        // Update the stall time of this node.
-        let overdue = pending.overdue().max_by_key(|operation| operation.delay);
-        env.disk_stall
-            .lock()
-            .observe(passed, overdue, env.timing.election_max);
+        env.update_stall_time(passed);
 
         // Give way in each group that has a healthier successor.
         let mut previous = std::mem::take(&mut self.0);
         let healthier = env.healthier_nodes();
-        let groups = if healthier.is_empty() || bugs::on(Bug::StalledLeaderStays) {
-            Vec::new()
-        } else {
-            registry.groups()
-        };
+        let mut groups = Vec::new();
+        if !healthier.is_empty() && !bugs::on(Bug::StalledLeaderStays) {
+            groups = registry.groups();
+        }
         let mut woken = 0;
         for group in groups {
             let Some(successor) = group.successor(&healthier) else {
@@ -78,6 +70,16 @@ impl GiveWay {
 }
 
 impl Env {
+    /// Updates the measure of how much this node is held up by its disk; see `disk_stall`.
+    fn update_stall_time(&self, passed: Duration) {
+        let pending = &self.writer.segments.pending;
+        pending.advance_clock(passed);
+        let overdue = pending.overdue().max_by_key(|operation| operation.delay);
+        self.disk_stall
+            .lock()
+            .observe(passed, overdue, self.timing.election_max);
+    }
+
     /// Returns the nodes that should lead instead of this one. There are none unless this node is impaired.
     pub fn healthier_nodes(&self) -> BTreeSet<NodeId> {
         let stall = *self.disk_stall.lock();
@@ -117,12 +119,15 @@ impl Group {
             return None;
         }
 
-        let mut candidates = self.members().voters;
-        candidates.retain(|voter| healthier.contains(voter));
-        let lags = candidates
-            .into_iter()
-            .filter_map(|voter| Some((self.lag_of(voter)?, voter)));
-        let (lag_entries, successor) = lags.min()?;
+        let mut candidates = Vec::new();
+        for voter in self.members().voters {
+            if healthier.contains(&voter)
+                && let Some(lag_entries) = self.lag_of(voter)
+            {
+                candidates.push((lag_entries, voter));
+            }
+        }
+        let (lag_entries, successor) = candidates.into_iter().min()?;
         if lag_entries > TRANSFER_LAG_ENTRIES {
             return None;
         }

@@ -17,26 +17,6 @@ use crate::{AppliedRecord, DiskPressure, Group, LogId, RemovalVote, TypeConfig, 
 use kvorum_raft_log::LogChange;
 use kvorum_types::{Error, Result};
 
-/// Whether no log can contain both entries, because the ids of leaders never decrease along a log.
-pub(super) fn contradict(a: &LogId, b: &LogId) -> bool {
-    (a.index <= b.index && a.leader_id > b.leader_id)
-        || (a.index >= b.index && a.leader_id < b.leader_id)
-}
-
-/// Whether this replica has committed another entry at the index of `other`, which is from an earlier leader than
-/// `committed`. The ids alone don't show this. `id_at` looks up the local log.
-fn replaces_committed(
-    committed: &LogId,
-    other: &LogId,
-    id_at: impl Fn(u64) -> Option<LogId>,
-) -> bool {
-    other.index < committed.index
-        && other.leader_id < committed.leader_id
-        // After a snapshot, the log may still have entries that were never committed.
-        && id_at(committed.index) == Some(*committed)
-        && id_at(other.index).is_some_and(|own| own != *other)
-}
-
 impl Group {
     /// Checks an append request before Raft sees it.
     ///
@@ -59,8 +39,16 @@ impl Group {
         self.progress
             .leader_commit
             .fetch_max(leader_commit, Ordering::Relaxed);
+        self.take_disk_space(request, leader_commit)
+    }
 
-        // A full disk takes no more entries, unless the group needs them here for its majority.
+    /// Takes the space for the entries of a request from the disk budget.
+    fn take_disk_space(
+        &self,
+        request: &AppendEntriesRequest<TypeConfig>,
+        leader_commit: u64,
+    ) -> Result<()> {
+        // A full disk takes only deletions, unless the group needs this replica for its majority.
         if !request.entries.is_empty()
             && self.env.disk_budget.pressure() == DiskPressure::Exhausted
             && self.has_majority_among(&self.env.healthier_nodes())
@@ -88,6 +76,7 @@ impl Group {
             contradict(&committed, other)
                 || replaces_committed(&committed, other, |index| core.log.id_at(index))
         };
+        // The request shows that the leader's log has these entries.
         let mut in_leader_log = request
             .prev_log_id
             .into_iter()
@@ -227,6 +216,26 @@ impl Group {
         });
         true
     }
+}
+
+/// Whether no log can contain both entries, because the ids of leaders never decrease along a log.
+pub(super) fn contradict(a: &LogId, b: &LogId) -> bool {
+    (a.index <= b.index && a.leader_id > b.leader_id)
+        || (a.index >= b.index && a.leader_id < b.leader_id)
+}
+
+/// Whether this replica has committed another entry at the index of `other`, which is from an earlier leader than
+/// `committed`. The ids alone don't show this. `id_at` looks up the local log.
+fn replaces_committed(
+    committed: &LogId,
+    other: &LogId,
+    id_at: impl Fn(u64) -> Option<LogId>,
+) -> bool {
+    other.index < committed.index
+        && other.leader_id < committed.leader_id
+        // After a snapshot, the log may still have entries that were never committed.
+        && id_at(committed.index) == Some(*committed)
+        && id_at(other.index).is_some_and(|own| own != *other)
 }
 
 #[cfg(test)]

@@ -36,6 +36,15 @@ struct Goal {
 }
 
 /// Measures lag in time, not in entries: a replica keeps up if it reaches each observed goal within a limit.
+///
+/// The *goal* is the newest index at some moment. Once the replica has applied it, the newest index becomes the next goal:
+///
+/// ```text
+/// time    applied    newest    goal    keeps up, with a limit of 2 s
+/// 0 s     10         20        20      not proven yet
+/// 1 s     25         90        90      yes: 20 was reached in time
+/// 4 s     80         95        90      no
+/// ```
 #[derive(Default)]
 pub(super) struct LagTracker {
     goal: Option<Goal>,

@@ -72,14 +72,15 @@ impl Group {
 
     /// Whether the replica has been frozen for much longer than a merge usually takes.
     pub(super) fn has_stalled_merge(&self) -> bool {
-        let Some(at) = self.state().frozen.as_ref().map(|frozen| frozen.at) else {
+        let Some(frozen_at) = self.state().frozen.as_ref().map(|frozen| frozen.at) else {
             return false;
         };
+
+        // Measure the time since this freeze was first seen. An earlier freeze doesn't count.
         let mut observed = self.progress.frozen.lock();
-        // An earlier freeze doesn't count.
-        observed.take_if(|freeze| freeze.timestamp != at);
+        observed.take_if(|freeze| freeze.timestamp != frozen_at);
         let freeze = observed.get_or_insert_with(|| ObservedFreeze {
-            timestamp: at,
+            timestamp: frozen_at,
             first_observed: Instant::now(),
         });
         freeze.first_observed.elapsed() >= self.env.timing.health_limit()
@@ -172,11 +173,13 @@ impl Group {
         node_heartbeats: &RecentHeartbeats,
     ) -> bool {
         // A follower that needs a snapshot answers heartbeats, but can't store entries.
-        let matched = metrics
-            .replication
-            .as_ref()
-            .and_then(|all| *all.get(follower)?);
-        if matched.is_none() || matched < metrics.purged {
+        let Some(replication) = &metrics.replication else {
+            return false;
+        };
+        let Some(Some(matched)) = replication.get(follower) else {
+            return false;
+        };
+        if metrics.purged.is_some_and(|purged| *matched < purged) {
             return false;
         }
 
@@ -187,11 +190,10 @@ impl Group {
         }
 
         let limit = self.env.timing.health_limit();
-        let last_answered = metrics
-            .heartbeat
-            .as_ref()
-            .and_then(|all| all.get(follower)?.as_ref());
-        if last_answered.is_some_and(|sent| sent.elapsed() < limit) {
+        if let Some(last_answered) = &metrics.heartbeat
+            && let Some(Some(sent)) = last_answered.get(follower)
+            && sent.elapsed() < limit
+        {
             return true;
         }
 

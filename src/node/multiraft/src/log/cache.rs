@@ -6,22 +6,6 @@ use std::sync::Arc;
 
 use kvorum_raft_log::entry::{LogEntry, counted_bytes};
 
-/// The memory for the log caches of all groups on a node. Each open log holds a clone, and gets an equal part.
-#[derive(Clone)]
-pub(crate) struct LogCacheBudget(Arc<u64>);
-
-impl LogCacheBudget {
-    pub(crate) fn new(size_bytes: u64) -> Self {
-        Self(Arc::new(size_bytes))
-    }
-
-    pub(crate) fn part_bytes(&self) -> u64 {
-        // One clone belongs to the node.
-        let open_logs = Arc::strong_count(&self.0) as u64 - 1;
-        *self.0 / open_logs.max(1)
-    }
-}
-
 pub(crate) struct CachedEntry {
     pub entry: LogEntry,
     /// The position in the log at which the entry ends, in bytes.
@@ -79,10 +63,8 @@ impl LogCache {
     /// Evicts the oldest entries that are on disk, until the cache has at most `size_bytes`.
     pub(crate) fn shrink_to(&mut self, size_bytes: u64) {
         while self.bytes > size_bytes
-            && self
-                .entries
-                .front()
-                .is_some_and(|cached| cached.sequence <= self.flushed)
+            && let Some(oldest) = self.entries.front()
+            && oldest.sequence <= self.flushed
         {
             self.pop_front();
         }
@@ -90,14 +72,11 @@ impl LogCache {
 
     /// Removes the entry at `index`, and all later ones.
     pub(crate) fn truncate_from(&mut self, index: u64) {
-        while self
-            .entries
-            .back()
-            .is_some_and(|cached| cached.entry.log_id.index >= index)
+        while let Some(newest) = self.entries.back()
+            && newest.entry.log_id.index >= index
         {
-            if let Some(cached) = self.entries.pop_back() {
-                self.bytes -= counted_bytes(&cached.entry);
-            }
+            self.bytes -= counted_bytes(&newest.entry);
+            self.entries.pop_back();
         }
     }
 
@@ -112,6 +91,22 @@ impl LogCache {
         if let Some(cached) = self.entries.pop_front() {
             self.bytes -= counted_bytes(&cached.entry);
         }
+    }
+}
+
+/// The memory for the log caches of all groups on a node. Each open log holds a clone, and gets an equal part.
+#[derive(Clone)]
+pub(crate) struct LogCacheBudget(Arc<u64>);
+
+impl LogCacheBudget {
+    pub(crate) fn new(size_bytes: u64) -> Self {
+        Self(Arc::new(size_bytes))
+    }
+
+    pub(crate) fn part_bytes(&self) -> u64 {
+        // One clone belongs to the node.
+        let open_logs = Arc::strong_count(&self.0) as u64 - 1;
+        *self.0 / open_logs.max(1)
     }
 }
 

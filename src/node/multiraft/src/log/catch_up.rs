@@ -32,6 +32,121 @@ const CACHE_BYTES_PER_ENTRY: u64 = 64;
 /// A replica that counts as up to date lags by less than this multiple of `Timing::health_limit`.
 const LAG_FACTOR: u32 = 3;
 
+/// The backlogs of all groups of a node.
+#[derive(Default)]
+pub(super) struct CatchUpLogs {
+    groups: BTreeMap<ShardId, BTreeMap<NodeId, MemberPosition>>,
+    /// The total size of the backlogs that are being kept.
+    kept_bytes: u64,
+}
+
+impl CatchUpLogs {
+    /// Sets [`Group::catch_up_after`] for `groups`, which must include all groups whose logs grow.
+    pub fn update(&mut self, registry: &GroupRegistry, groups: &[Arc<Group>]) {
+        let env = &registry.env;
+        let heartbeats = env.node_heartbeats.recent(env.timing.health_limit());
+        self.groups
+            .retain(|shard, _| registry.group(*shard).is_some());
+        for group in groups {
+            self.observe(group, &heartbeats);
+        }
+
+        // The backlogs of all groups compete for one budget.
+        let mut backlogs = Vec::new();
+        for (shard, members) in &self.groups {
+            for backlog in members.values().filter_map(|member| member.backlog) {
+                backlogs.push((*shard, backlog));
+            }
+        }
+        let admitted = self.budget(env).admit(backlogs);
+        for group in groups {
+            *group.catch_up_after.lock() = admitted.get(&group.id()).map(|backlog| backlog.after);
+        }
+        self.kept_bytes = admitted.values().map(|backlog| backlog.size_bytes).sum();
+        metrics::gauge!("kvorum_log_backlog_bytes").set(self.kept_bytes as f64);
+    }
+
+    fn budget(&self, env: &Env) -> BacklogBudget {
+        let left_bytes = env.disk_budget.left_bytes().unwrap_or(u64::MAX);
+        let free_bytes = left_bytes.saturating_add(self.kept_bytes);
+        BacklogBudget {
+            entries: env.timing.log_caches_bytes / CACHE_BYTES_PER_ENTRY,
+            size_bytes: env.timing.log_backlog_bytes.min(free_bytes / DISK_DIVISOR),
+        }
+    }
+
+    /// Updates the position and the backlog of each other member of a group.
+    fn observe(&mut self, group: &Group, heartbeats: &RecentHeartbeats) {
+        let core = group.core();
+        let metrics = core.metrics();
+        let applied_index = group.applied_index();
+        let purged_index = match core.log.bounds() {
+            Some((first, _)) => first.saturating_sub(1),
+            None => applied_index,
+        };
+        let max_lag = group.env.timing.health_limit() * LAG_FACTOR;
+
+        let membership = metrics.membership_config.membership();
+        let members = self.groups.entry(group.id()).or_default();
+        members.retain(|node, _| membership.get_node(node).is_some());
+        for (node, _) in membership.nodes() {
+            if *node == group.node() {
+                continue;
+            }
+            let member = members
+                .entry(*node)
+                .or_insert_with(|| MemberPosition::new(purged_index, applied_index));
+            member.backlog = None;
+
+            let heartbeat = heartbeats.get(node);
+            let is_running = heartbeat.is_some() && group.env.transport.is_connected(*node);
+            let is_up_to_date =
+                heartbeat.is_some_and(|heartbeat| heartbeat.is_up_to_date(group.id()));
+
+            // Only a leader knows the exact position.
+            if let Some(replication) = &metrics.replication
+                && let Some(Some(matched)) = replication.get(node)
+            {
+                member.has_through = matched.index;
+                member.was_up_to_date = false;
+            } else if is_running && is_up_to_date {
+                member.record_up_to_date(purged_index, applied_index, max_lag);
+                continue;
+            } else {
+                member.record_behind(purged_index);
+            }
+
+            // A member with a full disk refuses its backlog. Later deletions can reach it only in a copy.
+            if heartbeat.is_some_and(|heartbeat| heartbeat.is_disk_full) {
+                continue;
+            }
+            // A running member that lacks purged entries is receiving a copy. If this replica has to continue that copy,
+            // the later entries show which ranges have changed.
+            if is_running {
+                member.has_through = member.has_through.max(purged_index);
+            }
+
+            // The backlog is kept if the log still has all of it.
+            let after = member.has_through;
+            let size_bytes = core.log.bytes_after(after);
+            let is_in_log = (purged_index..applied_index).contains(&after);
+            if is_in_log && is_cheaper_than_copy(group, size_bytes) {
+                member.backlog = Some(Backlog {
+                    after,
+                    entries: applied_index - after,
+                    size_bytes,
+                });
+            }
+        }
+    }
+}
+
+fn is_cheaper_than_copy(group: &Group, backlog_bytes: u64) -> bool {
+    // The size of a shard omits its newest rows, so a backlog of the usual size of the log is always kept.
+    backlog_bytes <= group.env.timing.log_keep_bytes / 3
+        || backlog_bytes <= mvcc::approximate_bytes(&**group.engine(), group.state().stored_range())
+}
+
 /// The entries of a group after an index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Backlog {
@@ -47,11 +162,12 @@ struct BacklogBudget {
 }
 
 impl BacklogBudget {
-    /// Returns the largest backlog of each group that fits. Small backlogs come first. Those of one group share their entries.
+    /// Returns the largest backlog of each group that fits. Small backlogs are admitted first.
     fn admit(mut self, mut backlogs: Vec<(ShardId, Backlog)>) -> BTreeMap<ShardId, Backlog> {
         backlogs.sort_by_key(|(_, backlog)| backlog.size_bytes);
         let mut admitted: BTreeMap<ShardId, Backlog> = BTreeMap::new();
         for (shard, backlog) in backlogs {
+            // A smaller backlog of the same group is a part of this one, and has already been paid for.
             let mut added_entries = backlog.entries;
             let mut added_bytes = backlog.size_bytes;
             if let Some(smaller) = admitted.get(&shard) {
@@ -112,124 +228,6 @@ impl MemberPosition {
             self.sampled_at = Instant::now();
         }
     }
-}
-
-/// The backlogs of all groups of a node.
-#[derive(Default)]
-pub(super) struct CatchUpLogs {
-    groups: BTreeMap<ShardId, BTreeMap<NodeId, MemberPosition>>,
-    /// The total size of the backlogs that are being kept.
-    kept_bytes: u64,
-}
-
-impl CatchUpLogs {
-    /// Sets [`Group::catch_up_after`] for `groups`, which must include all groups whose logs grow.
-    pub fn update(&mut self, registry: &GroupRegistry, groups: &[Arc<Group>]) {
-        let env = &registry.env;
-        let heartbeats = env.node_heartbeats.recent(env.timing.health_limit());
-        self.groups
-            .retain(|shard, _| registry.group(*shard).is_some());
-        for group in groups {
-            self.observe(group, &heartbeats);
-        }
-
-        // The backlogs of all groups compete for one budget.
-        let mut backlogs = Vec::new();
-        for (shard, members) in &self.groups {
-            for backlog in members.values().filter_map(|member| member.backlog) {
-                backlogs.push((*shard, backlog));
-            }
-        }
-        let admitted = self.budget(env).admit(backlogs);
-        for group in groups {
-            *group.catch_up_after.lock() = admitted.get(&group.id()).map(|backlog| backlog.after);
-        }
-        self.kept_bytes = admitted.values().map(|backlog| backlog.size_bytes).sum();
-        metrics::gauge!("kvorum_log_backlog_bytes").set(self.kept_bytes as f64);
-    }
-
-    fn budget(&self, env: &Env) -> BacklogBudget {
-        let free_bytes = env
-            .disk_budget
-            .left_bytes()
-            .unwrap_or(u64::MAX)
-            .saturating_add(self.kept_bytes);
-        BacklogBudget {
-            entries: env.timing.log_caches_bytes / CACHE_BYTES_PER_ENTRY,
-            size_bytes: env.timing.log_backlog_bytes.min(free_bytes / DISK_DIVISOR),
-        }
-    }
-
-    /// Updates the position and the backlog of each other member of a group.
-    fn observe(&mut self, group: &Group, heartbeats: &RecentHeartbeats) {
-        let core = group.core();
-        let metrics = core.metrics();
-        let applied_index = group.applied_index();
-        let purged_index = core
-            .log
-            .bounds()
-            .map_or(applied_index, |(first, _)| first.saturating_sub(1));
-        let max_lag = group.env.timing.health_limit() * LAG_FACTOR;
-
-        let membership = metrics.membership_config.membership();
-        let members = self.groups.entry(group.id()).or_default();
-        members.retain(|node, _| membership.get_node(node).is_some());
-        for (node, _) in membership
-            .nodes()
-            .filter(|(node, _)| **node != group.node())
-        {
-            let member = members
-                .entry(*node)
-                .or_insert_with(|| MemberPosition::new(purged_index, applied_index));
-            member.backlog = None;
-            let heartbeat = heartbeats.get(node);
-            let is_running = heartbeat.is_some() && group.env.transport.is_connected(*node);
-            let is_up_to_date =
-                heartbeat.is_some_and(|heartbeat| heartbeat.is_up_to_date(group.id()));
-
-            // Only a leader knows the exact position.
-            let matched = metrics
-                .replication
-                .as_ref()
-                .and_then(|nodes| *nodes.get(node)?);
-            if let Some(matched) = matched {
-                member.has_through = matched.index;
-                member.was_up_to_date = false;
-            } else if is_running && is_up_to_date {
-                member.record_up_to_date(purged_index, applied_index, max_lag);
-                continue;
-            } else {
-                member.record_behind(purged_index);
-            }
-
-            // A member with a full disk refuses its backlog. Later deletions can reach it only in a copy.
-            if heartbeat.is_some_and(|heartbeat| heartbeat.is_disk_full) {
-                continue;
-            }
-            // A running member that lacks purged entries is receiving a copy. If this replica has to continue that copy,
-            // the later entries show which ranges have changed.
-            if is_running {
-                member.has_through = member.has_through.max(purged_index);
-            }
-
-            let after = member.has_through;
-            let size_bytes = core.log.bytes_after(after);
-            let is_in_log = (purged_index..applied_index).contains(&after);
-            if is_in_log && is_cheaper_than_copy(group, size_bytes) {
-                member.backlog = Some(Backlog {
-                    after,
-                    entries: applied_index - after,
-                    size_bytes,
-                });
-            }
-        }
-    }
-}
-
-fn is_cheaper_than_copy(group: &Group, backlog_bytes: u64) -> bool {
-    // The size of a shard omits its newest rows, so a backlog of the usual size of the log is always kept.
-    backlog_bytes <= group.env.timing.log_keep_bytes / 3
-        || backlog_bytes <= mvcc::approximate_bytes(&**group.engine(), group.state().stored_range())
 }
 
 #[cfg(test)]

@@ -2,7 +2,9 @@
 
 pub(super) mod cache;
 mod catch_up;
+mod placeholders;
 pub(super) mod purge;
+pub(super) mod purge_steps;
 pub(super) mod reader;
 pub(super) mod store;
 pub(super) mod writer;

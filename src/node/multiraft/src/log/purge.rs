@@ -1,4 +1,4 @@
-//! Periodically *purges* the logs: deletes their oldest applied entries when they exceed a size, a count or an age.
+//! Decides how far to *purge* the logs: their oldest applied entries are deleted when they exceed a size, a count or an age.
 //!
 //! The limit for the size applies to the whole node. The groups share the files of the log, so they are all purged up to
 //! the same place in these files. Only the smallest logs are spared, because their entries are cheap to copy, and can save
@@ -16,17 +16,86 @@ use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
 use super::catch_up::CatchUpLogs;
+use super::purge_steps::{change_files, purge};
 use crate::core::Env;
 use crate::registry::GroupRegistry;
 use crate::{Group, GroupScan, SegmentLog};
 use kvorum_platform::AlignedTimer;
-use kvorum_platform::reached;
-use kvorum_types::{Error, Result, ShardId};
+use kvorum_types::ShardId;
 
 /// If the logs are still too large after a purge and little is written, the next purge waits for this number of checks.
 const RETRY_CHECKS: u32 = 10;
 /// A leader keeps entries for connected followers within this multiple of `log_keep_bytes`.
 const CEILING_FACTOR: u64 = 4;
+
+/// Checks the logs of all groups periodically until the node shuts down.
+pub(crate) async fn purge_logs(registry: Arc<GroupRegistry>) {
+    let env = &registry.env;
+    let mut timer = AlignedTimer::new(env.timing.log_check_interval);
+    let mut planner = PurgePlanner::default();
+    while env
+        .closing
+        .run_until_cancelled(timer.tick())
+        .await
+        .is_some()
+    {
+        // Compare the monotonic clock with the wall clock regularly. Otherwise, their normal drift could add
+        // up, and look as if the machine had been suspended.
+        env.awake_for();
+
+        let due = planner.due_purges(&registry);
+        purge(env, due).await;
+
+        if env.writer.segments.size_bytes() > env.timing.log_keep_bytes
+            && !env.closing.is_cancelled()
+            && let Err(error) = change_files(env, SegmentLog::finish_cleaning).await
+        {
+            tracing::warn!(%error, "failed to delete old files of the log");
+        }
+    }
+}
+
+/// What one check of the logs leaves for the next.
+#[derive(Default)]
+struct PurgePlanner {
+    schedule: PurgeSchedule,
+    scan: GroupScan,
+    catch_up: CatchUpLogs,
+    marks: HashMap<ShardId, AppliedMark>,
+}
+
+impl PurgePlanner {
+    /// Returns the groups that exceed a limit, each with the last index to purge.
+    fn due_purges(&mut self, registry: &GroupRegistry) -> Vec<(Arc<Group>, u64)> {
+        let env = &registry.env;
+        let written_bytes = env.writer.status.bytes.load(Ordering::Relaxed);
+        let used_bytes = env.writer.segments.used_bytes();
+        let is_too_large =
+            self.schedule
+                .is_due(used_bytes, written_bytes, env.timing.log_keep_bytes);
+
+        // The limit for the size concerns all groups. The other limits are checked only for the groups of this scan.
+        let groups = if is_too_large {
+            registry.groups()
+        } else {
+            self.scan.next_in(registry)
+        };
+        self.catch_up.update(registry, &groups);
+        let mut size_targets = HashMap::new();
+        if is_too_large {
+            size_targets = targets_by_size(&groups, env);
+        }
+
+        let mut due = Vec::new();
+        for group in groups {
+            let target = size_targets.get(&group.id()).copied();
+            if let Some(index) = purge_index(&group, &mut self.marks, target) {
+                due.push((group, index));
+            }
+        }
+        due
+    }
+}
 
 /// Decides when the logs are purged because of their size. Each purge flushes the store, so entries that can't be purged
 /// yet must not cause a purge at every check.
@@ -57,143 +126,8 @@ impl PurgeSchedule {
 /// The index that a group had applied at an earlier time. When this mark is older than `log_keep_age`, the
 /// log is purged up to the index.
 struct AppliedMark {
-    at: Instant,
+    taken_at: Instant,
     applied: u64,
-}
-
-/// Checks the logs of all groups periodically until the node shuts down.
-pub(crate) async fn purge_logs(registry: Arc<GroupRegistry>) {
-    let env = &registry.env;
-    let timing = &registry.env.timing;
-    let mut marks: HashMap<ShardId, AppliedMark> = HashMap::new();
-    let mut timer = AlignedTimer::new(timing.log_check_interval);
-    let mut scan = GroupScan::default();
-    let mut schedule = PurgeSchedule::default();
-    let mut catch_up = CatchUpLogs::default();
-    while env
-        .closing
-        .run_until_cancelled(timer.tick())
-        .await
-        .is_some()
-    {
-        // Compare the monotonic clock with the wall clock regularly. Otherwise, their normal drift could add
-        // up, and look as if the machine had been suspended.
-        env.awake_for();
-
-        // The limit for the size concerns all groups. The other limits are checked only for the groups of this scan.
-        let segments = &env.writer.segments;
-        let written_bytes = env.writer.status.bytes.load(Ordering::Relaxed);
-        let is_too_large =
-            schedule.is_due(segments.used_bytes(), written_bytes, timing.log_keep_bytes);
-        let groups = if is_too_large {
-            registry.groups()
-        } else {
-            scan.next_in(&registry)
-        };
-        catch_up.update(&registry, &groups);
-        let targets = if is_too_large {
-            targets_by_size(&groups, env)
-        } else {
-            HashMap::new()
-        };
-
-        let mut due = Vec::new();
-        for group in groups {
-            let target = targets.get(&group.id()).copied();
-            if let Some(index) = purge_index(&group, &mut marks, target) {
-                due.push((group, index));
-            }
-        }
-        purge(env, due).await;
-
-        if segments.size_bytes() > timing.log_keep_bytes
-            && !env.closing.is_cancelled()
-            && let Err(error) = change_files(env, SegmentLog::finish_cleaning).await
-        {
-            tracing::warn!(%error, "failed to delete old files of the log");
-        }
-    }
-}
-
-/// Returns the index up to which each group must be purged, so that a third of `log_keep_bytes` is left. Omits the
-/// smallest logs, up to a sixteenth of this limit in total.
-fn targets_by_size(groups: &[Arc<Group>], env: &Env) -> HashMap<ShardId, u64> {
-    let mut logs: Vec<_> = groups
-        .iter()
-        .map(|group| (group.core().log.size_bytes(), group))
-        .collect();
-    logs.sort_unstable_by_key(|(size_bytes, group)| (*size_bytes, group.id()));
-    let limit_bytes = env.timing.log_keep_bytes;
-    let mut total_bytes = 0;
-    let mut targets = HashMap::new();
-    for (size_bytes, group) in logs {
-        total_bytes += size_bytes;
-        if total_bytes <= limit_bytes / 16 {
-            continue;
-        }
-        let point = |kept_bytes: u64| env.writer.segments.purge_point(group.id(), kept_bytes);
-        if let Some(target) = size_target(point, limit_bytes, last_unneeded(group, env)) {
-            targets.insert(group.id(), target);
-        }
-    }
-    targets
-}
-
-/// Returns the index up to which a group is purged for the size. The entries after `unneeded` are kept, up to the ceiling.
-/// `point` is the group's [`SegmentLog::purge_point`]. `None` stands for no entry, and is less than any index.
-fn size_target(
-    point: impl Fn(u64) -> Option<u64>,
-    limit_bytes: u64,
-    unneeded: Option<u64>,
-) -> Option<u64> {
-    let usual = point(limit_bytes / 3);
-    let at_ceiling = point(limit_bytes.saturating_mul(CEILING_FACTOR));
-    usual.min(unneeded).max(at_ceiling)
-}
-
-/// Runs `change` on a blocking thread. If it fails, the node shuts down.
-pub(crate) async fn change_files(
-    env: &Arc<Env>,
-    change: impl FnOnce(&SegmentLog) -> Result<()> + Send + 'static,
-) -> Result<()> {
-    let shrink =
-        |env: &Env| change(&env.writer.segments).inspect_err(|error| env.writer.fail(error));
-    env.run_blocking("shrinking the log", shrink).await
-}
-
-/// Purges the log of each group up to and including its index, which the group must have applied. The groups share one
-/// sync of the engine, because each sync creates files. Failures are only logged: the next check repeats the purge.
-pub(crate) async fn purge(env: &Arc<Env>, due: Vec<(Arc<Group>, u64)>) {
-    let warn = |group: &Group, error: Error| {
-        tracing::warn!(shard = %group.id(), error = %error.message, "failed to purge the log");
-    };
-
-    // openraft purges only entries that a snapshot contains.
-    let mut registered = Vec::new();
-    for (group, index) in due {
-        match group.register_snapshot(index).await {
-            Ok(()) => registered.push((group, index)),
-            Err(error) => warn(&group, error),
-        }
-    }
-    if registered.is_empty() {
-        return;
-    }
-    // Applied rows are not synced. After a crash they are restored from the log, so the log must keep each entry until
-    // its rows are on disk.
-    let synced = env.sync_rows().await;
-    reached("rows_synced");
-    for (group, index) in registered {
-        tracing::debug!(shard = %group.id(), index, "purging the log");
-        let purged = match &synced {
-            Ok(()) => group.purge_log(index).await,
-            Err(error) => Err(error.clone()),
-        };
-        if let Err(error) = purged {
-            warn(&group, error);
-        }
-        reached("log_purged");
-    }
 }
 
 /// Returns the index up to which a group's log should be purged, or `None` if the log is within all limits.
@@ -213,13 +147,13 @@ fn purge_index(
         target = target.max(Some(applied - timing.log_keep_entries / 2));
     }
     let mark = marks.entry(group.id()).or_insert_with(|| AppliedMark {
-        at: Instant::now(),
+        taken_at: Instant::now(),
         applied,
     });
-    if mark.at.elapsed() >= timing.log_keep_age {
+    if mark.taken_at.elapsed() >= timing.log_keep_age {
         target = target.max(Some(mark.applied));
         *mark = AppliedMark {
-            at: Instant::now(),
+            taken_at: Instant::now(),
             applied,
         };
     }
@@ -227,11 +161,55 @@ fn purge_index(
     // Snapshots that are being sent, and members that are down or behind, still need their entries.
     let for_copies = group.env.snapshot_sender.copies.purge_limit(group);
     let for_absent = *group.catch_up_after.lock();
-    let index = target?
-        .min(applied)
-        .min(for_copies.unwrap_or(u64::MAX))
-        .min(for_absent.unwrap_or(u64::MAX));
-    (index >= first).then_some(index)
+    let mut index = target?.min(applied);
+    if let Some(limit) = for_copies {
+        index = index.min(limit);
+    }
+    if let Some(limit) = for_absent {
+        index = index.min(limit);
+    }
+
+    if index >= first { Some(index) } else { None }
+}
+
+/// Returns the index up to which each group must be purged, so that a third of `log_keep_bytes` is left. Omits the
+/// smallest logs, up to a sixteenth of this limit in total.
+fn targets_by_size(groups: &[Arc<Group>], env: &Env) -> HashMap<ShardId, u64> {
+    let mut logs: Vec<_> = groups
+        .iter()
+        .map(|group| (group.core().log.size_bytes(), group))
+        .collect();
+    logs.sort_unstable_by_key(|(size_bytes, group)| (*size_bytes, group.id()));
+
+    let limit_bytes = env.timing.log_keep_bytes;
+    let mut total_bytes = 0;
+    let mut targets = HashMap::new();
+    for (size_bytes, group) in logs {
+        total_bytes += size_bytes;
+        if total_bytes <= limit_bytes / 16 {
+            continue;
+        }
+        let point = |kept_bytes: u64| env.writer.segments.purge_point(group.id(), kept_bytes);
+        if let Some(target) = size_target(point, limit_bytes, last_unneeded(group, env)) {
+            targets.insert(group.id(), target);
+        }
+    }
+    targets
+}
+
+/// Returns the index up to which a group is purged for the size. `unneeded` is the result of [`last_unneeded`].
+/// `point` is the group's [`SegmentLog::purge_point`]. `None` stands for no entry, and is less than any index.
+fn size_target(
+    point: impl Fn(u64) -> Option<u64>,
+    limit_bytes: u64,
+    unneeded: Option<u64>,
+) -> Option<u64> {
+    let usual = point(limit_bytes / 3);
+    let at_ceiling = point(limit_bytes.saturating_mul(CEILING_FACTOR));
+
+    // Spare the entries that are still needed, unless they are too far back in the files.
+    let sparing = usual.min(unneeded);
+    sparing.max(at_ceiling)
 }
 
 /// Returns the last index in the log that neither this replica nor a connected follower needs.
@@ -251,7 +229,7 @@ pub(crate) fn last_unneeded(group: &Group, env: &Env) -> Option<u64> {
     if let Some(for_copies) = env.snapshot_sender.copies.purge_limit(group) {
         last = last.min(for_copies);
     }
-    (last >= first).then_some(last)
+    if last >= first { Some(last) } else { None }
 }
 
 #[cfg(test)]

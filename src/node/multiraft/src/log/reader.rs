@@ -2,35 +2,28 @@
 //!
 //! An entry has an *index*, which counts entries, and a *position*, which counts the bytes of all entries up to its end. The
 //! difference of two positions gives the size of a part of the log without reading it.
-//!
-//! A *placeholder* is an entry without its payload. openraft passes placeholders to the state machine, which reads the
-//! payloads as it applies them. This keeps a long backlog out of memory.
 
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::{Arc, OnceLock};
 
-use bytes::Bytes;
 use futures::Stream;
-use openraft::storage::{EntryResponder, RaftLogReader};
-use openraft::{EntryPayload, OptionalSend};
+use openraft::OptionalSend;
+use openraft::storage::RaftLogReader;
 use parking_lot::Mutex;
 
 use super::cache::{LogCache, LogCacheBudget};
 use crate::TypeConfig;
-use crate::log::LARGE_ENTRIES_BYTES;
 use crate::storage::records::{AppliedRecord, Vote};
-use kvorum_platform::{BytePermit, ByteSemaphore};
-use kvorum_raft_log::entry::{self, LogEntry, LogId, Payload};
+use kvorum_platform::ByteSemaphore;
+use kvorum_raft_log::entry::{self, LogEntry, LogId};
 use kvorum_raft_log::{LogChange, LogSummary, SegmentLog};
 use kvorum_rows::engine::{Durability, SharedEngine, WriteBatch};
 use kvorum_types::{Error, Result, ShardId};
 
 /// A read for replication ends as soon as its entries reach this total size in bytes.
-const READ_BYTES: u64 = 2 * 1024 * 1024;
-/// The approximate size of the largest read: it ends with the entry of a transaction of 16 MiB.
-const MAX_READ_BYTES: u64 = READ_BYTES + 16 * 1024 * 1024;
+pub(super) const READ_BYTES: u64 = 2 * 1024 * 1024;
 
 /// The current contents of a log. Some entries may not be on disk yet.
 pub(crate) struct LogState {
@@ -54,9 +47,10 @@ pub(crate) struct LogState {
 impl LogState {
     /// Returns the index that the next entry will have.
     pub(crate) fn end(&self) -> u64 {
-        self.last
-            .map_or(self.first, |last| last.index + 1)
-            .max(self.first)
+        match self.last {
+            Some(last) => self.first.max(last.index + 1),
+            None => self.first,
+        }
     }
 }
 
@@ -141,7 +135,9 @@ impl Log {
         let mut state = self.state.lock();
         let last = state.last;
         let purged = state.purged;
-        if let Some(purged) = purged.filter(|purged| purged.index > applied.index) {
+        if let Some(purged) = purged
+            && purged.index > applied.index
+        {
             return Err(Error::corrupt(format!(
                 "the log of group {} is purged up to {purged}, but its rows on disk end with {applied}",
                 self.group
@@ -159,16 +155,14 @@ impl Log {
         // The replica of a shard that was just split off needs this, too: its log is empty.
         self.engine.write(WriteBatch::new(), Durability::Synced)?;
         let group = self.group;
-        self.segments.write(
-            &[
-                LogChange::Truncate { group, from: 0 },
-                LogChange::Purge {
-                    group,
-                    upto: applied,
-                },
-            ],
-            true,
-        )?;
+        let changes = [
+            LogChange::Truncate { group, from: 0 },
+            LogChange::Purge {
+                group,
+                upto: applied,
+            },
+        ];
+        self.segments.write(&changes, true)?;
 
         state.purged = Some(applied);
         state.last = Some(applied);
@@ -198,7 +192,10 @@ impl Log {
     /// The indexes of the first and last retained entry, or `None` if the log is empty.
     pub fn bounds(&self) -> Option<(u64, u64)> {
         let state = self.state.lock();
-        (state.first < state.end()).then(|| (state.first, state.end() - 1))
+        if state.first >= state.end() {
+            return None;
+        }
+        Some((state.first, state.end() - 1))
     }
 
     /// Returns the position at which the entry at `index` ends, unless the log doesn't contain it.
@@ -217,87 +214,21 @@ impl Log {
         if !(state.first..state.end()).contains(&index) {
             return None;
         }
-        let cached = state.cache.get(index).map(|cached| cached.entry.log_id);
+        if let Some(cached) = state.cache.get(index) {
+            return Some(cached.entry.log_id);
+        }
         drop(state);
-        cached.or_else(|| {
-            self.segments
-                .entry(self.group, index)
-                .map(|entry| entry.log_id)
-        })
-    }
 
-    /// If the entries from `start` up to but excluding `end` are large, waits until the node has the memory to apply
-    /// one read of them.
-    async fn reserve_for_apply(&self, start: u64, end: u64) -> Option<BytePermit> {
-        let first_position = self.state.lock().start_position;
-        let last_index = end.min(self.state.lock().end()).checked_sub(1)?;
-        let start_position = self.position_before(start).unwrap_or(first_position);
-        let size_bytes = self.position(last_index)?.saturating_sub(start_position);
-        if size_bytes < LARGE_ENTRIES_BYTES {
-            return None;
-        }
-        let semaphore = self.large_applies.get()?;
-        Some(semaphore.acquire(size_bytes.min(MAX_READ_BYTES)).await)
-    }
-
-    /// Returns the position at which the entry at `index` begins, if the log contains the entry before it.
-    fn position_before(&self, index: u64) -> Option<u64> {
-        self.position(index.checked_sub(1)?)
-    }
-
-    /// Returns an entry without the bytes of its [`Payload`]. A membership stays complete, because openraft uses it.
-    fn placeholder(&self, index: u64) -> Result<LogEntry> {
-        let empty = EntryPayload::Normal(Payload(Bytes::new()));
-        // The positions usually show that the entry has a payload, so it need not be read.
-        if let Some(start) = self.position_before(index)
-            && self.position(index) > Some(start + entry::HEAD_BYTES)
-            && let Some(log_id) = self.id_at(index)
-        {
-            return Ok(LogEntry {
-                log_id,
-                payload: empty,
-            });
-        }
-        let mut entry = self
-            .read(index, index + 1, READ_BYTES)?
-            .pop()
-            .ok_or_else(|| self.hole(index))?;
-        if matches!(entry.payload, EntryPayload::Normal(_)) {
-            entry.payload = empty;
-        }
-        Ok(entry)
-    }
-
-    /// Replaces consecutive placeholders with their entries. Reads more entries only as the stream is consumed, so that
-    /// a long range never has to fit in memory.
-    pub(crate) fn with_payloads(
-        &self,
-        placeholders: Vec<EntryResponder<TypeConfig>>,
-    ) -> impl Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Send {
-        async_stream::try_stream! {
-            let end = placeholders.last().map_or(0, |(last, _)| last.log_id.index + 1);
-            let mut entries = Vec::new().into_iter();
-            let mut permit = None;
-            for (LogEntry { log_id, .. }, responder) in placeholders {
-                // Read the next entries when those in memory are used up.
-                if entries.len() == 0 {
-                    drop(permit.take());
-                    permit = self.reserve_for_apply(log_id.index, end).await;
-                    entries = self.read(log_id.index, end, READ_BYTES).map_err(io::Error::other)?.into_iter();
-                }
-                let entry = entries.next().filter(|entry| entry.log_id == log_id);
-                let entry = entry.ok_or_else(|| io::Error::other(self.hole(log_id.index)))?;
-                yield (entry, responder);
-            }
-        }
+        let stored = self.segments.entry(self.group, index)?;
+        Some(stored.log_id)
     }
 
     /// Notes that the appends up to the number `sequence` are on disk, so that their entries can leave the cache.
     pub(crate) fn flushed(&self, sequence: u64) {
-        let budget_bytes = self
-            .cache_budget
-            .get()
-            .map_or(u64::MAX, LogCacheBudget::part_bytes);
+        let budget_bytes = match self.cache_budget.get() {
+            Some(budget) => budget.part_bytes(),
+            None => u64::MAX,
+        };
         let cache = &mut self.state.lock().cache;
         cache.flushed(sequence);
         cache.shrink_to(budget_bytes);
@@ -352,7 +283,8 @@ impl Log {
                 None => Err(self.hole(index)),
             };
             let stored = (start..cached_from).map(read_stored);
-            let result = take_bytes(stored.chain(cached.into_iter().map(Ok)), limit_bytes);
+            let all = stored.chain(cached.into_iter().map(Ok));
+            let result = take_bytes(all, limit_bytes);
 
             // After an error, read again if the log was purged or truncated in the meantime.
             if result.is_ok() || self.state.lock().changes == changes {
@@ -361,7 +293,7 @@ impl Log {
         }
     }
 
-    fn hole(&self, index: u64) -> Error {
+    pub(super) fn hole(&self, index: u64) -> Error {
         Error::corrupt(format!(
             "the log of group {} has a gap: entry {index} is missing",
             self.group
@@ -426,10 +358,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
             .map_err(io::Error::other)
     }
 
-    /// Returns placeholders: the entries with empty payloads, which can't be applied.
-    ///
-    /// openraft uses this stream only for the state machine, and collects all of it first. A replica's whole backlog
-    /// would then be in memory. So the state machine reads the payloads itself, with `Log::with_payloads`.
+    /// Returns entries without their payloads (see `placeholders`), because openraft uses this stream only for the state machine.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -439,11 +368,11 @@ impl RaftLogReader<TypeConfig> for LogReader {
     {
         let log = &self.0;
         let Range { start, end } = indexes_of(&range);
-        let retained = log
-            .bounds()
-            .map_or(0..0, |(first, last)| start.max(first)..end.min(last + 1));
-        futures::stream::iter(
-            retained.map(|index| log.placeholder(index).map_err(io::Error::other)),
-        )
+        let retained = match log.bounds() {
+            Some((first, last)) => start.max(first)..end.min(last + 1),
+            None => 0..0,
+        };
+        let placeholders = retained.map(|index| log.placeholder(index).map_err(io::Error::other));
+        futures::stream::iter(placeholders)
     }
 }

@@ -188,7 +188,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     /// Call this only after the rows that the purged entries have written are on disk (see
-    /// `log::purge::purge`).
+    /// `log::purge_steps`).
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         if self.log.purge_to(log_id) {
             self.writer.write_ordered(LogChange::Purge {

@@ -57,41 +57,6 @@ enum WriterMessage {
     Stop,
 }
 
-/// The totals of all writes, and the error that has stopped the writer.
-#[derive(Default, Debug)]
-pub(crate) struct LogWriterStatus {
-    pub records: AtomicU64,
-    pub entries: AtomicU64,
-    pub bytes: AtomicU64,
-    /// The number of records that were written with a sync.
-    pub syncs: AtomicU64,
-    failure: SetOnce<Error>,
-}
-
-impl LogWriterStatus {
-    /// Publishes the first failure.
-    fn report(&self, error: &Error) {
-        if self.failure.set(error.clone()).is_ok() {
-            tracing::error!(%error, "a write to the disk failed, so this node accepts no further writes");
-        }
-    }
-
-    fn count_record(&self, changes: &[LogChange], size_bytes: u64, sync: bool) {
-        let entries = changes
-            .iter()
-            .filter(|change| matches!(change, LogChange::Append { .. }))
-            .count();
-        self.records.fetch_add(1, Ordering::Relaxed);
-        self.entries.fetch_add(entries as u64, Ordering::Relaxed);
-        self.bytes.fetch_add(size_bytes, Ordering::Relaxed);
-        self.syncs.fetch_add(u64::from(sync), Ordering::Relaxed);
-        metrics::counter!("kvorum_log_syncs_total").increment(u64::from(sync));
-        kvorum_platform::count_work("entries", entries as u64);
-        kvorum_platform::count_work("log_bytes", size_bytes);
-        kvorum_platform::count_work("syncs", u64::from(sync));
-    }
-}
-
 /// The log writer of a node, shared by the log stores of all groups.
 pub struct LogWriter {
     pub(crate) segments: Arc<SegmentLog>,
@@ -109,11 +74,8 @@ impl LogWriter {
     pub fn start(segments: Arc<SegmentLog>) -> Result<Arc<Self>> {
         let (queue, receiver) = thread::queue();
         let status = Arc::new(LogWriterStatus::default());
-        let thread = DedicatedThread::spawn(
-            "log-writer",
-            run(receiver, segments.clone(), status.clone()),
-        )
-        .map_err(|error| {
+        let writing = run(receiver, segments.clone(), status.clone());
+        let thread = DedicatedThread::spawn("log-writer", writing).map_err(|error| {
             Error::unavailable(format!("can't start the log writer thread: {error}"))
         })?;
         Ok(Arc::new(Self {
@@ -226,33 +188,57 @@ async fn run(
     segments: Arc<SegmentLog>,
     status: Arc<LogWriterStatus>,
 ) {
-    while let Some(first @ WriterMessage::Write(..)) = queue.recv().await {
-        let mut changes = Vec::new();
-        let mut completions = Vec::new();
-        let mut size_bytes = 0;
-        // Take queued writes until the queue is empty or the record is full.
-        let mut next = Some(first);
-        while let Some(WriterMessage::Write(more, done)) = next {
-            size_bytes += more.iter().map(payload_bytes).sum::<u64>();
-            changes.extend(more);
-            completions.extend(done);
-            next = if size_bytes < RECORD_BYTES {
-                queue.try_recv()
-            } else {
-                None
-            };
+    while let Some(WriterMessage::Write(changes, done)) = queue.recv().await {
+        let mut record = PendingRecord::default();
+        record.add(changes, done);
+
+        // Take further writes until the queue is empty or the record is full.
+        let mut is_stopping = false;
+        while record.size_bytes < RECORD_BYTES && !is_stopping {
+            match queue.try_recv() {
+                Some(WriterMessage::Write(changes, done)) => record.add(changes, done),
+                Some(WriterMessage::Stop) => is_stopping = true,
+                None => break,
+            }
         }
 
-        let sync = !completions.is_empty() && !bugs::on(Bug::AcknowledgeBeforeSync);
+        record.write(&segments, &status).await;
+        if is_stopping {
+            return;
+        }
+    }
+}
+
+/// The queued writes that share the next record.
+#[derive(Default)]
+struct PendingRecord {
+    changes: Vec<LogChange>,
+    completions: Vec<WriteCompletion>,
+    /// The size of the entries among the changes.
+    size_bytes: u64,
+}
+
+impl PendingRecord {
+    fn add(&mut self, changes: Vec<LogChange>, done: Option<WriteCompletion>) {
+        self.size_bytes += changes.iter().map(payload_bytes).sum::<u64>();
+        self.changes.extend(changes);
+        if let Some(done) = done {
+            self.completions.push(done);
+        }
+    }
+
+    /// Writes the record, syncs it if a caller waits for it, and notifies these callers.
+    async fn write(self, segments: &SegmentLog, status: &LogWriterStatus) {
+        let sync = !self.completions.is_empty() && !bugs::on(Bug::AcknowledgeBeforeSync);
         let began = Instant::now();
         let pending = segments
             .pending
-            .begin_large(DiskOperation::LogWrite, size_bytes);
+            .begin_large(DiskOperation::LogWrite, self.size_bytes);
         thread::simulator_delay(DelayCause::Log).await;
         // After a failure, the log rejects all further writes with the same error.
         let result = segments
-            .write(&changes, sync)
-            .map(|bytes| status.count_record(&changes, bytes, sync));
+            .write(&self.changes, sync)
+            .map(|bytes| status.count_record(&self.changes, bytes, sync));
         drop(pending);
         if sync {
             metrics::histogram!("kvorum_log_sync_duration_seconds").record(began.elapsed());
@@ -261,11 +247,8 @@ async fn run(
         if let Err(error) = &result {
             status.report(error);
         }
-        for done in completions {
+        for done in self.completions {
             done.complete(&result);
-        }
-        if matches!(next, Some(WriterMessage::Stop)) {
-            return;
         }
     }
 }
@@ -274,5 +257,40 @@ fn payload_bytes(change: &LogChange) -> u64 {
     match change {
         LogChange::Append { entry, .. } => counted_bytes(entry),
         _ => 0,
+    }
+}
+
+/// The totals of all writes, and the error that has stopped the writer.
+#[derive(Default, Debug)]
+pub(crate) struct LogWriterStatus {
+    pub records: AtomicU64,
+    pub entries: AtomicU64,
+    pub bytes: AtomicU64,
+    /// The number of records that were written with a sync.
+    pub syncs: AtomicU64,
+    failure: SetOnce<Error>,
+}
+
+impl LogWriterStatus {
+    /// Publishes the first failure.
+    fn report(&self, error: &Error) {
+        if self.failure.set(error.clone()).is_ok() {
+            tracing::error!(%error, "a write to the disk failed, so this node accepts no further writes");
+        }
+    }
+
+    fn count_record(&self, changes: &[LogChange], size_bytes: u64, sync: bool) {
+        let entries = changes
+            .iter()
+            .filter(|change| matches!(change, LogChange::Append { .. }))
+            .count();
+        self.records.fetch_add(1, Ordering::Relaxed);
+        self.entries.fetch_add(entries as u64, Ordering::Relaxed);
+        self.bytes.fetch_add(size_bytes, Ordering::Relaxed);
+        self.syncs.fetch_add(u64::from(sync), Ordering::Relaxed);
+        metrics::counter!("kvorum_log_syncs_total").increment(u64::from(sync));
+        kvorum_platform::count_work("entries", entries as u64);
+        kvorum_platform::count_work("log_bytes", size_bytes);
+        kvorum_platform::count_work("syncs", u64::from(sync));
     }
 }

@@ -33,6 +33,7 @@ const MIN_PROBED_BYTES: u64 = 8 * 1024;
 pub(super) struct LogProber<'a> {
     pub connection: &'a Arc<PeerConnection>,
     pub group: ShardId,
+    /// The timeout for a probe that makes no progress.
     pub stall: Duration,
 }
 
@@ -51,6 +52,7 @@ impl LogProber<'_> {
         }
 
         // A binary search for the first entry that the follower lacks. Usually, this is the very first one.
+        // `unknown` holds the positions of the entries that it may or may not have.
         let mut unknown = 0..request.entries.len();
         let mut position = 0;
         while !unknown.is_empty() {
@@ -110,12 +112,13 @@ impl SlowStart {
             pieces.push(AppendRequest { entries, ..request });
             request.prev_log_id = last;
         }
+        // The remaining entries are the last piece.
         pieces.into_iter().chain([request])
     }
 
     /// Returns the number of entries in the next piece, or `None` if it is the whole request.
     fn next_piece(&mut self, request: &AppendRequest) -> Option<usize> {
-        // A follower would accept smaller pieces even on a full disk.
+        // Pieces must not be too small, or they would pass the follower's check for a full disk.
         let piece_end_bytes = self.sent_bytes + SMALL_APPEND_BYTES.max(self.sent_bytes / 4);
         for (position, entry) in request.entries.iter().enumerate() {
             if self.sent_bytes >= piece_end_bytes {

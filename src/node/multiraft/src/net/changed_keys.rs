@@ -62,21 +62,36 @@ impl ChangedKeys {
         let Some(last) = self.snapshot.last_log_id else {
             return Ok(false);
         };
+        // The earlier snapshot must be a past state of this log.
         if earlier.index > last.index || self.snapshot.lineage.excludes(earlier, last) {
             return Ok(false);
         }
 
-        if !self.since.contains_key(&earlier.index) && self.since.len() < MAX_EARLIER_SNAPSHOTS {
-            let log = Arc::clone(&self.log);
-            let read = move || read_written_keys(&log, earlier.index, last.index);
-            let changed = task::run_blocking("reading the log for a snapshot", read).await?;
-            self.since.insert(earlier.index, changed);
-        }
-        let Some(Some(changed)) = self.since.get(&earlier.index) else {
+        let Some(changed) = self.changed_between(earlier.index, last.index).await? else {
             return Ok(false);
         };
-        let next_changed = changed.range(keys.start.clone()..).next();
-        Ok(next_changed.is_none_or(|key| !keys.contains(key)))
+        let first_changed = changed.range(keys.start.clone()..).next();
+        let has_changed = first_changed.is_some_and(|key| keys.contains(key));
+        Ok(!has_changed)
+    }
+
+    /// Returns the keys that have changed since an earlier snapshot, or `None` if they are unknown. Reads the log only once
+    /// for each earlier snapshot.
+    async fn changed_between(
+        &mut self,
+        earlier_index: u64,
+        last_index: u64,
+    ) -> Result<Option<&BTreeSet<Bytes>>> {
+        if !self.since.contains_key(&earlier_index) && self.since.len() < MAX_EARLIER_SNAPSHOTS {
+            let log = Arc::clone(&self.log);
+            let read = move || read_written_keys(&log, earlier_index, last_index);
+            let changed = task::run_blocking("reading the log for a snapshot", read).await?;
+            self.since.insert(earlier_index, changed);
+        }
+        match self.since.get(&earlier_index) {
+            Some(Some(changed)) => Ok(Some(changed)),
+            Some(None) | None => Ok(None),
+        }
     }
 }
 
@@ -88,10 +103,8 @@ fn read_written_keys(log: &Log, after: u64, through: u64) -> Result<Option<BTree
     let mut next_index = after + 1;
     while next_index <= through {
         let entries = log.read(next_index, through + 1, READ_BYTES)?;
-        if entries
-            .first()
-            .is_none_or(|first| first.log_id.index != next_index)
-        {
+        let first_index = entries.first().map(|first| first.log_id.index);
+        if first_index != Some(next_index) {
             return Ok(None);
         }
         next_index += entries.len() as u64;

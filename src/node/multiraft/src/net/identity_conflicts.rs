@@ -70,7 +70,7 @@ pub struct ForeignCallers {
 
 struct RefusedCopy {
     copy: DuplicateNode,
-    at: Instant,
+    refused_at: Instant,
 }
 
 struct ForeignCaller {
@@ -111,7 +111,7 @@ impl IdentityConflicts {
         }
         *self.last_copy.lock() = Some(RefusedCopy {
             copy,
-            at: Instant::now(),
+            refused_at: Instant::now(),
         });
     }
 
@@ -119,7 +119,10 @@ impl IdentityConflicts {
     pub fn recent_duplicate(&self) -> Option<DuplicateNode> {
         let last_copy = self.last_copy.lock();
         let last = last_copy.as_ref()?;
-        (last.at.elapsed() < COPY_REPORTED_FOR).then(|| last.copy.clone())
+        if last.refused_at.elapsed() >= COPY_REPORTED_FOR {
+            return None;
+        }
+        Some(last.copy.clone())
     }
 
     pub(crate) fn record_own_refusal(&self, error: Error) {
@@ -132,11 +135,16 @@ impl IdentityConflicts {
     }
 
     pub(crate) fn record_foreign_caller(&self, cluster: ClusterId, node: NodeId, address: &str) {
-        let is_established = self
-            .founded
-            .get()
-            .is_none_or(|founded| founded.elapsed() > FOUNDING_PERIOD);
-        let expires = is_established.then(|| Instant::now() + CALLER_REPORTED_FOR);
+        let has_just_founded = match self.founded.get() {
+            Some(founded) => founded.elapsed() <= FOUNDING_PERIOD,
+            None => false,
+        };
+        let expires = if has_just_founded {
+            None
+        } else {
+            Some(Instant::now() + CALLER_REPORTED_FOR)
+        };
+
         let mut callers = self.callers.lock();
         if let Some(known) = callers.get_mut(&(cluster, node)) {
             // A caller without an expiry never gets one.
@@ -144,13 +152,8 @@ impl IdentityConflicts {
                 known.expires = expires;
             }
         } else if callers.len() < MAX_CALLERS && Some(cluster) != self.predecessor {
-            callers.insert(
-                (cluster, node),
-                ForeignCaller {
-                    address: shortened(address),
-                    expires,
-                },
-            );
+            let address = shortened(address);
+            callers.insert((cluster, node), ForeignCaller { address, expires });
         }
     }
 
@@ -162,11 +165,11 @@ impl IdentityConflicts {
             return None;
         }
 
-        callers.retain(|_, caller| {
-            caller
-                .expires
-                .is_none_or(|expires| Instant::now() < expires)
+        callers.retain(|_, caller| match caller.expires {
+            Some(expires) => Instant::now() < expires,
+            None => true,
         });
+
         let mut clusters: BTreeMap<ClusterId, Vec<String>> = BTreeMap::new();
         for ((cluster, _), caller) in callers.iter() {
             clusters
@@ -174,10 +177,10 @@ impl IdentityConflicts {
                 .or_default()
                 .push(caller.address.clone());
         }
-        let largest = clusters
+        let (cluster, addresses) = clusters
             .into_iter()
-            .max_by_key(|(_, addresses)| addresses.len());
-        largest.map(|(cluster, addresses)| ForeignCallers { cluster, addresses })
+            .max_by_key(|(_, addresses)| addresses.len())?;
+        Some(ForeignCallers { cluster, addresses })
     }
 }
 

@@ -1,7 +1,8 @@
 //! Dispatches the frames that other nodes send: Raft requests go to their Raft group, and all other calls go
 //! to the node's call handler.
 //!
-//! A *probe* is the first request of an append stream. With it, the leader checks whether the follower has an entry.
+//! A *probe* is the first request of an append stream. With it, the leader checks whether the follower has an entry. A
+//! *quarantined* node has stopped its replicas, because its data is damaged.
 
 use std::sync::{Arc, OnceLock};
 
@@ -14,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::append_stream::encode_response;
 use crate::confirmation::vote_queries;
-use crate::registry::{GroupRegistry, request, stopped};
+use crate::registry::{GroupRegistry, decode_request, stopped};
 use crate::transport::{AppendRequests, FrameHandler, FrameKind, HandlerError, HandlerResult};
 use crate::{Group, LogId, TypeConfig, health, hibernation};
 use kvorum_types::{Error, NodeId};
@@ -27,16 +28,24 @@ impl FrameHandler for GroupRegistry {
         group: u64,
         body: Bytes,
     ) -> BoxFuture<'static, HandlerResult> {
-        let answer = match (kind, self.env.check_quarantine()) {
-            (FrameKind::NodeHeartbeat, _) => Ok(health::answer(&self)),
-            (_, Err(quarantine)) => Err(quarantine.into()),
-            (FrameKind::VoteQuery, _) => {
+        // A quarantined node still reports its health, but answers nothing else.
+        if let Err(error) = self.env.check_quarantine()
+            && kind != FrameKind::NodeHeartbeat
+        {
+            let refused: HandlerResult = Err(HandlerError::Refused(error));
+            return Box::pin(futures::future::ready(refused));
+        }
+
+        // Some requests can be answered at once. All others may have to wait.
+        let answer: HandlerResult = match kind {
+            FrameKind::NodeHeartbeat => Ok(health::answer(&self)),
+            FrameKind::VoteQuery => {
                 vote_queries::answer(&self, &body).map_err(HandlerError::Malformed)
             }
-            (FrameKind::Hibernation, _) if self.is_complete() => {
+            FrameKind::Hibernation if self.is_complete() => {
                 hibernation::answer(&self, from, &body).map_err(HandlerError::Malformed)
             }
-            (FrameKind::Hibernation, _) => Err(Error::unavailable("the node is starting").into()),
+            FrameKind::Hibernation => Err(Error::unavailable("the node is starting").into()),
             _ => return Box::pin(self.handle(from, kind, group, body)),
         };
         Box::pin(futures::future::ready(answer))
@@ -47,6 +56,8 @@ impl FrameHandler for GroupRegistry {
             Ok(group) => group,
             Err(failure) => return futures::stream::iter([Err(failure.into())]).boxed(),
         };
+
+        // The requests are checked, Raft answers them, and the responses are encoded.
         let notes = Arc::new(StreamNotes::default());
         let checked = checked_requests(Arc::clone(&group), requests, Arc::clone(&notes));
         let responses = group.core().raft.stream_append(checked);
@@ -67,7 +78,7 @@ impl FrameHandler for GroupRegistry {
             Ok(Bytes::from(encode_response(response)))
         });
 
-        // The responses to all earlier requests are sent before the error.
+        // If a request was refused, its error follows the responses to all earlier requests.
         let failure = futures::stream::once(async move { notes.failure.lock().take() });
         let last = failure.filter_map(|error| futures::future::ready(error.map(Err)));
         encoded.chain(last).boxed()
@@ -115,7 +126,7 @@ fn check_request(
     group: &Group,
     body: Bytes,
 ) -> Result<AppendEntriesRequest<TypeConfig>, HandlerError> {
-    let decoded = request(&body, "an append request")?;
+    let decoded = decode_request(&body, "an append request")?;
     group
         .check_append(&decoded)
         .map_err(HandlerError::Refused)?;
@@ -131,6 +142,7 @@ fn beyond_log(
     request: AppendEntriesRequest<TypeConfig>,
     probed: LogId,
 ) -> AppendEntriesRequest<TypeConfig> {
+    // No log is this long, so Raft reports a conflict, and has nothing to truncate.
     let prev_log_id = Some(LogId::new(probed.leader_id, u64::MAX / 2));
     AppendEntriesRequest {
         vote: request.vote,

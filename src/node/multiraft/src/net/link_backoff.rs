@@ -2,6 +2,8 @@
 //!
 //! An interruption loses the range in flight. If no range ever arrived, the copy would never end. So each interruption halves
 //! the ranges, and doubles the timeouts. Both return step by step while ranges arrive quickly.
+//!
+//! A *copy* is the transfer of a snapshot, which is sent in *ranges* of rows. The *level* counts the halvings.
 
 use std::time::Duration;
 
@@ -49,7 +51,8 @@ impl LinkBackoff {
             level: self.level.saturating_sub(1),
             quick_ranges: 0,
         };
-        if took * 2 < lower.timeout(usual_timeout) / 2 {
+        let time_at_lower_level = took * 2;
+        if time_at_lower_level < lower.timeout(usual_timeout) / 2 {
             self.quick_ranges += 1;
         }
         if self.quick_ranges == QUICK_RANGES {

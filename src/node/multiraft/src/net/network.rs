@@ -49,13 +49,13 @@ pub(crate) struct NetworkFactory {
 }
 
 impl NetworkFactory {
-    fn peer_network(&self, target: NodeId, heartbeat: bool) -> PeerNetwork {
+    fn peer_network(&self, target: NodeId, sends_only_heartbeats: bool) -> PeerNetwork {
         let link = self.transport.link(target);
         PeerNetwork {
             local: self.clone(),
             link,
             target,
-            heartbeat,
+            sends_only_heartbeats,
             last_conflict: None,
         }
     }
@@ -80,7 +80,7 @@ pub(crate) struct PeerNetwork {
     target: NodeId,
     /// Whether this client only sends heartbeats. Such a client sends one request at a time, so it makes
     /// single calls, which are cheaper than a stream.
-    heartbeat: bool,
+    sends_only_heartbeats: bool,
     /// The entry that the follower lacked, if its last response was a conflict.
     last_conflict: Option<LogId>,
 }
@@ -95,7 +95,7 @@ impl PeerNetwork {
         action: RPCTypes,
     ) -> Result<A, RPCError<TypeConfig>> {
         // On a busy link, the reply to a heartbeat can take longer than its interval. It still shows that the node is alive.
-        let timeout = if self.heartbeat {
+        let timeout = if self.sends_only_heartbeats {
             self.local.transport.timing.election_min
         } else {
             option.soft_ttl()
@@ -154,7 +154,7 @@ impl NetStreamAppend<TypeConfig> for PeerNetwork {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        if self.heartbeat {
+        if self.sends_only_heartbeats {
             return stream_append_sequential(self, input, option);
         }
         Box::pin(async move {
@@ -212,6 +212,8 @@ impl PeerNetwork {
         }
     }
 
+    /// Waits for `delay` if `answer` reports the same conflict as the previous one.
+    ///
     /// If a follower has lost an acknowledged entry, openraft repeats the same request without a pause. It also sends
     /// no heartbeat while it gets responses, but only a heartbeat tells the follower about its loss.
     async fn delay_repeated_conflict(&mut self, answer: &AppendResult, delay: Duration) {
@@ -222,7 +224,10 @@ impl PeerNetwork {
             self.last_conflict = None;
             return;
         };
-        if self.last_conflict.replace(*missing) == Some(*missing) {
+
+        let is_repeated = self.last_conflict == Some(*missing);
+        self.last_conflict = Some(*missing);
+        if is_repeated {
             tokio::time::sleep(delay).await;
         }
     }

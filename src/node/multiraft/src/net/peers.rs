@@ -68,20 +68,20 @@ impl AddressBook {
                 .unwrap_or_default();
         let predecessor =
             keys::read_node_record(&*engine, PREDECESSOR, "the id of the previous cluster")?;
-        let records = RwLock::new(records);
-        let removed = RwLock::new(removed);
+
         let book = Self {
             engine,
             node_id,
-            records,
-            removed,
+            records: RwLock::new(records),
+            removed: RwLock::new(removed),
             changing: Mutex::new(()),
             suggestions: Mutex::default(),
             identity_conflicts: IdentityConflicts::new(predecessor),
         };
+
         for record in known {
-            if record.id != node_id && book.get(record.id).is_none() && !book.is_removed(record.id)
-            {
+            let is_new = record.id != node_id && book.get(record.id).is_none();
+            if is_new && !book.is_removed(record.id) {
                 book.learn(record)?;
             }
         }
@@ -167,7 +167,9 @@ impl AddressBook {
     pub fn forget_addresses(&self) -> Result<()> {
         let _changing = self.changing.lock();
         let mut book = self.records.read().clone();
-        book.values_mut().for_each(forget_address);
+        for record in book.values_mut() {
+            forget_address(record);
+        }
         self.store(book, Durability::Synced)
     }
 
@@ -198,11 +200,8 @@ impl AddressBook {
         book.retain(|node, _| !new.contains(node));
         let all: BTreeSet<NodeId> = self.removed.read().iter().chain(&new).copied().collect();
         let mut batch = WriteBatch::new();
-        keys::put_node_record(
-            &mut batch,
-            ADDRESS_BOOK,
-            &StoredPeers(book.values().cloned().collect()),
-        );
+        let stored = StoredPeers(book.values().cloned().collect());
+        keys::put_node_record(&mut batch, ADDRESS_BOOK, &stored);
         keys::put_node_record(&mut batch, REMOVED, &RemovedPeers(all.clone()));
         self.engine.write(batch, Durability::Synced)?;
         *self.removed.write() = all;
@@ -249,22 +248,23 @@ impl AddressBook {
         // Sync new store ids and addresses, which are rare. If a crash lost the store id of a peer, this node
         // could no longer detect that the peer was wiped. If it lost the address, this node could not find
         // the peer.
-        let known = book.get(&record.id);
-        let has_moved = known.is_some_and(|known| known.grpc_addr != record.grpc_addr);
-        let has_same_addresses =
-            !has_moved && known.is_some_and(|known| known.http_addr == record.http_addr);
-        let durability = if has_same_addresses {
-            Durability::Buffered
-        } else {
-            Durability::Synced
-        };
+        let mut has_moved = false;
+        let mut durability = Durability::Synced;
+        if let Some(known) = book.get(&record.id) {
+            has_moved = known.grpc_addr != record.grpc_addr;
+            if !has_moved && known.http_addr == record.http_addr {
+                durability = Durability::Buffered;
+            }
+        }
 
         // If a member takes over the address of another member, that member has moved, too. Only a new node at a
         // known address is a sign that a node was wiped.
         if has_moved {
-            book.values_mut()
-                .filter(|other| other.grpc_addr == record.grpc_addr)
-                .for_each(forget_address);
+            for other in book.values_mut() {
+                if other.grpc_addr == record.grpc_addr {
+                    forget_address(other);
+                }
+            }
         }
         book.insert(record.id, record.clone());
         self.store(book, durability)

@@ -39,12 +39,14 @@ impl ReceivedRanges {
     }
 
     fn record(&mut self, range: &SnapshotRange, snapshot: &AppliedRecord, kept_at: Option<LogId>) {
+        // Forget the ranges that overlap the new one.
         while let Some(next) = self.next_after(&range.start)
             && next.range.start < range.end
         {
             let overlapping = next.range.end.clone();
             self.0.remove(&overlapping);
         }
+
         let received = ReceivedRange {
             range: range.clone(),
             snapshot_at: snapshot.last_log_id,
@@ -77,9 +79,14 @@ impl ReceivedRanges {
         // An older snapshot could need rows that the earlier comparison has ignored as expired.
         let is_comparable = next.snapshot_at <= snapshot.last_log_id
             && next.shard_keys == *snapshot.state.stored_range();
-        (is_replica_unchanged && is_comparable).then_some(&next.range)
+        if is_replica_unchanged && is_comparable {
+            Some(&next.range)
+        } else {
+            None
+        }
     }
 
+    /// Returns the first range that ends after `position`.
     fn next_after(&self, position: &RowPosition) -> Option<&ReceivedRange> {
         let mut later = self.0.range((Bound::Excluded(position), Bound::Unbounded));
         later.next().map(|(_, received)| received)

@@ -96,9 +96,10 @@ impl LogPositions {
         // While a secondary index reads the changelog, every second entry is needed. So the last two entries count.
         let is_needed = *self.needed_index.borrow() >= applied_index.saturating_sub(1);
         let may_wait = !is_needed && limits.entries > 1;
-        self.followers
-            .acknowledge(follower, acknowledged.last, may_wait)
-            .then_some(limits)
+        let is_spare = self
+            .followers
+            .acknowledge(follower, acknowledged.last, may_wait);
+        if is_spare { Some(limits) } else { None }
     }
 
     /// Waits until a spare follower must get its next request.
@@ -122,8 +123,10 @@ impl LogPositions {
                 }
             }
         };
+
         tokio::select! {
             biased;
+            // A reader needs an entry that the follower doesn't know to be committed.
             _ = needed_index.wait_for(|needed| *needed > sent.commit_index) => {}
             () = full_or_late => {}
             () = sleep_until(limits.due) => {}

@@ -4,6 +4,11 @@
 //! clients write, this could repeat forever. So they are kept until the receiver has caught up, or until they are larger
 //! than both the snapshot and `Timing::snapshot_log_bytes`. A full disk lowers this limit. A copy whose
 //! entries exceed the limit is *overtaken*, and begins again.
+//!
+//! ```text
+//! during the transfer       the entries after the snapshot are kept
+//! after the installation    the entries that the receiver still lacks (its backlog) are kept, while it advances
+//! ```
 
 use std::sync::Arc;
 
@@ -42,72 +47,6 @@ pub struct CopyProgress {
     pub total_bytes: u64,
     /// The time for sending the other ranges, at the average rate so far. Known only while ranges are being sent.
     pub remaining_ms: Option<u64>,
-}
-
-pub(super) struct CopyState {
-    pub progress: CopyProgress,
-    /// The size of the snapshot, as far as it is known.
-    pub size_bytes: u64,
-    /// When the receiver installed the snapshot, or last accepted a part of its backlog. `None` during the transfer.
-    pub advanced_at: Option<Instant>,
-    /// The entries after this index are kept.
-    kept_after: u64,
-}
-
-impl CopyState {
-    /// Releases the entries that the receiver has accepted since its installation.
-    fn follow_receiver(&mut self, group: &Group) {
-        let core = group.core();
-        let replication = core.metrics().replication.unwrap_or_default();
-        let Some(Some(matched)) = replication.get(&self.progress.to) else {
-            return;
-        };
-        if matched.index <= self.kept_after {
-            return;
-        }
-        self.kept_after = matched.index;
-
-        // A purge would keep a smaller backlog anyway.
-        let timing = &group.env.timing;
-        let backlog_entries = group.applied_index().saturating_sub(matched.index);
-        let backlog_bytes = core.log.bytes_after(matched.index);
-        if backlog_entries > timing.log_keep_entries / 2
-            || backlog_bytes > timing.log_keep_bytes / 3
-        {
-            self.advanced_at = Some(Instant::now());
-        }
-    }
-}
-
-/// One copy, from the start of its transfer until its receiver has caught up.
-pub(super) struct ReplicaCopy {
-    group: ShardId,
-    pub state: Mutex<CopyState>,
-    /// Cancelled when the entries have exceeded their limit, and are no longer kept.
-    pub overtaken: CancellationToken,
-}
-
-impl ReplicaCopy {
-    /// Returns the index after which the receiver needs the log. Gives up the copy and returns `None` if that is too much.
-    fn purge_limit(&self, group: &Group) -> Option<u64> {
-        let mut state = self.state.lock();
-        let is_installed = state.advanced_at.is_some();
-        if is_installed {
-            state.follow_receiver(group);
-        }
-
-        let kept_bytes = group.core().log.bytes_after(state.kept_after);
-        let limit_bytes = group.env.timing.snapshot_log_bytes.max(state.size_bytes);
-        if kept_bytes <= limit_bytes {
-            return Some(state.kept_after);
-        }
-        tracing::warn!(
-            shard = %self.group, to = %state.progress.to, kept_bytes, limit_bytes,
-            "too much was written during a copy, so it must be repeated: raise --snapshot-mib-per-s, or write less"
-        );
-        self.overtaken.cancel();
-        None
-    }
 }
 
 /// All copies of a node. A running transfer holds a second reference to its copy.
@@ -157,9 +96,10 @@ impl ReplicaCopies {
             .iter()
             .filter(|copy| copy.group == group.id() && is_needed(copy));
         for copy in needed {
-            let kept_bytes = copy
-                .purge_limit(group)
-                .map_or(0, |index| group.core().log.bytes_after(index));
+            let Some(index) = copy.purge_limit(group) else {
+                continue;
+            };
+            let kept_bytes = group.core().log.bytes_after(index);
             if kept_bytes > max_bytes {
                 tracing::warn!(
                     shard = %copy.group, kept_bytes,
@@ -180,6 +120,7 @@ impl ReplicaCopies {
     }
 }
 
+/// Whether the transfer still holds its reference, in addition to that of the list.
 fn is_running(copy: &Arc<ReplicaCopy>) -> bool {
     Arc::strong_count(copy) > 1
 }
@@ -187,6 +128,72 @@ fn is_running(copy: &Arc<ReplicaCopy>) -> bool {
 /// Whether the log must still be kept for a copy.
 fn is_needed(copy: &Arc<ReplicaCopy>) -> bool {
     let advanced_at = copy.state.lock().advanced_at;
-    let is_catching_up = advanced_at.is_some_and(|at| at.elapsed() < KEEP_LOG_AFTER);
+    let is_catching_up = advanced_at.is_some_and(|time| time.elapsed() < KEEP_LOG_AFTER);
     (is_running(copy) || is_catching_up) && !copy.overtaken.is_cancelled()
+}
+
+pub(super) struct CopyState {
+    pub progress: CopyProgress,
+    /// The size of the snapshot, as far as it is known.
+    pub size_bytes: u64,
+    /// When the receiver installed the snapshot, or last accepted a part of its backlog. `None` during the transfer.
+    pub advanced_at: Option<Instant>,
+    /// The entries after this index are kept.
+    kept_after: u64,
+}
+
+impl CopyState {
+    /// Releases the entries that the receiver has accepted since its installation.
+    fn follow_receiver(&mut self, group: &Group) {
+        let core = group.core();
+        let replication = core.metrics().replication.unwrap_or_default();
+        let Some(Some(matched)) = replication.get(&self.progress.to) else {
+            return;
+        };
+        if matched.index <= self.kept_after {
+            return;
+        }
+        self.kept_after = matched.index;
+
+        // Only a large backlog prolongs the protection, because a purge keeps a small one anyway.
+        let timing = &group.env.timing;
+        let backlog_entries = group.applied_index().saturating_sub(matched.index);
+        let backlog_bytes = core.log.bytes_after(matched.index);
+        if backlog_entries > timing.log_keep_entries / 2
+            || backlog_bytes > timing.log_keep_bytes / 3
+        {
+            self.advanced_at = Some(Instant::now());
+        }
+    }
+}
+
+/// One copy, from the start of its transfer until its receiver has caught up.
+pub(super) struct ReplicaCopy {
+    group: ShardId,
+    pub state: Mutex<CopyState>,
+    /// Cancelled when the entries have exceeded their limit, and are no longer kept.
+    pub overtaken: CancellationToken,
+}
+
+impl ReplicaCopy {
+    /// Returns the index after which the receiver needs the log. Gives up the copy and returns `None` if that is too much.
+    fn purge_limit(&self, group: &Group) -> Option<u64> {
+        let mut state = self.state.lock();
+        let is_installed = state.advanced_at.is_some();
+        if is_installed {
+            state.follow_receiver(group);
+        }
+
+        let kept_bytes = group.core().log.bytes_after(state.kept_after);
+        let limit_bytes = group.env.timing.snapshot_log_bytes.max(state.size_bytes);
+        if kept_bytes <= limit_bytes {
+            return Some(state.kept_after);
+        }
+        tracing::warn!(
+            shard = %self.group, to = %state.progress.to, kept_bytes, limit_bytes,
+            "too much was written during a copy, so it must be repeated: raise --snapshot-mib-per-s, or write less"
+        );
+        self.overtaken.cancel();
+        None
+    }
 }

@@ -41,22 +41,27 @@ impl SnapshotReader {
         permit: OwnedSemaphorePermit,
     ) -> Result<OpenedSnapshot> {
         let (jobs, mut waiting_jobs) = mpsc::channel::<ReadJob>(1);
-        let (announce, opened) = oneshot::channel();
+        let (reply, opened) = oneshot::channel();
         thread::spawn_blocking_future(move || async move {
             let _permit = permit;
-            // If the transfer has been cancelled, nobody receives the announcement.
             let view = source
                 .check_includes(to)
                 .and_then(|()| source.open(Some(leader)));
+
+            // Sending fails only if the transfer has been cancelled.
             let snapshot = match view {
                 Ok(snapshot) => snapshot,
-                Err(error) => return drop(announce.send(Err(error))),
+                Err(error) => {
+                    reply.send(Err(error)).ok();
+                    return;
+                }
             };
-            drop(announce.send(Ok(OpenedSnapshot {
+            let description = OpenedSnapshot {
                 reader: Self(jobs),
                 applied: snapshot.applied.clone(),
                 spans: snapshot.spans.clone(),
-            })));
+            };
+            reply.send(Ok(description)).ok();
 
             while let Some(job) = waiting_jobs.recv().await {
                 job(&snapshot);

@@ -291,7 +291,8 @@ pub(crate) fn forget(group: ShardId, vote: Option<Vote>) -> Vec<LogChange> {
 pub(crate) fn newer_vote(a: Option<Vote>, b: Option<Vote>) -> Option<Vote> {
     match (a, b) {
         (Some(a), Some(b)) if b.leader_id > a.leader_id => Some(b),
-        _ => a.or(b),
+        (Some(a), _) => Some(a),
+        (None, b) => b,
     }
 }
 

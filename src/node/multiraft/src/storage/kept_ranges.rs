@@ -47,8 +47,8 @@ impl KeptRanges {
         if !self.is_valid_for(replica, snapshot) {
             self.ranges.clear();
         }
-        self.ranges
-            .truncate(self.ranges.partition_point(|range| range.end <= *position));
+        let earlier_count = self.ranges.partition_point(|range| range.end <= *position);
+        self.ranges.truncate(earlier_count);
         self.replica_at = replica.last_log_id;
         self.snapshot_at = snapshot.last_log_id;
     }
@@ -97,9 +97,9 @@ fn compared_keys(
     snapshot: &AppliedRecord,
     family: Family,
 ) -> Option<KeyRange> {
-    range
-        .keys_within(family)?
-        .intersect(&family_range(family, snapshot.state.stored_range()))
+    let keys = range.keys_within(family)?;
+    let shard_keys = family_range(family, snapshot.state.stored_range());
+    keys.intersect(&shard_keys)
 }
 
 /// The rows that an installation doesn't delete, in ascending order.

@@ -1,6 +1,9 @@
 //! Reads a replica of a stopped node without changing it.
 //!
 //! The most recent rows are only in the log. They are applied in memory, on top of the rows in the store.
+//!
+//! In a merge, a shard *absorbs* its right neighbour, which is *frozen* beforehand. If the log contains a merge, the replica
+//! also owns the neighbour's rows on this node.
 
 use super::records;
 use crate::keys::RecordKind;
@@ -40,78 +43,110 @@ impl OfflineReplica {
     /// `Corrupt` if an entry or record is damaged.
     pub fn read(view: &dyn View, log: &SegmentLog, shard: ShardId) -> Result<Option<Self>> {
         let is_installing = records::has(view, shard, RecordKind::Installing)?;
-        let mut has_diverged = records::has(view, shard, RecordKind::Diverged)?;
-        let Some(mut applied) = AppliedRecord::read(view, shard)? else {
+        let has_diverged = records::has(view, shard, RecordKind::Diverged)?;
+        let Some(applied) = AppliedRecord::read(view, shard)? else {
             return Ok(None);
         };
         if is_installing {
             return Ok(None);
         }
-        let Some(mut last) = applied.last_log_id else {
+        let Some(last_applied) = applied.last_log_id else {
             return Ok(None);
         };
-        let applied_index = last.index;
+
+        // Apply the entries that follow in the log.
         let stored = applied.state.clone();
-
-        // Apply the entries that follow in the log, as far as they are usable.
-        let mut state = ShardState::clone(&stored);
-        let mut rows = Overlay::new(view);
-        let mut ranges = Vec::new();
-        let continues = continues_after(log, shard, last);
-        while continues == Ok(true) {
-            let Some(next) = log.read(shard, last.index + 1)? else {
-                break;
-            };
-            // In a damaged log, the record that has truncated this entry may be missing.
-            let id = next.entry.log_id;
-            if id.leader_id < last.leader_id {
-                break;
-            }
-
-            let mut after = state.clone();
-            let mut batch = WriteBatch::new();
-            let result = applied.apply(&mut after, &rows, &mut batch, next.entry)?;
-            has_diverged |= result.has_diverged;
-            // If a neighbour has been unfrozen, neither this entry nor a later one was committed.
-            let Some(absorbed) = frozen_ranges(view, &result.absorbed, &after)? else {
-                break;
-            };
-
-            ranges.extend(absorbed);
-            add_rows(&mut rows, batch)?;
-            state = after;
-            last = id;
+        let mut replay = Replay {
+            last: last_applied,
+            state: ShardState::clone(&stored),
+            rows: Overlay::new(view),
+            ranges: Vec::new(),
+            has_diverged,
+        };
+        let mut gap = None;
+        match continues_after(log, shard, last_applied) {
+            Ok(true) => replay.apply_log(view, log, shard, applied)?,
+            Ok(false) => {}
+            Err(error) => gap = Some(error),
         }
 
         // Besides the absorbed ranges, the replica has the range that is in the store.
-        let is_unfrozen = stored.frozen.is_some() && stored.frozen != state.frozen;
+        let is_unfrozen = stored.frozen.is_some() && stored.frozen != replay.state.frozen;
         let proof = if is_unfrozen {
             OwnershipProof::Unfrozen
         } else {
             OwnershipProof::Applied
         };
-        ranges.push(OwnedRange {
+        replay.ranges.push(OwnedRange {
             range: stored.stored_range().clone(),
             closed: stored.closed,
             proof,
         });
 
-        let to_copy = |owned: OwnedRange| RangeCopy {
-            shard,
-            range: owned.range,
-            owned: (owned.closed, owned.proof),
-            last_entry: (last.leader_id.term, last.leader_id.node_id, last.index),
-            has_diverged,
-        };
-        let copies = ranges.into_iter().map(to_copy).collect();
+        let last = replay.last;
+        let mut copies = Vec::new();
+        for owned in replay.ranges {
+            copies.push(RangeCopy {
+                shard,
+                range: owned.range,
+                owned: (owned.closed, owned.proof),
+                last_entry: (last.leader_id.term, last.leader_id.node_id, last.index),
+                has_diverged: replay.has_diverged,
+            });
+        }
         Ok(Some(Self {
-            applied_index,
+            applied_index: last_applied.index,
             last_index: last.index,
-            state,
-            rows: rows.into_rows(),
+            state: replay.state,
+            rows: replay.rows.into_rows(),
             copies,
-            gap: continues.err(),
+            gap,
         }))
+    }
+}
+
+/// A replica while its log is applied in memory.
+struct Replay<'v> {
+    /// The last entry that `state` and `rows` include.
+    last: LogId,
+    state: ShardState,
+    rows: Overlay<'v>,
+    /// The ranges of the neighbours that these entries have absorbed.
+    ranges: Vec<OwnedRange>,
+    has_diverged: bool,
+}
+
+impl Replay<'_> {
+    /// Applies the entries after `self.last`, as far as they are usable.
+    fn apply_log(
+        &mut self,
+        view: &dyn View,
+        log: &SegmentLog,
+        shard: ShardId,
+        mut applied: AppliedRecord,
+    ) -> Result<()> {
+        while let Some(next) = log.read(shard, self.last.index + 1)? {
+            // In a damaged log, the record that has truncated this entry may be missing.
+            let id = next.entry.log_id;
+            if id.leader_id < self.last.leader_id {
+                break;
+            }
+
+            let mut next_state = self.state.clone();
+            let mut batch = WriteBatch::new();
+            let result = applied.apply(&mut next_state, &self.rows, &mut batch, next.entry)?;
+            self.has_diverged |= result.has_diverged;
+            // If a neighbour has been unfrozen, neither this entry nor a later one was committed.
+            let Some(absorbed) = frozen_ranges(view, &result.absorbed, &next_state)? else {
+                break;
+            };
+
+            self.ranges.extend(absorbed);
+            add_rows(&mut self.rows, batch)?;
+            self.state = next_state;
+            self.last = id;
+        }
+        Ok(())
     }
 }
 

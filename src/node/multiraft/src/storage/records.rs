@@ -184,10 +184,11 @@ pub(crate) fn read<T: codec::Stored>(
     group: ShardId,
     kind: RecordKind,
 ) -> Result<Option<T>> {
-    let stored = engine.get(Family::Group, &keys::record(group, kind))?;
-    stored
-        .map(|bytes| codec::decode(&bytes, &format!("record {kind:?} of group {group}")))
-        .transpose()
+    let Some(bytes) = engine.get(Family::Group, &keys::record(group, kind))? else {
+        return Ok(None);
+    };
+    let record = codec::decode(&bytes, &format!("record {kind:?} of group {group}"))?;
+    Ok(Some(record))
 }
 
 pub(crate) fn has(view: &dyn View, group: ShardId, kind: RecordKind) -> Result<bool> {

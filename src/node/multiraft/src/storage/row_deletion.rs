@@ -3,12 +3,15 @@
 //! Most rows are deleted as whole ranges. In the *mixed* families, which are the expiry queue and the shard histories, rows
 //! of different replicas can alternate. The parts of them that another replica may share are therefore read, and deleted
 //! row by row. Views that are already open still contain the rows.
+//!
+//! Each shard has a *history* with its old versions and its changelog. After a split or merge, it also contains rows of
+//! other shards. The *spans* of a replica say where it may have rows: its range of keys, and its parts of the histories.
 
 use super::records::{AppliedRecord, InstallingRecord};
 use super::row_write_lock::RowWriteLock;
 use crate::keys::{self, NODE_GROUP, RecordKind};
 use kvorum_rows::engine::{Durability, Engine, Family, View, WriteBatch};
-use kvorum_rows::mvcc::{self, ReplicaSpans};
+use kvorum_rows::mvcc::{self, ReplicaSpans, ShardRows};
 use kvorum_rows::shard_history;
 use kvorum_types::{Direction, KeyRange, Result, ShardId, Timestamp, codec};
 
@@ -45,12 +48,13 @@ fn is_mixed(family: Family) -> bool {
 
 /// Returns the ranges of a replica's rows in the families that are sorted by key.
 pub(crate) fn ranges_by_key(spans: &ReplicaSpans) -> Vec<(Family, KeyRange)> {
-    let families = Family::SHARD_DATA
-        .into_iter()
-        .filter(|family| !is_mixed(*family));
-    families
-        .map(|family| (family, mvcc::family_range(family, &spans.range)))
-        .collect()
+    let mut ranges = Vec::new();
+    for family in Family::SHARD_DATA {
+        if !is_mixed(family) {
+            ranges.push((family, mvcc::family_range(family, &spans.range)));
+        }
+    }
+    ranges
 }
 
 /// Deletes the parts of a replica's own histories in which no other replica on this node can have rows. `replaced` is
@@ -133,23 +137,38 @@ pub(crate) fn delete_mixed_rows(
             continue;
         }
         for rows in spans.all_rows(view.as_ref(), family)? {
-            let mut scan = view
-                .scan(family, &rows.range, Direction::Forward)
-                .peekable();
-            while scan.peek().is_some() {
-                if is_cancelled() {
-                    return Ok(false);
-                }
-                let mut batch = WriteBatch::new();
-                for row in scan.by_ref().take(BATCH_ROWS) {
-                    let (key, _) = row?;
-                    if rows.contains(&key) {
-                        batch.delete(family, key);
-                    }
-                }
-                engine.write(batch, Durability::Buffered)?;
+            let is_finished = delete_one_by_one(engine, view.as_ref(), &rows, is_cancelled)?;
+            if !is_finished {
+                return Ok(false);
             }
         }
+    }
+    Ok(true)
+}
+
+/// Reads a part of a mixed family, and deletes the rows that belong to the replica. Returns `false` if this was cancelled.
+fn delete_one_by_one(
+    engine: &dyn Engine,
+    view: &dyn View,
+    rows: &ShardRows,
+    is_cancelled: &dyn Fn() -> bool,
+) -> Result<bool> {
+    let mut scan = view
+        .scan(rows.family, &rows.range, Direction::Forward)
+        .peekable();
+    while scan.peek().is_some() {
+        if is_cancelled() {
+            return Ok(false);
+        }
+
+        let mut batch = WriteBatch::new();
+        for row in scan.by_ref().take(BATCH_ROWS) {
+            let (key, _) = row?;
+            if rows.contains(&key) {
+                batch.delete(rows.family, key);
+            }
+        }
+        engine.write(batch, Durability::Buffered)?;
     }
     Ok(true)
 }

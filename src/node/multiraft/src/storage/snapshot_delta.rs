@@ -63,22 +63,30 @@ impl RangeSummary {
         let mut block_hashes = Vec::new();
         // The hash of the rows since the last end of a block.
         let mut open_block: Option<u64> = None;
+
         let mut end = start.clone();
         while end < limit && hasher.size_bytes < max_bytes {
             let read_bytes = READ_BYTES.min(max_bytes - hasher.size_bytes);
             let chunk = spans.read(view, &end, &limit, read_bytes)?;
             hasher.add(&chunk.rows);
             for row in &chunk.rows {
+                // Each hash is the seed of the next, so the last one covers the whole block.
                 let seed = open_block.unwrap_or(0) ^ u64::from(row.family);
                 let key_hash = xxh3_64_with_seed(&row.key, seed);
-                open_block = Some(xxh3_64_with_seed(&row.value, key_hash));
+                let block_hash = xxh3_64_with_seed(&row.value, key_hash);
                 if ends_block(row) {
-                    block_hashes.extend(open_block.take());
+                    block_hashes.push(block_hash);
+                    open_block = None;
+                } else {
+                    open_block = Some(block_hash);
                 }
             }
             end = chunk.next;
         }
-        block_hashes.extend(open_block);
+
+        if let Some(block_hash) = open_block {
+            block_hashes.push(block_hash);
+        }
         Ok(Self {
             range: hasher.finish(start, end),
             block_hashes,

@@ -22,34 +22,6 @@ use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp, codec};
 /// The maximum size of the rows that are read for one chunk, including rows of other shards.
 const MAX_READ_BYTES: u64 = 16 * 1024 * 1024;
 
-/// Returns the number of a family in the network protocol, or `None` if snapshots don't contain the family.
-/// The numbers must never change.
-const fn family_number(family: Family) -> Option<u32> {
-    match family {
-        Family::Current => Some(1),
-        Family::History => Some(2),
-        Family::Lock => Some(3),
-        Family::Txn => Some(4),
-        Family::Changelog => Some(5),
-        Family::Request => Some(6),
-        Family::Value => Some(7),
-        Family::Garbage => Some(8),
-        Family::Expiry => Some(9),
-        Family::Group => None,
-    }
-}
-
-pub(super) fn family_of(number: u32) -> Result<Family> {
-    Family::SHARD_DATA
-        .into_iter()
-        .find(|family| family_number(*family) == Some(number))
-        .ok_or_else(|| {
-            Error::corrupt(format!(
-                "a snapshot has rows of the unknown family {number}: is its sender a newer version?"
-            ))
-        })
-}
-
 /// A position among the rows of a snapshot, which are sorted by the number of their family, and then by key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) struct RowPosition {
@@ -74,9 +46,10 @@ impl RowPosition {
 
     /// Returns the position at which the next range begins.
     pub fn after(ranges: &[SnapshotRange]) -> Self {
-        ranges
-            .last()
-            .map_or_else(Self::start, |last| last.end.clone())
+        match ranges.last() {
+            Some(last) => last.end.clone(),
+            None => Self::start(),
+        }
     }
 }
 
@@ -96,7 +69,13 @@ impl SnapshotRange {
     pub fn keys_within(&self, family: Family) -> Option<KeyRange> {
         let is_within = family_number(family) == Some(self.start.family)
             && self.start.family == self.end.family;
-        is_within.then(|| KeyRange::new(self.start.key.clone(), Some(self.end.key.clone())))
+        if !is_within {
+            return None;
+        }
+        Some(KeyRange::new(
+            self.start.key.clone(),
+            Some(self.end.key.clone()),
+        ))
     }
 }
 
@@ -193,13 +172,11 @@ impl SnapshotSpans {
                 keys.end = Some(end.key.clone());
             }
             if let Some(range) = part.range.intersect(&keys) {
-                parts.push((
-                    number,
-                    ShardRows {
-                        range,
-                        ..part.clone()
-                    },
-                ));
+                let rows = ShardRows {
+                    range,
+                    ..part.clone()
+                };
+                parts.push((number, rows));
             }
         }
         parts
@@ -241,7 +218,7 @@ impl SnapshotSpans {
                 let size_bytes = (key.len() + value.len()) as u64;
                 read_bytes += size_bytes;
 
-                // Some families mix the rows of several shards.
+                // Skip expired rows, and those of other shards, which some families mix in.
                 let watermark = self.watermark.of(part.family);
                 if part.contains(&key) && !may_drop(part.family, &key, &value, watermark) {
                     chunk.size_bytes += size_bytes;
@@ -264,4 +241,32 @@ impl SnapshotSpans {
         kvorum_platform::count_work("snapshot_read_bytes", read_bytes);
         Ok(chunk)
     }
+}
+
+/// Returns the number of a family in the network protocol, or `None` if snapshots don't contain the family.
+/// The numbers must never change.
+const fn family_number(family: Family) -> Option<u32> {
+    match family {
+        Family::Current => Some(1),
+        Family::History => Some(2),
+        Family::Lock => Some(3),
+        Family::Txn => Some(4),
+        Family::Changelog => Some(5),
+        Family::Request => Some(6),
+        Family::Value => Some(7),
+        Family::Garbage => Some(8),
+        Family::Expiry => Some(9),
+        Family::Group => None,
+    }
+}
+
+pub(super) fn family_of(number: u32) -> Result<Family> {
+    Family::SHARD_DATA
+        .into_iter()
+        .find(|family| family_number(*family) == Some(number))
+        .ok_or_else(|| {
+            Error::corrupt(format!(
+                "a snapshot has rows of the unknown family {number}: is its sender a newer version?"
+            ))
+        })
 }

@@ -163,18 +163,19 @@ impl<'e> RangeReceiver<'e> {
     /// `Corrupt` if the rows differ from those that the sender has described in `range`. Errors of the engine.
     pub fn finish(self, range: SnapshotRange) -> Result<()> {
         let group = self.group;
-        let found = self.hasher.finish(range.start.clone(), range.end.clone());
-        if found != range {
+        let received = self.hasher.finish(range.start.clone(), range.end.clone());
+        if received != range {
             return Err(Error::corrupt(format!(
                 "a range of the snapshot of group {group} has the digest {:032x}, but its sender computed {:032x}",
-                found.digest, range.digest
+                received.digest, range.digest
             )));
         }
-        discard(self.engine, group, |earlier| {
-            range.start < earlier.end && earlier.end <= range.end
-        })?;
-        self.staging
-            .finish(&codec::encode(&RangeLabel { group, range }))?;
+
+        let is_replaced =
+            |earlier: &SnapshotRange| range.start < earlier.end && earlier.end <= range.end;
+        discard(self.engine, group, is_replaced)?;
+        let label = codec::encode(&RangeLabel { group, range });
+        self.staging.finish(&label)?;
         reached("snapshot_range_staged");
         Ok(())
     }

@@ -73,28 +73,8 @@ pub async fn accept(
         return Err(shutting_down());
     }
 
-    // Check who the peer is.
-    let claimed = NodeId(hello.from_node);
     let process = hello.from_process;
-    match transport.find_original(&hello).await {
-        Ok(None) => {}
-        Ok(Some(copy)) => return Err(Status::already_exists(copy.refusal().message)),
-        Err(error) => return Err(refusal(&error)),
-    }
-    let from = match transport.check_hello(hello).await {
-        Ok(from) => from,
-        Err(error) => {
-            let is_new = transport.record_failure(Initiator::Remote, claimed, &error.message);
-            if is_new {
-                tracing::error!(from = claimed.0, error = %error.message, "rejected a connection");
-            }
-            return Err(refusal(&error));
-        }
-    };
-    if transport.faults.is_blocked(from) {
-        return Err(Status::unavailable("blocked by an injected network fault"));
-    }
-    transport.clear_failure(Initiator::Remote, from);
+    let from = identify(&transport, hello).await?;
 
     // The peer is running, so reconnect without waiting for the retry delay.
     let link = transport.link(from);
@@ -115,6 +95,33 @@ pub async fn accept(
     };
     task::spawn(reader.run(frames));
     Ok(transport.outgoing(from, messages).boxed())
+}
+
+/// Checks who has sent `hello`, and returns this node if it may connect.
+async fn identify(transport: &Arc<Transport>, hello: Hello) -> Result<NodeId, Status> {
+    let claimed = NodeId(hello.from_node);
+    match transport.find_original(&hello).await {
+        Ok(None) => {}
+        Ok(Some(copy)) => return Err(Status::already_exists(copy.refusal().message)),
+        Err(error) => return Err(refusal(&error)),
+    }
+
+    let from = match transport.check_hello(hello).await {
+        Ok(from) => from,
+        Err(error) => {
+            let is_new = transport.record_failure(Initiator::Remote, claimed, &error.message);
+            if is_new {
+                tracing::error!(from = claimed.0, error = %error.message, "rejected a connection");
+            }
+            return Err(refusal(&error));
+        }
+    };
+
+    if transport.faults.is_blocked(from) {
+        return Err(Status::unavailable("blocked by an injected network fault"));
+    }
+    transport.clear_failure(Initiator::Remote, from);
+    Ok(from)
 }
 
 async fn receive_hello(frames: &mut Streaming<Frames>) -> Result<Hello, Status> {
@@ -183,7 +190,7 @@ impl FrameReader {
 
             for frame in message.frames {
                 if let Err(error) = self.receive(frame, is_blocked) {
-                    malformed(&self.send_queue, self.from, &error);
+                    close_malformed(&self.send_queue, self.from, &error);
                     return;
                 }
             }
@@ -312,7 +319,7 @@ async fn respond(
         Ok(body) => Ok(body),
         Err(HandlerError::Refused(error)) => Err(error),
         Err(HandlerError::Malformed(error)) => {
-            malformed(queue, to, &error);
+            close_malformed(queue, to, &error);
             return false;
         }
     };
@@ -321,7 +328,7 @@ async fn respond(
 }
 
 /// Closes the connection because of a malformed frame.
-fn malformed(send_queue: &SendQueue, from: NodeId, error: &Error) {
+fn close_malformed(send_queue: &SendQueue, from: NodeId, error: &Error) {
     tracing::error!(%from, error = %error.message, "closed a connection after a malformed frame");
     send_queue.end_with(Status::invalid_argument(&error.message));
 }

@@ -49,35 +49,6 @@ enum ReplySlot {
     Many(mpsc::UnboundedSender<CallResult>),
 }
 
-/// A call that waits for responses. Dropping it removes its slot.
-struct OpenCall {
-    connection: Arc<PeerConnection>,
-    id: u64,
-    group: u64,
-}
-
-impl OpenCall {
-    /// Queues a frame. Waits while the lane is full.
-    async fn send(
-        &self,
-        lane: FramePriority,
-        kind: FrameKind,
-        body: Bytes,
-    ) -> Result<(), CallError> {
-        let frame = frame(self.id, kind, self.group, body);
-        let sent = self.connection.send_queue.send(lane, frame).await;
-        sent.map_err(|QueueClosed| self.connection.lost())
-    }
-}
-
-impl Drop for OpenCall {
-    fn drop(&mut self) {
-        if let Some(slots) = self.connection.slots.lock().as_mut() {
-            slots.remove(&self.id);
-        }
-    }
-}
-
 pub struct PeerConnection {
     to: NodeId,
     send_queue: SendQueue,
@@ -214,7 +185,7 @@ pub struct AppendCall {
 }
 
 impl AppendCall {
-    pub fn stall_timer(&self, limit: Duration) -> super::send_queue::StallTimer {
+    pub fn stall_timer(&self, limit: Duration) -> super::StallTimer {
         self.call.connection.send_queue.stall_timer(limit)
     }
 
@@ -258,6 +229,35 @@ impl Drop for AppendCall {
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             // An error means that the connection is closed, so there is no stream to close.
             runtime.spawn(async move { send_queue.send(FramePriority::Bulk, close).await.ok() });
+        }
+    }
+}
+
+/// A call that waits for responses. Dropping it removes its slot.
+struct OpenCall {
+    connection: Arc<PeerConnection>,
+    id: u64,
+    group: u64,
+}
+
+impl OpenCall {
+    /// Queues a frame. Waits while the lane is full.
+    async fn send(
+        &self,
+        lane: FramePriority,
+        kind: FrameKind,
+        body: Bytes,
+    ) -> Result<(), CallError> {
+        let frame = frame(self.id, kind, self.group, body);
+        let sent = self.connection.send_queue.send(lane, frame).await;
+        sent.map_err(|QueueClosed| self.connection.lost())
+    }
+}
+
+impl Drop for OpenCall {
+    fn drop(&mut self) {
+        if let Some(slots) = self.connection.slots.lock().as_mut() {
+            slots.remove(&self.id);
         }
     }
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use tonic::Status;
 
-use super::super::health::RollbackDetector;
-use super::super::{AddressBook, StoredVersion};
+use crate::health::RollbackDetector;
+use crate::{AddressBook, StoredVersion};
 use kvorum_protocol::internal::v1::Hello;
 use kvorum_types::{
     ClusterId, ClusterVersion, Error, ErrorKind, NodeId, NodeRecord, Result, StoreId,
@@ -53,40 +53,13 @@ impl LocalIdentity {
     /// node's store id has changed: the node has then lost its data.
     pub fn check(&self, hello: &Hello, peers: &AddressBook) -> Result<NodeId> {
         let sender = format!("node {}", hello.from_node);
-        let theirs = SupportedVersions::sent_by(
+        let sender_versions = SupportedVersions::sent_by(
             &sender,
             hello.min_cluster_version,
             hello.max_cluster_version,
         )?;
 
-        // The sender must be another node of this cluster, with the same timing.
-        let cluster: ClusterId = hello.cluster_id.parse()?;
-        if cluster != self.cluster {
-            peers.identity_conflicts().record_foreign_caller(
-                cluster,
-                NodeId(hello.from_node),
-                &hello.grpc_addr,
-            );
-            return Err(Error::denied(format!(
-                "node {} belongs to cluster {cluster}, but node {} to cluster {}: check the addresses, \
-                 because nodes of different clusters can't communicate",
-                hello.from_node, self.node.id, self.cluster
-            )));
-        }
-        if hello.to_node != self.node.id.0 {
-            return Err(Error::invalid(format!(
-                "node {} expected node {} at this address, but this is node {}: check the configured \
-                 addresses",
-                hello.from_node, hello.to_node, self.node.id
-            )));
-        }
-        if hello.election_max_ms != self.election_max_ms {
-            return Err(Error::invalid(format!(
-                "node {} uses an election timeout of {} ms, but node {} uses {} ms. All nodes must \
-                 use the same value: start them with the same --election-timeout",
-                hello.from_node, hello.election_max_ms, self.node.id, self.election_max_ms
-            )));
-        }
+        self.check_configuration(hello, peers)?;
         let store: StoreId = hello.from_store.parse()?;
         let from = NodeId(hello.from_node);
         if from == self.node.id && store == self.node.store {
@@ -100,7 +73,7 @@ impl LocalIdentity {
             .version
             .get()
             .max(ClusterVersion(hello.cluster_version));
-        theirs.check(&sender, "the cluster", version)?;
+        sender_versions.check(&sender, "the cluster", version)?;
         let this_node = format!("node {}", self.node.id);
         self.version
             .supported()
@@ -123,6 +96,40 @@ impl LocalIdentity {
         self.rollback_detector.accept(from, &hello.log_marks)?;
         self.version.raise(version)?;
         Ok(from)
+    }
+
+    /// Checks that the sender belongs to this cluster, has dialled the node that it meant, and has the same timing.
+    fn check_configuration(&self, hello: &Hello, peers: &AddressBook) -> Result<()> {
+        let cluster: ClusterId = hello.cluster_id.parse()?;
+        if cluster != self.cluster {
+            peers.identity_conflicts().record_foreign_caller(
+                cluster,
+                NodeId(hello.from_node),
+                &hello.grpc_addr,
+            );
+            return Err(Error::denied(format!(
+                "node {} belongs to cluster {cluster}, but node {} to cluster {}: check the addresses, \
+                 because nodes of different clusters can't communicate",
+                hello.from_node, self.node.id, self.cluster
+            )));
+        }
+
+        if hello.to_node != self.node.id.0 {
+            return Err(Error::invalid(format!(
+                "node {} expected node {} at this address, but this is node {}: check the configured \
+                 addresses",
+                hello.from_node, hello.to_node, self.node.id
+            )));
+        }
+
+        if hello.election_max_ms != self.election_max_ms {
+            return Err(Error::invalid(format!(
+                "node {} uses an election timeout of {} ms, but node {} uses {} ms. All nodes must \
+                 use the same value: start them with the same --election-timeout",
+                hello.from_node, hello.election_max_ms, self.node.id, self.election_max_ms
+            )));
+        }
+        Ok(())
     }
 }
 

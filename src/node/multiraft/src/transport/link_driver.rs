@@ -49,6 +49,16 @@ struct OpenConnection {
     relay: Option<NodeId>,
 }
 
+/// The way on which a connection is attempted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Route {
+    /// Directly, to the address in the address book.
+    Known,
+    /// Directly, to another address that was suggested for the node. A copy of the node may run there.
+    Suggested,
+    Relay(NodeId),
+}
+
 impl LinkDriver {
     pub async fn run(self) {
         let closing = &self.transport.closing;
@@ -78,11 +88,12 @@ impl LinkDriver {
                 }
                 Err(error) => error,
             };
-            self.down(&error);
+            self.publish_down(&error);
 
-            // After the loss of a connection, find out at once whether the process is gone.
+            // If a connection that was working has just been lost, reconnect at once: a refusal shows that the process is gone.
             let has_worked_for_a_while = self.link.replies_due() > began + 2 * timing.election_max;
-            if has_worked_for_a_while && !self.link.lacks_replies() {
+            let has_recent_replies = !self.link.lacks_replies();
+            if has_worked_for_a_while && has_recent_replies {
                 continue;
             }
             tokio::select! {
@@ -101,7 +112,7 @@ impl LinkDriver {
     }
 
     /// Publishes why there is no connection. Repeated failures with the same reason are logged only once.
-    fn down(&self, reason: &Error) {
+    fn publish_down(&self, reason: &Error) {
         let to = self.link.to;
         let is_new = self
             .transport
@@ -139,18 +150,19 @@ impl LinkDriver {
 
     async fn connect_directly(&self) -> Result<OpenConnection> {
         let to = self.link.to;
-        let suggested = self.transport.peers.take_suggestion(to);
-        let is_suggested = suggested.is_some();
-        let address = suggested.unwrap_or_else(|| self.transport.address_of(to));
+        let (address, route) = match self.transport.peers.take_suggestion(to) {
+            Some(address) => (address, Route::Suggested),
+            None => (self.transport.address_of(to), Route::Known),
+        };
         let channel = self.transport.connect_directly(to, &address);
-        self.open(channel, None, is_suggested).await
+        self.open(channel, route).await
     }
 
     async fn connect_through_relay(&self) -> Option<OpenConnection> {
         let to = self.link.to;
         let relay = self.transport.choose_relay(to)?;
         let channel = self.transport.connect_through(relay, to);
-        match self.open(channel, Some(relay), false).await {
+        match self.open(channel, Route::Relay(relay)).await {
             Ok(open) => Some(open),
             Err(error) => {
                 tracing::debug!(%to, %relay, %error, "can't connect through a relay");
@@ -159,13 +171,11 @@ impl LinkDriver {
         }
     }
 
-    /// Connects and exchanges Hellos, within the time limit. `is_suggested` means that the address is not the one in the
-    /// address book, so that a copy of the node may run there.
+    /// Connects and exchanges Hellos, within the time limit.
     async fn open(
         &self,
         channel: impl Future<Output = Result<PeerChannel>> + Send,
-        relay: Option<NodeId>,
-        is_suggested: bool,
+        route: Route,
     ) -> Result<OpenConnection> {
         let to = self.link.to;
         if self.transport.faults.is_blocked(to) {
@@ -175,7 +185,7 @@ impl LinkDriver {
         }
 
         let limit = self.transport.connect_timeout();
-        let opening = async { self.shake_hands(channel.await?, relay, is_suggested).await };
+        let opening = async { self.shake_hands(channel.await?, route).await };
         match timeout(limit, opening.boxed()).await {
             Ok(opened) => opened,
             Err(_) => Err(Error::unavailable(format!(
@@ -184,12 +194,7 @@ impl LinkDriver {
         }
     }
 
-    async fn shake_hands(
-        &self,
-        channel: PeerChannel,
-        relay: Option<NodeId>,
-        is_suggested: bool,
-    ) -> Result<OpenConnection> {
+    async fn shake_hands(&self, channel: PeerChannel, route: Route) -> Result<OpenConnection> {
         let to = self.link.to;
         let mut client = NodeClient::new(channel)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
@@ -215,7 +220,9 @@ impl LinkDriver {
         })?;
 
         // Check who has responded.
-        if is_suggested && let Some(copy) = self.transport.find_original(&hello).await? {
+        if route == Route::Suggested
+            && let Some(copy) = self.transport.find_original(&hello).await?
+        {
             return Err(copy.refusal());
         }
         let process = hello.from_process;
@@ -225,6 +232,11 @@ impl LinkDriver {
                 "node {from} responded at the address of node {to}"
             )));
         }
+
+        let relay = match route {
+            Route::Relay(relay) => Some(relay),
+            Route::Known | Route::Suggested => None,
+        };
         Ok(OpenConnection {
             connection: Arc::new(PeerConnection::new(to, send_queue)),
             replies,

@@ -25,6 +25,7 @@ mod link_driver;
 mod processes;
 mod routes;
 mod send_queue;
+mod stall_timer;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -46,7 +47,7 @@ pub(super) use frame::FrameKind;
 pub(super) use hello::{LocalIdentity, refusal};
 pub(super) use link::PeerLink;
 pub(super) use routes::PeerChannel;
-pub(super) use send_queue::StallTimer;
+pub(super) use stall_timer::StallTimer;
 
 use super::{AddressBook, Timing};
 use kvorum_protocol::internal::v1::{Frames, Hello};

@@ -9,7 +9,7 @@
 //! The *window* limits the bulk bytes that the other node has not confirmed with a *receipt*. A *position* is the total
 //! size of the bulk frames up to some point. A frame that exceeds the window is sent in *pieces*.
 //!
-//! `StallTimer` uses the receipts to tell a slow connection from a stalled one.
+//! [`StallTimer`] uses the receipts to tell a slow connection from a stalled one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,6 +24,7 @@ use tonic::Status;
 
 use super::flow::{FlowWindow, RECEIPT_BYTES};
 use super::frame::{FrameKind, frame_bytes};
+use super::stall_timer::StallTimer;
 use kvorum_platform::{BytePermit, ByteSemaphore};
 use kvorum_protocol::internal::v1::{Frame, Frames};
 
@@ -78,66 +79,14 @@ pub struct QueuedMessages {
 
 /// The state of the flow control, which both sides of the queue use.
 #[derive(Default)]
-struct SharedFlow {
-    window: Mutex<FlowWindow>,
+pub(super) struct SharedFlow {
+    pub window: Mutex<FlowWindow>,
     /// The size of all frames that have ever entered the bulk lane.
-    queued_bytes: AtomicU64,
+    pub queued_bytes: AtomicU64,
     /// The position of the receipt that the other node is waiting for, or 0.
     owed_receipt: AtomicU64,
     /// Notified when a receipt is owed or has arrived, so that the connection checks again what it can send.
     changed: Notify,
-}
-
-/// An encoded frame that is being sent in pieces.
-struct PartialFrame {
-    rest: Bytes,
-    total_bytes: u64,
-    _permit: Option<BytePermit>,
-}
-
-impl PartialFrame {
-    fn take_piece(&mut self, max_bytes: usize) -> Frame {
-        let piece = self.rest.split_to(self.rest.len().min(max_bytes));
-        super::frame::frame(0, FrameKind::Piece, self.total_bytes, piece)
-    }
-}
-
-/// A timeout that is extended while the bulk lane is delivering the frames that were queued when it first expired.
-pub struct StallTimer {
-    flow: Arc<SharedFlow>,
-    limit: Duration,
-    deadline: Instant,
-    /// The delivered position at the last check.
-    delivered: u64,
-    /// The end of the frames that were queued when the timer first expired.
-    goal: Option<u64>,
-}
-
-impl StallTimer {
-    pub fn restart(&mut self) {
-        self.deadline = Instant::now() + self.limit;
-        self.goal = None;
-        self.delivered = self.flow.window.lock().delivered;
-    }
-
-    /// Waits until the deadline passes without being extended. Cancel safe.
-    pub async fn expired(&mut self) {
-        loop {
-            tokio::time::sleep_until(self.deadline).await;
-            let queued_bytes = self.flow.queued_bytes.load(Ordering::Relaxed);
-            let goal = *self.goal.get_or_insert(queued_bytes);
-            let delivered_before = self.delivered;
-            self.delivered = self.flow.window.lock().delivered;
-
-            // Extend the deadline only while these frames are still on their way.
-            let was_delivered = delivered_before >= goal;
-            let has_stalled = self.delivered == delivered_before;
-            if was_delivered || has_stalled {
-                return;
-            }
-            self.deadline = Instant::now() + self.limit;
-        }
-    }
 }
 
 pub fn send_queue() -> (SendQueue, QueuedMessages) {
@@ -230,14 +179,7 @@ impl SendQueue {
     }
 
     pub fn stall_timer(&self, limit: Duration) -> StallTimer {
-        let delivered = self.flow.window.lock().delivered;
-        StallTimer {
-            flow: self.flow.clone(),
-            limit,
-            deadline: Instant::now() + limit,
-            delivered,
-            goal: None,
-        }
+        StallTimer::new(self.flow.clone(), limit)
     }
 
     /// Closes the connection with an error that is sent to the peer. Only the first call has an effect.
@@ -264,9 +206,14 @@ impl QueuedMessages {
             tokio::select! {
                 biased;
                 Some(status) = self.end.recv() => return Some(Err(status)),
+                // The next piece of a large frame can be sent without waiting.
                 () = std::future::ready(()), if has_capacity && self.partial.is_some() => {}
                 Some(queued) = self.bulk.recv(), if has_capacity => first_bulk = Some(queued),
-                queued = self.urgent.recv() => first_urgent = Some(queued?),
+                queued = self.urgent.recv() => match queued {
+                    Some(queued) => first_urgent = Some(queued),
+                    // All senders have been dropped.
+                    None => return None,
+                },
                 () = self.flow.changed.notified() => {}
             }
             // Let the tasks that are ready add their frames, because a message costs much more than a frame.
@@ -361,6 +308,20 @@ impl QueuedMessages {
         if let Some(position) = receipt_position {
             frames.push(receipt(position));
         }
+    }
+}
+
+/// An encoded frame that is being sent in pieces.
+struct PartialFrame {
+    rest: Bytes,
+    total_bytes: u64,
+    _permit: Option<BytePermit>,
+}
+
+impl PartialFrame {
+    fn take_piece(&mut self, max_bytes: usize) -> Frame {
+        let piece = self.rest.split_to(self.rest.len().min(max_bytes));
+        super::frame::frame(0, FrameKind::Piece, self.total_bytes, piece)
     }
 }
 

@@ -37,59 +37,6 @@ impl BatchEntry {
     }
 }
 
-/// Consecutive writes to one family, in the encoding of [`rows`].
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct RowSegment {
-    pub family: Family,
-    pub rows: Bytes,
-    pub count: usize,
-    pub has_deletions: bool,
-    /// Whether there are keys of each [keyspace](rows::keyspace_of).
-    pub keyspaces: [bool; rows::KEYSPACES],
-}
-
-impl RowSegment {
-    /// Removes the first segment from `encoded`. Returns `None` if it is malformed.
-    fn take(encoded: &mut Bytes) -> Option<Self> {
-        let family_index = usize::from(encoded.try_get_u8().ok()?);
-        let family = *Family::ALL.get(family_index)?;
-        let length = encoded.try_get_u32_le().ok()? as usize;
-
-        let mut rest = EncodedRows(encoded.get(..length)?);
-        let mut count = 0;
-        let mut has_deletions = false;
-        let mut keyspaces = [false; rows::KEYSPACES];
-        for (key, value) in &mut rest {
-            keyspaces[rows::keyspace_of(key)] = true;
-            count += 1;
-            has_deletions |= value.is_none();
-        }
-        if !rest.0.is_empty() {
-            return None;
-        }
-
-        let rows = encoded.split_to(length);
-        Some(Self {
-            family,
-            rows,
-            count,
-            has_deletions,
-            keyspaces,
-        })
-    }
-
-    fn entries(&self) -> impl Iterator<Item = BatchEntry> {
-        EncodedRows(&self.rows).map(|(key, value)| match value {
-            Some(value) => BatchEntry::Put(
-                self.family,
-                self.rows.slice_ref(key),
-                self.rows.slice_ref(value),
-            ),
-            None => BatchEntry::Delete(self.family, self.rows.slice_ref(key)),
-        })
-    }
-}
-
 /// An ordered list of writes that is applied atomically.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct WriteBatch {
@@ -225,6 +172,60 @@ impl WriteBatch {
 
     pub fn size_bytes(&self) -> usize {
         self.size_bytes
+    }
+}
+
+/// Consecutive writes to one family, in the encoding of [`rows`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RowSegment {
+    pub family: Family,
+    pub rows: Bytes,
+    pub count: usize,
+    pub has_deletions: bool,
+    /// Whether there are keys of each [keyspace](rows::keyspace_of).
+    pub keyspaces: [bool; rows::KEYSPACES],
+}
+
+impl RowSegment {
+    /// Removes the first segment from `encoded`. Returns `None` if it is malformed.
+    fn take(encoded: &mut Bytes) -> Option<Self> {
+        let family_index = usize::from(encoded.try_get_u8().ok()?);
+        let family = *Family::ALL.get(family_index)?;
+        let length = encoded.try_get_u32_le().ok()? as usize;
+
+        // Read all rows once, to validate and summarize them.
+        let mut rest = EncodedRows(encoded.get(..length)?);
+        let mut count = 0;
+        let mut has_deletions = false;
+        let mut keyspaces = [false; rows::KEYSPACES];
+        for (key, value) in &mut rest {
+            keyspaces[rows::keyspace_of(key)] = true;
+            count += 1;
+            has_deletions |= value.is_none();
+        }
+        if !rest.0.is_empty() {
+            return None;
+        }
+
+        let rows = encoded.split_to(length);
+        Some(Self {
+            family,
+            rows,
+            count,
+            has_deletions,
+            keyspaces,
+        })
+    }
+
+    fn entries(&self) -> impl Iterator<Item = BatchEntry> {
+        EncodedRows(&self.rows).map(|(key, value)| match value {
+            Some(value) => BatchEntry::Put(
+                self.family,
+                self.rows.slice_ref(key),
+                self.rows.slice_ref(value),
+            ),
+            None => BatchEntry::Delete(self.family, self.rows.slice_ref(key)),
+        })
     }
 }
 

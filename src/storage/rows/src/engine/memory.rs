@@ -17,61 +17,6 @@ use kvorum_types::{Direction, Error, KeyRange, Result};
 
 type MemoryTable = BTreeMap<Bytes, Bytes>;
 
-/// The tables of all families. Copied on write, so that views are immutable.
-#[derive(Clone, Default)]
-struct Tables([Arc<MemoryTable>; Family::ALL.len()]);
-
-impl Tables {
-    fn table(&self, family: Family) -> &MemoryTable {
-        &self.0[family as usize]
-    }
-
-    fn table_mut(&mut self, family: Family) -> &mut MemoryTable {
-        Arc::make_mut(&mut self.0[family as usize])
-    }
-
-    fn apply(&mut self, entry: BatchEntry) {
-        match entry {
-            BatchEntry::Put(family, key, value) => {
-                self.table_mut(family).insert(key, value);
-            }
-            BatchEntry::Delete(family, key) => {
-                self.table_mut(family).remove(&key);
-            }
-            BatchEntry::DeleteRange(family, range) => remove_range(self.table_mut(family), &range),
-        }
-    }
-}
-
-fn remove_range(table: &mut MemoryTable, range: &KeyRange) {
-    if range.is_empty() {
-        return;
-    }
-    let mut removed = table.split_off(&range.start);
-    if let Some(end) = &range.end {
-        table.append(&mut removed.split_off(end));
-    }
-}
-
-/// A set of staged rows. After it has been ingested, it has neither a label nor rows.
-#[derive(Default)]
-struct StagedSet {
-    label: Option<Bytes>,
-    rows: Tables,
-}
-
-fn discarded(name: &str) -> Error {
-    Error::corrupt(format!(
-        "no staged rows named {name:?}: they were discarded"
-    ))
-}
-
-#[derive(Default)]
-struct FinishedStagings {
-    finished: BTreeMap<StagedName, StagedSet>,
-    next: u64,
-}
-
 /// An engine of in-memory maps. Its data is lost when it is dropped.
 #[derive(Default)]
 pub struct MemoryEngine {
@@ -253,4 +198,60 @@ impl Staging for MemoryStaging {
         staged.finished.insert(name.clone(), set);
         Ok(name)
     }
+}
+
+/// The tables of all families. Copied on write, so that views are immutable.
+#[derive(Clone, Default)]
+struct Tables([Arc<MemoryTable>; Family::ALL.len()]);
+
+impl Tables {
+    fn table(&self, family: Family) -> &MemoryTable {
+        &self.0[family as usize]
+    }
+
+    fn table_mut(&mut self, family: Family) -> &mut MemoryTable {
+        Arc::make_mut(&mut self.0[family as usize])
+    }
+
+    fn apply(&mut self, entry: BatchEntry) {
+        match entry {
+            BatchEntry::Put(family, key, value) => {
+                self.table_mut(family).insert(key, value);
+            }
+            BatchEntry::Delete(family, key) => {
+                self.table_mut(family).remove(&key);
+            }
+            BatchEntry::DeleteRange(family, range) => remove_range(self.table_mut(family), &range),
+        }
+    }
+}
+
+fn remove_range(table: &mut MemoryTable, range: &KeyRange) {
+    if range.is_empty() {
+        return;
+    }
+    // Cut off everything from the start of the range, and put back the rows after its end.
+    let mut removed = table.split_off(&range.start);
+    if let Some(end) = &range.end {
+        table.append(&mut removed.split_off(end));
+    }
+}
+
+/// A set of staged rows. After it has been ingested, it has neither a label nor rows.
+#[derive(Default)]
+struct StagedSet {
+    label: Option<Bytes>,
+    rows: Tables,
+}
+
+fn discarded(name: &str) -> Error {
+    Error::corrupt(format!(
+        "no staged rows named {name:?}: they were discarded"
+    ))
+}
+
+#[derive(Default)]
+struct FinishedStagings {
+    finished: BTreeMap<StagedName, StagedSet>,
+    next: u64,
 }

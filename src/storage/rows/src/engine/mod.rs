@@ -10,7 +10,9 @@ pub mod rows;
 mod batch;
 mod gc;
 mod memory;
+mod merge;
 mod overlay;
+mod written_rows;
 
 use std::sync::Arc;
 
@@ -19,7 +21,9 @@ use bytes::Bytes;
 pub use batch::{BatchEntry, RowSegment, WriteBatch, encode_writes};
 pub use gc::{GcFilter, GcPause, GcPolicy, GcState};
 pub use memory::MemoryEngine;
-pub use overlay::{LayeredView, Overlay, WrittenRows, merge_rows};
+pub use merge::merge_rows;
+pub use overlay::{LayeredView, Overlay};
+pub use written_rows::WrittenRows;
 
 use crate::pending_operations::PendingOperations;
 use kvorum_types::{Direction, Error, ErrorCause, KeyRange, Result, Timestamp};

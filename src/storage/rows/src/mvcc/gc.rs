@@ -11,7 +11,8 @@
 //! `garbage` lists these values, and each node deletes them with [`delete_values`].
 
 use super::family::{decode_ts, history_entry, value_key};
-use super::row;
+use super::row::VersionRow;
+use super::row_format::{is_tombstone, tombstone_ts};
 use crate::engine::{Family, GcFilter, View, WriteBatch};
 use crate::shard_history;
 use kvorum_types::{Direction, KeyRange, Result, ShardId, Timestamp};
@@ -31,9 +32,7 @@ pub fn may_drop_version(
     safe_point: Timestamp,
 ) -> Result<bool> {
     Ok(match family {
-        Family::Current => {
-            row::tombstone_ts(value)?.is_some_and(|removed_at| removed_at <= safe_point)
-        }
+        Family::Current => tombstone_ts(value)?.is_some_and(|removed_at| removed_at <= safe_point),
         Family::History | Family::Request => {
             history_entry(key).is_some_and(|(ts, _)| ts <= safe_point)
         }
@@ -54,8 +53,8 @@ pub fn delete_values(
 ) -> Result<(WriteBatch, Option<KeyRange>)> {
     let mut batch = WriteBatch::new();
     let rows = view.scan(Family::Garbage, range, Direction::Forward);
-    for (number, found) in rows.enumerate() {
-        let (row, value) = found?;
+    for (number, entry) in rows.enumerate() {
+        let (row, value) = entry?;
         if number == GARBAGE_PAGE_ROWS {
             let rest = KeyRange::new(row, range.end.clone());
             return Ok((batch, Some(rest)));
@@ -86,8 +85,8 @@ pub fn has_expired_values(
     safe_point: Timestamp,
 ) -> Result<bool> {
     let expired = shard_history::between(shard, Timestamp::ZERO, safe_point);
-    for found in view.scan(Family::Garbage, &expired, Direction::Forward) {
-        let (row, _) = found?;
+    for entry in view.scan(Family::Garbage, &expired, Direction::Forward) {
+        let (row, _) = entry?;
         if history_entry(&row).is_some_and(|(_, key)| keys.contains(key)) {
             return Ok(true);
         }
@@ -137,12 +136,11 @@ pub fn deleted_bytes(view: &dyn View, ranges: &[KeyRange]) -> Result<u64> {
         let Some((_, key)) = history_entry(&row) else {
             continue;
         };
-        let earlier = &ranges[..ranges.partition_point(|range| range.start <= key)];
-        if earlier.last().is_some_and(|range| range.contains(key))
+        if position_of(ranges, key).is_some()
             && let Some(current) = view.get(Family::Current, key)?
-            && row::is_tombstone(&current)?
+            && is_tombstone(&current)?
         {
-            size_bytes += (row.len() + row::VersionRow::decode(raw)?.stored_bytes()) as u64;
+            size_bytes += (row.len() + VersionRow::decode(raw)?.stored_bytes()) as u64;
         }
     }
     Ok(size_bytes)
@@ -154,7 +152,7 @@ pub fn deleted_bytes(view: &dyn View, ranges: &[KeyRange]) -> Result<u64> {
 ///
 /// Errors of the engine, and `Corrupt` if a row is malformed.
 pub fn old_versions(view: &dyn View, ranges: &[KeyRange]) -> Result<Vec<Option<OldVersions>>> {
-    let mut found: Vec<Option<OldVersions>> = vec![None; ranges.len()];
+    let mut by_range: Vec<Option<OldVersions>> = vec![None; ranges.len()];
     for row in view.scan(Family::History, &KeyRange::all(), Direction::Forward) {
         let (row, raw) = row?;
         let Some((superseded_at, key)) = history_entry(&row) else {
@@ -166,15 +164,15 @@ pub fn old_versions(view: &dyn View, ranges: &[KeyRange]) -> Result<Vec<Option<O
 
         let version = OldVersions {
             span: KeyRange::new(row.slice_ref(key), Some(kvorum_types::key_after(key))),
-            size_bytes: (row.len() + row::VersionRow::decode(raw)?.stored_bytes()) as u64,
+            size_bytes: (row.len() + VersionRow::decode(raw)?.stored_bytes()) as u64,
             newest: superseded_at,
         };
-        found[position] = match found[position].take() {
+        by_range[position] = match by_range[position].take() {
             Some(earlier) => Some(earlier.merge(version)),
             None => Some(version),
         };
     }
-    Ok(found)
+    Ok(by_range)
 }
 
 impl OldVersions {

@@ -1,5 +1,7 @@
 //! GC watermarks: the timestamps up to which the engine of this node may delete old rows of each shard.
 //!
+//! A shard rejects reads below its *safe point*, so it no longer needs the versions that were superseded before it.
+//!
 //! The engine deletes old rows during compactions. Without watermarks, this would be unsafe for two reasons:
 //!
 //! - A compaction ignores open views, so a deleted row also disappears from reads in progress.
@@ -18,7 +20,7 @@
 //!
 //! Rows are deleted in two ways: one by one by the compaction filter (`filter_for`), and as whole files of old shard
 //! histories (`deletable`). After a split or merge, a shard *inherits* the history of another one, and is its *heir*.
-//! The parts that an heir needs are kept.
+//! The parts that an heir needs are kept. An inherited history is *orphaned* if its own shard has no replica on this node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -128,7 +130,7 @@ impl GcWatermarks {
         }
 
         // Check the history of each local shard, and each history that exists here only because it was inherited.
-        let read = known.first_read();
+        let oldest_read = known.oldest_read();
         let orphans = known
             .orphaned_histories
             .keys()
@@ -136,14 +138,14 @@ impl GcWatermarks {
         let mut deletable = Vec::new();
         for shard in known.shards.keys().chain(orphans) {
             for family in [Family::History, Family::Request, Family::Changelog] {
-                for range in known.unneeded(*shard, family, read) {
+                for range in known.unneeded(*shard, family, oldest_read) {
                     deletable.push((family, range));
                 }
             }
         }
 
         // If the engine can't delete some of these rows now, a compaction deletes them later.
-        known.forget_unneeded_orphans(read);
+        known.forget_unneeded_orphans(oldest_read);
         deletable
     }
 
@@ -167,10 +169,10 @@ impl GcWatermarks {
     /// `TooOld` if some of the versions may already have been deleted.
     pub fn protect(self: &Arc<Self>, shard: ShardId, at: Timestamp) -> Result<ProtectedRead> {
         let mut known = self.known.lock();
-        let watermark = known
-            .shards
-            .get(&shard)
-            .map_or(Timestamp::ZERO, |shard| shard.watermark.safe_point);
+        let watermark = match known.shards.get(&shard) {
+            Some(retention) => retention.watermark.safe_point,
+            None => Timestamp::ZERO,
+        };
         if at < watermark {
             return Err(Error::new(
                 ErrorKind::TooOld,
@@ -197,7 +199,7 @@ impl ShardWatermarks {
     }
 
     /// Returns the lowest timestamp of all reads in progress.
-    fn first_read(&self) -> Timestamp {
+    fn oldest_read(&self) -> Timestamp {
         self.reads.keys().next().copied().unwrap_or(Timestamp::MAX)
     }
 
@@ -206,9 +208,9 @@ impl ShardWatermarks {
         safe_points.max().unwrap_or_default()
     }
 
-    /// Forgets the orphaned histories that no shard inherits any more, and that no read at `read` or later needs. Also
+    /// Forgets the orphaned histories that no shard inherits any more, and that no read in progress needs. Also
     /// forgets those whose shards have a replica here.
-    fn forget_unneeded_orphans(&mut self, read: Timestamp) {
+    fn forget_unneeded_orphans(&mut self, oldest_read: Timestamp) {
         let shards = &self.shards;
         self.orphaned_histories.retain(|shard, through| {
             if shards.contains_key(shard) {
@@ -216,16 +218,16 @@ impl ShardWatermarks {
             }
             let mut inherited = shards.values().flat_map(|heir| &heir.inherited);
             let is_inherited = inherited.any(|history| history.shard == *shard);
-            is_inherited || *through > read
+            is_inherited || *through > oldest_read
         });
     }
 
     /// Returns the ranges of a family in which rows may be deleted.
     fn collectable_ranges(&self, family: Family) -> Vec<CollectableRange> {
-        let read = self.first_read();
+        let oldest_read = self.oldest_read();
         let mut ranges = Vec::new();
         for shard in self.shards.values() {
-            let watermark = shard.watermark.of(family).min(read);
+            let watermark = shard.watermark.of(family).min(oldest_read);
             if watermark > Timestamp::ZERO {
                 // Some families mix the rows of several shards. Their rows are matched by the key that they contain.
                 let rows = ShardRows::new(family, &shard.range);
@@ -244,7 +246,7 @@ impl ShardWatermarks {
     /// inherited by shard 2      up to 60, the time of the split; watermark 20
     ///                           → not needed: 0 to 20, and 60 to 90
     /// ```
-    fn unneeded(&self, shard: ShardId, family: Family, read: Timestamp) -> Vec<KeyRange> {
+    fn unneeded(&self, shard: ShardId, family: Family, oldest_read: Timestamp) -> Vec<KeyRange> {
         let unneeded_through = if let Some(own) = self.shards.get(&shard) {
             own.watermark.of(family)
         } else if let Some(through) = self.orphaned_histories.get(&shard) {
@@ -252,7 +254,8 @@ impl ShardWatermarks {
         } else {
             return Vec::new();
         };
-        let unneeded = shard_history::between(shard, Timestamp::ZERO, unneeded_through.min(read));
+        let unneeded =
+            shard_history::between(shard, Timestamp::ZERO, unneeded_through.min(oldest_read));
 
         // Keep the parts that other shards have inherited, and still need.
         let mut needed = Vec::new();

@@ -62,6 +62,8 @@ mod read;
 mod recent_requests;
 mod replica_spans;
 mod row;
+mod row_format;
+mod version;
 mod write;
 
 #[cfg(test)]
@@ -79,5 +81,7 @@ pub use read::{
 };
 pub use recent_requests::RecentRequests;
 pub use replica_spans::ReplicaSpans;
-pub use row::{StoredValue, Version, VersionRow, VersionSummary, is_tombstone, load_record};
+pub use row::{VersionRow, load_record};
+pub use row_format::{VersionSummary, is_tombstone};
+pub use version::{StoredValue, Version};
 pub use write::{is_index_entry, overwrite, write};

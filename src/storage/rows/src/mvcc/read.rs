@@ -178,8 +178,8 @@ pub fn scan<'v>(
     direction: Direction,
     ts: Timestamp,
 ) -> impl Iterator<Item = Result<ScannedKey>> + 'v {
-    scan_encoded(view, range, direction, ts).map(|found| {
-        let (key, raw) = found?;
+    scan_encoded(view, range, direction, ts).map(|encoded| {
+        let (key, raw) = encoded?;
         Ok(ScannedKey {
             key,
             row: raw.map(VersionRow::decode).transpose()?,

@@ -7,6 +7,9 @@
 //! history 2         rows up to 60, mixed with those of shard 2
 //! other histories   possibly expired rows up to 40, in histories that are no longer inherited
 //! ```
+//!
+//! Each shard writes its old versions and its changelog to its own [history](crate::shard_history). A split or merge copies
+//! none of these rows: the new shard *inherits* the other shard's history up to that time.
 
 use std::collections::BTreeMap;
 

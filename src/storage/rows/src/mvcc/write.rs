@@ -66,27 +66,28 @@ pub fn write(
     Ok(())
 }
 
-/// Moves a version to the history. `at` is the commit timestamp of the next version.
+/// Moves a version to the history. `next_ts` is the commit timestamp of the next version.
 fn supersede(
     overlay: &mut Overlay<'_>,
     shard: ShardId,
     key: &Bytes,
     row: VersionRow,
-    at: Timestamp,
+    next_ts: Timestamp,
 ) {
     let id = row.version.id;
     let history_row = overlay.allocate(shard_history::PREFIX_BYTES + key.len(), |buffer| {
-        shard_history::put_key(buffer, shard, at, key)
+        shard_history::put_key(buffer, shard, next_ts, key)
     });
 
     // An older request can't be retried any more (rule R7).
-    let request_age_ms = at.ms().saturating_sub(id.seen_ts.ms());
+    let request_age_ms = next_ts.ms().saturating_sub(id.seen_ts.ms());
     if request_age_ms <= limits::MAX_COMMAND_AGE_MS && !is_index_entry(key) {
         let request_row = overlay.allocate(REQUEST_PREFIX_BYTES + key.len(), |buffer| {
             put_request_key(buffer, shard, key, id)
         });
-        let superseded_at =
-            overlay.allocate(varint::MAX_BYTES, |buffer| put_ts(buffer, at, id.seen_ts));
+        let superseded_at = overlay.allocate(varint::MAX_BYTES, |buffer| {
+            put_ts(buffer, next_ts, id.seen_ts)
+        });
         overlay.put(Family::Request, request_row, superseded_at);
     }
 

@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::row::tombstone_ts;
+use super::row_format::tombstone_ts;
 use crate::engine::{Engine, Family, ReadTier, RowIter, View, WriteBatch};
 use kvorum_types::{Direction, KeyRange, Result, Timestamp};
 use set::SpanSet;

@@ -1,5 +1,6 @@
 //! A scan that jumps over the known spans, and reports new runs of tombstones.
 //!
+//! A *span* is a range that is known to contain only tombstones (†).
 //! A *run* is a sequence of tombstones that the scan has read one by one. To *learn* a run means to try to make it a span.
 //! The learned range begins directly after the row before the run, so it also covers the missing keys in between:
 //!
@@ -13,7 +14,7 @@ use bytes::Bytes;
 use super::set::{DeletedSpan, above, below, only};
 use super::{MAX_RUN_ROWS, MIN_RUN_ROWS, SkippingView};
 use crate::engine::{Family, KeyValue, RowIter};
-use crate::mvcc::row::tombstone_ts;
+use crate::mvcc::row_format::tombstone_ts;
 use kvorum_types::{Direction, KeyRange, Result, Timestamp};
 
 /// The number of short runs that one scan learns. A long scan would otherwise displace all useful spans.
@@ -22,9 +23,10 @@ const MAX_SHORT_RUNS: usize = 8;
 pub(super) struct SkippingScan<'v> {
     view: &'v SkippingView<'v>,
     direction: Direction,
-    at: Timestamp,
+    /// The timestamp of the snapshot that is read.
+    read_ts: Timestamp,
     rows: RowIter<'v>,
-    /// The range of `rows`, or `None` if nothing is left.
+    /// The range that `rows` scans, or `None` if nothing is left.
     rest: Option<KeyRange>,
     /// The last key of `rows` before the current run. Reusing this buffer is cheaper than sharing each key.
     before_run: Option<Vec<u8>>,
@@ -41,12 +43,12 @@ impl<'v> SkippingScan<'v> {
         view: &'v SkippingView<'v>,
         range: &KeyRange,
         direction: Direction,
-        at: Timestamp,
+        read_ts: Timestamp,
     ) -> Self {
         let mut scan = Self {
             view,
             direction,
-            at,
+            read_ts,
             rows: Box::new(std::iter::empty()),
             rest: None,
             before_run: None,
@@ -81,7 +83,7 @@ impl<'v> SkippingScan<'v> {
 
     /// Whether all tombstones of a span are visible to this scan, and the span is true of its view.
     fn may_skip(&self, span: &DeletedSpan) -> bool {
-        span.newest <= self.at && span.generation <= self.view.generation
+        span.newest <= self.read_ts && span.generation <= self.view.generation
     }
 
     /// Returns the keys of `range` that the scan reaches after `other`.
@@ -94,7 +96,7 @@ impl<'v> SkippingScan<'v> {
 
     /// Extends or ends the current run. If the row is in a known span, jumps to the end of the span.
     fn on_row(&mut self, (key, raw): &KeyValue) -> Result<()> {
-        let is_deleted = tombstone_ts(raw)?.is_some_and(|deleted_at| deleted_at <= self.at);
+        let is_deleted = tombstone_ts(raw)?.is_some_and(|deleted_at| deleted_at <= self.read_ts);
         if !is_deleted {
             return self.end_run(Some(key));
         }
@@ -124,14 +126,19 @@ impl<'v> SkippingScan<'v> {
 
     /// Ends the run at its last tombstone: new keys are usually written behind it. The next run begins after `key`.
     fn end_run(&mut self, key: Option<&Bytes>) -> Result<()> {
-        if self.run_rows >= MIN_RUN_ROWS
-            && let Some(later) = self.after(&KeyRange::all(), &only(&self.last_tombstone))
-        {
-            self.learn_run_before(&later)?;
+        if self.run_rows >= MIN_RUN_ROWS {
+            let last_tombstone = only(&self.last_tombstone);
+            if let Some(later_keys) = self.after(&KeyRange::all(), &last_tombstone) {
+                self.learn_run_before(&later_keys)?;
+            }
         }
 
         match key {
-            Some(key) => key[..].clone_into(self.before_run.get_or_insert_default()),
+            Some(key) => {
+                let buffer = self.before_run.get_or_insert_default();
+                buffer.clear();
+                buffer.extend_from_slice(key);
+            }
             None => self.before_run = None,
         }
         self.run_rows = 0;
@@ -156,9 +163,10 @@ impl<'v> SkippingScan<'v> {
 
     /// Returns the keys from the beginning of the current run until the scan reaches `later`.
     fn run_before(&self, later: &KeyRange) -> Option<KeyRange> {
+        let rest = self.rest.as_ref()?;
         let passed = match self.direction {
-            Direction::Forward => below(self.rest.as_ref()?, later)?,
-            Direction::Reverse => above(self.rest.as_ref()?, later)?,
+            Direction::Forward => below(rest, later)?,
+            Direction::Reverse => above(rest, later)?,
         };
         match &self.before_run {
             Some(key) => self.after(&passed, &only(key)),
@@ -172,12 +180,12 @@ impl Iterator for SkippingScan<'_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         let next = self.rows.next();
-        let noted = match &next {
+        let handled = match &next {
             Some(Ok(row)) => self.on_row(row),
             Some(Err(error)) => Err(error.clone()),
             None => self.end_run(None),
         };
-        if let Err(error) = noted {
+        if let Err(error) = handled {
             self.seek(None);
             return Some(Err(error));
         }

@@ -179,12 +179,14 @@ impl SpanSet {
         previous_end == Some(&self.spans[position].range.start)
     }
 
-    /// Returns the age of the younger one of two spans, in sixteenths of the difference of their ages.
+    /// Returns how well a span can be merged with the previous one. The result is high if both are old, and were inserted
+    /// at nearly the same time. The factor 16 only keeps some precision in the division.
     fn closeness_to_previous(&self, position: usize, generation: u64) -> u64 {
         let one = self.spans[position - 1].generation;
         let other = self.spans[position].generation;
         let age = generation - one.max(other);
-        age * 16 / one.abs_diff(other).max(1)
+        let age_difference = one.abs_diff(other).max(1);
+        age * 16 / age_difference
     }
 
     fn merge_with_previous(&mut self, position: usize) {
