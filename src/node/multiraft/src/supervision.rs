@@ -82,12 +82,8 @@ async fn supervise(_ended: DropGuard, group: Arc<Group>) {
 /// Restarts the core, retrying until it succeeds. Returns `false` if the node shuts down first.
 async fn restart(group: &Arc<Group>, backoff: &mut Backoff) -> bool {
     loop {
-        if group
-            .closing
-            .run_until_cancelled(backoff.wait())
-            .await
-            .is_none()
-        {
+        let pause = group.closing.run_until_cancelled(backoff.wait()).await;
+        if pause.is_none() {
             return false;
         }
         match RaftCore::start(&group.env, group.id(), true).await {

@@ -61,12 +61,8 @@ pub(crate) async fn run(registry: Arc<GroupRegistry>) {
     let requests = task::SharedTask::default();
     let mut saving: Option<tokio::task::JoinHandle<()>> = None;
     loop {
-        if env
-            .closing
-            .run_until_cancelled(timer.tick())
-            .await
-            .is_none()
-        {
+        let tick = env.closing.run_until_cancelled(timer.tick()).await;
+        if tick.is_none() {
             return;
         }
 

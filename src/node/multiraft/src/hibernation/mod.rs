@@ -76,12 +76,8 @@ pub(super) async fn run(registry: Arc<GroupRegistry>) {
     let mut give_way = GiveWay::default();
     let mut timer = AlignedTimer::new(interval);
     loop {
-        if env
-            .closing
-            .run_until_cancelled(timer.tick())
-            .await
-            .is_none()
-        {
+        let tick = env.closing.run_until_cancelled(timer.tick()).await;
+        if tick.is_none() {
             return;
         }
 

@@ -32,7 +32,8 @@ use kvorum_platform::{BytePermit, ByteSemaphore};
 use kvorum_raft_log::entry::counted_bytes;
 use kvorum_types::{NodeId, codec};
 
-/// How long to hold a request that only has a new commit index. This delays only follower reads that need the newly committed entry.
+/// How long to hold a request that only has a new commit index. This delays only follower reads that need the newly
+/// committed entry.
 const COMMIT_HOLD: Duration = Duration::from_millis(2);
 
 pub(crate) type AppendResult =

@@ -209,11 +209,8 @@ impl QueuedMessages {
                 // The next piece of a large frame can be sent without waiting.
                 () = std::future::ready(()), if has_capacity && self.partial.is_some() => {}
                 Some(queued) = self.bulk.recv(), if has_capacity => first_bulk = Some(queued),
-                queued = self.urgent.recv() => match queued {
-                    Some(queued) => first_urgent = Some(queued),
-                    // All senders have been dropped.
-                    None => return None,
-                },
+                // This returns `None` when all senders have been dropped.
+                queued = self.urgent.recv() => first_urgent = Some(queued?),
                 () = self.flow.changed.notified() => {}
             }
             // Let the tasks that are ready add their frames, because a message costs much more than a frame.

@@ -189,7 +189,7 @@ impl<'a> Transfer<'a> {
         while self.position() < RowPosition::end() {
             self.publish(CopyPhase::Sending);
             let began = Instant::now();
-            // An offer describes the base only up to its limit.
+            // An offer describes the receiver's rows only up to its limit.
             if self.position() >= offer.limit {
                 offer = self.offer(client).await?;
             }

@@ -75,6 +75,7 @@ pub async fn receive(
         ));
     }
 
+    // A shard handles one call at a time.
     let Some(lock) = group.env.rows.receiving.try_lock(shard) else {
         return Err(Status::resource_exhausted(format!(
             "shard {shard} is already receiving a snapshot"

@@ -219,8 +219,8 @@ impl ReplicaStateMachine {
         let descriptor = &applied.state.descriptor;
         let has_system_keys = writes_system_keys(descriptor.id, &batch);
 
-        // These three guards are held until the state is published. The first excludes a merge, and the second garbage
-        // collection. The third keeps scans from skipping the keys that are being written.
+        // Three guards are held until the state is published. They keep the left neighbour from absorbing this replica,
+        // garbage collection from running exclusively, and scans from skipping the keys that are being written.
         let Some(_permission) = self.fence.enter() else {
             return Ok(false);
         };
