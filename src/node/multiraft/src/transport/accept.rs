@@ -97,7 +97,7 @@ pub async fn accept(
     Ok(transport.outgoing(from, messages).boxed())
 }
 
-/// Checks who has sent `hello`, and returns this node if it may connect.
+/// Checks who has sent `hello`, and returns the id of that node if it may connect.
 async fn identify(transport: &Arc<Transport>, hello: Hello) -> Result<NodeId, Status> {
     let claimed = NodeId(hello.from_node);
     match transport.find_original(&hello).await {

@@ -85,13 +85,14 @@ impl SnapshotCall {
             }
 
             // Only the last chunk describes the whole range.
-            let Some(encoded_range) = chunk.range else {
-                reached("snapshot_chunk_staged");
-                continue;
-            };
-            self.stage_reused(&mut receiver, &mut reused, None, missing_bytes)?;
+            let is_last_chunk = chunk.range.is_some();
+            if is_last_chunk {
+                self.stage_reused(&mut receiver, &mut reused, None, missing_bytes)?;
+            }
             reached("snapshot_chunk_staged");
-            return self.finish_range(receiver, &encoded_range);
+            if let Some(encoded_range) = chunk.range {
+                return self.finish_range(receiver, &encoded_range);
+            }
         }
 
         let shard = self.group.id();

@@ -256,7 +256,7 @@ async fn a_snapshot_of_the_merged_shard_replaces_the_frozen_replica() {
     shards.absorb(1102, state).await;
     put_users(&shards.left, shards.left_token, 1103..1700).await;
     let index = shards.left.applied_index();
-    crate::log::purge::purge(&shards.left.env, vec![(shards.left.clone(), index)]).await;
+    crate::log::purge_steps::purge(&shards.left.env, vec![(shards.left.clone(), index)]).await;
     put_users(&shards.left, shards.left_token, 1700..1800).await;
     drop(shards);
     cluster.start_node(node(down)).await;
