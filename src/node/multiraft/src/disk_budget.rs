@@ -117,6 +117,8 @@ impl DiskBudget {
         if entries.iter().any(stores_data) {
             return false;
         }
+
+        // Each entry is written twice: to the log, and to the store.
         let size_bytes = 2 * entries.iter().map(counted_bytes).sum::<u64>();
         let mut state = self.0.lock();
         let needed_bytes = size_bytes + state.floor_bytes;
@@ -256,8 +258,10 @@ impl SpaceBackoff {
     fn pause_s(&self, missing_bytes: u64) -> u64 {
         let factor = 2_u64.saturating_pow(self.failures - 1);
         if missing_bytes > 0 {
+            // From a minute up to an hour.
             factor.saturating_mul(60).min(3600)
         } else {
+            // From a second up to ten minutes.
             factor.min(600)
         }
     }

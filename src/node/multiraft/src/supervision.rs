@@ -1,7 +1,10 @@
 //! Supervision of a group's Raft core.
 //!
-//! openraft stops a core permanently after any storage error or panic. The supervisor publishes the failure,
-//! then restarts the core from disk with exponential backoff. It also publishes changes of the leadership.
+//! A *core* is a running openraft instance. openraft stops it permanently after any storage error or panic. The supervisor
+//! publishes the failure, then restarts the core from disk with exponential backoff.
+//!
+//! While the core runs, the supervisor publishes changes of the leadership. On a leader, it also *notes* the commit index
+//! in the log from time to time, for the checks after a crash.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -138,8 +141,8 @@ async fn watch_core(group: &Group, core: &RaftCore) -> String {
         }
         group.publish(current.leadership);
 
-        // The full metrics change several times for each entry, so first wait for a new role: a follower without a limit,
-        // and a leader until it may note its commit index again. If the core ends, both channels are closed.
+        // `metrics` changes several times for each entry, but `server_metrics` rarely. To save wakeups, first wait for a
+        // new role in `server_metrics`. If the core ends, both channels are closed.
         let new_role = server_metrics.wait_until(|new| {
             new.state != current.state
                 || new.vote != current.vote
@@ -148,6 +151,7 @@ async fn watch_core(group: &Group, core: &RaftCore) -> String {
         if !current.state.is_leader() {
             new_role.await.ok();
         } else if leads && Instant::now() < next_note {
+            // A leader waits only until it may note its commit index again.
             timeout_at(next_note, new_role).await.ok();
         }
         if metrics.changed().await.is_err() {

@@ -127,8 +127,8 @@ impl LogIndex {
         entries
     }
 
-    /// Returns changes with the current vote and purge position of each group. Each new segment begins with
-    /// these changes, so that older segments are needed only for their entries.
+    /// Returns changes with the vote, the purge position, the commit and the last index of each group. Each new segment
+    /// begins with these changes, so that older segments are needed only for their entries.
     pub fn votes_and_purges(&self) -> Vec<LogChange> {
         let mut changes = Vec::new();
         for (&group, log) in &self.groups {
@@ -148,8 +148,8 @@ impl LogIndex {
         changes
     }
 
-    /// Checks that no entry is missing between the purge position and the last entry of each group, and that each group
-    /// has the index in `reached`.
+    /// Checks that no entry is missing between the purge position and the last entry of each group, and that the log of
+    /// each group in `reached` extends at least to the index given there.
     ///
     /// # Errors
     ///

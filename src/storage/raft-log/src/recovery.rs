@@ -30,7 +30,7 @@ pub(super) struct Recovered {
     pub salt: u64,
     /// The first sign that synced data is damaged or missing. The index then has only the intact records.
     pub damage: Option<Error>,
-    /// The last index that each group must have.
+    /// The last index that each group must have, according to the notes at the beginning of the segments.
     reached: BTreeMap<ShardId, u64>,
 }
 
@@ -42,7 +42,10 @@ pub(super) struct Recovered {
 pub(super) fn recover(directory: &dyn SegmentDirectory) -> Result<Recovered> {
     let numbers = directory.list()?;
     let mut log = Recovered::default();
-    if let Some([before, after]) = numbers.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
+
+    // The numbers of the segments must be consecutive.
+    let first_gap = numbers.windows(2).find(|pair| pair[0] + 1 != pair[1]);
+    if let Some([before, after]) = first_gap {
         log.report(format!(
             "segment {} of the Raft log is missing, although {before} and {after} exist",
             before + 1

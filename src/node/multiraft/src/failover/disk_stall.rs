@@ -18,7 +18,8 @@ pub(crate) struct DiskStall {
 }
 
 impl DiskStall {
-    /// `limit` is the stall time from which a leader gives way.
+    /// Updates the stall time after `passed` has elapsed. `limit` is the stall time at which a leader hands its groups
+    /// over to other nodes.
     pub fn observe(
         &mut self,
         passed: Duration,
@@ -26,7 +27,9 @@ impl DiskStall {
         limit: Duration,
     ) {
         if overdue.is_some() {
-            self.time = (self.time + passed).min(limit * HEALTHIER_FACTOR);
+            // The bucket has a maximum, so that it empties soon after the disk has recovered.
+            let max_time = limit * HEALTHIER_FACTOR;
+            self.time = (self.time + passed).min(max_time);
             self.cause = overdue;
         } else {
             self.time = self.time.saturating_sub(passed / 2);

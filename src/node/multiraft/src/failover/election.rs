@@ -50,12 +50,12 @@ async fn replace_leader(group: &Arc<Group>, failed: NodeId) -> Result<()> {
 
     // Pretend that the leader hands over to itself. On this replica, that only lifts the rule against campaigning.
     let request = TransferLeaderRequest::new(vote, failed, None);
-    let lifted = core
+    let response = core
         .raft
         .handle_transfer_leader(request)
         .await
         .map_err(|error| group.stopped(error))?;
-    lifted.map_err(|error| group.stopped(error))?;
+    response.map_err(|error| group.stopped(error))?;
     group.wake();
 
     // The voters take turns, so that they rarely campaign at the same time. Different shards prefer different nodes.

@@ -29,31 +29,33 @@ const MAX_WOKEN_GROUPS: usize = 25;
 pub(crate) struct GiveWay(BTreeMap<ShardId, Arc<Group>>);
 
 impl GiveWay {
-    /// Must be called by the task that sends the heartbeats, so that a leader without this check sends none.
+    /// Decides again in which groups this node gives way. `passed` is the time since the last call.
+    ///
+    /// The task that sends the heartbeats must call this. If the check hangs, the heartbeats then stop, too.
     pub fn check(&mut self, registry: &GroupRegistry, passed: Duration) {
         let env = &registry.env;
         env.update_stall_time(passed);
 
         // Give way in each group that has a healthier successor.
-        let mut previous = std::mem::take(&mut self.0);
+        let mut last_round = std::mem::take(&mut self.0);
         let healthier = env.healthier_nodes();
         let mut groups = Vec::new();
         if !healthier.is_empty() && !bugs::on(Bug::StalledLeaderStays) {
             groups = registry.groups();
         }
-        let mut woken = 0;
+        let mut hibernating_count = 0;
         for group in groups {
             let Some(successor) = group.successor(&healthier) else {
                 continue;
             };
             if group.is_hibernating() {
-                woken += 1;
-                if woken > MAX_WOKEN_GROUPS {
+                hibernating_count += 1;
+                if hibernating_count > MAX_WOKEN_GROUPS {
                     continue;
                 }
             }
 
-            let is_new = previous.remove(&group.id()).is_none();
+            let is_new = last_round.remove(&group.id()).is_none();
             if is_new {
                 tracing::warn!(shard = %group.id(), to = %successor, "giving up the leadership, because the disk is slow or full");
                 metrics::counter!("kvorum_leaderships_given_up_total").increment(1);
@@ -63,7 +65,7 @@ impl GiveWay {
         }
 
         // The remaining groups of the last round no longer have a reason to give way.
-        for group in previous.into_values() {
+        for group in last_round.into_values() {
             group.set_gives_way(false);
         }
     }
@@ -90,6 +92,7 @@ impl Env {
 
         let mut heartbeats = self.recent_heartbeats();
         heartbeats.retain(|node, heartbeat| {
+            // If this node is stalled, the other one must be much faster. If it is only full, any unimpaired node will do.
             let is_better = if is_stalled {
                 stall.is_much_longer_than(heartbeat.stall_time())
             } else {
@@ -105,7 +108,7 @@ impl Env {
 }
 
 impl Group {
-    /// Whether the voters among `nodes` are a majority. During a change of the members, they must be in both sets.
+    /// Whether the voters among `nodes` are a majority: during a change of the voters, of both the old and the new set.
     pub(crate) fn has_majority_among(&self, nodes: &BTreeSet<NodeId>) -> bool {
         let core = self.core();
         let metrics = core.metrics.borrow_watched();

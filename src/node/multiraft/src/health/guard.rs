@@ -49,10 +49,10 @@ impl Group {
         leader_commit: u64,
     ) -> Result<()> {
         // A full disk takes only deletions, unless the group needs this replica for its majority.
-        if !request.entries.is_empty()
+        let takes_only_deletions = !request.entries.is_empty()
             && self.env.disk_budget.pressure() == DiskPressure::Exhausted
-            && self.has_majority_among(&self.env.healthier_nodes())
-        {
+            && self.has_majority_among(&self.env.healthier_nodes());
+        if takes_only_deletions {
             if self.env.disk_budget.admit_deletions(&request.entries) {
                 return Ok(());
             }
@@ -129,9 +129,10 @@ impl Group {
         let Some(own) = committed else {
             return Ok(());
         };
-        let leader_has_entry = leader
-            .last_applied
-            .is_some_and(|last| own.index <= last.index && !leader.lineage.excludes(own, last));
+        let leader_has_entry = match leader.last_applied {
+            Some(last) => own.index <= last.index && !leader.lineage.excludes(own, last),
+            None => false,
+        };
         if !leader_has_entry {
             return Err(self.report_fork(own, leader.vote));
         }
@@ -220,8 +221,9 @@ impl Group {
 
 /// Whether no log can contain both entries, because the ids of leaders never decrease along a log.
 pub(super) fn contradict(a: &LogId, b: &LogId) -> bool {
-    (a.index <= b.index && a.leader_id > b.leader_id)
-        || (a.index >= b.index && a.leader_id < b.leader_id)
+    let leader_decreases =
+        |from: &LogId, to: &LogId| from.index <= to.index && from.leader_id > to.leader_id;
+    leader_decreases(a, b) || leader_decreases(b, a)
 }
 
 /// Whether this replica has committed another entry at the index of `other`, which is from an earlier leader than
@@ -231,11 +233,16 @@ fn replaces_committed(
     other: &LogId,
     id_at: impl Fn(u64) -> Option<LogId>,
 ) -> bool {
-    other.index < committed.index
-        && other.leader_id < committed.leader_id
-        // After a snapshot, the log may still have entries that were never committed.
-        && id_at(committed.index) == Some(*committed)
-        && id_at(other.index).is_some_and(|own| own != *other)
+    let is_earlier = other.index < committed.index && other.leader_id < committed.leader_id;
+    if !is_earlier {
+        return false;
+    }
+
+    // After a snapshot, the log may still have entries that were never committed. Such a log proves nothing.
+    if id_at(committed.index) != Some(*committed) {
+        return false;
+    }
+    id_at(other.index).is_some_and(|own| own != *other)
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ kvorum_types::messages!(heartbeat: NodeHeartbeat);
 
 #[derive(Serialize, Deserialize, Debug)]
 pub struct NodeHeartbeat {
+    /// The length of the node's log, with which the others can later detect that it has lost data.
     pub mark: LogWatermark,
     /// False if the node is quarantined, or its disk doesn't complete writes.
     pub stores_entries: bool,
@@ -28,7 +29,7 @@ pub struct NodeHeartbeat {
     /// The stall time of the node's disk; see `failover::disk_stall`.
     pub stall_ms: u32,
     pub is_disk_full: bool,
-    /// The nodes for which this node can't be a relay.
+    /// The nodes to which the node has no working direct connection, so that it can't relay messages to them.
     pub without_direct_link: BTreeSet<NodeId>,
 }
 
@@ -43,7 +44,7 @@ impl NodeHeartbeat {
         Duration::from_millis(self.stall_ms.into())
     }
 
-    /// Whether the node has no reason to give way to others.
+    /// Whether the node has no reason to hand its groups over to others: its disk is neither full nor stalled.
     pub fn can_lead(&self, timing: &crate::Timing) -> bool {
         !self.is_disk_full && self.stall_time() < timing.election_max
     }

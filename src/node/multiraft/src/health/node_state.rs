@@ -49,7 +49,8 @@ impl Env {
         self.rollback_detector().damage.raise(&damage);
     }
 
-    /// Whether another node would give up a leadership again, because its disk is worse than that of this node.
+    /// Whether `node` would hand a leadership straight back, because its disk is full or stalled, and that of this node
+    /// is not.
     pub fn would_give_way(&self, node: NodeId) -> bool {
         let heartbeats = self.recent_heartbeats();
         let is_impaired = self.disk_budget.pressure() != DiskPressure::Normal
@@ -73,8 +74,9 @@ impl Env {
     /// Returns an operation that hangs, or else the last slow one if most other nodes have a much faster disk.
     pub(super) fn slow_operation(&self) -> Option<OverdueOperation> {
         let stall = *self.disk_stall.lock();
-        let is_slower_than_others = stall.time >= self.timing.health_limit()
-            && 2 * self.healthier_nodes().len() > self.transport.peers.ids().len();
+        let is_stalled = stall.time >= self.timing.health_limit();
+        let is_slower_than_others = is_stalled && self.are_most_peers_healthier();
+
         let hanging = self
             .hanging_operations()
             .max_by_key(|operation| operation.delay);
@@ -83,6 +85,10 @@ impl Env {
         } else {
             hanging
         }
+    }
+
+    fn are_most_peers_healthier(&self) -> bool {
+        2 * self.healthier_nodes().len() > self.transport.peers.ids().len()
     }
 
     /// Whether this node can store new log entries.

@@ -9,8 +9,11 @@
 //! node 3 connects: "your log had 9000 bytes"      node 2 stops its replicas before it reads a Raft message
 //! ```
 //!
+//! The marks travel in the *Hello*, the first message of each connection, and in the heartbeats of the nodes.
+//!
 //! If the longer log was seen at another address, it may belong to a copy that runs beside the original. The connection
-//! is then refused. Only a node that has dialled believes such a refusal, so a copy can't stop the nodes that it calls.
+//! is then refused. Only the node that has opened the connection takes such a refusal as proof of its own loss, so a
+//! copy can't stop the nodes that it calls.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,7 +49,7 @@ pub struct LogWatermark {
 }
 
 impl LogWatermark {
-    /// Whether the node was started without records that it had when `earlier` was made.
+    /// Whether the node has been restarted since `earlier`, with a log that was shorter than in `earlier`.
     fn lacks(&self, earlier: &Self) -> bool {
         self.run != earlier.run && self.at_start < earlier.synced
     }
@@ -100,7 +103,7 @@ impl RollbackDetector {
         damage: DamageState,
     ) -> Result<Self> {
         let at_start = segments.synced_end();
-        // No group has this id, so the record changes nothing else.
+        // This record only makes the log longer, because no group has this id.
         segments.write(&[LogChange::Forget { group: NODE_GROUP }], true)?;
 
         // A restart doesn't hide earlier damage. If that didn't quarantine the node, its replicas had caught up.
@@ -148,7 +151,7 @@ impl RollbackDetector {
     pub fn check(self: &Arc<Self>, from: NodeId, marks: &[u8]) -> Result<()> {
         let HelloMarks { sender, receiver } = HelloMarks::decode(marks)?;
 
-        // Refuse the connection if either node runs on a copy.
+        // Refuse the connection if either node runs on a copy: first the sender, and then this node.
         let too_old = |error: Error| Error::new(ErrorKind::TooOld, error.message);
         check_address(from, &sender, self.marks.lock().get(&from)).map_err(too_old)?;
         check_address(self.node, &self.own, receiver.as_ref())?;

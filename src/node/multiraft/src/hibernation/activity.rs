@@ -14,7 +14,10 @@ const AWAKE: u8 = 0;
 const WOKEN: u8 = 1;
 const HIBERNATING: u8 = 2;
 
+/// The value of an [`AtomicInstant`] whose event has not happened.
 const NEVER: u64 = 0;
+/// The earliest time that an [`AtomicInstant`] can hold.
+const START_MS: u64 = 1;
 
 /// When an event last happened, in milliseconds since `started`.
 pub struct AtomicInstant {
@@ -25,7 +28,7 @@ pub struct AtomicInstant {
 impl AtomicInstant {
     fn now_ms(&self) -> u64 {
         let elapsed_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        elapsed_ms.max(NEVER + 1)
+        elapsed_ms.max(START_MS)
     }
 
     pub fn set_now(&self) {
@@ -61,17 +64,16 @@ pub struct GroupActivity {
 impl GroupActivity {
     pub fn new() -> Self {
         let started = Instant::now();
-        let at = |ms| AtomicInstant {
+        let instant = |ms| AtomicInstant {
             started,
             ms: AtomicU64::new(ms),
         };
         Self {
             state: AtomicU8::new(AWAKE),
-            used: at(NEVER),
-            used_in_background: at(NEVER),
-            leader_message: at(NEVER),
-            // The check starts now.
-            quorum_check_start: at(NEVER + 1),
+            used: instant(NEVER),
+            used_in_background: instant(NEVER),
+            leader_message: instant(NEVER),
+            quorum_check_start: instant(START_MS),
         }
     }
 

@@ -152,6 +152,7 @@ fn wake_followers_of(registry: &GroupRegistry, leader: NodeId, silence: Duration
     let timing = &registry.env.timing;
     let count = shards.len();
     for group in shards.into_iter().filter_map(|shard| registry.group(shard)) {
+        // A follower that is awake would campaign this long after the last heartbeat. `silence` has already passed.
         let delay = timing.election_max + election_delay(timing, group.id(), count);
         group.wake_after(delay.saturating_sub(silence));
     }

@@ -24,7 +24,7 @@ pub struct GroupScan {
 }
 
 impl GroupScan {
-    /// Like [`next`](Self::next), but includes replicas without data.
+    /// Returns the replicas to check now, including new ones that have no data yet.
     pub(crate) fn next_in(&mut self, registry: &GroupRegistry) -> Vec<Arc<Group>> {
         if let Some(last) = self.last_full_scan
             && last.elapsed() < FULL_SCAN_INTERVAL

@@ -30,9 +30,8 @@ impl Log {
     /// Returns an entry without the bytes of its [`Payload`]. A membership stays complete, because openraft uses it.
     pub(super) fn placeholder(&self, index: u64) -> Result<LogEntry> {
         let empty = EntryPayload::Normal(Payload(Bytes::new()));
-        // The positions usually show that the entry has a payload, so it need not be read.
-        if let Some(start) = self.position_before(index)
-            && self.position(index) > Some(start + entry::HEAD_BYTES)
+        // Usually, the entry need not be read.
+        if self.is_known_to_have_payload(index)
             && let Some(log_id) = self.id_at(index)
         {
             return Ok(LogEntry {
@@ -48,6 +47,15 @@ impl Log {
             entry.payload = empty;
         }
         Ok(entry)
+    }
+
+    /// Whether the positions show that the entry at `index` is larger than its header.
+    fn is_known_to_have_payload(&self, index: u64) -> bool {
+        let Some(start) = self.position_before(index) else {
+            return false;
+        };
+        let end = self.position(index);
+        end.is_some_and(|end| end > start + entry::HEAD_BYTES)
     }
 
     /// Replaces consecutive placeholders with their entries. Reads more entries only as the stream is consumed, so that
@@ -79,10 +87,13 @@ impl Log {
     /// If the entries from `start` up to but excluding `end` are large, waits until the node has the memory to apply
     /// one read of them.
     async fn reserve_for_apply(&self, start: u64, end: u64) -> Option<BytePermit> {
-        let first_position = self.state.lock().start_position;
-        let last_index = end.min(self.state.lock().end()).checked_sub(1)?;
-        let start_position = self.position_before(start).unwrap_or(first_position);
-        let size_bytes = self.position(last_index)?.saturating_sub(start_position);
+        let log_start_position = self.state.lock().start_position;
+        let log_end = self.state.lock().end();
+        let last_index = end.min(log_end).checked_sub(1)?;
+
+        let start_position = self.position_before(start).unwrap_or(log_start_position);
+        let end_position = self.position(last_index)?;
+        let size_bytes = end_position.saturating_sub(start_position);
         if size_bytes < LARGE_ENTRIES_BYTES {
             return None;
         }

@@ -142,10 +142,12 @@ fn purge_index(
     let applied = core.replica.applied().index();
     let (first, _) = core.log.bounds()?;
 
-    // The limits for the count and the age can raise the target.
+    // If there are too many applied entries, keep half of the allowed number. `None` is less than any index.
     if applied.saturating_sub(first) >= timing.log_keep_entries {
         target = target.max(Some(applied - timing.log_keep_entries / 2));
     }
+
+    // Purge the entries that had already been applied `log_keep_age` ago.
     let mark = marks.entry(group.id()).or_insert_with(|| AppliedMark {
         taken_at: Instant::now(),
         applied,
@@ -189,27 +191,29 @@ fn targets_by_size(groups: &[Arc<Group>], env: &Env) -> HashMap<ShardId, u64> {
         if total_bytes <= limit_bytes / 16 {
             continue;
         }
-        let point = |kept_bytes: u64| env.writer.segments.purge_point(group.id(), kept_bytes);
-        if let Some(target) = size_target(point, limit_bytes, last_unneeded(group, env)) {
+        let purge_point = |kept_bytes: u64| env.writer.segments.purge_point(group.id(), kept_bytes);
+        if let Some(target) = size_target(purge_point, limit_bytes, last_unneeded(group, env)) {
             targets.insert(group.id(), target);
         }
     }
     targets
 }
 
-/// Returns the index up to which a group is purged for the size. `unneeded` is the result of [`last_unneeded`].
-/// `point` is the group's [`SegmentLog::purge_point`]. `None` stands for no entry, and is less than any index.
+/// Returns the index up to which a group is purged for the size. `purge_point` returns the group's last index that is not
+/// in the newest bytes of the files, for a given number of bytes. `unneeded` is the result of [`last_unneeded`].
+///
+/// In all these indexes, `None` stands for no entry, and is less than any other index.
 fn size_target(
-    point: impl Fn(u64) -> Option<u64>,
+    purge_point: impl Fn(u64) -> Option<u64>,
     limit_bytes: u64,
     unneeded: Option<u64>,
 ) -> Option<u64> {
-    let usual = point(limit_bytes / 3);
-    let at_ceiling = point(limit_bytes.saturating_mul(CEILING_FACTOR));
+    let usual = purge_point(limit_bytes / 3);
+    let at_ceiling = purge_point(limit_bytes.saturating_mul(CEILING_FACTOR));
 
     // Spare the entries that are still needed, unless they are too far back in the files.
-    let sparing = usual.min(unneeded);
-    sparing.max(at_ceiling)
+    let without_needed = usual.min(unneeded);
+    without_needed.max(at_ceiling)
 }
 
 /// Returns the last index in the log that neither this replica nor a connected follower needs.

@@ -183,7 +183,8 @@ impl PeerNetwork {
             let connection = self.link.connection(option.soft_ttl()).await.map_err(unreachable)?;
             let stall = option.soft_ttl() * STALL_FACTOR;
 
-            // Find out which entries of the first request the follower lacks.
+            // Remove the entries that the follower has from the first request. If it would reject the request, give this
+            // rejection to openraft as the only response.
             let prober = LogProber { connection: &connection, group: self.local.group, stall };
             if let Some(rejection) = Box::pin(prober.trim(&mut first)).await? {
                 let answer = Ok(Err(rejection));

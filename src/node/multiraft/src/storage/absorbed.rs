@@ -1,7 +1,7 @@
 //! Replicas on this node that were absorbed by the replica of the left neighbour.
 //!
-//! When a replica absorbs another one, it takes over the rows, and deletes the records of the other replica.
-//! The Raft core of the other replica may still be running at this time, so a fence prevents it from writing.
+//! In a merge of two shards, the left one *absorbs* the right one: its replica takes over the rows, and deletes the records
+//! of the other replica. The Raft core of that replica may still be running, so a *fence* prevents it from writing.
 //! The other replica is then stopped, and its log is deleted.
 
 use std::collections::HashMap;

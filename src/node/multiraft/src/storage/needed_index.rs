@@ -12,7 +12,8 @@
 //! the rows of sagas, workflows or indexes           no: they have no changelog, and therefore no subscribers
 //! ```
 //!
-//! A follower with subscribers asks for a read index regularly, so that its entries remain needed.
+//! A *read index* is the position up to which a follower must apply the log before it serves a read. A follower with
+//! subscribers of the changelog asks for one regularly, so that its entries remain needed. This is an *announcement*.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -77,7 +78,7 @@ impl NeededIndex {
         true
     }
 
-    /// Raises the index if subscribers or the cluster map can see the difference between two states.
+    /// Raises the index if the entries between two applied states are needed; see the table at the top of this file.
     pub(super) fn note_applied(
         &self,
         before: &AppliedRecord,
@@ -89,13 +90,16 @@ impl NeededIndex {
         // Nodes read system keys from their own replicas.
         let has_readers =
             has_system_keys || after.index() <= self.readers_until.load(Ordering::Relaxed);
-        let is_visible = (old.changes != new.changes && has_readers)
-            || old.counts.locks != new.counts.locks
+        let has_changes_for_readers = has_readers && old.changes != new.changes;
+
+        let changes_shard = old.counts.locks != new.counts.locks
             || old.descriptor != new.descriptor
             || before.membership != after.membership;
-        // Raft's own entries close no timestamp.
+
+        // Each command advances the timestamp `closed`, but Raft's own entries don't.
         let is_from_raft = old.closed == new.closed;
-        if is_visible || is_from_raft {
+
+        if has_changes_for_readers || changes_shard || is_from_raft {
             self.raise(after.index());
         }
     }

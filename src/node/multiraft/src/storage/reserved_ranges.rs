@@ -1,5 +1,7 @@
 //! The key ranges in which this node is installing snapshots. Each range is reserved for one shard, so that
 //! two replicas on the node never contain the same rows.
+//!
+//! If the shard has *absorbed* a neighbour in a merge, its snapshot also replaces this node's replica of that neighbour.
 
 use std::sync::Arc;
 

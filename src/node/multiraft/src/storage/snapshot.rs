@@ -81,10 +81,10 @@ impl SnapshotSource {
     ///
     /// - `Unavailable` if this replica is installing a snapshot itself, has no data yet, or differs from the
     ///   other replicas.
-    /// - `Unavailable` if this replica has applied entries of a newer leader than `under`. The snapshot is
-    ///   sent on behalf of `under`, so it must not contain such entries.
+    /// - `Unavailable` if this replica has applied entries of a newer leader than `sender`. The snapshot is
+    ///   sent on behalf of `sender`, so it must not contain such entries.
     /// - The errors of the engine.
-    pub(crate) fn open(&self, under: Option<LeaderId>) -> Result<SnapshotView<'_>> {
+    pub(crate) fn open(&self, sender: Option<LeaderId>) -> Result<SnapshotView<'_>> {
         let gc_pause = self.engine.gc().pause();
         let view = self.engine.view();
         if records::has(&*view, self.group, RecordKind::Installing)? {
@@ -103,12 +103,12 @@ impl SnapshotSource {
         let applied = AppliedRecord::read(view.as_ref(), self.group)?.ok_or_else(|| {
             Error::unavailable(format!("group {} has nothing to send yet", self.group))
         })?;
-        if let Some(under) = under
+        if let Some(sender) = sender
             && let Some(last) = applied.last_log_id
-            && last.leader_id > under
+            && last.leader_id > sender
         {
             return Err(Error::unavailable(format!(
-                "can't send a snapshot of group {} under leadership {under}: entry {last} of a newer \
+                "can't send a snapshot of group {} under leadership {sender}: entry {last} of a newer \
                  leadership has been applied",
                 self.group
             )));

@@ -1,4 +1,7 @@
 //! A permanent link from this node to one other node, and what it shows about that node.
+//!
+//! A *link* outlives its connections, which `link_driver` opens and replaces. A connection is either direct, or passes
+//! through a third node, the *relay*. The link also records when the other node was last heard, for the failure detector.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -74,6 +74,7 @@ pub struct QueuedMessages {
     bulk: mpsc::Receiver<QueuedFrame>,
     end: mpsc::Receiver<Status>,
     flow: Arc<SharedFlow>,
+    /// The bulk frame whose remaining pieces must be sent next.
     partial: Option<PartialFrame>,
 }
 
@@ -263,6 +264,7 @@ impl QueuedMessages {
     ) {
         let now = Instant::now();
         let window_bytes = self.flow.window.lock().available_bytes(now);
+        // The window may have shrunk since the caller found room in it. `first` must be sent anyway.
         let available_bytes = window_bytes.max(RECEIPT_BYTES) as usize;
         let max_bytes = available_bytes.min(MESSAGE_BYTES);
         let max_frames = frames.len() + MESSAGE_FRAMES;

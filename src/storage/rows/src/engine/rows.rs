@@ -7,14 +7,17 @@
 const DELETED: u32 = u32::MAX;
 const HEADER_BYTES: usize = 8;
 
+/// The number of different results of [`keyspace_of`].
 pub const KEYSPACES: usize = 4;
 
-/// Returns the number of the keyspace for a key of the family `current`. The numbers increase with the keys. All
+/// Returns the number of the keyspace for a key of the family `current`, which is the first byte of the key. All
 /// keyspaces after those of the system, the users and the indexes count as one.
 #[inline]
 pub fn keyspace_of(key: &[u8]) -> usize {
-    key.first()
-        .map_or(0, |first| usize::from(*first).min(KEYSPACES - 1))
+    match key.first() {
+        Some(first) => usize::from(*first).min(KEYSPACES - 1),
+        None => 0,
+    }
 }
 
 /// A key and its value. A deletion has no value.
@@ -78,7 +81,7 @@ pub fn sort_and_keep_last(rows: &mut Vec<RowWrite<'_>>) {
     });
 }
 
-/// Returns the first 24 bytes of a key, padded with zeros.
+/// Returns the first 24 bytes of a key, padded with zeros, as numbers that sort like these bytes.
 fn first_words(key: &[u8]) -> [u64; 3] {
     let mut words = [[0; 8]; 3];
     let length = key.len().min(size_of_val(&words));

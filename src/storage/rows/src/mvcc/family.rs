@@ -1,4 +1,16 @@
 //! Determines which rows of a [`Family`] belong to a key range or to a shard.
+//!
+//! A shard owns a range of *internal keys*, which are keys with the prefix of their keyspace. The key of a *row* in the
+//! engine contains such a key, at a place that depends on the family:
+//!
+//! ```text
+//! family                         key of a row                            rows of different shards
+//! current                        internal key                            in separate ranges
+//! lock, txn, value               encoded internal key | ...              in separate ranges
+//! history, garbage, changelog    shard | timestamp | internal key        mixed
+//! request                        shard | timestamp | id | internal key   mixed
+//! expiry                         due time | internal key                 mixed
+//! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -1,5 +1,9 @@
 //! Reads the versions of keys: the latest version, or the version at a timestamp. These functions don't read large
 //! values: see [`VersionRow::load`].
+//!
+//! The latest version is in the family `current`, and is a *tombstone* if the key was deleted. Older versions are in
+//! `history`, under the timestamp at which they were *superseded*. Garbage collection may have removed the versions that
+//! were superseded, and the tombstones that were written, at or before the *safe point*. The parent module has examples.
 
 use bytes::Bytes;
 

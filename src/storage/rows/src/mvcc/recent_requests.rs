@@ -1,10 +1,11 @@
 //! Saves a leader most reads of the family `request`.
 //!
-//! If a key was written after a request began, the leader must look for an earlier attempt of the request. There is
-//! hardly ever one, but the read makes the engine index all recent rows. So the leader remembers the hashes of the rows
-//! that it has written lately. A row is never written before the timestamp in its key.
+//! If a key was written after a request began, the leader must look in this family for an earlier attempt of the request.
+//! There is hardly ever one, but the read makes the engine index all recent rows. So the leader remembers the hashes of
+//! the rows that it has written lately, in two *generations*. When the newer one is full, it replaces the older one.
 //!
-//! The hashes are kept in two *generations*. When the newer one is full, it replaces the older one.
+//! The key of a row contains a timestamp, and the row is never written before that time. So if this timestamp is after the
+//! beginning of the older generation, and neither generation has the hash, then the row doesn't exist.
 
 use std::collections::HashSet;
 use std::hash::BuildHasher;

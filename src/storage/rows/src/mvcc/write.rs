@@ -102,9 +102,11 @@ fn supersede(
     overlay.put(Family::History, history_row, row.raw);
 }
 
-/// Entries of indexes need no rows in `request`. A projector's transaction can't take effect twice, because it reads and
-/// replaces the index's checkpoint. All other transactions only delete the rows of a dropped index. In a shard
-/// without the checkpoint, the finish of the transaction records its outcome.
+/// Returns whether `key` is an entry of a secondary index.
+///
+/// Such keys need no rows in `request` to recognise a retry. A transaction that updates an index can't take effect twice,
+/// because it also reads and replaces the index's checkpoint. In a shard without the checkpoint, the finish of the
+/// transaction records its outcome. All other transactions only delete the rows of a dropped index.
 pub fn is_index_entry(key: &[u8]) -> bool {
     matches!(
         key.get(..keyspace::INDEX_HEADER_BYTES),

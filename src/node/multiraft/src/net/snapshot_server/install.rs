@@ -43,7 +43,7 @@ impl SnapshotCall {
         } else {
             received = assemble(&group, &core, snapshot, kept, digest).await?;
 
-            // Moving a range into the store needs its space once more.
+            // Moving a range into the store needs its space once more. Hold this space until the function returns.
             let range_bytes = received.largest_staged_bytes.min(MAX_RANGE_BYTES);
             _held_space = group.env.disk_budget.hold(range_bytes).map_err(aborted)?;
         }
