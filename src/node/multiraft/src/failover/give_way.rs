@@ -14,7 +14,7 @@ use futures::FutureExt;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::core::Env;
-use crate::group::TRANSFER_LAG_ENTRIES;
+use crate::leader_transfer::TRANSFER_LAG_ENTRIES;
 use crate::membership::has_majority;
 use crate::registry::GroupRegistry;
 use crate::{DiskPressure, Group};
@@ -29,39 +29,33 @@ const MAX_WOKEN_GROUPS: usize = 25;
 pub(crate) struct GiveWay(BTreeMap<ShardId, Arc<Group>>);
 
 impl GiveWay {
-    /// Must be called by the task that sends the heartbeats, so that a leader without this check sends none.
+    /// Decides again in which groups this node gives way. `passed` is the time since the last call.
+    ///
+    /// The task that sends the heartbeats must call this. If the check hangs, the heartbeats then stop, too.
     pub fn check(&mut self, registry: &GroupRegistry, passed: Duration) {
         let env = &registry.env;
-        let pending = &env.writer.segments.pending;
-        pending.advance_clock(passed);
-
-        // Update the stall time of this node.
-        let overdue = pending.overdue().max_by_key(|operation| operation.delay);
-        env.disk_stall
-            .lock()
-            .observe(passed, overdue, env.timing.election_max);
+        env.update_stall_time(passed);
 
         // Give way in each group that has a healthier successor.
-        let mut previous = std::mem::take(&mut self.0);
+        let mut last_round = std::mem::take(&mut self.0);
         let healthier = env.healthier_nodes();
-        let groups = if healthier.is_empty() || bugs::on(Bug::StalledLeaderStays) {
-            Vec::new()
-        } else {
-            registry.groups()
-        };
-        let mut woken = 0;
+        let mut groups = Vec::new();
+        if !healthier.is_empty() && !bugs::on(Bug::StalledLeaderStays) {
+            groups = registry.groups();
+        }
+        let mut hibernating_count = 0;
         for group in groups {
             let Some(successor) = group.successor(&healthier) else {
                 continue;
             };
             if group.is_hibernating() {
-                woken += 1;
-                if woken > MAX_WOKEN_GROUPS {
+                hibernating_count += 1;
+                if hibernating_count > MAX_WOKEN_GROUPS {
                     continue;
                 }
             }
 
-            let is_new = previous.remove(&group.id()).is_none();
+            let is_new = last_round.remove(&group.id()).is_none();
             if is_new {
                 tracing::warn!(shard = %group.id(), to = %successor, "giving up the leadership, because the disk is slow or full");
                 metrics::counter!("kvorum_leaderships_given_up_total").increment(1);
@@ -71,13 +65,23 @@ impl GiveWay {
         }
 
         // The remaining groups of the last round no longer have a reason to give way.
-        for group in previous.into_values() {
+        for group in last_round.into_values() {
             group.set_gives_way(false);
         }
     }
 }
 
 impl Env {
+    /// Updates the measure of how much this node is held up by its disk; see `disk_stall`.
+    fn update_stall_time(&self, passed: Duration) {
+        let pending = &self.writer.segments.pending;
+        pending.advance_clock(passed);
+        let overdue = pending.overdue().max_by_key(|operation| operation.delay);
+        self.disk_stall
+            .lock()
+            .observe(passed, overdue, self.timing.election_max);
+    }
+
     /// Returns the nodes that should lead instead of this one. There are none unless this node is impaired.
     pub fn healthier_nodes(&self) -> BTreeSet<NodeId> {
         let stall = *self.disk_stall.lock();
@@ -88,6 +92,7 @@ impl Env {
 
         let mut heartbeats = self.recent_heartbeats();
         heartbeats.retain(|node, heartbeat| {
+            // If this node is stalled, the other one must be much faster. If it is only full, any unimpaired node will do.
             let is_better = if is_stalled {
                 stall.is_much_longer_than(heartbeat.stall_time())
             } else {
@@ -103,7 +108,7 @@ impl Env {
 }
 
 impl Group {
-    /// Whether the voters among `nodes` are a majority. During a change of the members, they must be in both sets.
+    /// Whether the voters among `nodes` are a majority: during a change of the voters, of both the old and the new set.
     pub(crate) fn has_majority_among(&self, nodes: &BTreeSet<NodeId>) -> bool {
         let core = self.core();
         let metrics = core.metrics.borrow_watched();
@@ -117,12 +122,15 @@ impl Group {
             return None;
         }
 
-        let mut candidates = self.members().voters;
-        candidates.retain(|voter| healthier.contains(voter));
-        let lags = candidates
-            .into_iter()
-            .filter_map(|voter| Some((self.lag_of(voter)?, voter)));
-        let (lag_entries, successor) = lags.min()?;
+        let mut candidates = Vec::new();
+        for voter in self.members().voters {
+            if healthier.contains(&voter)
+                && let Some(lag_entries) = self.lag_of(voter)
+            {
+                candidates.push((lag_entries, voter));
+            }
+        }
+        let (lag_entries, successor) = candidates.into_iter().min()?;
         if lag_entries > TRANSFER_LAG_ENTRIES {
             return None;
         }

@@ -1,5 +1,9 @@
 //! Reads the versions of keys: the latest version, or the version at a timestamp. These functions don't read large
 //! values: see [`VersionRow::load`].
+//!
+//! The latest version is in the family `current`, and is a *tombstone* if the key was deleted. Older versions are in
+//! `history`, under the timestamp at which they were *superseded*. Garbage collection may have removed the versions that
+//! were superseded, and the tombstones that were written, at or before the *safe point*. The parent module has examples.
 
 use bytes::Bytes;
 
@@ -178,8 +182,8 @@ pub fn scan<'v>(
     direction: Direction,
     ts: Timestamp,
 ) -> impl Iterator<Item = Result<ScannedKey>> + 'v {
-    scan_encoded(view, range, direction, ts).map(|found| {
-        let (key, raw) = found?;
+    scan_encoded(view, range, direction, ts).map(|encoded| {
+        let (key, raw) = encoded?;
         Ok(ScannedKey {
             key,
             row: raw.map(VersionRow::decode).transpose()?,
