@@ -100,10 +100,13 @@ impl ReadBarrier {
     /// replica then has all changes up to `ts`.
     pub fn closing(&self, ts: Timestamp) -> BarrierWait {
         let open = self.open.lock();
-        let later = open.iter().filter(|batch| batch.first >= Some(ts));
-        let first = later.min_by_key(|batch| batch.first);
-        let outcome = first.map(|batch| batch.shared_outcome.clone());
-        BarrierWait(outcome.into_iter().collect())
+        let at_or_above = open
+            .iter()
+            .filter(|batch| batch.first.is_some_and(|first| first >= ts));
+        match at_or_above.min_by_key(|batch| batch.first) {
+            Some(batch) => BarrierWait(vec![batch.shared_outcome.clone()]),
+            None => BarrierWait::default(),
+        }
     }
 
     /// Returns the newest timestamp that was read or closed through this barrier. All later batches must be above it.

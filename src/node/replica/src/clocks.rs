@@ -110,7 +110,10 @@ impl PeerClocks {
         let samples = self.samples.lock();
         let others = samples.values().filter_map(|(sample, received)| {
             let age = received.elapsed();
-            (age <= MAX_SAMPLE_AGE).then(|| sample.after(age.as_millis() as u64))
+            if age > MAX_SAMPLE_AGE {
+                return None;
+            }
+            Some(sample.after(age.as_millis() as u64))
         });
         ClockComparison::new(own, others, self.nodes.load(Ordering::Relaxed))
     }
@@ -123,9 +126,9 @@ impl PeerClocks {
     pub fn time_for_new_leader(self: &Arc<Self>, voters: usize) -> Result<PhysicalMs> {
         let comparison = self.compare();
         // The system shard can work while most other nodes are down.
-        if comparison.is_conclusive()
-            || (comparison.clocks() > voters / 2 && self.started.elapsed() > STARTUP_PERIOD)
-        {
+        let has_voter_majority = comparison.clocks() > voters / 2;
+        let is_past_startup = self.started.elapsed() > STARTUP_PERIOD;
+        if comparison.is_conclusive() || (has_voter_majority && is_past_startup) {
             return Ok(comparison.cautious_time());
         }
         self.request_samples();

@@ -157,7 +157,10 @@ impl TimestampAges {
             .partition_point(|(timestamp, _)| *timestamp <= at);
         let (_, requested) = self.requested.get(end.checked_sub(1)?)?;
         let age = now.saturating_duration_since(*requested);
-        (age <= awake).then_some(age + age / DRIFT_FACTOR)
+        if age > awake {
+            return None;
+        }
+        Some(age + age / DRIFT_FACTOR)
     }
 }
 

@@ -9,8 +9,8 @@
 //! reply       decided    forgotten  prepared    send alone: a key is locked by transaction 5
 //! ```
 //!
-//! The items that only carry out a decision are combined into one *cleanup* command.
-//! A *place* remembers the position of an item in the list, and what must be done when its outcome is known.
+//! The items that only carry out a decision are combined into one *cleanup* command. Each other item becomes a separate
+//! command. A [`ListPlan`] remembers their positions in the list, so that the outcomes can be put back in order.
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -39,20 +39,29 @@ pub enum ItemReply {
 pub struct ListReply {
     /// One reply for each item.
     pub items: Vec<ItemReply>,
-    /// Whether the shard has unreplicated locks. Their waiters don't report the locks of transactions, so the
-    /// coordinator should not delay the release of these.
+    /// Whether the shard has unreplicated locks. Requests that wait for them don't ask any coordinator to hurry, so the
+    /// coordinator should release the locks of its transactions without delay.
     pub has_waiters: bool,
 }
 
+/// The commands that execute a list. Items that must be sent alone are left out.
+#[derive(Default)]
+struct ListPlan<'a> {
+    /// The cleanup command if it has items, and then one command for each of `separate_items`.
+    commands: Vec<ShardCommand>,
+    cleanup_items: Vec<CleanupItem>,
+    separate_items: Vec<SeparateItem<'a>>,
+}
+
 /// An item of the cleanup command.
-struct CleanupPlace {
+struct CleanupItem {
     position: usize,
     /// The transaction, if the item stores its writes in this shard.
     committed: Option<TxnId>,
 }
 
 /// An item that is a command of its own.
-struct CommandPlace<'a> {
+struct SeparateItem<'a> {
     position: usize,
     /// Only needed while the shard has unreplicated locks.
     admission: Option<Box<Admission<'a>>>,
@@ -62,28 +71,6 @@ struct CommandPlace<'a> {
 struct Admission<'a> {
     permit: WritePermit<'a>,
     operation: Operation,
-}
-
-/// Returns whether a command stores the writes of a transaction that was committed earlier.
-fn stores_commit(command: &TxnCommand) -> bool {
-    use TxnCommand::{Decide, ResolveLocks};
-    matches!(
-        command,
-        Decide { .. }
-            | ResolveLocks {
-                decision: Decision::Committed { .. },
-                ..
-            }
-    )
-}
-
-/// Creates the command for an operation. The sequencer sets its timestamp.
-fn command_of(txn: TxnId, operation: Operation) -> ShardCommand {
-    ShardCommand {
-        budget: initial_budget(&operation),
-        may_wait_for_younger: holds_locks_elsewhere(&operation),
-        ..ShardCommand::new(txn, Timestamp::ZERO, operation)
-    }
 }
 
 impl Replica {
@@ -101,58 +88,24 @@ impl Replica {
         self.group.mark_used();
         self.check_leads()?;
         let has_waiters = self.has_unreplicated_locks();
-        // The tombstones of a deleted range need a check of the disk space.
-        let has_deletions = self.group.state().counts.deletion_locks > 0;
         let mut replies = vec![ItemReply::SendAlone { blocked_by: None }; items.len()];
 
-        // Sort the items into the cleanup and commands of their own. Items that are skipped keep the reply `SendAlone`.
-        let mut cleanup = Vec::new();
-        let mut cleanup_places = Vec::new();
-        let mut commands = Vec::new();
-        let mut command_places = Vec::new();
-        for (position, item) in items.into_iter().enumerate() {
-            if !item.command.is_cleanup() {
-                let command = command_of(item.txn, Operation::Txn(item.command));
-                if let Some(place) = self.admit(&command, position, has_waiters).await {
-                    commands.push(command);
-                    command_places.push(place);
-                }
-                continue;
-            }
-
-            let stores_commit = stores_commit(&item.command);
-            if stores_commit && has_deletions {
-                continue;
-            }
-            let committed = stores_commit.then_some(item.txn);
-            cleanup_places.push(CleanupPlace {
-                position,
-                committed,
-            });
-            cleanup.push(item);
-        }
-
-        // The cleanup comes first, because the other commands may need its keys.
-        if let Some(first) = cleanup.first() {
-            commands.insert(0, command_of(first.txn, Operation::Cleanup(cleanup)));
-        }
-
-        let outcomes = self.sequencer.execute_list(commands, deadline).await?;
-
-        // Put each outcome at the position of its item.
+        let plan = self.plan_list(items, has_waiters).await;
+        let outcomes = self.sequencer.execute_list(plan.commands, deadline).await?;
         let mut outcomes = outcomes.into_iter();
-        if !cleanup_places.is_empty()
-            && let Some(Outcome::Cleanup(of_items)) = outcomes.next().flatten()
-        {
-            for (place, outcome) in cleanup_places.into_iter().zip(of_items) {
+
+        // Put each outcome at the position of its item. An item without an outcome keeps the reply `SendAlone`.
+        let has_cleanup = !plan.cleanup_items.is_empty();
+        if has_cleanup && let Some(Outcome::Cleanup(item_outcomes)) = outcomes.next().flatten() {
+            for (item, outcome) in plan.cleanup_items.into_iter().zip(item_outcomes) {
                 if let Some(outcome) = outcome {
-                    replies[place.position] = self.end_cleanup(place.committed, outcome);
+                    replies[item.position] = self.end_cleanup(item.committed, outcome);
                 }
             }
         }
-        for (place, outcome) in command_places.into_iter().zip(outcomes) {
+        for (item, outcome) in plan.separate_items.into_iter().zip(outcomes) {
             if let Some(outcome) = outcome {
-                replies[place.position] = self.end_command(place.admission, outcome);
+                replies[item.position] = self.end_command(item.admission, outcome);
             }
         }
         Ok(ListReply {
@@ -161,34 +114,81 @@ impl Replica {
         })
     }
 
-    /// Returns `None` if the command would have to wait for memory, or would overtake a waiter (rule R9).
+    /// Sorts the items into the cleanup command and separate commands. `has_waiters` is that of [`ListReply`].
+    async fn plan_list(&self, items: Vec<TxnListItem>, has_waiters: bool) -> ListPlan<'_> {
+        let has_range_deletions = self.group.state().counts.deletion_locks > 0;
+        let mut plan = ListPlan::default();
+        let mut cleanup = Vec::new();
+        for (position, item) in items.into_iter().enumerate() {
+            if item.command.is_cleanup() {
+                let mut committed = None;
+                if stores_commit(&item.command) {
+                    // The tombstones of a deleted range need a check of the disk space, so the item is sent alone.
+                    if has_range_deletions {
+                        continue;
+                    }
+                    committed = Some(item.txn);
+                }
+                plan.cleanup_items.push(CleanupItem {
+                    position,
+                    committed,
+                });
+                cleanup.push(item);
+            } else {
+                let command = command_of(item.txn, Operation::Txn(item.command));
+                if let Some(separate) = self.admit(&command, position, has_waiters).await {
+                    plan.commands.push(command);
+                    plan.separate_items.push(separate);
+                }
+            }
+        }
+
+        // The cleanup comes first, because the other commands may need its keys.
+        if let Some(first) = cleanup.first() {
+            let command = command_of(first.txn, Operation::Cleanup(cleanup));
+            plan.commands.insert(0, command);
+        }
+        plan
+    }
+
+    /// Checks that a separate command can run at once. Returns `None` if it must be sent alone.
     async fn admit(
         &self,
         command: &ShardCommand,
         position: usize,
         has_waiters: bool,
-    ) -> Option<CommandPlace<'_>> {
-        let ShardCommand {
-            id,
-            operation,
-            budget,
-            ..
-        } = command;
-        if !budget.is_small() || self.sequencer.locks.join_others(*id, operation).is_some() {
+    ) -> Option<SeparateItem<'_>> {
+        let operation = &command.operation;
+
+        // A large command would have to wait for memory.
+        if !command.budget.is_small() {
             return None;
         }
+
+        // The command must not overtake one that waits for the lock of a transaction (rule R9).
+        if self
+            .sequencer
+            .locks
+            .join_others(command.id, operation)
+            .is_some()
+        {
+            return None;
+        }
+
+        // It must also pass the unreplicated locks without waiting.
         let mut admission = None;
         if has_waiters {
-            let without_waiting = Instant::now();
-            let locks = &self.unreplicated_locks;
-            let permit = Box::pin(locks.admit(*id, operation, without_waiting)).await?;
+            let admit = self
+                .unreplicated_locks
+                .admit(command.id, operation, Instant::now());
+            let permit = Box::pin(admit).await?;
             admission = Some(Box::new(Admission {
                 permit,
                 operation: operation.clone(),
             }));
         }
         self.recent_writes.record_write(operation);
-        Some(CommandPlace {
+        Some(SeparateItem {
             position,
             admission,
         })
@@ -204,6 +204,7 @@ impl Replica {
         ItemReply::Outcome(outcome)
     }
 
+    /// Returns the reply to a separate command, and ends its permit.
     fn end_command(&self, admission: Option<Box<Admission<'_>>>, outcome: Outcome) -> ItemReply {
         if let Some(admission) = admission {
             admission.permit.end(&admission.operation, &outcome);
@@ -216,5 +217,23 @@ impl Replica {
             },
             _ => ItemReply::SendAlone { blocked_by: None },
         }
+    }
+}
+
+/// Returns whether a command stores the writes of a transaction that was committed earlier.
+fn stores_commit(command: &TxnCommand) -> bool {
+    match command {
+        TxnCommand::Decide { .. } => true,
+        TxnCommand::ResolveLocks { decision, .. } => matches!(decision, Decision::Committed { .. }),
+        _ => false,
+    }
+}
+
+/// Creates the command for an operation. The sequencer sets its timestamp.
+fn command_of(txn: TxnId, operation: Operation) -> ShardCommand {
+    ShardCommand {
+        budget: initial_budget(&operation),
+        may_wait_for_younger: holds_locks_elsewhere(&operation),
+        ..ShardCommand::new(txn, Timestamp::ZERO, operation)
     }
 }

@@ -55,18 +55,19 @@ impl Replica {
             }
             Ok(None) => {}
             Err(error) if Instant::now() >= deadline => return Err(error),
-            // The long way waits for a new oracle, and asks a new leader.
+            // The general case below also works after a change of the oracle or the leader.
             Err(error) => {
                 tracing::debug!(%error, "can't get a timestamp together with a read index")
             }
         }
 
+        // Without a shortcut, ask first the oracle for a new timestamp, and then the leader.
         let at = self.read_timestamp(Timestamp::ZERO).await?;
         let source = Box::pin(self.wait_readable_at(at, false, deadline)).await?;
         Ok(FreshRead { at, source })
     }
 
-    /// Returns `None` if the oracle must first raise its ceiling.
+    /// The shortcut of the system shard's leader. Returns `None` if the oracle must first raise its ceiling.
     async fn allocate_as_oracle(
         &self,
         token: LeaderToken,
@@ -88,7 +89,7 @@ impl Replica {
         Ok(Some(FreshRead { at, source }))
     }
 
-    /// Returns `None` if the oracle is on another node than `leader`.
+    /// The shortcut of a follower. Returns `None` if the oracle is on another node than `leader`.
     async fn ask_oracle_and_leader(
         &self,
         leader: NodeId,

@@ -52,12 +52,15 @@ impl KeySampler {
     /// Returns a key that divides the work of the recent requests; see [`shard::split_key_for_load`].
     pub fn middle(&self, range: &KeyRange) -> Option<Bytes> {
         let sample: Vec<KeyRange> = self.sample.lock().iter().cloned().collect();
-        let at = shard::split_key_for_load(&sample, range)?;
-        // If keys are written in order, the newest requests and all later ones are on one side.
+        let split_key = shard::split_key_for_load(&sample, range)?;
+
+        // If keys are written in order, the newest requests and all later ones are on one side. A split wouldn't help.
         let newest = &sample[sample.len() * 7 / 8..];
-        let before = newest.iter().filter(|span| span.start < at).count();
-        let divides_newest = 0 < before && before < newest.len();
-        divides_newest.then_some(at)
+        let on_left = newest.iter().filter(|span| span.start < split_key).count();
+        if on_left == 0 || on_left == newest.len() {
+            return None;
+        }
+        Some(split_key)
     }
 }
 

@@ -10,9 +10,10 @@
 //! A read passes through:
 //!
 //! ```text
-//! reads            on the leader, waits at the `barrier` for concurrent writes, and confirms the leadership
+//! readiness        on the leader, waits at the `barrier` for concurrent writes, and confirms the leadership
 //! read_index       on a follower, asks the leader how much of the log it must apply first
-//! blocking_reads   reads the rows, on another thread if they are not in memory
+//! reads            reads the rows
+//! blocking_reads   moves the read to another thread if the rows are not in memory
 //! ```
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
@@ -45,6 +46,7 @@ pub mod replica;
 mod single_replica;
 
 pub mod local_replicas;
+pub mod readiness;
 pub mod reads;
 pub mod system_cache;
 

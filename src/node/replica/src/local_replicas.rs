@@ -53,24 +53,25 @@ impl LocalReplicas {
     /// Returns the replicas whose shards overlap a range, in key order.
     pub fn overlapping(&self, range: &KeyRange) -> Vec<Arc<Replica>> {
         let replicas = self.by_start.read();
-        let mut found = Vec::new();
+        let mut overlapping = Vec::new();
 
         // The replica with the last start key at or before the range may also overlap it. Skip frozen shards: if
         // they were merged, the replica before them contains their keys.
         let before = replicas.range::<[u8], _>((Unbounded, Included(range.start.as_ref())));
-        let mut before = before.rev().map(|(_, replica)| replica);
-        found.extend(before.find(|replica| !is_frozen(replica)));
+        if let Some((_, replica)) = before.rev().find(|(_, replica)| !is_frozen(replica)) {
+            overlapping.push(replica);
+        }
 
         // The other replicas start inside the range.
         let later = replicas.range::<[u8], _>((Excluded(range.start.as_ref()), Unbounded));
         let inside = later.take_while(|(start, _)| range.contains(start));
-        found.extend(inside.map(|(_, replica)| replica));
+        overlapping.extend(inside.map(|(_, replica)| replica));
 
-        found.retain(|replica| {
+        overlapping.retain(|replica| {
             let state = replica.group().state();
             state.descriptor.range.intersect(range).is_some()
         });
-        found.into_iter().cloned().collect()
+        overlapping.into_iter().cloned().collect()
     }
 
     pub fn of(&self, shard: ShardId) -> Option<Arc<Replica>> {
@@ -118,7 +119,10 @@ impl LocalReplicas {
             (Some(_), None) => false,
             (Some(shard_end), Some(end)) => end <= shard_end,
         };
-        reaches_end.then(|| replica.clone())
+        if !reaches_end {
+            return None;
+        }
+        Some(replica.clone())
     }
 }
 

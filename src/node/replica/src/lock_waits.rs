@@ -64,14 +64,14 @@ pub struct BlockingLock {
 }
 
 /// A lock that has refused a command.
-struct FoundLock {
+struct Blocker {
     lock: Lock,
     is_expedited: bool,
     /// How long the refused attempt took.
     attempt_time: Duration,
 }
 
-impl FoundLock {
+impl Blocker {
     fn new(lock: Lock, attempt_began: Instant) -> Self {
         Self {
             lock,
@@ -109,17 +109,18 @@ impl Replica {
         };
         let queue = &self.sequencer.locks;
         // Few commands wait, so their future is boxed.
-        let wait =
-            |waiter, found| Box::pin(self.wait_and_execute(waiter, found, submission, deadlines));
+        let wait = |waiter, blocker| {
+            Box::pin(self.wait_and_execute(waiter, blocker, submission, deadlines))
+        };
 
         // The command has already met a lock, so another attempt would be in vain.
         if let Some(BlockingLock { lock, is_expedited }) = blocked_by {
-            let found = FoundLock {
+            let blocker = Blocker {
                 lock,
                 is_expedited,
                 attempt_time: Duration::ZERO,
             };
-            return wait(queue.join(id, operation), Some(found)).await;
+            return wait(queue.join(id, operation), Some(blocker)).await;
         }
 
         // The command must not overtake others that wait for the same keys.
@@ -127,23 +128,25 @@ impl Replica {
             return wait(waiter, None).await;
         }
 
+        // Usually, this first attempt succeeds.
         let began = Instant::now();
-        let found = match self
+        let blocker = match self
             .sequencer
             .execute(submission, deadlines.command)
             .await?
         {
-            Outcome::Refused(Refusal::Locked(lock)) => FoundLock::new(lock, began),
+            Outcome::Refused(Refusal::Locked(lock)) => Blocker::new(lock, began),
             outcome => return Ok(outcome),
         };
-        wait(queue.join(id, operation), Some(found)).await
+        wait(queue.join(id, operation), Some(blocker)).await
     }
 
-    /// Alternates between waiting and executing, until no lock refuses the command. `found` is `None` if the command has only joined other waiters.
+    /// Alternates between waiting and executing, until no lock refuses the command.
+    /// `blocker` is `None` if the command has only joined other waiters.
     async fn wait_and_execute(
         &self,
         mut waiter: LockWaiter<'_>,
-        mut found: Option<FoundLock>,
+        mut blocker: Option<Blocker>,
         mut submission: Submission<'_>,
         deadlines: LockDeadlines,
     ) -> Result<Outcome> {
@@ -152,18 +155,18 @@ impl Replica {
         loop {
             // Hurry the holder, and decide how long to wait for it.
             let mut until = deadlines.lock;
-            if let Some(found) = &found {
-                if !found.is_expedited {
-                    self.report_blocking(&found.lock);
+            if let Some(blocker) = &blocker {
+                if !blocker.is_expedited {
+                    self.report_blocking(&blocker.lock);
                 }
-                let is_holder_younger = found.lock.txn > submission.id;
+                let is_holder_younger = blocker.lock.txn > submission.id;
                 risks_deadlock |= submission.may_wait_for_younger && is_holder_younger;
                 if risks_deadlock {
-                    until = until.min(Instant::now() + self.brief_wait(found.attempt_time));
+                    until = until.min(Instant::now() + self.brief_wait(blocker.attempt_time));
                 }
             }
 
-            let lock = found.map(|found| found.lock);
+            let lock = blocker.map(|blocker| blocker.lock);
             let has_turn = self
                 .wait_for_turn(&mut waiter, lock.as_ref(), until)
                 .await?;
@@ -186,7 +189,7 @@ impl Replica {
                 .execute(submission, deadlines.command)
                 .await?;
             if let Outcome::Refused(Refusal::Locked(lock)) = outcome {
-                found = Some(FoundLock::new(lock, began));
+                blocker = Some(Blocker::new(lock, began));
                 continue;
             }
 

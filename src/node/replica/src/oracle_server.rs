@@ -108,7 +108,8 @@ impl OracleServer {
     /// is not `token`. The timestamps are valid only once this leadership has been confirmed after the call.
     pub fn allocate_unconfirmed(&self, token: LeaderToken, count: u64) -> Option<Allocation> {
         let now = self.now();
-        let first = self.term_of(token).ok()?.oracle.allocate(now, count).ok()?;
+        let mut term = self.term_of(token).ok()?;
+        let first = term.oracle.allocate(now, count).ok()?;
         Some(allocation_at(first, now))
     }
 
@@ -174,9 +175,11 @@ impl OracleServer {
         let mut term = self.term.lock();
         // Check again after locking `term`. If another call has already created the oracle, a second oracle
         // would allocate the same timestamps again. A newer leader term may also have started.
-        if term.as_ref().is_some_and(|term| term.token == token) || self.leader_token()? != token {
+        let has_started = term.as_ref().is_some_and(|term| term.token == token);
+        if has_started || self.leader_token()? != token {
             return Ok(());
         }
+
         // A replica with a token has applied all entries of earlier leaders, so their ceiling is final.
         let ceiling = self.group.state().ceiling;
         self.set_clock(ceiling)?;

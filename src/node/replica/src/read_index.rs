@@ -114,9 +114,10 @@ struct ReadIndexQuery {
 
 impl ReadIndexQuery {
     fn key_count(&self) -> usize {
-        self.requirement
-            .as_ref()
-            .map_or(1, ReadRequirement::key_count)
+        match &self.requirement {
+            Some(requirement) => requirement.key_count(),
+            None => 1,
+        }
     }
 }
 
@@ -202,7 +203,10 @@ impl ReadIndexClient {
     /// Returns this node's replica of the system shard, if it follows the node `leader`.
     pub fn oracle_group_led_by(&self, leader: NodeId) -> Option<Arc<Group>> {
         let system = self.multiraft.upgrade()?.group(ShardId::SYSTEM)?;
-        (system.leadership().other_leader() == Some(leader)).then_some(system)
+        if system.leadership().other_leader() != Some(leader) {
+            return None;
+        }
+        Some(system)
     }
 
     /// Like [`fetch`](Self::fetch), for a new timestamp. `leader` must also lead `system`, the system shard.
@@ -303,20 +307,30 @@ async fn run_tier(
         let slower = slower.clone();
         task::spawn(async move {
             let replies = send(&multiraft, leader, tier, &message).await;
-            for (position, pending) in message.into_iter().enumerate() {
-                let reply = replies.as_ref().map(|replies| &replies[position]);
-                if let Ok(ReadIndexReply::Timeout) = reply
-                    && let Some(slower) = &slower
-                {
-                    // Can't fail: the task of the slower tier runs as long as this one.
-                    let _ = slower.send(pending);
-                } else {
-                    // An error means that the read has been abandoned.
-                    let _ = pending.result.send(index_in(reply, leader));
-                }
-            }
+            deliver(message, replies, leader, slower.as_ref());
             drop(permit);
         });
+    }
+}
+
+/// Passes each reply to its read. A query that has timed out goes to the `slower` tier instead, if there is one.
+fn deliver(
+    message: Vec<PendingQuery>,
+    replies: Result<Vec<ReadIndexReply>>,
+    leader: NodeId,
+    slower: Option<&QueryQueue>,
+) {
+    for (position, pending) in message.into_iter().enumerate() {
+        let reply = replies.as_ref().map(|replies| &replies[position]);
+        if let Ok(ReadIndexReply::Timeout) = reply
+            && let Some(slower) = slower
+        {
+            // Can't fail: the task of the slower tier runs as long as this one.
+            let _ = slower.send(pending);
+        } else {
+            // An error means that the read has been abandoned.
+            let _ = pending.result.send(index_in(reply, leader));
+        }
     }
 }
 
@@ -399,7 +413,7 @@ pub async fn answer(
     let [.., slowest] = &TIERS;
     let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(slowest.timeout);
     // All reads of the message arrived before it was sent, so they can share a timestamp.
-    let timestamp = OnceCell::new();
+    let shared_timestamp = OnceCell::new();
 
     let answer_query = async |ReadIndexQuery { shard, requirement }| {
         let replica = replicas.of(shard).ok_or_else(|| {
@@ -413,10 +427,8 @@ pub async fn answer(
         }
 
         // The query also asks for a new timestamp. Its index must include all writes up to that timestamp.
-        let timestamp = timestamp
-            .get_or_init(|| Box::pin(allocate(&replica, from, deadline)))
-            .await
-            .clone()?;
+        let allocate_once = || Box::pin(allocate(&replica, from, deadline));
+        let timestamp = shared_timestamp.get_or_init(allocate_once).await.clone()?;
         let mut requirement = ReadRequirement::Snapshot(timestamp.unconfirmed_value().first);
         if bugs::on(Bug::IndexIgnoresOwnTimestamp) {
             requirement = ReadRequirement::Latest(Vec::new());
@@ -434,6 +446,7 @@ pub async fn answer(
     Ok(join_all(replies).await)
 }
 
+/// Allocates a timestamp for the node `from`, if this node runs the oracle.
 async fn allocate(
     replica: &Replica,
     from: NodeId,
@@ -446,6 +459,7 @@ async fn allocate(
     })?
 }
 
+/// Converts the result of a query. After `deadline`, any error counts as a timeout.
 async fn reply_of(
     read_index: impl Future<Output = Result<GrantedIndex>>,
     deadline: Instant,

@@ -1,47 +1,26 @@
-//! Reads from one replica on this node, which may be the leader or a follower. A read first waits until the
-//! replica can serve it, and then reads the rows.
+//! Reads rows from one replica on this node, which may be the leader or a follower. Before a read, the replica must be
+//! [ready](crate::readiness) for it.
 //!
-//! ```text
-//! leader     waits at the barrier for concurrent writes ── confirms its leadership ── reads
-//! follower   asks the leader for a read index ──────────── applies its log up to it ── reads
-//! ```
-//!
-//! At a closed timestamp, neither has to wait. A *hold* keeps garbage collection from removing the versions that a read needs.
-//!
-//! The *closed timestamp* is the one up to which a replica has all changes. A *read index* is the log position that a
-//! follower must apply before a read. This module also computes it on the leader, and finds the timestamp and the age
-//! for a bounded-staleness read. Locks are only returned here: the caller resolves them, and passes the outcomes of
-//! their transactions to the next attempt as `resolved`.
+//! A *hold* keeps garbage collection from removing the versions that a read needs. Locks are only returned here: the caller
+//! resolves them, and passes the outcomes of their transactions to the next attempt as `resolved`.
 
-use std::sync::{Arc, LazyLock};
-use std::time::Duration;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::barrier::BarrierWait;
 use crate::blocking_reads::consume_page_budget;
 use crate::blocking_reads::key_reads::ReadKeys;
 use crate::blocking_reads::views::{ReadViews, ReplicaKey};
-use crate::closed_timestamps::ClosedTimestampUpdate;
-use crate::read_index::{MAJORITY_TIMEOUT, ReadRequirement};
+use crate::read_index::ReadRequirement;
 use crate::replica::Replica;
-use crate::wait_times::{WaitCause, WaitTimer};
-use kvorum_multiraft::{LeaderReply, Leadership, ReplicaData};
-use kvorum_platform::task;
+use kvorum_multiraft::ReplicaData;
 use kvorum_rows::engine::{ReadTier, View, is_not_cached};
 use kvorum_shard::{
     self as shard, CountPage, KeyCounter, PageRequest, ReadAttempt, ResolvedTxns, ScanPage,
     TxnCounts,
 };
-use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{
-    Error, ErrorKind, KeyRange, NodeId, Record, ReplicaRole, Result, ShardId, Timestamp, limits,
-};
-
-/// How long a read waits until a follower has applied its log up to the read index. If the follower is
-/// further behind, it is faster to read from another replica.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+use kvorum_types::{KeyRange, Record, ReplicaRole, Result, Timestamp, limits};
 
 /// Which replica served a read, and whether it needed the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -64,269 +43,6 @@ impl ReadSource {
 }
 
 impl Replica {
-    /// Applies a closed-timestamp update from the leader.
-    pub fn apply_closed_timestamp_update(&self, update: ClosedTimestampUpdate) {
-        self.closed_timestamp_tracker.lock().receive(update);
-    }
-
-    /// The closed timestamp: this replica has all changes up to this timestamp, and all later changes have
-    /// larger timestamps.
-    pub fn closed_ts(&self) -> Timestamp {
-        let applied = self.group.replica().progress();
-        self.closed_timestamp_tracker.lock().closed(applied)
-    }
-
-    /// Returns an upper bound for the age of the data at the timestamp `at`, in milliseconds, or `None` if
-    /// the age is unknown.
-    pub fn age_ms(&self, at: Timestamp) -> Option<u64> {
-        // Read the clock before calling `awake_for`. If the machine is suspended between the two calls,
-        // `awake_for` detects this.
-        let now = Instant::now();
-        let awake = self.group.awake_for();
-        let ages = self.context.closed_timestamps.ages.lock();
-        let age = ages.age(at, now, awake)?;
-        // Round up, because this is an upper bound.
-        Some(age.as_millis() as u64 + 1)
-    }
-
-    /// The resolved timestamp: the newest timestamp at which this replica can be read without finding the
-    /// lock of an unfinished transaction.
-    ///
-    /// # Errors
-    ///
-    /// `Corrupt` or `Unavailable` if the locks can't be read.
-    pub fn resolved_ts(&self) -> Result<Timestamp> {
-        // Take the closed timestamp before reading the locks. Otherwise, a new lock at or below it could be
-        // missed.
-        let closed = self.closed_ts();
-        let replica = self.group.replica();
-        let state = replica.state();
-        shard::resolved_ts(&*replica.view()?, &state, closed)
-    }
-
-    /// Returns a closed timestamp that is at most `max_staleness_ms` old, and its age in milliseconds.
-    /// Prefers the timestamp at which all replicas on this node can be read without finding locks.
-    pub fn closed_within(&self, max_staleness_ms: u64) -> Option<(Timestamp, u64)> {
-        let node_wide = self.context.closed_timestamps.node_wide();
-        let closed = self.closed_ts();
-        for at in [node_wide, closed] {
-            let is_closed = at > Timestamp::ZERO && at <= closed;
-            if is_closed
-                && let Some(age_ms) = self.age_ms(at)
-                && age_ms <= max_staleness_ms
-            {
-                return Some((at, age_ms));
-            }
-        }
-        None
-    }
-
-    /// Returns the read index for the requirement `need`: a replica that has applied its log up to this index
-    /// can serve the read. The index is valid only for reads that arrived before this call. `from` is the node of
-    /// that replica. If further replicas must confirm the leadership, this can exceed the deadline by [`MAJORITY_TIMEOUT`].
-    ///
-    /// # Errors
-    ///
-    /// `Moved` or `Unavailable` if this node doesn't lead the shard. `Unavailable` if the read must wait for
-    /// a concurrent write whose outcome isn't known before the deadline.
-    pub async fn read_index(
-        &self,
-        from: NodeId,
-        need: &ReadRequirement,
-        deadline: Instant,
-    ) -> Result<LeaderReply<u64>> {
-        match need {
-            ReadRequirement::Latest(keys) => {
-                for key in keys {
-                    self.recent_reads.record(|| Some(key));
-                }
-            }
-            // The commit of the reading transaction then needs no check of its start timestamp.
-            ReadRequirement::Snapshot(at) => self.context.timestamps.note_issued(*at),
-        }
-        self.group.mark_used();
-        let reply = self.read_index_in_background(from, need, deadline).await?;
-        Ok(reply.inspect(|index| self.group.replica().needed_index.note_reader(*index)))
-    }
-
-    /// Tells the leader that this follower has subscribers, so that the leader doesn't delay their changes.
-    pub(crate) fn announce_subscribers(&self) {
-        let applied_index = self.group.applied_index();
-        let Some(leader) = self.group.leadership().other_leader() else {
-            return;
-        };
-        let data = self.group.replica();
-        if !data.needed_index.begin_announcement(leader, applied_index) {
-            return;
-        }
-
-        // A request for a read index serves as the announcement.
-        let read_indexes = self.context.read_indexes.clone();
-        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-        let group = self.group.clone();
-        task::spawn(async move {
-            let need = ReadRequirement::Latest(Vec::new());
-            // An error affects only latency: the leader may delay changes until the next announcement.
-            let _ = read_indexes.fetch(leader, &group, need, deadline).await;
-        });
-    }
-
-    /// Like [`read_index`](Self::read_index), but keeps the shard awake only briefly.
-    ///
-    /// # Errors
-    ///
-    /// The same as for [`read_index`](Self::read_index).
-    pub async fn read_index_in_background(
-        &self,
-        from: NodeId,
-        need: &ReadRequirement,
-        deadline: Instant,
-    ) -> Result<LeaderReply<u64>> {
-        let token = self.leader_token()?;
-        self.batches_needed_by(need).wait(deadline).await?;
-
-        // Determine the index after the wait, so that it includes the batches that were waited for. Limit the time,
-        // because the reply shares a message with those of other shards.
-        let deadline = deadline + MAJORITY_TIMEOUT;
-        let reply =
-            tokio::time::timeout_at(deadline, self.group.read_index(token, Some(from))).await;
-        let reply = reply.map_err(|_| self.not_ready("has not heard from a majority in time"))?;
-        let reply = reply.map_err(|error| self.with_hint(error))?;
-        Ok(reply.inspect(|index| self.group.replica().needed_index.raise(*index)))
-    }
-
-    /// Returns the concurrent batches of writes that a read must see.
-    fn batches_needed_by(&self, need: &ReadRequirement) -> BarrierWait {
-        match need {
-            ReadRequirement::Latest(keys) => self.barrier().before_latest(keys),
-            ReadRequirement::Snapshot(at) => self.barrier().before_snapshot(*at),
-        }
-    }
-
-    /// Waits until this replica can serve a read. The result is valid only for reads that arrived before this
-    /// call.
-    ///
-    /// # Errors
-    ///
-    /// `Unavailable` if the replica can't serve the read before the deadline. Another replica may be able to
-    /// serve it.
-    pub async fn ready(&self, need: ReadRequirement, deadline: Instant) -> Result<ReadSource> {
-        self.recent_reads.record(|| match &need {
-            ReadRequirement::Latest(keys) => keys.first(),
-            ReadRequirement::Snapshot(_) => None,
-        });
-        let began = Instant::now();
-        let _timer = WaitTimer::start(WaitCause::ReadBarrier);
-        self.group.mark_used();
-        let ready = match self.group.leadership() {
-            Leadership::Leading(_) => self.wait_as_leader(need, deadline).await,
-            Leadership::Following { leader } => {
-                Box::pin(self.wait_as_follower(leader, need, deadline)).await
-            }
-            Leadership::Stopped { .. } => Err(self.not_ready("has stopped")),
-        };
-
-        if ready.as_ref().is_ok_and(|source| source.asked_leader) {
-            static WAITS: LazyLock<metrics::Histogram> =
-                LazyLock::new(|| metrics::histogram!("kvorum_read_index_wait_seconds"));
-            WAITS.record(began.elapsed().as_secs_f64());
-        }
-        ready
-    }
-
-    /// Like [`ready`](Self::ready) for the newest version of a key, but returns `None` instead of waiting. The checks
-    /// and their order are those of [`confirm_leadership`](Self::confirm_leadership).
-    fn ready_now(&self, key: &Bytes) -> Option<ReadSource> {
-        let token = self.group.leadership().token()?;
-        self.group.mark_used();
-        let writes = self.barrier().before_latest(std::slice::from_ref(key));
-        if !writes.is_empty() || !self.group.can_read_now(token) {
-            return None;
-        }
-        self.recent_reads.record(|| Some(key));
-        Some(ReadSource::LEADER)
-    }
-
-    async fn wait_as_leader(&self, need: ReadRequirement, deadline: Instant) -> Result<ReadSource> {
-        let writes = self.batches_needed_by(&need);
-        match self.confirm_leadership(writes, deadline).await {
-            Ok(()) => Ok(ReadSource::LEADER),
-            // This replica is no longer the leader, so ask the new leader.
-            Err(error) if error.kind == ErrorKind::Moved => {
-                let leader = self.group.leadership().other_leader();
-                Box::pin(self.wait_as_follower(leader, need, deadline)).await
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    async fn wait_as_follower(
-        &self,
-        leader: Option<NodeId>,
-        need: ReadRequirement,
-        deadline: Instant,
-    ) -> Result<ReadSource> {
-        if bugs::on(Bug::FollowerReadWithoutReadIndex) {
-            return Ok(ReadSource::CAUGHT_UP_FOLLOWER);
-        }
-
-        let leader = leader.ok_or_else(|| self.not_ready("has no known leader"))?;
-        let client = &self.context.read_indexes;
-        let index = client.fetch(leader, &self.group, need, deadline).await?;
-        self.catch_up(index, deadline).await?;
-        Ok(ReadSource::CAUGHT_UP_FOLLOWER)
-    }
-
-    /// Waits until this replica has applied its log up to `index`.
-    pub(crate) async fn catch_up(&self, index: u64, deadline: Instant) -> Result<()> {
-        if self.group.applied_index() < index {
-            let left = deadline.saturating_duration_since(Instant::now());
-            self.group
-                .wait_applied(index, left.min(CATCH_UP_TIMEOUT))
-                .await?;
-        }
-        Ok(())
-    }
-
-    /// Waits until this replica can be read at `at`, which must not be in the future. If the timestamp is closed, no
-    /// other node is contacted, unless `confirm` is set. That is necessary if the read has found a lock that the
-    /// leader may already have released (rule R6 in docs/architecture/rules.md).
-    pub async fn wait_readable_at(
-        &self,
-        at: Timestamp,
-        confirm: bool,
-        deadline: Instant,
-    ) -> Result<ReadSource> {
-        if !confirm && at <= self.closed_ts() {
-            self.group.mark_used();
-            let role = if self.is_leader() {
-                ReplicaRole::Leader
-            } else {
-                ReplicaRole::Follower
-            };
-            return Ok(ReadSource {
-                role,
-                asked_leader: false,
-            });
-        }
-
-        let is_issued = at <= self.context.timestamps.newest_seen();
-        let source = self.ready(ReadRequirement::Snapshot(at), deadline).await?;
-        if is_issued {
-            // These were the steps of a closed-timestamp update. Further reads at `at` then need no message.
-            self.closed_timestamp_tracker.lock().close(at);
-        }
-        Ok(source)
-    }
-
-    pub(crate) fn not_ready(&self, why: &str) -> Error {
-        let shard: ShardId = self.group.id();
-        let node: NodeId = self.group.node();
-        Error::unavailable(format!(
-            "the replica of shard {shard} on node {node} {why}; use another replica"
-        ))
-    }
-
     /// Reads the newest version of a key. The read is linearizable: it sees every write that was acknowledged
     /// before the read arrived, and every write that an earlier snapshot read may have seen (rule R1).
     ///
@@ -421,6 +137,7 @@ impl Replica {
             .context
             .gc_watermarks
             .protect(self.group.id(), request.at)?;
+
         // As with gets, a switch of threads would cost more than a short read from memory.
         if request.max_rows <= shard::MAX_SHORT_PAGE_ROWS {
             let (counts, view) = view_for_page(&replica, ReadTier::Memory, &request)?;
@@ -430,13 +147,14 @@ impl Replica {
                 Ok(None) | Err(_) => {}
             }
         }
+
         // A page can cause many disk reads, which would block other tasks on this thread.
-        let seen = self.context.read_limits().pages.run(move || {
+        let scan = move || {
             let _hold = hold;
             let (counts, view) = view_for_page(&replica, ReadTier::Disk, &request)?;
             shard::scan_page(&*view, counts, &request, &resolved)
-        });
-        seen.await
+        };
+        self.context.read_limits().pages.run(scan).await
     }
 
     /// Counts the user keys in the first part of a range. The replica must be [readable](Self::wait_readable_at) at `at`.
@@ -459,7 +177,10 @@ impl Replica {
             // The replica remembers the counts of parts of the range, its spans. They are brought up to date from the
             // changelog, so the versions since the oldest count need a hold too.
             let known = spans.lock().within(&range);
-            let oldest_count = known.iter().map(|span| span.at).fold(at, Timestamp::min);
+            let mut oldest_count = at;
+            for span in &known {
+                oldest_count = oldest_count.min(span.at);
+            }
             let oldest = oldest_count.max(replica.state().truncated);
             let history_hold = watermarks.protect(replica.group(), oldest);
 
@@ -536,8 +257,8 @@ fn read_keys(
     for key in keys {
         let record = match shard::read_key(&*view, state.counts, key, at, resolved)? {
             ReadAttempt::Read(record) => record,
-            ReadAttempt::Locked(found) => {
-                locks.extend(found);
+            ReadAttempt::Locked(key_locks) => {
+                locks.extend(key_locks);
                 continue;
             }
         };
@@ -547,20 +268,22 @@ fn read_keys(
             break;
         }
     }
-    Ok(if locks.is_empty() {
-        ReadAttempt::Read(records)
-    } else {
-        ReadAttempt::Locked(locks)
-    })
+
+    if !locks.is_empty() {
+        return Ok(ReadAttempt::Locked(locks));
+    }
+    Ok(ReadAttempt::Read(records))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use futures::FutureExt;
     use kvorum_rows::engine::not_cached;
     use kvorum_rows::mvcc;
     use kvorum_types::codec::keyspace;
-    use kvorum_types::{Operation, RequestId};
+    use kvorum_types::{ErrorKind, Operation, RequestId, ShardId};
 
     use super::*;
     use crate::single_replica::SingleReplica;

@@ -1,5 +1,5 @@
-//! A replica of a shard: executes commands, and returns the status of locks and transactions. The module
-//! `reads` adds the methods that read rows.
+//! A replica of a shard: executes commands, and returns the status of locks and transactions. The modules
+//! `readiness` and `reads` add the methods for reads.
 //!
 //! A command can wait for two kinds of locks. [Unreplicated locks](UnreplicatedLocks) exist only in the leader's memory, and
 //! only prevent conflicts. The locks of prepared transactions are rows in the shard, and no command can pass them.
@@ -246,18 +246,12 @@ impl Replica {
         if !self.sequencer.locks.is_empty() {
             return None;
         }
-        let permit = if self.has_unreplicated_locks() {
-            let without_waiting = Instant::now();
-            Some(
-                Box::pin(
-                    self.unreplicated_locks
-                        .admit(id, operation, without_waiting),
-                )
-                .await?,
-            )
-        } else {
-            None
-        };
+        let mut permit = None;
+        if self.has_unreplicated_locks() {
+            // With this deadline, the command doesn't wait.
+            let admit = self.unreplicated_locks.admit(id, operation, Instant::now());
+            permit = Some(Box::pin(admit).await?);
+        }
 
         self.recent_writes.record_write(operation);
         self.group.mark_used();

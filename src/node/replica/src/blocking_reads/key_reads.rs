@@ -11,7 +11,7 @@ use futures::FutureExt;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::ReadLimits;
 use super::views::{ReadViews, ReplicaKey};
@@ -44,12 +44,29 @@ pub(crate) enum ReadKeys<'k> {
     Counted(usize),
 }
 
-/// Reads a key, and returns the function that passes the result to the caller.
-type ColdRead = Box<dyn FnOnce(&ReadViews<'_>) -> Box<dyn FnOnce() + Send> + Send>;
+/// Passes the result of a cold get to its caller.
+type SendReply = Box<dyn FnOnce() + Send>;
+/// Reads a key. The reply is sent separately, so that a group of gets can wake its callers together.
+type ColdRead = Box<dyn FnOnce(&ReadViews<'_>) -> SendReply + Send>;
+
 struct ColdGet {
     /// Set if the get reads the newest version, and can therefore share a view with others.
     latest: Option<ReplicaKey>,
     read: ColdRead,
+}
+
+/// The reply to a cold get. It holds slots until the caller takes it.
+struct ColdReply<T, F> {
+    /// `None` if the value was dropped for lack of slots. The caller must then call `read` again.
+    value: Option<HeldValue<T>>,
+    read: F,
+    _slot: OwnedSemaphorePermit,
+}
+
+/// The result of a cold get, with the slots for its size.
+struct HeldValue<T> {
+    result: Result<T>,
+    _slots: OwnedSemaphorePermit,
 }
 
 pub struct KeyReads {
@@ -106,16 +123,15 @@ impl KeyReads {
             }
             _ => None,
         };
-        match from_memory {
-            Some(result) => result,
-            None if key_count == 1 => self.get_cold(latest.cloned(), value_bytes, read).await,
-            None => {
-                self.limits
-                    .pages
-                    .run(move || read(&ReadViews::separate(ReadTier::Disk)))
-                    .await
-            }
+        if let Some(result) = from_memory {
+            return result;
         }
+
+        if key_count == 1 {
+            return self.get_cold(latest.cloned(), value_bytes, read).await;
+        }
+        let from_disk = move || read(&ReadViews::separate(ReadTier::Disk));
+        self.limits.pages.run(from_disk).await
     }
 
     /// Reads one key from memory. Returns `None` after a miss, and for most gets while misses are frequent.
@@ -158,20 +174,29 @@ impl KeyReads {
         let Ok(slot) = self.slots.clone().try_acquire_owned() else {
             return read(&own_view());
         };
-        let (reply, replied) = oneshot::channel();
+
+        let (sender, receiver) = oneshot::channel();
         let cold_read: ColdRead = Box::new(move |views| {
             let result = read(views);
 
             // The value waits for its caller only if there are slots for its size. Otherwise, it is dropped.
-            let further_slots = (result.as_ref().map_or(0, value_bytes) / SLOT_BYTES) as u32;
-            let slots = slot
-                .semaphore()
-                .clone()
-                .try_acquire_many_owned(further_slots);
-            let kept = slots.ok().map(|slots| (result, slots));
+            let size_bytes = result.as_ref().map_or(0, value_bytes);
+            let semaphore = slot.semaphore().clone();
+            let value = match semaphore.try_acquire_many_owned((size_bytes / SLOT_BYTES) as u32) {
+                Ok(slots) => Some(HeldValue {
+                    result,
+                    _slots: slots,
+                }),
+                Err(_) => None,
+            };
 
             // Sending fails only if the caller has been cancelled.
-            Box::new(move || drop(reply.send((kept, read, slot))))
+            let reply = ColdReply {
+                value,
+                read,
+                _slot: slot,
+            };
+            Box::new(move || drop(sender.send(reply)))
         });
         self.enqueue(ColdGet {
             latest,
@@ -179,11 +204,9 @@ impl KeyReads {
         });
 
         let aborted = |_| Error::unavailable("the read was aborted; try again");
-        let (kept, read, _slot) = replied.await.map_err(aborted)?;
-
-        // `None` means that the value was dropped for lack of slots, and must be read again.
-        match kept {
-            Some((result, _slots)) => result,
+        let ColdReply { value, read, _slot } = receiver.await.map_err(aborted)?;
+        match value {
+            Some(HeldValue { result, _slots }) => result,
             None => read(&own_view()),
         }
     }
@@ -210,21 +233,28 @@ impl KeyReads {
         join_all(groups).await;
     }
 
-    /// Wakes the callers together, so that their replies can share a message.
+    /// Runs gets on one thread. Wakes their callers together, so that their replies can share a message.
     async fn run_group(&self, gets: Vec<ColdGet>) {
-        let read = || {
-            let (keys, reads): (Vec<_>, Vec<_>) =
-                gets.into_iter().map(|get| (get.latest, get.read)).unzip();
-            let views = ReadViews::shared(keys.iter().flatten());
-            let replies: Vec<_> = reads.into_iter().map(|read| read(&views)).collect();
+        let read_all = || {
+            let mut keys = Vec::with_capacity(gets.len());
+            let mut reads = Vec::with_capacity(gets.len());
+            for get in gets {
+                if let Some(key) = get.latest {
+                    keys.push(key);
+                }
+                reads.push(get.read);
+            }
+            let views = ReadViews::shared(&keys);
+            let replies: Vec<SendReply> = reads.into_iter().map(|read| read(&views)).collect();
             Ok(replies)
         };
+
         // After an error, the callers see that their channels are closed.
-        let Ok(replies) = self.limits.cold_gets.run(read).await else {
+        let Ok(replies) = self.limits.cold_gets.run(read_all).await else {
             return;
         };
-        for reply in replies {
-            reply();
+        for send_reply in replies {
+            send_reply();
         }
     }
 }

@@ -70,19 +70,20 @@ impl BlockingReads {
                 timed(read)
             })
         };
-        let done = match self.0.clone().try_acquire_owned() {
-            Ok(permit) => start(Ok(permit)).await,
-            // Wait in another task. The caller may belong to a stream that nobody reads, and would keep the permit.
-            Err(_) => {
-                let permits = self.0.clone();
-                let waiting =
-                    task::spawn(async move { start(permits.acquire_owned().await).await });
-                AbortOnDropHandle::new(waiting)
-                    .await
-                    .map_err(aborted_error)?
-            }
-        };
-        done.map_err(aborted_error)?
+        if let Ok(permit) = self.0.clone().try_acquire_owned() {
+            return start(Ok(permit)).await.map_err(aborted_error)?;
+        }
+
+        // Wait in another task. The caller may belong to a stream that nobody reads, and would keep the permit.
+        let permits = self.0.clone();
+        let waiting_task = task::spawn(async move {
+            let permit = permits.acquire_owned().await;
+            start(permit).await
+        });
+        let thread_result = AbortOnDropHandle::new(waiting_task)
+            .await
+            .map_err(aborted_error)?;
+        thread_result.map_err(aborted_error)?
     }
 }
 

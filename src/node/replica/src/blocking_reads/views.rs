@@ -8,7 +8,7 @@ use bytes::Bytes;
 use kvorum_multiraft::ReplicaData;
 use kvorum_rows::engine::{ReadTier, View};
 use kvorum_shard::ShardState;
-use kvorum_types::Result;
+use kvorum_types::{KeyRange, Result};
 
 /// A key whose newest version is read.
 #[derive(Clone)]
@@ -40,24 +40,31 @@ impl<'r> ReadViews<'r> {
     /// Creates a view of each replica with several of the keys. The replicas must already be ready for all these reads.
     pub fn shared(keys: impl IntoIterator<Item = &'r ReplicaKey>) -> Self {
         let mut keys: Vec<_> = keys.into_iter().collect();
-        keys.sort_unstable_by_key(|it| Arc::as_ptr(&it.replica));
-        let by_replica = keys.chunk_by(|a, b| Arc::ptr_eq(&a.replica, &b.replica));
-        let shared = by_replica.filter(|keys| keys.len() > 1).filter_map(|keys| {
-            let replica: &'r ReplicaData = &keys[0].replica;
+        keys.sort_unstable_by_key(|key| Arc::as_ptr(&key.replica));
+
+        let mut shared = Vec::new();
+        for targets in keys.chunk_by(|a, b| Arc::ptr_eq(&a.replica, &b.replica)) {
+            if targets.len() == 1 {
+                continue;
+            }
+
             // After an error, each read creates its own view. So a split fails only the reads of the keys that have moved.
-            let (state, view) = replica
-                .state_and_view(|range| keys.iter().all(|it| range.contains(&it.key)))
-                .ok()?;
-            view.prefetch(keys.iter().map(|it| &it.key).collect());
-            Some(SharedView {
+            let replica: &'r ReplicaData = &targets[0].replica;
+            let contains_keys =
+                |range: &KeyRange| targets.iter().all(|target| range.contains(&target.key));
+            let Ok((state, view)) = replica.state_and_view(contains_keys) else {
+                continue;
+            };
+            view.prefetch(targets.iter().map(|target| &target.key).collect());
+            shared.push(SharedView {
                 replica,
                 state,
                 view,
-            })
-        });
+            });
+        }
         Self {
             tier: ReadTier::Disk,
-            shared: shared.collect(),
+            shared,
         }
     }
 
@@ -65,19 +72,17 @@ impl<'r> ReadViews<'r> {
     /// [shared](Self::shared), the key must be one of those for which they were created.
     pub fn read<T>(
         &self,
-        of: &ReplicaKey,
+        target: &ReplicaKey,
         read: impl FnOnce(&ShardState, &dyn View) -> Result<T>,
     ) -> Result<T> {
-        if let Some(shared) = self
-            .shared
-            .iter()
-            .find(|it| std::ptr::eq(it.replica, &*of.replica))
-        {
-            return read(&shared.state, &*shared.view);
+        let replica: &ReplicaData = &target.replica;
+        for shared in &self.shared {
+            if std::ptr::eq(shared.replica, replica) {
+                return read(&shared.state, &*shared.view);
+            }
         }
-        let (state, view) = of
-            .replica
-            .state_and_view_of(self.tier, |range| range.contains(&of.key))?;
+        let (state, view) =
+            replica.state_and_view_of(self.tier, |range| range.contains(&target.key))?;
         read(&state, &*view)
     }
 }

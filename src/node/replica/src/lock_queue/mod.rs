@@ -98,8 +98,8 @@ impl LockQueue {
         let access = AccessSet::of(operation);
         let mut queue = self.0.lock();
         let rank = queue.next_rank(id);
-        // Without a conflicting command before it, the new one doesn't join.
-        queue.predecessor(rank, id, &access)?;
+        // The command joins only if there is a conflicting one before it.
+        let _predecessor = queue.predecessor(rank, id, &access)?;
         queue.insert(rank, Place::new(id, access));
         Some(LockWaiter { queue: self, rank })
     }
@@ -165,11 +165,13 @@ impl Place {
     }
 }
 
+/// Removes a rank from an index, and the key too if this was its last rank.
 fn remove_from<K: Ord>(index: &mut BTreeMap<K, BTreeSet<Rank>>, key: &K, rank: Rank) {
-    if let Some(ranks) = index.get_mut(key)
-        && ranks.remove(&rank)
-        && ranks.is_empty()
-    {
+    let Some(ranks) = index.get_mut(key) else {
+        return;
+    };
+    let was_removed = ranks.remove(&rank);
+    if was_removed && ranks.is_empty() {
         index.remove(key);
     }
 }
@@ -230,23 +232,25 @@ impl Queue {
     /// Returns the last conflicting command before `rank`. Commands with the same id belong to the same transaction, so
     /// they must not wait for each other.
     fn predecessor(&self, rank: Rank, id: RequestId, access: &AccessSet) -> Option<Rank> {
+        // `None` is less than any rank.
         let mut last = None;
 
         // The commands that name a key which this one uses.
         for own in access.parts() {
             for ranks in self.conflicting_by_key(own) {
-                let mut earlier = ranks.range(..rank);
-                last = last.max(earlier.rfind(|other| self.places[*other].id != id));
+                let last_by_key = ranks
+                    .range(..rank)
+                    .rfind(|other| self.places[*other].id != id);
+                last = last.max(last_by_key);
             }
         }
 
         // The commands with a range that overlaps this one's keys or ranges.
-        let conflicts = |other: &&Rank| {
+        let last_by_range = self.with_ranges.range(..rank).rfind(|other| {
             let other = &self.places[*other];
             other.id != id && access.conflicts_with_ranges_of(&other.access)
-        };
-        last.max(self.with_ranges.range(..rank).rfind(conflicts))
-            .copied()
+        });
+        last.max(last_by_range).copied()
     }
 
     /// Returns the entries of `by_key` that conflict with the keys and ranges in `own`.
@@ -297,9 +301,12 @@ impl LockWaiter<'_> {
     pub fn wait_for_predecessor(&mut self) -> Option<CancellationToken> {
         let mut queue = self.queue.0.lock();
         queue.set_holder(self.rank, None);
-        if std::mem::take(&mut queue.place(self.rank).skips_queue) {
+        let place = queue.place(self.rank);
+        if place.skips_queue {
+            place.skips_queue = false;
             return None;
         }
+
         let own = &queue.places[&self.rank];
         let predecessor = queue.predecessor(self.rank, own.id, &own.access)?;
         let wake = queue.place(self.rank).begin_wait();

@@ -41,17 +41,23 @@ impl WaitForGraph {
         self.previous.remove(&waiter);
 
         // Follow the waits from the holder. The graph has no cycles, so this path ends.
-        let next = |txn: &u128| {
-            self.current
-                .get(txn)
-                .or_else(|| self.previous.get(txn))
-                .copied()
-        };
-        if std::iter::successors(Some(holder), next).any(|txn| txn == waiter) {
-            return false;
+        let mut next = Some(holder);
+        while let Some(txn) = next {
+            if txn == waiter {
+                return false;
+            }
+            next = self.holder_awaited_by(txn);
         }
         self.current.insert(waiter, holder);
         true
+    }
+
+    fn holder_awaited_by(&self, waiter: u128) -> Option<u128> {
+        let holder = self
+            .current
+            .get(&waiter)
+            .or_else(|| self.previous.get(&waiter));
+        holder.copied()
     }
 
     /// Begins a new period if the current one is over. Only the waits of the period before it are kept.

@@ -14,13 +14,13 @@ use std::time::Duration;
 use tokio::sync::{SetOnce, watch};
 use tokio::time::Instant;
 
-use super::queue::{CommandCaller, fail_all};
+use super::queue::{BoxedCommand, CommandCaller, fail_all};
 use crate::barrier::{BarrierGuard, BatchOutcome};
 use crate::lock_queue::LockQueue;
 use crate::timestamps::UnconfirmedTimestamps;
 use kvorum_multiraft::{ApplyResponse, Group, LeaderToken, Leadership, Proposal, ProposeError};
 use kvorum_shard::CommandResult;
-use kvorum_types::{Error, NodeId, Outcome, Result, TxnId};
+use kvorum_types::{Decision, Error, NodeId, Operation, Outcome, Result, TxnCommand, TxnId};
 
 /// The interval of quorum checks while a batch is in flight.
 pub const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -227,10 +227,11 @@ impl InFlightBatch {
     }
 
     async fn check_read(&self, previous: Option<BatchValidity>) -> ReadCheck {
-        if let Some(previous) = previous
-            && !*previous.wait().await
-        {
-            return ReadCheck::PreviousInvalid;
+        if let Some(previous) = previous {
+            let is_valid = *previous.wait().await;
+            if !is_valid {
+                return ReadCheck::PreviousInvalid;
+            }
         }
         match self.group.ensure_leader().await {
             Ok(point) if point.token == self.token => ReadCheck::Valid,
@@ -246,13 +247,11 @@ impl InFlightBatch {
         }
 
         // After a split or a freeze, the locks for which commands wait may be in another shard.
-        let has_moved_keys = |(_, result): &(_, CommandResult)| {
-            matches!(
-                result,
-                CommandResult::Outcome(Outcome::Split { .. } | Outcome::Frozen { .. })
-            )
-        };
-        if self.results.iter().any(has_moved_keys) {
+        if self
+            .results
+            .iter()
+            .any(|(_, result)| has_moved_keys(result))
+        {
             self.locks.wake_all();
         }
         for ended in self.ended_txns.iter().filter(|ended| ended.is_aborted) {
@@ -279,6 +278,46 @@ impl InFlightBatch {
     fn fail(&mut self, error: &Error) {
         fail_all(self.results.drain(..).map(|(caller, _)| caller), error);
     }
+}
+
+fn has_moved_keys(result: &CommandResult) -> bool {
+    matches!(
+        result,
+        CommandResult::Outcome(Outcome::Split { .. } | Outcome::Frozen { .. })
+    )
+}
+
+/// Returns the transactions that a batch ends in its shard.
+pub fn ended_txns(commands: &[BoxedCommand], results: &[CommandResult]) -> Vec<EndedTxn> {
+    let mut ended = Vec::new();
+    for (command, result) in commands.iter().zip(results) {
+        match (&command.operation, result) {
+            (Operation::Txn(txn_command), CommandResult::Outcome(_)) => {
+                ended.extend(ended_by(command.id, txn_command));
+            }
+            (Operation::Cleanup(items), CommandResult::Outcome(Outcome::Cleanup(outcomes))) => {
+                for (item, outcome) in items.iter().zip(outcomes) {
+                    if outcome.is_some() {
+                        ended.extend(ended_by(item.txn, &item.command));
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+    ended
+}
+
+fn ended_by(txn: TxnId, command: &TxnCommand) -> Option<EndedTxn> {
+    if !command.ends_txn() {
+        return None;
+    }
+    let is_aborted = match command {
+        TxnCommand::Abort { .. } => true,
+        TxnCommand::ResolveLocks { decision, .. } => matches!(decision, Decision::Aborted),
+        _ => false,
+    };
+    Some(EndedTxn { txn, is_aborted })
 }
 
 fn unknown_outcome(reason: &str) -> Error {

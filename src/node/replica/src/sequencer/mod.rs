@@ -15,16 +15,14 @@
 //! The sequencer does a limited amount of work for each command. The caller's task waits for everything else: for
 //! the memory of a large command, and for the validation of long ranges.
 
-mod queue;
-
 mod deadlocks;
+mod evaluation;
 mod in_flight;
-mod range_validation;
-mod unreplicated_locks;
-
 mod pacing;
-
+mod queue;
+mod range_validation;
 mod task;
+mod unreplicated_locks;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -127,12 +125,12 @@ impl Sequencer {
     pub async fn execute(&self, submission: Submission<'_>, deadline: Instant) -> Result<Outcome> {
         let _timer = WaitTimer::start(WaitCause::Replication);
         let budget = initial_budget(submission.operation);
-        let further = match self.attempt(submission, budget, None, deadline).await? {
+        let further_attempts = match self.attempt(submission, budget, None, deadline).await? {
             CommandResult::Outcome(outcome) => return Ok(outcome),
             // Most commands need one attempt. The future of further attempts is large, so it is boxed.
             result => Box::pin(self.attempt_again(submission, result, deadline)),
         };
-        further.await
+        further_attempts.await
     }
 
     /// Makes one attempt to execute each command. Their budgets must be small, and the sequencer sets their timestamps.
@@ -221,14 +219,15 @@ impl Sequencer {
             operation,
             may_wait_for_younger,
         } = submission;
+
         // A large command waits for its memory here, so that the sequencer's task never does.
         let mut _outcome_memory = None;
-        let mut rows = None;
+        let mut row_permit = None;
         if !budget.is_small() {
             _outcome_memory = Box::pin(reserve_outcome(operation, budget)).await?;
-            let permit = self.row_allowance.acquire(budget.written_bytes as u64);
-            let permit = Box::pin(timeout_at(deadline, permit)).await;
-            rows = Some(permit.map_err(|_| too_many_rows())?);
+            let acquire = self.row_allowance.acquire(budget.written_bytes as u64);
+            let permit = Box::pin(timeout_at(deadline, acquire)).await;
+            row_permit = Some(permit.map_err(|_| too_many_rows())?);
         }
 
         let slot = match self.queue.try_reserve() {
@@ -245,7 +244,7 @@ impl Sequencer {
             validation,
             may_wait_for_younger,
         };
-        let (queued, mut pending) = QueuedCommand::new(command, deadline, rows);
+        let (queued, mut pending) = QueuedCommand::new(command, deadline, row_permit);
         slot.send(Submitted::Single(queued));
 
         let received = timeout_at(deadline, &mut pending.receiver).await;
@@ -270,7 +269,8 @@ async fn reserve_outcome(
     Ok(Some(memory))
 }
 
-/// The simulation makes the first budget tiny, so that small commands also need validations and further attempts.
+/// Returns the budget for the first attempt of a command. The simulation makes it tiny, so
+/// that small commands also need validations and further attempts.
 pub(crate) fn initial_budget(operation: &Operation) -> CommandBudget {
     let usual = CommandBudget::initial(operation);
     if !usual.is_small() {

@@ -120,18 +120,26 @@ impl PendingResult {
         self,
         received: Result<Result<Result<CommandResult>, RecvError>, Elapsed>,
     ) -> Result<CommandResult> {
-        match received {
-            Ok(Ok(result)) => result,
-            // If this side claims the command first, no batch will execute it.
-            _ if !self.claimed.swap(true, Ordering::AcqRel) => Err(not_proposed()),
-            Ok(Err(_)) => Err(Error::undetermined(
-                "the node stopped before the outcome of the command was known: the command may have taken effect",
-            )),
-            Err(_) => Err(Error::undetermined(
+        if let Ok(Ok(result)) = received {
+            return result;
+        }
+
+        // If this side claims the command first, no batch will execute it.
+        let was_claimed = self.claimed.swap(true, Ordering::AcqRel);
+        if !was_claimed {
+            return Err(not_proposed());
+        }
+
+        let has_timed_out = received.is_err();
+        if has_timed_out {
+            return Err(Error::undetermined(
                 "the outcome of the command was not known before the deadline: it may still take effect. \
                  Retry with the same request ID, or read the data before repeating the command",
-            )),
+            ));
         }
+        Err(Error::undetermined(
+            "the node stopped before the outcome of the command was known: the command may have taken effect",
+        ))
     }
 }
 
@@ -258,7 +266,11 @@ impl WaitingCommands {
     pub fn receive(&mut self, submitted: Submitted) {
         match submitted {
             Submitted::Single(queued) => self.push(queued),
-            Submitted::List(list) => list.into_iter().for_each(|queued| self.push(queued)),
+            Submitted::List(list) => {
+                for queued in list {
+                    self.push(queued);
+                }
+            }
         }
     }
 
@@ -289,10 +301,11 @@ impl WaitingCommands {
         let mut commands = Vec::with_capacity(capacity);
         let mut callers = Vec::with_capacity(capacity);
         for queue in [&mut self.small, &mut self.large] {
-            let first = commands.len();
+            // The limits apply to each queue separately.
+            let max_commands = commands.len() + MAX_BATCH_COMMANDS;
             let mut requests_bytes = 0;
             let mut budgets_bytes = 0;
-            while commands.len() - first < MAX_BATCH_COMMANDS
+            while commands.len() < max_commands
                 && requests_bytes < MAX_REQUESTS_BYTES
                 && budgets_bytes < MAX_BUDGETS_BYTES
                 && let Some(QueuedCommand { command, caller }) = queue.pop_front()

@@ -1,51 +1,36 @@
 //! The task of a sequencer: collects the commands of a batch, and evaluates and proposes them.
 //!
-//! To *evaluate* a batch is to compute its results and the rows that it writes. The evaluator keeps the rows of the batches
-//! in flight, so that the next batch can build on them. If one of these batches is not applied, the pipeline is *broken*:
-//! no batch begins until all have ended, and the evaluator has been reset.
-//!
 //! ```text
 //! wait_for_next_batch -> register at the read barrier -> take timestamps -> evaluate -> propose -> `InFlightBatch`
 //! ```
 //!
-//! A short batch is evaluated *inline*: on this task, and only from memory. A command that needs a row from the disk is
-//! queued again, and the next batches are *cold*: they run on a thread for blocking work.
+//! The task doesn't wait for replication, so a batch is [evaluated](super::evaluation) on top of the rows of the batches
+//! that are still in flight. If one of these is not applied, the pipeline is *broken*: no batch begins until all have
+//! ended, and the evaluator has been reset.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use bytes::Bytes;
-use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
+use super::evaluation::{BatchEvaluator, Evaluation, run_blocking};
 use super::in_flight::{
-    BatchValidity, EndedTxn, InFlightBatch, Pipeline, PipelineSlot, QUORUM_CHECK_INTERVAL,
-    QuorumCheck, leader_token, not_leader, quorum_error,
+    BatchValidity, InFlightBatch, Pipeline, PipelineSlot, QUORUM_CHECK_INTERVAL, QuorumCheck,
+    ended_txns, leader_token, not_leader, quorum_error,
 };
 use super::pacing::BatchPacing;
 use super::queue::{
-    BoxedCommand, CommandBatch, CommandCaller, QueuedCommand, Submitted, WaitingCommands, fail_all,
+    BoxedCommand, CommandCaller, QueuedCommand, Submitted, WaitingCommands, fail_all,
 };
-use crate::barrier::{ReadBarrier, ReadWriteSet};
-use crate::failpoint;
+use crate::barrier::{BarrierGuard, ReadBarrier, ReadWriteSet};
 use crate::lock_queue::LockQueue;
 use crate::round_trips::RoundTrips;
 use crate::timestamps::{TimestampBatcher, UnconfirmedTimestamps};
-use kvorum_multiraft::{Group, LeaderToken, ReplicaData};
+use kvorum_multiraft::{Group, LeaderToken};
 use kvorum_platform::task;
-use kvorum_rows::engine::{ReadTier, is_not_cached};
-use kvorum_shard::{CommandResult, EvaluatedBatch, Evaluator, ShardCommand, ShardEntry};
-use kvorum_types::{
-    Decision, Error, ErrorKind, Operation, Outcome, Result, ShardId, Timestamp, TxnCommand, TxnId,
-};
-
-/// A batch with more keys, or with a large command, is evaluated on a thread for blocking work.
-const MAX_INLINE_KEYS: usize = 512;
-/// After a command needed a row from the disk, this many more batches are evaluated on a thread for blocking work. So a
-/// single miss has little effect, and a shard with mostly cold rows rarely evaluates a command twice.
-const COLD_BATCHES_PER_MISS: u32 = 16;
-const MAX_COLD_BATCHES: u32 = 256;
+use kvorum_rows::engine::is_not_cached;
+use kvorum_shard::CommandResult;
+use kvorum_types::{Error, ErrorKind, Result, ShardId, Timestamp};
 
 pub struct SequencerTask {
     group: Arc<Group>,
@@ -54,13 +39,10 @@ pub struct SequencerTask {
     pacing: BatchPacing,
     pub locks: Arc<LockQueue>,
     pub barrier: Arc<ReadBarrier>,
-    /// Only this task uses the evaluator, but sometimes on another thread.
-    evaluator: Arc<Mutex<Evaluator>>,
+    evaluator: BatchEvaluator,
     waiting: WaitingCommands,
-    /// How many of the next batches are expected to read from the disk.
-    cold_batches: u32,
     pub pipeline: watch::Sender<Pipeline>,
-    /// The newest batch that was evaluated since the evaluator was reset.
+    /// The newest batch, or `None` once all batches have ended.
     previous: Option<PreviousBatch>,
     /// Runs the batches in flight.
     completions: task::SharedTask,
@@ -78,26 +60,6 @@ struct BatchTimestamps {
     unconfirmed: Option<UnconfirmedTimestamps>,
 }
 
-/// The evaluation of one batch, which may run on another thread.
-struct EvaluationJob {
-    evaluator: Arc<Mutex<Evaluator>>,
-    replica: Arc<ReplicaData>,
-    token: LeaderToken,
-    commands: Vec<BoxedCommand>,
-    /// No command may have a timestamp at or below this one.
-    newest_read: Timestamp,
-    tier: ReadTier,
-    /// Whether the rows are expected to be on the disk, so that reading them together is faster.
-    prefetches: bool,
-}
-
-/// A batch with its results, and its encoded entry if it has one.
-struct Evaluation {
-    commands: Vec<BoxedCommand>,
-    batch: EvaluatedBatch,
-    payload: Option<Bytes>,
-}
-
 impl SequencerTask {
     pub fn new(
         group: Arc<Group>,
@@ -111,10 +73,9 @@ impl SequencerTask {
             pacing: BatchPacing::new(None),
             locks: Arc::default(),
             barrier: Arc::default(),
-            evaluator: Arc::default(),
+            evaluator: BatchEvaluator::default(),
             waiting: WaitingCommands::default(),
             pipeline: watch::Sender::default(),
-            cold_batches: 0,
             previous: None,
             completions: task::SharedTask::default(),
         }
@@ -134,23 +95,21 @@ impl SequencerTask {
     /// If the leader has lost its quorum, this can take a long time. In this case, rejects the waiting commands, so
     /// that clients can try another node.
     async fn wait_for_next_batch(&mut self, queue: &mut mpsc::Receiver<Submitted>) -> bool {
-        let mut changes = self.pipeline.subscribe();
+        let mut pipeline_changes = self.pipeline.subscribe();
         let mut quorum_check = QuorumCheck::default();
         let mut next_check_at = None;
-
-        // Whether `forget_batches` has run. Once is enough, because no batch begins during this call.
-        let mut has_forgotten = false;
+        let mut has_cleaned_up = false;
         loop {
-            while let Ok(next) = queue.try_recv() {
-                self.waiting.receive(next);
+            while let Ok(submitted) = queue.try_recv() {
+                self.waiting.receive(submitted);
             }
-            let pipeline = *changes.borrow_and_update();
+            let pipeline = *pipeline_changes.borrow_and_update();
             let now = Instant::now();
 
-            // This can repair the pipeline, so look at it again afterwards.
-            if pipeline.batches == 0 && !has_forgotten {
-                self.forget_batches(pipeline.is_broken);
-                has_forgotten = true;
+            // Clean up when the last batch has ended. This can repair the pipeline, so look at it again afterwards.
+            if pipeline.batches == 0 && !has_cleaned_up {
+                self.clean_up_after(pipeline);
+                has_cleaned_up = true;
                 continue;
             }
 
@@ -158,57 +117,71 @@ impl SequencerTask {
             if self.waiting.is_empty() {
                 next_check_at = None;
                 tokio::select! {
-                    next = queue.recv() => match next {
-                        Some(next) => self.waiting.receive(next),
+                    received = queue.recv() => match received {
+                        Some(submitted) => self.waiting.receive(submitted),
                         None => return false,
                     },
-                    _ = changes.changed() => {}
+                    _ = pipeline_changes.changed() => {}
                 }
                 continue;
             }
 
-            let previous = self.previous.as_ref().map(|previous| previous.began);
-            match self
-                .pacing
-                .start_time(&pipeline, self.waiting.len(), previous, now)
-            {
-                Some(start_at) if start_at <= now => return true,
-                // Collect more commands until the batch is due.
-                Some(start_at) => tokio::select! {
-                    next = queue.recv() => match next {
-                        Some(next) => self.waiting.receive(next),
-                        None => return false,
-                    },
-                    _ = changes.changed() => {}
-                    () = sleep_until(start_at) => {}
-                },
-                // A batch in flight must end first. New commands stay in the channel, so that they don't wake this task.
-                None => {
-                    let check_at = *next_check_at.get_or_insert(now + QUORUM_CHECK_INTERVAL);
-                    tokio::select! {
-                        _ = changes.changed() => continue,
-                        () = sleep_until(check_at) => next_check_at = None,
-                    }
-                    self.waiting.drop_abandoned(Instant::now());
-                    if quorum_check.has_lost_quorum(&self.group).await {
-                        self.waiting.fail_all(&quorum_error(&self.group));
+            // If the pipeline is full or broken, wait for the end of a batch, and check the quorum regularly. New
+            // commands stay in the channel, so that they don't wake this task.
+            let Some(start_at) = self.next_start_time(&pipeline, now) else {
+                let check_at = *next_check_at.get_or_insert(now + QUORUM_CHECK_INTERVAL);
+                tokio::select! {
+                    _ = pipeline_changes.changed() => {}
+                    () = sleep_until(check_at) => {
+                        next_check_at = None;
+                        self.check_quorum(&mut quorum_check).await;
                     }
                 }
+                continue;
+            };
+            if start_at <= now {
+                return true;
+            }
+
+            // Collect more commands until the batch is due.
+            tokio::select! {
+                received = queue.recv() => match received {
+                    Some(submitted) => self.waiting.receive(submitted),
+                    None => return false,
+                },
+                _ = pipeline_changes.changed() => {}
+                () = sleep_until(start_at) => {}
             }
         }
     }
 
-    /// Frees the rows of the earlier batches, none of which is in flight any more.
-    fn forget_batches(&mut self, is_broken: bool) {
-        if is_broken {
-            self.evaluator.lock().reset();
+    /// Returns when the next batch should begin, or `None` if a batch in flight must end first.
+    fn next_start_time(&self, pipeline: &Pipeline, now: Instant) -> Option<Instant> {
+        let previous_began = self.previous.as_ref().map(|previous| previous.began);
+        self.pacing
+            .start_time(pipeline, self.waiting.len(), previous_began, now)
+    }
+
+    /// Rejects the waiting commands if the leader has lost its quorum.
+    async fn check_quorum(&mut self, check: &mut QuorumCheck) {
+        self.waiting.drop_abandoned(Instant::now());
+        if check.has_lost_quorum(&self.group).await {
+            self.waiting.fail_all(&quorum_error(&self.group));
+        }
+    }
+
+    /// Frees the rows of the earlier batches, none of which is in flight any more, and repairs a broken pipeline.
+    fn clean_up_after(&mut self, pipeline: Pipeline) {
+        if pipeline.is_broken {
+            self.evaluator.reset();
             self.pipeline
                 .send_modify(|pipeline| pipeline.is_broken = false);
         }
-        self.evaluator.lock().forget_applied(&self.group.state());
+        self.evaluator.forget_applied(&self.group.state());
         self.previous = None;
     }
 
+    /// Fails unless this replica is the leader, and its data is intact.
     fn leader_token(&self) -> Result<LeaderToken> {
         let token = leader_token(&self.group, |leader| not_leader(&self.group, leader))?;
         if self.group.replica().has_diverged() {
@@ -230,11 +203,7 @@ impl SequencerTask {
         self.update_pacing();
 
         // Register the batch before it gets timestamps, so that no read with a later timestamp misses it (rule R1).
-        let mut read_write_set = ReadWriteSet::default();
-        for command in &batch.commands {
-            read_write_set.add(&command.operation);
-        }
-        let mut guard = self.barrier.open(read_write_set);
+        let mut guard = self.register(&batch.commands);
         let newest_read = self.barrier.newest_read();
 
         let count = batch.commands.len() as u64;
@@ -245,52 +214,30 @@ impl SequencerTask {
 
         // Callers may have given up while the oracle was asked. From here on, they can no longer withdraw their commands.
         batch.claim();
-        let CommandBatch {
-            mut commands,
-            callers,
-        } = batch;
-        if commands.is_empty() {
+        if batch.commands.is_empty() {
             return;
         }
-        kvorum_platform::count_work("commands", commands.len() as u64);
-        metrics::counter!("kvorum_commands_total").increment(commands.len() as u64);
-
+        kvorum_platform::count_work("commands", batch.commands.len() as u64);
+        metrics::counter!("kvorum_commands_total").increment(batch.commands.len() as u64);
         guard.set_timestamp(timestamps.first);
-        let lead_ms = self.timestamps.lead_ms(timestamps.first);
-        for (command, position) in commands.iter_mut().zip(0..) {
-            command.timestamp = timestamps.first.plus(position);
-            command.lead_ms = lead_ms;
-        }
+        self.assign_timestamps(&mut batch.commands, timestamps.first);
 
-        let Evaluation {
-            commands,
-            batch,
-            payload,
-        } = match self.evaluate(token, commands, newest_read).await {
+        // Compute the results and the rows.
+        let mut evaluation = match self.evaluate(token, batch.commands, newest_read).await {
             Ok(evaluation) => evaluation,
             Err(error) => {
                 self.pipeline
                     .send_modify(|pipeline| pipeline.is_broken = true);
-                return fail_all(callers, &error);
+                return fail_all(batch.callers, &error);
             }
         };
+        let payload = evaluation.payload.take();
 
         // Hold the results back until they are valid.
-        let ended_txns = ended_txns(&commands, &batch.results);
-        let results = self.sort_results(commands, callers, batch.results);
-        let size_bytes = payload.as_deref().map_or(0, kvorum_shard::applied_bytes);
-        let slot = PipelineSlot::new(&self.pipeline, size_bytes);
-        let validity = slot.validity.clone();
+        let in_flight =
+            self.add_to_pipeline(token, evaluation, batch.callers, timestamps.unconfirmed);
+        let validity = in_flight.slot.validity.clone();
         let previous = self.previous.replace(PreviousBatch { validity, began });
-        let in_flight = InFlightBatch {
-            group: self.group.clone(),
-            token,
-            slot,
-            locks: self.locks.clone(),
-            results,
-            ended_txns,
-            unconfirmed: timestamps.unconfirmed,
-        };
 
         // A batch that writes nothing needs no log entry.
         let Some(payload) = payload else {
@@ -305,6 +252,15 @@ impl SequencerTask {
         kvorum_platform::reached("batch_proposed");
         self.completions
             .run(in_flight.complete_write(proposal, guard));
+    }
+
+    /// Registers commands at the read barrier.
+    fn register(&self, commands: &[BoxedCommand]) -> BarrierGuard {
+        let mut read_write_set = ReadWriteSet::default();
+        for command in commands {
+            read_write_set.add(&command.operation);
+        }
+        self.barrier.open(read_write_set)
     }
 
     /// Adapts the pacing to the current distance of the replicas.
@@ -342,50 +298,62 @@ impl SequencerTask {
         })
     }
 
-    /// Evaluates a batch, inline or on a thread for blocking work.
+    /// Gives the commands consecutive timestamps, beginning with `first`.
+    fn assign_timestamps(&self, commands: &mut [BoxedCommand], first: Timestamp) {
+        let lead_ms = self.timestamps.lead_ms(first);
+        for (position, command) in commands.iter_mut().enumerate() {
+            command.timestamp = first.plus(position as u64);
+            command.lead_ms = lead_ms;
+        }
+    }
+
+    /// Evaluates a batch. Fails if this reveals damaged data, and other replicas can take over.
     async fn evaluate(
         &mut self,
         token: LeaderToken,
         commands: Vec<BoxedCommand>,
         newest_read: Timestamp,
     ) -> Result<Evaluation> {
-        self.cold_batches = self.cold_batches.saturating_sub(1);
-        let is_cold = self.cold_batches > 0;
-
-        // A switch of threads would cost more than a short batch whose rows are in memory.
-        let is_inline = !is_cold && is_short(&commands);
-        let job = EvaluationJob {
-            evaluator: self.evaluator.clone(),
-            replica: self.group.replica(),
-            token,
-            commands,
-            newest_read,
-            tier: if is_inline {
-                ReadTier::Memory
-            } else {
-                ReadTier::Disk
-            },
-            prefetches: is_cold,
-        };
-        let evaluation = if is_inline {
-            job.run()?
-        } else {
-            blocking(move || job.run()).await?
-        };
+        let replica = self.group.replica();
+        let evaluation = self
+            .evaluator
+            .evaluate(replica, token, commands, newest_read)
+            .await?;
 
         // The other replicas don't read, so they would never notice that the files of their leader are damaged.
-        if let Some(error) = &evaluation.batch.engine_error
+        if let Some(error) = &evaluation.engine_error
             && error.kind == ErrorKind::Corrupt
             && self.group.state().descriptor.replicas.len() > 1
         {
             tracing::error!(shard = %self.group.id(), %error, "the data of this replica is damaged; it will be replaced");
             let replica = self.group.replica();
-            blocking(move || replica.set_diverged()).await?;
+            run_blocking(move || replica.set_diverged()).await?;
 
             // This fails now, so that the batch is not proposed.
             self.leader_token()?;
         }
         Ok(evaluation)
+    }
+
+    /// Counts an evaluated batch as in flight, until the result is dropped.
+    fn add_to_pipeline(
+        &mut self,
+        token: LeaderToken,
+        evaluation: Evaluation,
+        callers: Vec<CommandCaller>,
+        unconfirmed: Option<UnconfirmedTimestamps>,
+    ) -> InFlightBatch {
+        let ended_txns = ended_txns(&evaluation.commands, &evaluation.results);
+        let results = self.sort_results(evaluation.commands, callers, evaluation.results);
+        InFlightBatch {
+            group: self.group.clone(),
+            token,
+            slot: PipelineSlot::new(&self.pipeline, evaluation.size_bytes),
+            locks: self.locks.clone(),
+            results,
+            ended_txns,
+            unconfirmed,
+        }
     }
 
     /// Returns the results that must wait until the batch is valid. The other commands had no effect: they are queued
@@ -406,8 +374,7 @@ impl SequencerTask {
 
                 // The command needs a row from the disk. It is repeated in a batch that may wait for the disk.
                 CommandResult::Failed(ref error) if is_not_cached(error) => {
-                    self.cold_batches =
-                        MAX_COLD_BATCHES.min(self.cold_batches + COLD_BATCHES_PER_MISS);
+                    self.evaluator.record_miss();
                     deferred.push(QueuedCommand { command, caller });
                 }
                 CommandResult::NeedsLargerBudget | CommandResult::Failed(_) => {
@@ -419,114 +386,4 @@ impl SequencerTask {
         self.waiting.put_back(deferred);
         held
     }
-}
-
-impl EvaluationJob {
-    fn run(self) -> Result<Evaluation> {
-        let commands = self.commands;
-        let state = self.replica.state();
-        let run_command = |position: usize, execute: &mut dyn FnMut() -> Result<Outcome>| {
-            let command = &commands[position];
-            contain_panic(command, &mut || {
-                assert!(
-                    command.timestamp > self.newest_read,
-                    "rule R1: nothing is written below a read"
-                );
-                execute()
-            })
-        };
-
-        let mut batch = self.replica.write_timer.measure(|| {
-            let view = self.replica.view_of(self.tier)?;
-            if self.prefetches {
-                let small = commands.iter().filter(|command| command.budget.is_small());
-                view.prefetch(small.flat_map(|command| command.operation.keys()).collect());
-            }
-            self.evaluator.lock().evaluate(
-                self.token.term(),
-                (&state, &*view),
-                &commands,
-                &run_command,
-            )
-        })?;
-
-        metrics::counter!("kvorum_command_rows_read_total").increment(batch.read_rows as u64);
-        kvorum_platform::count_work("rows_read", batch.read_rows as u64);
-        if let Some(ShardEntry::Writes(_, rows)) = &batch.entry {
-            kvorum_platform::count_work("rows_written", rows.batch().entries().len() as u64);
-        }
-
-        let payload = batch.entry.take().map(|entry| entry.encode());
-        Ok(Evaluation {
-            commands,
-            batch,
-            payload,
-        })
-    }
-}
-
-/// Whether a batch has only small commands, and few keys.
-fn is_short(commands: &[BoxedCommand]) -> bool {
-    let key_counts = commands.iter().map(|command| command.operation.key_count());
-    commands.iter().all(|command| command.budget.is_small())
-        && key_counts.sum::<usize>() <= MAX_INLINE_KEYS
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    let aborted = |error| {
-        Error::unavailable(format!(
-            "the evaluation was aborted ({error}). Nothing was done: retry"
-        ))
-    };
-    task::spawn_blocking(work).await.map_err(aborted)?
-}
-
-/// Executes a command, and turns a panic into an error. The evaluator then undoes the command's changes.
-fn contain_panic(
-    command: &ShardCommand,
-    execute: &mut dyn FnMut() -> Result<Outcome>,
-) -> Result<Outcome> {
-    let run = || execute().inspect(|_| failpoint::after_evaluation(&command.operation));
-    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| {
-        metrics::counter!("kvorum_command_panics_total").increment(1);
-        Err(Error::corrupt(
-            "the command has failed because of a bug in kvorum. Nothing was done, and no data is damaged: report \
-             this with the log of the shard's leader",
-        ))
-    })
-}
-
-/// Returns the transactions that a batch ends in its shard.
-fn ended_txns(commands: &[BoxedCommand], results: &[CommandResult]) -> Vec<EndedTxn> {
-    let mut ended = Vec::new();
-    for (command, result) in commands.iter().zip(results) {
-        match (&command.operation, result) {
-            (Operation::Txn(txn_command), CommandResult::Outcome(_)) => {
-                ended.extend(ended_by(command.id, txn_command));
-            }
-            (Operation::Cleanup(items), CommandResult::Outcome(Outcome::Cleanup(outcomes))) => {
-                for (item, outcome) in items.iter().zip(outcomes) {
-                    if outcome.is_some() {
-                        ended.extend(ended_by(item.txn, &item.command));
-                    }
-                }
-            }
-            _ => {}
-        }
-    }
-    ended
-}
-
-fn ended_by(txn: TxnId, command: &TxnCommand) -> Option<EndedTxn> {
-    if !command.ends_txn() {
-        return None;
-    }
-    let is_aborted = match command {
-        TxnCommand::Abort { .. } => true,
-        TxnCommand::ResolveLocks { decision, .. } => matches!(decision, Decision::Aborted),
-        _ => false,
-    };
-    Some(EndedTxn { txn, is_aborted })
 }

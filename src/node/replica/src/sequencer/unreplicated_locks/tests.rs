@@ -1,8 +1,13 @@
+use std::time::Duration;
+
 use futures::FutureExt;
 
 use super::AcquireResult::{BlockedBy, Granted, Provisional};
 use super::*;
-use kvorum_types::{Expiry, Timestamp, TxnPart};
+use kvorum_types::{
+    Condition, Expect, Expiry, Operation, Outcome, RequestId, Timestamp, TxnCommand, TxnOutcome,
+    TxnPart, TxnWrite,
+};
 
 fn id(unique: u128) -> RequestId {
     RequestId {
@@ -69,7 +74,7 @@ async fn locks_and_writes_are_served_in_order_and_abandoned_locks_expire() {
         (BlockedBy(2), Granted)
     );
     assert!(locks.admit(id(9), &inside, Instant::now()).await.is_none());
-    for lock in &mut locks.queue.lock().locks {
+    for lock in &mut locks.table.lock().locks {
         lock.expires = Instant::now() + Duration::from_millis(10);
     }
     assert!(locks.admit(id(9), &inside, deadline).await.is_some());

@@ -1,0 +1,323 @@
+//! Waits until a replica has new changes.
+//!
+//! ```text
+//! observe the counters ── read the changelog if they have changed ── changes: return them
+//!        ^                                                        └─ none: wait for the next applied entry ─┐
+//!        └──────────────────────────────────────────────────────────────────────────────────────────────────┘
+//! ```
+//!
+//! A [`ChangeDetector`] decides whether the changelog must be read.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::detector::{ChangeCounters, ChangeDetector, Observation};
+use super::{check_not_truncated, page_request};
+use crate::blocking_reads::consume_page_budget;
+use crate::replica::Replica;
+use kvorum_memory::{CallMemory, Purpose, Reservation};
+use kvorum_multiraft::Leadership;
+use kvorum_rows::engine::{ReadTier, View, is_not_cached};
+use kvorum_shard::{self as shard, ChangesPage, ChangesPagePlan, ChangesRequest, ShardState};
+use kvorum_types::{KeyRange, Lock, Result, Timestamp, limits};
+
+/// The minimum time between two checks for changes while a request waits. It limits the number of checks if a
+/// shard is busy, but has no changes in the requested range.
+const CHECK_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Up to this many new changes are read without a switch to another thread, which costs more than reading them.
+const MAX_INLINE_CHANGES: u64 = 16;
+
+/// The maximum size of the page in the reply to a waiting request. A page with several transactions always fits.
+const MAX_WAKING_PAGE_BYTES: usize = 2 * limits::MAX_PAGE_BYTES + limits::MAX_BEFORE_IMAGE_BYTES;
+
+/// The contents of the reply to a request that has waited for changes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WaitContent {
+    /// Only the timestamp up to which the changes can be read.
+    Timestamp,
+    /// The changes.
+    Changes { before_images: bool },
+}
+
+/// The result of waiting for changes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ChangesWait {
+    /// The changes after the requested position. Empty with [`WaitContent::Timestamp`], if the changes are too
+    /// large, and if there were no new changes before the timeout.
+    pub page: ChangesPage,
+    /// New changes can be read up to this timestamp. `None` if there were no new changes before the timeout.
+    pub available: Option<Timestamp>,
+}
+
+impl ChangesWait {
+    /// Returns the result of a wait that has found changes after `position`.
+    fn with_changes(mut page: ChangesPage, position: Timestamp) -> Self {
+        let available = Some(page.through);
+        // If the changes were omitted, the caller's position must not move past them.
+        if page.transactions.is_empty() {
+            page = empty_page(position);
+        }
+        Self { page, available }
+    }
+}
+
+/// The result of one read of the changelog.
+struct NewChanges {
+    /// May be empty even if there are changes.
+    page: ChangesPage,
+    has_changes: bool,
+    /// The lock before which the page has ended.
+    blocked_by: Option<Lock>,
+    /// Covers the page while it waits for its caller's task.
+    memory: Option<Reservation>,
+}
+
+impl Replica {
+    /// Waits until this replica has a change in `range` with a timestamp above `after`, but not longer than
+    /// `timeout`. Unlike [`changes`](Self::changes), this method doesn't wait for concurrent writes, and
+    /// returns only changes that this replica has already applied.
+    ///
+    /// # Errors
+    ///
+    /// `TooOld` with [`oldest`](Error::oldest) if the changelog was truncated past `after`.
+    pub async fn wait_for_changes(
+        &self,
+        range: &KeyRange,
+        after: Timestamp,
+        content: WaitContent,
+        timeout: Duration,
+    ) -> Result<ChangesWait> {
+        let until = Instant::now() + timeout;
+        let mut applied = self.group.watch_applied();
+        let mut detector = ChangeDetector::new(after);
+        let mut checked_at = Instant::now();
+        loop {
+            if let Leadership::Stopped { .. } = self.group.leadership() {
+                return Err(self.not_ready("has stopped"));
+            }
+            applied.borrow_and_update();
+            let observed = self.observe(range, after)?;
+
+            // Read the changelog only if it may have changed.
+            let is_last_check = Instant::now() >= until;
+            if let Some(up_to) = detector.next_read(observed, is_last_check) {
+                checked_at = Instant::now();
+                let position = detector.unchanged_through;
+                let request = page_request(range, position, up_to, content);
+                let new = self.read_new_changes(request, content).await?;
+                if new.has_changes {
+                    return Ok(ChangesWait::with_changes(new.page, position));
+                }
+
+                let must_read_again =
+                    detector.record_read(observed.counters, up_to, new.page.through);
+                if must_read_again && !is_last_check {
+                    continue;
+                }
+            }
+            if is_last_check {
+                return Ok(ChangesWait {
+                    page: empty_page(detector.unchanged_through),
+                    available: None,
+                });
+            }
+
+            // Wait for the next applied entry, but check at most once in each `CHECK_INTERVAL`.
+            let next_apply = async {
+                if applied.changed().await.is_err() {
+                    // The Raft group was restarted, so this channel reports no more progress. Wait for the
+                    // timeout.
+                    std::future::pending::<()>().await;
+                }
+                self.announce_subscribers();
+                tokio::time::sleep_until(checked_at + CHECK_INTERVAL).await;
+            };
+            // Check once more after the timeout.
+            let _ = tokio::time::timeout_at(until, next_apply).await;
+        }
+    }
+
+    /// Reads the counters of the replica. Fails if it can no longer return the changes in `range` after `after`.
+    fn observe(&self, range: &KeyRange, after: Timestamp) -> Result<Observation> {
+        let closed_before = self.closed_ts();
+        let state = self.group.state();
+        if !state.descriptor.range.covers(range) {
+            return Err(self.moved(None));
+        }
+        // Discarding the history changes no counter, so the detector wouldn't notice it.
+        if after < state.history_start {
+            check_not_truncated(&state, after)?;
+        }
+        let counters = ChangeCounters {
+            entries: state.changes.entries,
+            locks: state.counts.locks,
+        };
+
+        // The replica publishes its state before its closed timestamp, so the counters may already
+        // include changes above the closed timestamp.
+        let closed_after = self.closed_ts().max(state.closed);
+        Ok(Observation {
+            closed_before,
+            counters,
+            closed_after,
+        })
+    }
+
+    /// Runs [`read_page`] on a suitable thread.
+    async fn read_new_changes(
+        &self,
+        request: ChangesRequest,
+        content: WaitContent,
+    ) -> Result<NewChanges> {
+        consume_page_budget().await;
+        let range = request.range.clone();
+        let after = request.after;
+        let call = CallMemory::current();
+        let read = move |state: &ShardState, view: &dyn View| {
+            read_page(state, view, &request, content, &call)
+        };
+
+        // Try this thread first, and the disk only if necessary.
+        let mut new = match self.read_few_changes(&range, after, &read) {
+            Ok(Some(new)) => new,
+            Err(error) if !is_not_cached(&error) => return Err(error),
+            Ok(None) | Err(_) => {
+                let limit = &self.context.read_limits().awaited_changes;
+                self.read_changelog(limit, move |shard| shard.covers(&range), after, read)
+                    .await?
+            }
+        };
+
+        if let Some(lock) = &new.blocked_by {
+            self.report_blocking(lock);
+        }
+
+        // The page has reached its caller's task, which reserves the reply itself.
+        drop(new.memory.take());
+        Ok(new)
+    }
+
+    /// Like [`read_changelog`](Self::read_changelog), but on this thread, and without the disk. Returns `None` if the shard
+    /// has locks, or more than a few changes after `after`.
+    fn read_few_changes<T>(
+        &self,
+        range: &KeyRange,
+        after: Timestamp,
+        read: impl Fn(&ShardState, &dyn View) -> Result<T>,
+    ) -> Result<Option<T>> {
+        let replica = self.group.replica();
+        let Ok(_hold) = self.context.gc_watermarks.protect(self.group.id(), after) else {
+            return Ok(None);
+        };
+        let (state, view) =
+            replica.state_and_view_of(ReadTier::Memory, |shard| shard.covers(range))?;
+        check_not_truncated(&replica.state(), after)?;
+        let is_short = state.counts.locks == 0
+            && shard::count_changes_after(&*view, &state, after)? <= MAX_INLINE_CHANGES;
+        if !is_short {
+            return Ok(None);
+        }
+        read(&state, &*view).map(Some)
+    }
+}
+
+/// Reads the changes of a waiting request. One change can wake thousands of requests. So the page is left empty if it is
+/// large, or if `call` has no memory for it. The caller then requests the changes separately, and waits for the memory.
+fn read_page(
+    state: &ShardState,
+    view: &dyn View,
+    request: &ChangesRequest,
+    content: WaitContent,
+    call: &CallMemory,
+) -> Result<NewChanges> {
+    let mut plan = ChangesPagePlan::new(view, state, request)?;
+    let blocked_by = plan.blocked_by.take();
+    let max_bytes = plan.max_page_bytes(request);
+    let has_changes = !plan.is_empty();
+    let wants_values = has_changes && content != WaitContent::Timestamp;
+    let is_small = plan.rest.is_none() && max_bytes <= MAX_WAKING_PAGE_BYTES;
+
+    // Reserve twice the size, because encoding copies the page.
+    let mut memory = None;
+    if wants_values && is_small {
+        memory = call.reserve(Purpose::Results, 2 * max_bytes).ok();
+    }
+    let page = match memory {
+        Some(_) => plan.read_values(view, request)?,
+        None => empty_page(plan.through),
+    };
+    Ok(NewChanges {
+        page,
+        has_changes,
+        blocked_by,
+        memory,
+    })
+}
+
+fn empty_page(through: Timestamp) -> ChangesPage {
+    ChangesPage {
+        transactions: Vec::new(),
+        through,
+        rest: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::barrier::ReadWriteSet;
+    use crate::single_replica::SingleReplica;
+    use kvorum_types::codec::keyspace;
+
+    /// Waits for changes to user keys after a timestamp. Returns the timestamps of the changes, and the
+    /// result of the wait.
+    async fn next_changes(replica: &Replica, after: Timestamp) -> (Vec<Timestamp>, ChangesWait) {
+        let content = WaitContent::Changes {
+            before_images: false,
+        };
+        let range = keyspace::user_range(&KeyRange::all());
+        let waited = replica
+            .wait_for_changes(&range, after, content, Duration::from_secs(60))
+            .await;
+        let waited = waited.expect("changes");
+        (
+            waited
+                .page
+                .transactions
+                .iter()
+                .map(|changes| changes.commit_ts)
+                .collect(),
+            waited,
+        )
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn new_changes_are_returned_without_waiting_for_concurrent_writes() {
+        let store = SingleReplica::start().await;
+        let replica = &store.replica;
+        let start = store.timestamp().await;
+        let first = store.put("a").await;
+        // This batch has no timestamps yet, so it blocks all reads at new timestamps.
+        let batch = replica.barrier().open(ReadWriteSet::default());
+        let (found, waited) = next_changes(replica, start).await;
+        assert_eq!(
+            (found, waited.available),
+            (vec![first], Some(waited.page.through))
+        );
+        let now = store.timestamp().await;
+        let range = keyspace::user_range(&KeyRange::all());
+        let soon = Instant::now() + Duration::from_millis(10);
+        let blocked = replica.changes(&range, start, now, false, soon).await;
+        assert!(
+            blocked.is_err(),
+            "a page up to a given timestamp is complete, so it waits for the batch"
+        );
+        drop(batch);
+        // A request that is already waiting returns the next change.
+        let ((found, _), second) = tokio::join!(next_changes(replica, first), store.put("b"));
+        assert_eq!(found, [second]);
+        store.stop().await;
+    }
+}

@@ -1,0 +1,374 @@
+//! The table of a shard's unreplicated locks. It is one queue for all keys.
+//!
+//! Each entry has a *ticket*, and waits for the overlapping entries of other owners with smaller tickets. An entry is
+//! either a lock or a waiting write:
+//!
+//! ```text
+//! lock    Unconfirmed ── its turn ──> Granted ── predictable commit ──> HandedOn
+//!              ^─────── a commit that was handed on fails ───────────────┘
+//! write   Write, until its `WritePermit` is dropped
+//! ```
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::{AcquireResult, LockOptions};
+use kvorum_types::{KeyRange, limits};
+
+/// The maximum memory for the locks of a shard.
+const MAX_BYTES: usize = 4 * 1024 * 1024;
+const MAX_RELEASED_ROUNDS: usize = 1024;
+const LOCK_OVERHEAD_BYTES: usize = 1024;
+/// A lock expires unless it is renewed, because its owner may crash.
+const TTL: Duration = Duration::from_millis(limits::LOCK_TTL_MS);
+
+#[derive(Default)]
+pub(super) struct LockTable {
+    /// In the order of their tickets.
+    pub locks: Vec<UnreplicatedLock>,
+    next_ticket: u64,
+    /// Recent releases, oldest first. A release can overtake the request for its lock.
+    released: VecDeque<ReleasedRound>,
+}
+
+#[derive(PartialEq, Eq)]
+pub(super) enum LockState {
+    /// The owner waits, or has a provisional value from a commit that may have failed.
+    Unconfirmed,
+    Granted,
+    /// The owner is committing this value.
+    HandedOn(Option<Bytes>),
+    /// The place of a waiting write. It delays later locks, but no other writes.
+    Write,
+}
+
+/// An entry of the table: a lock, or a waiting write.
+pub(super) struct UnreplicatedLock {
+    /// The unique part of the transaction's id.
+    pub owner: u128,
+    pub ticket: u64,
+    /// Sorted, and without overlaps.
+    ranges: Vec<KeyRange>,
+    size_bytes: usize,
+    pub expires: Instant,
+    pub state: LockState,
+    /// Whether this is the granted lock of a locking read, which a client can hold for minutes.
+    pub is_locking_read: bool,
+    /// Wakes the locks and commands that wait directly behind this one.
+    changed: CancellationToken,
+}
+
+impl UnreplicatedLock {
+    /// Whether this entry is a lock, and not the place of a write.
+    pub(super) fn is_lock(&self) -> bool {
+        self.state != LockState::Write
+    }
+
+    pub(super) fn is_granted_to(&self, owner: u128) -> bool {
+        self.owner == owner && self.state == LockState::Granted
+    }
+
+    /// Whether each of `others` is inside one of this lock's ranges.
+    fn covers(&self, others: &[KeyRange]) -> bool {
+        let is_covered = |other: &KeyRange| self.ranges.iter().any(|own| own.covers(other));
+        others.iter().all(is_covered)
+    }
+
+    /// `others` must be sorted, and without overlaps.
+    pub(super) fn overlaps(&self, others: &[KeyRange]) -> bool {
+        let own = &self.ranges[..];
+        let (few, many) = if own.len() < others.len() {
+            (own, others)
+        } else {
+            (others, own)
+        };
+        few.iter().any(|range| !range.overlapping(many).is_empty())
+    }
+}
+
+impl Drop for UnreplicatedLock {
+    fn drop(&mut self) {
+        self.changed.cancel();
+    }
+}
+
+/// An owner has released the locks of all its rounds up to `round`.
+struct ReleasedRound {
+    owner: u128,
+    round: u32,
+    expires: Instant,
+}
+
+/// A lock or a write that waits for the entries before it.
+#[derive(Clone, Copy)]
+pub(super) struct Waiter<'a> {
+    pub owner: u128,
+    pub ticket: u64,
+    pub ranges: &'a [KeyRange],
+    pub kind: WaiterKind,
+}
+
+/// Who waits in the table.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WaiterKind {
+    /// A command, in `admit`.
+    Write,
+    /// A transaction that this or another node runs itself, in `lock_ranges`.
+    Ranges,
+    /// A client's locking read, in `lock_for_read`.
+    LockingRead(LockOptions),
+}
+
+impl Waiter<'_> {
+    fn is_blocked_by(&self, entry: &UnreplicatedLock) -> bool {
+        let are_both_writes = self.kind == WaiterKind::Write && entry.state == LockState::Write;
+        entry.ticket < self.ticket
+            && entry.owner != self.owner
+            && !are_both_writes
+            && entry.overlaps(self.ranges)
+    }
+}
+
+/// What a waiter does after it has looked at the table.
+pub(super) enum WaitStep {
+    Done(AcquireResult),
+    /// Wait until the last blocking lock has changed or expired.
+    Wait {
+        changed: CancellationToken,
+        expires: Instant,
+    },
+}
+
+/// A write that has entered the queue.
+pub(super) struct QueuedWrite {
+    /// The keys for which the write must wait.
+    pub ranges: Vec<KeyRange>,
+    /// The write waits for the entries with smaller tickets.
+    pub ticket: u64,
+    /// The ticket of the write's own entry, if it has one.
+    pub place: Option<u64>,
+    /// Whether the write's transaction has locks in this table.
+    pub holds_locks: bool,
+}
+
+impl LockTable {
+    /// Adds or renews a lock, and returns its ticket.
+    pub(super) fn enter(
+        &mut self,
+        owner: u128,
+        ranges: &[KeyRange],
+        kind: WaiterKind,
+    ) -> Result<u64, AcquireResult> {
+        if let Some(known) = self.find(owner, ranges) {
+            known.expires = Instant::now() + TTL;
+            return Ok(known.ticket);
+        }
+
+        // A late request must not take a lock again that its owner has released.
+        if let WaiterKind::LockingRead(options) = kind
+            && (options.has_queued || self.was_released(owner, options.round))
+        {
+            return Err(AcquireResult::Released);
+        }
+        self.push(owner, ranges.to_vec(), LockState::Unconfirmed)
+            .ok_or(AcquireResult::TableFull)
+    }
+
+    /// Finds the keys among `ranges` for which a write must wait, and keeps later locks behind the write.
+    pub(super) fn enter_write(&mut self, owner: u128, mut ranges: Vec<KeyRange>) -> QueuedWrite {
+        // Wait only for keys that others have locked, and that this transaction hasn't.
+        let own = self.locked_keys(&ranges, |other| other == owner);
+        let others = self.locked_keys(&ranges, |other| other != owner);
+        ranges.retain(|range| {
+            range.overlapping(&own).is_empty() && !range.overlapping(&others).is_empty()
+        });
+        let holds_locks = self
+            .locks
+            .iter()
+            .any(|entry| entry.owner == owner && entry.is_lock());
+
+        // A write that waits for several keys or ranges gets no entry, because it could become part of a deadlock.
+        let ticket = self.next_ticket;
+        let mut place = None;
+        if ranges.len() == 1 {
+            place = self.push(owner, ranges.clone(), LockState::Write);
+        }
+        QueuedWrite {
+            ranges,
+            ticket,
+            place,
+            holds_locks,
+        }
+    }
+
+    /// Decides whether the wait of `waiter` has ended.
+    pub(super) fn next_step(&self, waiter: Waiter<'_>, deadline: Instant) -> WaitStep {
+        // Wait for the nearest blocking entry, so that a release wakes only the waiters directly behind it.
+        let Some(nearest) = self.locks.iter().rfind(|entry| waiter.is_blocked_by(entry)) else {
+            return WaitStep::Done(AcquireResult::Granted);
+        };
+
+        if let WaiterKind::LockingRead(options) = waiter.kind
+            && options.takes_provisional
+            && let LockState::HandedOn(value) = &nearest.state
+        {
+            return WaitStep::Done(AcquireResult::Provisional(value.clone()));
+        }
+
+        if deadline <= Instant::now() {
+            let first = self.locks.iter().find(|entry| waiter.is_blocked_by(entry));
+            return WaitStep::Done(AcquireResult::BlockedBy(first.unwrap_or(nearest).owner));
+        }
+        WaitStep::Wait {
+            changed: nearest.changed.clone(),
+            expires: nearest.expires,
+        }
+    }
+
+    pub(super) fn remove_expired(&mut self) {
+        let now = Instant::now();
+        self.locks.retain(|lock| lock.expires > now);
+        let expired_rounds = self
+            .released
+            .partition_point(|released| released.expires <= now);
+        self.released.drain(..expired_rounds);
+    }
+
+    pub(super) fn renew(&mut self, owner: u128) {
+        for lock in &mut self.locks {
+            if lock.owner == owner {
+                lock.expires = Instant::now() + TTL;
+            }
+        }
+    }
+
+    pub(super) fn release(&mut self, owner: u128) {
+        self.locks.retain(|lock| lock.owner != owner);
+    }
+
+    /// Remembers that the owner has released its locks up to `round`.
+    pub(super) fn record_release(&mut self, owner: u128, round: u32) {
+        if self.released.len() >= MAX_RELEASED_ROUNDS {
+            self.released.pop_front();
+        }
+        let expires = Instant::now() + TTL;
+        self.released.push_back(ReleasedRound {
+            owner,
+            round,
+            expires,
+        });
+    }
+
+    fn was_released(&self, owner: u128, round: u32) -> bool {
+        let includes = |released: &ReleasedRound| {
+            released.owner == owner && (1..=released.round).contains(&round)
+        };
+        self.released.iter().any(includes)
+    }
+
+    /// Returns the keys of the selected locks.
+    pub(super) fn keys_of(&self, selects: impl Fn(&UnreplicatedLock) -> bool) -> Vec<KeyRange> {
+        let locks = self.locks.iter().filter(|lock| selects(lock));
+        KeyRange::merge(locks.flat_map(|lock| lock.ranges.iter().cloned()).collect())
+    }
+
+    /// Grants a lock on a key that has none. Returns false if there is no room.
+    pub(super) fn grant_for_scan(&mut self, owner: u128, key: KeyRange) -> bool {
+        if self.push(owner, vec![key], LockState::Granted).is_none() {
+            return false;
+        }
+        if let Some(new) = self.locks.last_mut() {
+            new.is_locking_read = true;
+        }
+        true
+    }
+
+    /// Returns the ticket of the new lock, or `None` if there is no room.
+    fn push(&mut self, owner: u128, ranges: Vec<KeyRange>, state: LockState) -> Option<u64> {
+        let sizes = ranges
+            .iter()
+            .map(|range| size_of::<KeyRange>() + range.size_bytes());
+        let size_bytes = LOCK_OVERHEAD_BYTES + sizes.sum::<usize>();
+        let used_bytes: usize = self.locks.iter().map(|lock| lock.size_bytes).sum();
+        if used_bytes > 0 && used_bytes + size_bytes > MAX_BYTES {
+            return None;
+        }
+
+        let ticket = self.next_ticket;
+        let expires = Instant::now() + TTL;
+        let changed = CancellationToken::new();
+        self.next_ticket += 1;
+        self.locks.push(UnreplicatedLock {
+            owner,
+            ticket,
+            ranges,
+            size_bytes,
+            expires,
+            state,
+            is_locking_read: false,
+            changed,
+        });
+        Some(ticket)
+    }
+
+    /// Returns the keys of those locks of the selected owners that overlap `ranges`.
+    fn locked_keys(&self, ranges: &[KeyRange], selects: impl Fn(u128) -> bool) -> Vec<KeyRange> {
+        let locks = self
+            .locks
+            .iter()
+            .filter(|lock| selects(lock.owner) && lock.is_lock() && lock.overlaps(ranges));
+        let mut locked: Vec<_> = locks.flat_map(|lock| &lock.ranges).collect();
+        locked.dedup();
+        KeyRange::merge(locked.into_iter().cloned().collect())
+    }
+
+    /// Whether the owner has been granted another lock that covers `ranges`.
+    pub(super) fn has_larger_lock(&self, owner: u128, ranges: &[KeyRange]) -> bool {
+        self.locks
+            .iter()
+            .any(|lock| lock.is_granted_to(owner) && lock.ranges != ranges && lock.covers(ranges))
+    }
+
+    pub(super) fn find(
+        &mut self,
+        owner: u128,
+        ranges: &[KeyRange],
+    ) -> Option<&mut UnreplicatedLock> {
+        self.locks
+            .iter_mut()
+            .find(|lock| lock.owner == owner && lock.ranges == ranges)
+    }
+
+    /// Offers `value` to the next owner of `key`, in place of any earlier value. Returns whether `owner` may do so.
+    pub(super) fn hand_on(&mut self, owner: u128, key: &[KeyRange], value: Option<Bytes>) -> bool {
+        let Some(own) = self.find(owner, key) else {
+            return false;
+        };
+        if own.state != LockState::Granted {
+            return false;
+        }
+
+        // Wake the next owner. Later waiters get a new token.
+        own.state = LockState::HandedOn(value);
+        std::mem::take(&mut own.changed).cancel();
+
+        // The earlier owners have handed on too, and their values are now outdated.
+        let ticket = own.ticket;
+        self.locks
+            .retain(|lock| lock.ticket >= ticket || lock.ranges != key);
+        true
+    }
+
+    /// Takes back the provisional values of `key`, by making all its locks unconfirmed again.
+    pub(super) fn revoke_handover(&mut self, key: &[KeyRange]) {
+        for entry in &mut self.locks {
+            if entry.is_lock() && entry.overlaps(key) {
+                entry.state = LockState::Unconfirmed;
+            }
+        }
+    }
+}
