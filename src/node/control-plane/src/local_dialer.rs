@@ -80,13 +80,12 @@ impl Dialer for NodeDialer {
 /// Returns the memory for the reply to a request of the current task. The request may wait for it for half of its time.
 fn reply_memory(limit: &MemoryLimit, request: &Request, deadline: Instant) -> ReplyMemory {
     let memory_timeout = deadline.saturating_duration_since(Instant::now()) / 2;
-    match (
-        CallMemory::current().account(),
-        admission::delegated_user(&Caller::THIS_NODE, request),
-    ) {
-        (Some(account), _) => ReplyMemory::new(account, memory_timeout),
-        (None, Some(user)) => ReplyMemory::new(&limit.user_account(user), memory_timeout),
-        (None, None) => ReplyMemory::new(limit.node_account(), memory_timeout),
+    if let Some(account) = CallMemory::current().account() {
+        return ReplyMemory::new(account, memory_timeout);
+    }
+    match admission::delegated_user(&Caller::THIS_NODE, request) {
+        Some(user) => ReplyMemory::new(&limit.user_account(user), memory_timeout),
+        None => ReplyMemory::new(limit.node_account(), memory_timeout),
     }
 }
 
@@ -107,15 +106,12 @@ impl Link for InProcessLink {
         let request = Box::new(request);
         Box::pin(async move {
             let running = running(&node).map_err(|error| LinkError::NotSent(error.message))?;
-            let reply = timeout_at(
-                limit.soft,
-                running
-                    .admission
-                    .call(&Caller::THIS_NODE, request, &mut memory),
-            )
-            .await;
-            let mut reply =
-                reply.map_err(|_| LinkError::Unknown("no reply within the deadline".into()))?;
+            let call = running
+                .admission
+                .call(&Caller::THIS_NODE, request, &mut memory);
+            let Ok(mut reply) = timeout_at(limit.soft, call).await else {
+                return Err(LinkError::Unknown("no reply within the deadline".into()));
+            };
             memory.hand_over(&mut reply);
             Ok(reply)
         })

@@ -235,13 +235,10 @@ impl ReplicaManager {
         }
 
         if group.id() == ShardId::SYSTEM {
-            self.oracle.set_local(Some(OracleServer::start(
-                group.clone(),
-                self.member.clocks.clone(),
-            )));
+            let server = OracleServer::start(group.clone(), self.member.clocks.clone());
+            self.oracle.set_local(Some(server));
         }
-        self.member
-            .replicas()
-            .add(Arc::new(Replica::start(group, self.context.clone())));
+        let replica = Replica::start(group, self.context.clone());
+        self.member.replicas().add(Arc::new(replica));
     }
 }

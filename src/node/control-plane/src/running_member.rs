@@ -11,7 +11,6 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::leadership_transfer;
 use crate::maintenance::compaction::Compactor;
 use crate::maintenance::disk_reclaim;
 use crate::maintenance::{expiry, gc};
@@ -19,6 +18,7 @@ use crate::membership::{own_record, rebuild};
 use crate::placement::{Placement, redundancy};
 use crate::replica_manager::ReplicaManager;
 use crate::store::OpenStore;
+use crate::{identity, leadership_transfer};
 use kvorum_member::access::{self, DelegatedClients};
 use kvorum_member::config::NodeConfig;
 use kvorum_member::disk_monitor::{self, DiskMonitor};
@@ -44,6 +44,7 @@ use kvorum_replica::read_index::{self, ReadIndexClient};
 use kvorum_replica::replica::ReplicaContext;
 use kvorum_replica::timestamps::TimestampBatcher;
 use kvorum_routing::Dialer;
+use kvorum_rows::engine::SharedEngine;
 use kvorum_rows::mvcc::GcWatermarks;
 use kvorum_shard as shard;
 use kvorum_types::{ClusterId, Lock, NodeRecord, Result};
@@ -76,51 +77,47 @@ impl RunningMember {
     ///
     /// `Corrupt` if stored data can't be read. `Denied` if this node doesn't support the cluster version.
     pub async fn start(
-        OpenStore { engine, log, .. }: &OpenStore,
+        store: &OpenStore,
         cluster: ClusterId,
         record: NodeRecord,
         peers: Vec<NodeRecord>,
         config: &NodeConfig,
-        NodeResources {
+        resources: NodeResources,
+    ) -> Result<Arc<Self>> {
+        let NodeResources {
             dialer,
             security,
             features,
             memory,
-        }: NodeResources,
-    ) -> Result<Arc<Self>> {
-        let version = Arc::new(crate::identity::stored_version(
-            &config.data_dir,
-            config.supported_versions(),
-        )?);
+        } = resources;
+        let engine = &store.engine;
+        let version = identity::stored_version(&config.data_dir, config.supported_versions())?;
         let is_new_node = redundancy::is_new_node(&**engine)?;
 
         // Start Raft, still without any groups. Until a replica publishes its watermark, none of its rows are deleted.
         let gc_watermarks = GcWatermarks::new(shard::may_drop);
         engine.gc().set_policy(gc_watermarks.clone());
-        let log_caches_bytes = MemoryBudget::new(config.memory_mib).log_caches_bytes as u64;
-        let log_caches_bytes = kvorum_platform::tunable("log_caches_bytes", log_caches_bytes);
         let multiraft = MultiRaft::start(MultiRaftConfig {
             engine: engine.clone(),
-            log: log.clone(),
+            log: store.log.clone(),
             cluster,
             node: record.clone(),
             peers,
-            timing: Timing {
-                log_caches_bytes,
-                ..config.timing.clone()
-            },
-            version,
+            timing: raft_timing(config),
+            version: Arc::new(version),
             connector: security.connector.clone(),
         })
         .await?;
 
-        // Create the components. None of them has a replica to work with yet.
+        // Create the member, and its sources of timestamps.
         let oracle = Arc::new(OracleClient::new(&multiraft, record.id));
         let timestamps = TimestampBatcher::start(oracle.clone());
         let client = Arc::new(InternalClient::new(dialer.clone(), record.clone()));
         let delegated_clients = DelegatedClients::new(dialer, record.clone());
         let member = Arc::new(Member::new(cluster, record, multiraft, timestamps));
         member.redundancy.lock().is_new_node = is_new_node;
+
+        // Create the handling of requests and transactions.
         let stopping = CancellationToken::new();
         let router = TxnRouter::new(&member.transactions, stopping.clone());
         let (blocking_locks, expediter) = txn_driver::expediter(router.clone());
@@ -134,10 +131,10 @@ impl RunningMember {
             config: config.clone(),
             shared: SharedValues::default(),
         });
-        let admission = Arc::new(RequestAdmission::new(Dispatcher::new(
-            node.clone(),
-            features,
-        )));
+        let dispatcher = Dispatcher::new(node.clone(), features);
+        let admission = Arc::new(RequestAdmission::new(dispatcher));
+
+        // Create the components that manage replicas. There are none yet.
         let context = replica_context(&member, gc_watermarks.clone(), blocking_locks, config);
         let replicas = ReplicaManager::new(&member, oracle.clone(), context);
         let placement = Placement::new(&node, replicas.clone());
@@ -156,70 +153,76 @@ impl RunningMember {
         };
 
         running.answer_peer_calls();
-        // Measure the disk before the replicas receive entries.
-        let monitor = if config.in_memory {
-            None
-        } else {
-            let disk = running.member.disk.clone();
-            Some(DiskMonitor::start(&running.member.context, disk, config).await)
-        };
+        running.open_replicas(engine, config).await?;
+        running.start_elections().await;
+        running.start_tasks(&node);
 
-        let opened = running.replicas.open_all().await;
-        if let Err(error) = opened.and_then(|()| rebuild::attach(config, engine, &running.member)) {
+        let member = Arc::downgrade(&running.member);
+        running.spawn(expediter);
+        running.spawn(txn_driver::run_driver(running.rows.router.clone()));
+        running.spawn(expiry::run(member.clone(), engine.clone()));
+        running.spawn(redundancy::run(member, engine.clone()));
+        Ok(Arc::new(running))
+    }
+
+    /// Starts the stored replicas, and the monitor of their disk. After an error, the member is shut down.
+    async fn open_replicas(&self, engine: &SharedEngine, config: &NodeConfig) -> Result<()> {
+        // Measure the disk before the replicas receive entries.
+        let mut monitor = None;
+        if !config.in_memory {
+            let disk = self.member.disk.clone();
+            monitor = Some(DiskMonitor::start(&self.member.context, disk, config).await);
+        }
+
+        let opened = self.replicas.open_all().await;
+        if let Err(error) = opened.and_then(|()| rebuild::attach(config, engine, &self.member)) {
             // Otherwise, the `MultiRaft` would keep running, and the next attempt would share the store with it.
-            if let Err(error) = running.shutdown().await {
+            if let Err(error) = self.shutdown().await {
                 tracing::warn!(%error, "can't flush the store after a failed start");
             }
             return Err(error);
         }
+
         if let Some(monitor) = monitor {
-            running.spawn(monitor.run());
+            self.spawn(monitor.run());
         }
-
-        running.start_elections().await;
-        running.start_tasks(&node);
-
-        running.spawn(expediter);
-        running.spawn(txn_driver::run_driver(running.rows.router.clone()));
-        running.spawn(expiry::run(Arc::downgrade(&running.member), engine.clone()));
-        running.spawn(redundancy::run(
-            Arc::downgrade(&running.member),
-            engine.clone(),
-        ));
-        Ok(Arc::new(running))
+        Ok(())
     }
 
-    fn start_tasks(&self, FeatureContext { rows, config, .. }: &FeatureContext) {
+    /// Starts the background tasks. Those that receive `stopping` end by themselves, and the others are aborted.
+    fn start_tasks(&self, node: &FeatureContext) {
+        let config = &node.config;
         let member = Arc::downgrade(&self.member);
         let stopping = &self.stopping;
         task::spawn(self.replicas.clone().run(stopping.clone()));
         self.spawn(self.member.clocks.clone().run());
-        self.spawn(history::prefetch(Arc::downgrade(
-            &self.admission.dispatcher.history,
-        )));
+        let history = Arc::downgrade(&self.admission.dispatcher.history);
+        self.spawn(history::prefetch(history));
         self.spawn(backup::watch_records(member.clone()));
         task::spawn(own_record::run(member.clone(), stopping.clone()));
+
+        // Free disk space.
+        let compactor = &self.compactor;
         if !config.in_memory {
-            self.spawn(
-                self.compactor
-                    .clone()
-                    .run(member.clone(), gc::gc_interval(config.changelog)),
-            );
+            let interval = gc::gc_interval(config.changelog);
+            self.spawn(compactor.clone().run(member.clone(), interval));
         }
-        self.spawn(disk_reclaim::run(member.clone(), self.compactor.clone()));
+        self.spawn(disk_reclaim::run(member.clone(), compactor.clone()));
         task::spawn(gc::run(
-            member.clone(),
-            self.compactor.clone(),
+            member,
+            compactor.clone(),
             config.changelog,
             stopping.clone(),
         ));
+
         self.spawn(stall_detector::run(self.member.health.clone()));
+        let closed_timestamps = Arc::downgrade(&self.member.closed_timestamps);
         task::spawn(closed_timestamp_updates::run(
-            Arc::downgrade(&self.member.closed_timestamps),
+            closed_timestamps,
             stopping.clone(),
         ));
         self.placement.start_tasks(stopping);
-        task::spawn(txn_driver::run_recovery(rows.router.clone()));
+        task::spawn(txn_driver::run_recovery(node.rows.router.clone()));
     }
 
     /// Starts a task that is aborted when the member stops.
@@ -239,7 +242,7 @@ impl RunningMember {
     /// Starts elections without waiting for the election timeout, in shards that this node is expected to
     /// lead: those with a single replica, and new shards whose first replica is on this node.
     async fn start_elections(&self) {
-        let mut new = Vec::new();
+        let mut new_shards = Vec::new();
         for group in self.member.multiraft().groups() {
             let status = group.status();
             let is_first =
@@ -247,12 +250,12 @@ impl RunningMember {
             if group.members().voters.len() == 1 {
                 elect(&group).await;
             } else if is_first && status.term == 0 {
-                new.push(group);
+                new_shards.push(group);
             }
         }
 
         task::spawn(async move {
-            for group in new {
+            for group in new_shards {
                 elect(&group).await;
                 // Many elections at the same time would take so long that other replicas would campaign too.
                 tokio::time::sleep(ELECTION_INTERVAL).await;
@@ -315,6 +318,14 @@ impl RunningMember {
         // The oracle and its client refer to each other, and would keep the store open.
         self.oracle.set_local(None);
         stopped
+    }
+}
+
+fn raft_timing(config: &NodeConfig) -> Timing {
+    let log_caches_bytes = MemoryBudget::new(config.memory_mib).log_caches_bytes as u64;
+    Timing {
+        log_caches_bytes: kvorum_platform::tunable("log_caches_bytes", log_caches_bytes),
+        ..config.timing.clone()
     }
 }
 

@@ -109,6 +109,7 @@ pub fn add_member(member: &Member, status: &mut v1::GetStatusReply) {
     let disk = member.disk.own().usage;
     status.disk_free_bytes = disk.map(|disk| disk.spare_bytes());
     status.disk_total_bytes = disk.map(|disk| disk.total_bytes);
+
     status.problems = problems(member)
         .into_iter()
         .map(convert::problem_to_proto)
@@ -117,6 +118,7 @@ pub fn add_member(member: &Member, status: &mut v1::GetStatusReply) {
     status.safe_to_stop = redundancy::check_stop(member).map(|checked| checked.is_ok());
     status.backup_age_ms = backup_age_ms(member);
     status.rejects_requests = member.traffic.shows_overload(now_unix_ms());
+
     let serving = member.multiraft().serving_shards();
     for group in member.multiraft().groups() {
         let replica = member.replicas().of(group.id());
@@ -143,10 +145,10 @@ pub fn backup_age_ms(member: &Member) -> Option<u64> {
     last.map(|ts| gc::estimated_now(member).ms().saturating_sub(ts.ms()))
 }
 
-fn replica_status(group: &Group, reads: Option<&Replica>, serving: bool) -> v1::ReplicaStatus {
+fn replica_status(group: &Group, replica: Option<&Replica>, serving: bool) -> v1::ReplicaStatus {
     let status = group.status();
     let state = group.state();
-    let closed = reads.map_or(state.closed, Replica::closed_ts);
+    let closed = replica.map_or(state.closed, Replica::closed_ts);
     // A new leader serves requests only after it has applied an entry of its own term. Until then, show
     // it as a candidate.
     let mut role = status.role;
@@ -168,7 +170,7 @@ fn replica_status(group: &Group, reads: Option<&Replica>, serving: bool) -> v1::
         applied_index: status.applied_index,
         first_log_index: status.first_log_index,
         closed_ts: closed.0,
-        closed_age_ms: reads.and_then(|reads| reads.age_ms(closed)),
+        closed_age_ms: replica.and_then(|replica| replica.age_ms(closed)),
         locks: state.counts.locks,
         safe_point_ts: state.safe_point.0,
         checksum: state.checksum,

@@ -74,6 +74,7 @@ impl BlockCache {
             return;
         }
 
+        // Measuring is expensive, so do it only after enough new rows.
         let mut layout = self.layout.lock();
         layout.bytes_until_check = layout.bytes_until_check.saturating_sub(added_bytes);
         if layout.bytes_until_check > 0 {
@@ -81,6 +82,7 @@ impl BlockCache {
         }
         layout.bytes_until_check = self.capacity_bytes / 2;
 
+        // Change the layout if the metadata has begun or ceased to fit.
         let fits = self.fits_metadata(db, table) == Some(true);
         if fits == layout.may_be_whole {
             return;

@@ -76,7 +76,7 @@ impl Block {
     /// Returns the value of a key.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         let mut rows = self.rows();
-        if let Some((_, value)) = rows.find(|(found, _)| *found == key) {
+        if let Some((_, value)) = rows.find(|(row_key, _)| *row_key == key) {
             return Ok(value.map(Bytes::copy_from_slice));
         }
         check_complete(&rows)?;
@@ -139,22 +139,23 @@ fn find_all(
     keys.retain(|key| stream_of(key).is_some());
     keys.sort_unstable();
 
-    let mut found = Vec::new();
+    let mut spanning = Vec::new();
     for mut remaining in keys.chunk_by(|a, b| stream_of(a) == stream_of(b)) {
         while let Some(first) = remaining.first() {
             let Some(block) = first_block(reader, blocks, &rest_of_stream(first))? else {
                 break;
             };
-            // No other block can contain the keys up to the end of this one.
+
+            // No other block can contain the keys up to the end of this one. If it spans any of them, it spans the last.
             let count = remaining.partition_point(|key| *key <= &block.last_key[..]);
-            let (passed, later) = remaining.split_at(count);
-            remaining = later;
-            if passed.last().is_some_and(|key| block.spans(key)) {
-                found.push(block);
+            let (up_to_end, later) = remaining.split_at(count);
+            if up_to_end.last().is_some_and(|key| block.spans(key)) {
+                spanning.push(block);
             }
+            remaining = later;
         }
     }
-    Ok(found)
+    Ok(spanning)
 }
 
 /// Returns the packed rows of a range.
@@ -170,16 +171,15 @@ pub(super) fn scan<'a>(
         .scan(blocks, range, direction)
         .map(|row| row.map(Block::from_row));
     let end = range.end.clone();
-    let at_end = end
-        .into_iter()
-        .filter_map(move |end| find(reader, blocks, &end).transpose());
-    let found: Box<dyn Iterator<Item = Result<Block>> + 'a> = match direction {
+    let find_end = move || find(reader, blocks, end.as_ref()?).transpose();
+    let at_end = std::iter::once_with(find_end).flatten();
+    let in_order: Box<dyn Iterator<Item = Result<Block>> + 'a> = match direction {
         Direction::Forward => Box::new(inside.chain(at_end)),
         Direction::Reverse => Box::new(at_end.chain(inside)),
     };
 
     let range = range.clone();
-    let rows = found.flat_map(move |block| {
+    let rows = in_order.flat_map(move |block| {
         let unpacked = block.and_then(|block| block.unpack(&range, direction));
         unpacked.unwrap_or_else(|error| vec![Err(error)])
     });
@@ -242,9 +242,10 @@ impl FamilyWrites<'_> {
         let mut remaining = &self.rows[..];
         while !remaining.is_empty() {
             let (stream, later) = remaining.split_at(count_first_stream(remaining));
-            let (late, new) = stream.split_at(count_loose(&reader, loose, blocks, stream));
-            add_loose(batch, loose, late);
-            pack(batch, blocks, new.iter().copied());
+            let loose_count = count_loose(&reader, loose, blocks, stream);
+            let (loose_rows, packed_rows) = stream.split_at(loose_count);
+            add_loose(batch, loose, loose_rows);
+            pack(batch, blocks, packed_rows.iter().copied());
             remaining = later;
         }
         Ok(())

@@ -4,14 +4,18 @@
 //! first get that needs them adds them to a hash table, and the first scan to a sorted index. So an index that isn't used
 //! costs nothing, and a write never waits for a read.
 //!
-//! Each family is a *lane* with its own indexes, and so is each keyspace of `current`. Otherwise, the regular scans of a
-//! few system keys would make every replica sort the keys of all users. The lanes of the keyspaces follow those of the
-//! families.
-//!
 //! ```text
 //! batch 1   a=1 b=1        hash table   a → batch 3 → batch 1
 //! batch 2   b deleted                   b → batch 2 → batch 1
 //! batch 3   a=2            a view of two batches reads a=1, and that b is deleted
+//! ```
+//!
+//! The segments are kept in *lanes*, each with its own indexes. There is a lane for each family, and one for each keyspace
+//! of `current`. Otherwise, the regular scans of a few system keys would make every replica sort the keys of all users.
+//!
+//! ```text
+//! lane 0 .. FAMILIES       all segments of a family; those of `current` serve only the write-back
+//! lane FAMILIES .. LANES   the segments of `current` with keys of one keyspace
 //! ```
 
 use std::collections::BTreeSet;
@@ -112,13 +116,19 @@ struct VisibleWrite<'a> {
     value: Option<&'a [u8]>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IndexUse {
+    Get,
+    Scan,
+}
+
 /// The keys that a scan has yet to read.
 struct RemainingKeys {
     lower: Bound<Bytes>,
     upper: Bound<Bytes>,
 }
 
-/// A hash table uses both the lowest and the highest bits of a hash.
+/// Repeats a short hash in both halves, because a hash table uses both the lowest and the highest bits of a hash.
 fn widen(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }
@@ -190,7 +200,7 @@ impl WriteBuffer {
         if end[lane] == 0 {
             return None;
         }
-        let index = self.index(lane, end[lane], false);
+        let index = self.index(lane, end[lane], IndexUse::Get);
         let write = index.visible(key, end[lane])?;
         Some(write.value.map(Bytes::copy_from_slice))
     }
@@ -213,7 +223,7 @@ impl WriteBuffer {
         let mut step_keys = 2;
         let steps = std::iter::from_fn(move || {
             step_keys = MAX_SCAN_STEP.min(step_keys * 2);
-            let index = self.index(lane, end, true);
+            let index = self.index(lane, end, IndexUse::Scan);
             index.scan_step(&mut remaining, direction, step_keys, end)
         });
 
@@ -223,13 +233,14 @@ impl WriteBuffer {
             .map(|(key, value)| (key, value.as_deref().map(Bytes::copy_from_slice)))
     }
 
-    /// Returns an index of at least `end` segments. With `needs_order`, all of its keys are sorted.
+    /// Returns an index of at least `end` segments. For a scan, all of its keys are sorted.
     fn index(
         &self,
         lane: usize,
         end: usize,
-        needs_order: bool,
+        used_for: IndexUse,
     ) -> RwLockReadGuard<'_, BufferIndex> {
+        let needs_order = used_for == IndexUse::Scan;
         let lock = &self.indexes[lane];
         let index = lock.read();
         let has_segments = index.segments.len() >= end;
@@ -243,6 +254,7 @@ impl WriteBuffer {
         let mut index = lock.write();
         let before_bytes = index.size_bytes();
         let missing = self.segments[lane].lock()[index.segments.len()..].to_vec();
+        // This is `None` for the lane of a family.
         let only_keyspace = lane.checked_sub(FAMILIES);
         for segment in missing {
             index.add(segment, only_keyspace);
@@ -322,6 +334,8 @@ impl BufferIndex {
         let hash = self.hash(key);
         let has_key = |other: &LatestWrite| other.has_key(hash, key, &self.segments);
         let mut row = self.latest.find(widen(hash), has_key)?.row;
+
+        // Skip the writes that are newer than the view.
         while row.segment as usize >= end {
             // `NO_PREVIOUS` is not a valid position, so it ends the search.
             row = *self.replaced.get(row.previous as usize)?;
@@ -354,14 +368,14 @@ impl BufferIndex {
         }
 
         // Find all rows first, so that their cache misses can overlap. The atomic operation of a clone would prevent this.
-        let mut found = Vec::with_capacity(keys.len());
+        let mut writes = Vec::with_capacity(keys.len());
         for key in keys {
             if let Some(write) = self.visible(key, end) {
-                found.push((key, write));
+                writes.push((key, write));
             }
         }
 
-        let rows = found.into_iter().map(|(key, write)| {
+        let rows = writes.into_iter().map(|(key, write)| {
             let value = write.value.map(|value| write.segment.slice_ref(value));
             (key.clone(), value)
         });

@@ -257,7 +257,7 @@ impl Database {
         self.compact_part(table, &last_part, &options)
     }
 
-    /// RocksDB's C interface discards the result of a compaction, so this compares its count of failures.
+    /// Compacts a range in one call. RocksDB's C interface discards the result, so this compares its count of failures.
     pub fn compact_part(
         &self,
         table: &ColumnFamily,
@@ -301,10 +301,10 @@ impl Database {
         files.sort_unstable();
 
         // A part ends when it has the size of three of the largest files.
-        let largest_bytes = files
-            .iter()
-            .map(|file| file.size_bytes)
-            .fold(MIN_FILE_BYTES, usize::max);
+        let mut largest_bytes = MIN_FILE_BYTES;
+        for file in &files {
+            largest_bytes = largest_bytes.max(file.size_bytes);
+        }
         let mut bounds = Vec::new();
         let mut part_bytes = 0;
         for file in files {
@@ -373,12 +373,14 @@ impl TableReader<'_> {
 
     pub fn get(&self, table: &ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         let _pending = self.pending.begin(1);
-        let found = self.db.get_cf_opt(table, key, &self.options());
-        match found.map_err(|error| read_error(&error))? {
-            // RocksDB 7.8 returns an empty value instead of an error if it would have to open a file.
-            Some(value) if value.is_empty() && self.tier == ReadTier::Memory => Err(not_cached()),
-            value => Ok(value.map(Bytes::from)),
+        let value = self.db.get_cf_opt(table, key, &self.options());
+        let value = value.map_err(|error| read_error(&error))?;
+
+        // RocksDB 7.8 returns an empty value instead of an error if it would have to open a file.
+        if self.tier == ReadTier::Memory && value.as_ref().is_some_and(Vec::is_empty) {
+            return Err(not_cached());
         }
+        Ok(value.map(Bytes::from))
     }
 
     /// Returns the value of each of the sorted keys. Must not be used with [`ReadTier::Memory`].

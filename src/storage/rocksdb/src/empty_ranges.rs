@@ -15,14 +15,14 @@ use kvorum_types::KeyRange;
 const MAX_RANGES: usize = 4096;
 
 /// Identifies a period in which RocksDB has gained no rows.
-pub(super) type WriteEpoch = u64;
+pub(super) type Period = u64;
 
 #[derive(Default)]
 pub(super) struct EmptyRanges(Mutex<KnownRanges>);
 
 #[derive(Default)]
 struct KnownRanges {
-    period: WriteEpoch,
+    period: Period,
     running_writes: usize,
     /// At most one range for each stream; see `blocks`.
     by_stream: HashMap<u64, KeyRange>,
@@ -43,7 +43,7 @@ impl EmptyRanges {
     }
 
     /// Returns the current period, or `None` during a write. Call this before creating the snapshot that will be read.
-    pub fn period(&self) -> Option<WriteEpoch> {
+    pub fn period(&self) -> Option<Period> {
         let known = self.0.lock();
         if known.running_writes > 0 {
             return None;
@@ -52,7 +52,7 @@ impl EmptyRanges {
     }
 
     /// Whether `range` is known to be empty in `period`.
-    pub fn contains(&self, period: WriteEpoch, stream: u64, range: &KeyRange) -> bool {
+    pub fn contains(&self, period: Period, stream: u64, range: &KeyRange) -> bool {
         let known = self.0.lock();
         if known.period != period {
             return false;
@@ -63,7 +63,7 @@ impl EmptyRanges {
             .is_some_and(|empty| empty.covers(range))
     }
 
-    pub fn insert(&self, period: WriteEpoch, stream: u64, range: &KeyRange) {
+    pub fn insert(&self, period: Period, stream: u64, range: &KeyRange) {
         let mut known = self.0.lock();
         if known.period == period && known.by_stream.len() < MAX_RANGES {
             known.by_stream.insert(stream, range.clone());

@@ -13,7 +13,8 @@ use kvorum_platform::sync_mark::SyncMark;
 use kvorum_types::{Error, Result};
 
 const PREFIX: &str = "MANIFEST-";
-/// Two blocks of the manifest. In the last one, RocksDB takes a damaged length for an interrupted write.
+/// A mark has a checksum of this many bytes at the end of the manifest: two of its blocks. RocksDB itself doesn't notice
+/// all damage in the last block, because it takes a wrong length there for an interrupted write.
 const CHECKED_BYTES: u64 = 64 * 1024;
 
 fn name(number: u64) -> String {
@@ -22,10 +23,12 @@ fn name(number: u64) -> String {
 
 /// Returns the number of the manifest that `CURRENT` names, or `None` if this file is missing or malformed.
 fn current(directory: &Path) -> io::Result<Option<u64>> {
-    let text = match fs::read(directory.join("CURRENT")) {
+    let bytes = match fs::read(directory.join("CURRENT")) {
+        Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        bytes => String::from_utf8_lossy(&bytes?).into_owned(),
+        Err(error) => return Err(error),
     };
+    let text = String::from_utf8_lossy(&bytes);
     Ok(text.strip_suffix('\n').and_then(number_of))
 }
 
@@ -138,11 +141,14 @@ pub fn check_manifest(directory: &Path) -> Result<bool> {
     let names = readable_files(directory)?;
     let pointer = directory.join("CURRENT");
     let current = current(directory).map_err(unreadable(&pointer))?;
+
+    // Only a directory without any trace of a database is new.
     let has_tables = names.iter().any(|name| is_table_file(name));
     if current.is_none() && mark.is_none() && !has_tables {
         return Ok(false);
     }
 
+    // `CURRENT` must name a manifest that has everything that the mark has recorded.
     let mut intact = Vec::new();
     for number in names.iter().filter_map(|name| number_of(name)) {
         if is_intact(directory, number, mark).map_err(unreadable(directory))? {

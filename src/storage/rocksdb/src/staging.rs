@@ -80,7 +80,7 @@ pub(super) fn recover(dir: &Path) -> Result<u64> {
     Ok(numbers.max().unwrap_or(0))
 }
 
-/// Without this check, a node would start, and then never receive a replica.
+/// Checks that `dir` is writable. Without this check, a node would start, and then never receive a replica.
 fn check_permissions(dir: &Path) -> Result<()> {
     // `recover` removes the probe. Other errors, such as a full disk, must not prevent a start.
     match std::fs::create_dir(dir.join(format!("probe{UNFINISHED}"))) {
@@ -91,7 +91,7 @@ fn check_permissions(dir: &Path) -> Result<()> {
     }
 }
 
-/// A set without a label is received again.
+/// Removes the label of a damaged set, so that its rows are received again.
 fn remove_label_if_damaged(set: &Path) -> Result<()> {
     match staged_contents::verify(set) {
         Err(error) if error.kind == ErrorKind::Corrupt => {
@@ -184,7 +184,8 @@ pub(super) fn ingest(database: &Database, dir: &Path, name: &str) -> Result<()> 
     Ok(())
 }
 
-/// An ingested file goes to level 0 if it overlaps other files. Too many files there would stop the writes of all shards.
+/// Waits until level 0 has room. An ingested file goes there if it overlaps other files, and too many
+/// files would stop the writes of all shards.
 fn wait_for_compactions(database: &Database, table: &ColumnFamily) -> Result<()> {
     for _ in 0..MAX_COMPACTION_POLLS {
         let files = database

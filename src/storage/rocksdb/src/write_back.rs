@@ -25,7 +25,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::blocks::{self, Block, FamilyWrites};
 use super::buffer::{self, BufferPosition, WriteBuffer};
 use super::database::{Database, TableReader};
-use super::empty_ranges::WriteEpoch;
+use super::empty_ranges::Period;
 use super::options;
 use super::throttle::WriteThrottle;
 use kvorum_platform::reached;
@@ -48,6 +48,26 @@ struct BufferPrefix {
     end: BufferPosition,
     /// RocksDB has at least the batches before this position.
     written: BufferPosition,
+}
+
+impl BufferPrefix {
+    /// Merges the rows of a range that RocksDB lacks into `rows`, which are older.
+    fn scan_on_top<'a>(
+        &'a self,
+        mut rows: RowIter<'a>,
+        family: Family,
+        range: &KeyRange,
+        direction: Direction,
+    ) -> RowIter<'a> {
+        for lane in buffer::lanes_of(family, range) {
+            let has_unwritten = self.end[lane] > self.written[lane];
+            if has_unwritten {
+                let writes = self.buffer.scan(&self.end, lane, range, direction);
+                rows = merge_rows(rows, writes.map(Ok), direction);
+            }
+        }
+        rows
+    }
 }
 
 /// The two buffers. A view has a copy of this, which fixes the batches that it sees.
@@ -365,7 +385,7 @@ pub(super) struct BufferedView<'a> {
     recent: RecentWrites,
     reader: TableReader<'a>,
     /// Identifies the time between two writes to RocksDB. Views of the same period share their known empty ranges.
-    period: Option<WriteEpoch>,
+    period: Option<Period>,
     /// Readers of the changelog get many rows from the same block.
     last_block: RefCell<Option<CachedBlock>>,
     /// Rows of `current` in RocksDB's snapshot. `None` if it lacks the key.
@@ -404,8 +424,8 @@ impl BufferedView<'_> {
             .as_ref()
             .is_some_and(|last| last.family == family && last.block.spans(key));
         if !is_cached {
-            let found = blocks::find(&self.reader, blocks, key)?;
-            *last_block = found.map(|block| CachedBlock { family, block });
+            let block = blocks::find(&self.reader, blocks, key)?;
+            *last_block = block.map(|block| CachedBlock { family, block });
         }
         match &*last_block {
             Some(last) => last.block.get(key),
@@ -418,7 +438,10 @@ impl BufferedView<'_> {
         if family != Family::Changelog {
             return self.scan_tables(family, range, direction);
         }
-        let (Some(period), Some(stream)) = (self.period, blocks::stream_of(&range.start)) else {
+        let Some(period) = self.period else {
+            return self.scan_tables(family, range, direction);
+        };
+        let Some(stream) = blocks::stream_of(&range.start) else {
             return self.scan_tables(family, range, direction);
         };
 
@@ -470,21 +493,12 @@ impl View for BufferedView<'_> {
             Box::new(stored.map(|row| row.map_err(|error| self.database.report(error))));
 
         // Put the rows that RocksDB lacks on top, the newest last.
-        let oldest_first = self
-            .recent
-            .pending()
-            .into_iter()
-            .chain([&self.recent.active]);
-        for prefix in oldest_first {
-            for lane in buffer::lanes_of(family, range) {
-                let has_unwritten = prefix.end[lane] > prefix.written[lane];
-                if has_unwritten {
-                    let writes = prefix.buffer.scan(&prefix.end, lane, range, direction);
-                    rows = merge_rows(rows, writes.map(Ok), direction);
-                }
-            }
+        if let Some(frozen) = self.recent.pending() {
+            rows = frozen.scan_on_top(rows, family, range, direction);
         }
-        rows
+        self.recent
+            .active
+            .scan_on_top(rows, family, range, direction)
     }
 
     fn prefetch(&self, mut keys: Vec<&Bytes>) {

@@ -95,18 +95,7 @@ impl Compactor {
             }
         }
 
-        // The log of a shard is expired if all of its writes have passed their retention, and no other node needs it.
-        let is_recent = |group: &Arc<Group>| {
-            let state = group.state();
-            group.keeps_log_for_others() || state.safe_point < state.garbage.last_write
-        };
-        let (recent, expired): (Vec<_>, Vec<_>) =
-            multiraft.groups().into_iter().partition(is_recent);
-        let recent_bytes = recent.into_iter().map(|group| group.log_bytes()).sum();
-        if reclaim::is_log_worth_shrinking(multiraft.log_bytes(), recent_bytes) {
-            multiraft.shrink_log(expired, MIN_GARBAGE_BYTES).await?;
-        }
-        Ok(())
+        shrink_expired_log(multiraft).await
     }
 
     /// Compacts the replicas that have enough expired garbage. Returns whether there were any.
@@ -128,11 +117,8 @@ impl Compactor {
         self.publish(member).await?;
         for state in checked.due {
             let is_complete = self.compact_shard(member, &state).await?;
-            trackers
-                .0
-                .entry(state.descriptor.id)
-                .or_default()
-                .record(is_complete);
+            let tracker = trackers.0.entry(state.descriptor.id).or_default();
+            tracker.record(is_complete);
         }
 
         // Store the trackers, so that a restart doesn't repeat the compactions.
@@ -150,13 +136,13 @@ impl Compactor {
         let safe_point = state.safe_point;
         tracing::info!(shard = %state.descriptor.id, "compacting a replica to free the space of expired data");
 
-        // Expired large values must be deleted before a compaction can free their space.
+        // A compaction frees only large values that were already deleted. If expired ones remain, it must be repeated.
         let keys = range.clone();
-        let had_values = self
+        let had_expired_values = self
             .on_engine(move |engine| has_expired_values(engine, &keys, safe_point))
             .await?;
         let had_space = self.compact_keys(member, &range, 0).await?;
-        if !had_space || had_values {
+        if !had_space || had_expired_values {
             return Ok(false);
         }
 
@@ -212,22 +198,15 @@ impl Compactor {
         })?;
         self.publish(member).await?;
 
-        let mut had_space = true;
-        if let Some(shard) = shard {
-            let Some(state) = member.multiraft().group(shard).map(|group| group.state()) else {
-                return Ok(());
-            };
-            had_space = self.compact_keys(member, state.stored_range(), 0).await?;
-        } else {
-            member
-                .multiraft()
-                .shrink_log(member.multiraft().groups(), MIN_GARBAGE_BYTES)
-                .await?;
-            for family in Family::SHARD_DATA {
-                let ranges = unneeded_ranges(member, family);
-                had_space &= self.compact_ranges(member, family, &ranges).await?;
+        let had_space = match shard {
+            Some(shard) => {
+                let Some(state) = member.multiraft().group(shard).map(|group| group.state()) else {
+                    return Ok(());
+                };
+                self.compact_keys(member, state.stored_range(), 0).await?
             }
-        }
+            None => self.compact_leftovers(member).await?,
+        };
         if had_space {
             return Ok(());
         }
@@ -235,6 +214,21 @@ impl Compactor {
             "node {node} has too little free disk space for the new files, so the compaction is incomplete: free some \
              space, and retry"
         )))
+    }
+
+    /// Shrinks the log, and compacts everything that belongs to no replica. Returns false if space was missing.
+    async fn compact_leftovers(&self, member: &Member) -> Result<bool> {
+        let multiraft = member.multiraft();
+        multiraft
+            .shrink_log(multiraft.groups(), MIN_GARBAGE_BYTES)
+            .await?;
+
+        let mut had_space = true;
+        for family in Family::SHARD_DATA {
+            let ranges = unneeded_ranges(member, family);
+            had_space &= self.compact_ranges(member, family, &ranges).await?;
+        }
+        Ok(had_space)
     }
 
     /// Syncs the applied state of all replicas to disk. Then lets the storage engine delete the data that is
@@ -290,7 +284,8 @@ impl Compactor {
         let size_bytes = self
             .on_engine(move |engine| Ok(mvcc::approximate_bytes(engine, &keys)))
             .await?;
-        // The old files of each part are deleted before the next one. Its compaction also rewrites overlapping files.
+
+        // Only one part at a time needs space. Allow for several, because its compaction also rewrites overlapping files.
         let kept_bytes = size_bytes.saturating_sub(deleted_bytes);
         if !has_space(member, kept_bytes.min(4 * shard::PART_BYTES)) {
             return Ok(false);
@@ -368,6 +363,21 @@ impl Compactor {
         let engine = self.engine.clone();
         task::run_blocking("freeing disk space", move || work(&*engine)).await
     }
+}
+
+/// Shrinks the Raft log if enough of it has expired.
+async fn shrink_expired_log(multiraft: &Arc<MultiRaft>) -> Result<()> {
+    // The log of a shard is expired if all of its writes have passed their retention, and no other node needs it.
+    let is_recent = |group: &Arc<Group>| {
+        let state = group.state();
+        group.keeps_log_for_others() || state.safe_point < state.garbage.last_write
+    };
+    let (recent, expired): (Vec<_>, Vec<_>) = multiraft.groups().into_iter().partition(is_recent);
+    let recent_bytes = recent.into_iter().map(|group| group.log_bytes()).sum();
+    if reclaim::is_log_worth_shrinking(multiraft.log_bytes(), recent_bytes) {
+        multiraft.shrink_log(expired, MIN_GARBAGE_BYTES).await?;
+    }
+    Ok(())
 }
 
 /// Divides a range into parts of about `shard::PART_BYTES`.
@@ -452,10 +462,11 @@ fn unneeded_ranges(member: &Member, family: Family) -> Vec<KeyRange> {
 /// Whether a compaction that keeps `kept_bytes` fits on the disk.
 /// The engine compacts a few files at a time, so it never needs space for all of a large range.
 fn has_space(member: &Member, kept_bytes: u64) -> bool {
-    let usage = member.disk.own().usage;
-    usage.is_none_or(|usage| {
-        kept_bytes.min(16 * usage.table_file_bytes()) <= usage.available_bytes()
-    })
+    let Some(usage) = member.disk.own().usage else {
+        return true;
+    };
+    let needed_bytes = kept_bytes.min(16 * usage.table_file_bytes());
+    needed_bytes <= usage.available_bytes()
 }
 
 /// Deletes the large values of versions that no shard needs any more.
@@ -471,15 +482,16 @@ fn delete_values(
     while let Some(range) = ranges.pop() {
         let (batch, rest) = mvcc::delete_values(&*engine.view(), &range, &may_drop)?;
         ranges.extend(rest);
+        if batch.is_empty() {
+            continue;
+        }
+
         // A snapshot that is being installed may have delivered the row of `garbage`, but not its value yet. The value
         // would then never be deleted. The next round continues instead.
-        if !batch.is_empty() {
-            let Some(written) =
-                multiraft.while_rows_are_unchanged(|| engine.write(batch, Durability::Buffered))
-            else {
-                return Ok(());
-            };
-            written?;
+        let write = || engine.write(batch, Durability::Buffered);
+        match multiraft.while_rows_are_unchanged(write) {
+            Some(written) => written?,
+            None => return Ok(()),
         }
     }
     Ok(())

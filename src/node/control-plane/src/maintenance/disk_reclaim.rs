@@ -75,16 +75,19 @@ pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
     let Some(mut disk) = member.upgrade().map(|member| member.disk.own.subscribe()) else {
         return;
     };
-    while disk
-        .wait_for(|disk| disk.level != DiskLevel::Normal)
-        .await
-        .is_ok()
-    {
+    loop {
+        let is_closed = disk
+            .wait_for(|disk| disk.level != DiskLevel::Normal)
+            .await
+            .is_err();
+        if is_closed {
+            return;
+        }
         let Some(member) = member.upgrade() else {
             return;
         };
         match reclaimer.round(&member).await {
-            // This lets paused deletions continue.
+            // Clearing the baseline lets the deletions continue that were paused for lack of space.
             Ok(()) => member.disk.own.send_modify(|own| own.baseline_bytes = None),
             Err(error) => tracing::warn!(%error, "can't free disk space; retrying"),
         }
@@ -137,9 +140,9 @@ impl DiskReclaimer {
             .map(|group| group.state().stored_range().clone())
             .collect();
 
+        // Find the history that may be discarded. If there is too little, compact instead.
         let began = Instant::now();
         let mut histories = self.find_histories(groups, &ranges).await?;
-
         self.retain_expendable(member, usage, &ranges, &mut histories)
             .await?;
         if !is_worth_discarding(usage, &histories) {
@@ -157,6 +160,7 @@ impl DiskReclaimer {
             return Ok(());
         }
 
+        // Discard the history, unless the disk has enough space by now.
         if member.disk.own().level == DiskLevel::Full {
             self.follow_up_until = Instant::now() + FOLLOW_UP;
         }
@@ -166,9 +170,7 @@ impl DiskReclaimer {
         shrink_log(member).await
     }
 
-    /// Keeps only the histories that may be discarded, which makes all replicas lose them. That is justified while following
-    /// up an earlier discard, or if the versions of deleted keys would free enough space. Otherwise, it is justified only for
-    /// the shards that lack a majority with space, and so refuse writes.
+    /// Keeps only the histories that may be discarded. All replicas would lose them, so there must be a good reason.
     async fn retain_expendable(
         &self,
         member: &Member,
@@ -176,11 +178,14 @@ impl DiskReclaimer {
         ranges: &[KeyRange],
         histories: &mut Vec<ReplicaHistory>,
     ) -> Result<()> {
-        if !self.is_following_up() && !self.can_deletions_free_disk(usage, ranges).await? {
-            let with_space = member.disk.nodes_with_space(member.multiraft());
-            histories
-                .retain(|history| !is_majority(&with_space, &history.group.state().descriptor));
+        // All may be discarded shortly after an earlier discard, or if the versions of deleted keys would free enough space.
+        if self.is_following_up() || self.can_deletions_free_disk(usage, ranges).await? {
+            return Ok(());
         }
+
+        // Otherwise, only those of the shards that refuse writes, because they lack a majority with space.
+        let with_space = member.disk.nodes_with_space(member.multiraft());
+        histories.retain(|history| !is_majority(&with_space, &history.group.state().descriptor));
         Ok(())
     }
 
@@ -196,10 +201,10 @@ impl DiskReclaimer {
     ) -> Result<Vec<ReplicaHistory>> {
         let ranges = ranges.to_vec();
         let search = move |engine: &dyn Engine| mvcc::old_versions(&*engine.view(), &ranges);
-        let found = self.compactor.on_engine(search).await?;
+        let versions_by_group = self.compactor.on_engine(search).await?;
 
         let mut histories = Vec::new();
-        for (group, versions) in groups.into_iter().zip(found) {
+        for (group, versions) in groups.into_iter().zip(versions_by_group) {
             if let Some(versions) = versions {
                 histories.push(ReplicaHistory { group, versions });
             }
@@ -301,10 +306,13 @@ fn is_worth_discarding(usage: DiskUsage, histories: &[ReplicaHistory]) -> bool {
 
 /// Shrinks the Raft log if it is large compared with the space that is left.
 async fn shrink_log(member: &Member) -> Result<()> {
-    let is_short = |usage: &DiskUsage| member.multiraft().log_bytes() > usage.spare_bytes() / 8;
-    let Some(usage) = member.disk.own().usage.filter(is_short) else {
+    let Some(usage) = member.disk.own().usage else {
         return Ok(());
     };
+    if member.multiraft().log_bytes() <= usage.spare_bytes() / 8 {
+        return Ok(());
+    }
+
     if member.disk.own().level == DiskLevel::Full {
         member.multiraft().release_log_of_copies(MAX_COPY_LOG_BYTES);
     }
@@ -313,7 +321,7 @@ async fn shrink_log(member: &Member) -> Result<()> {
         .shrink_log(member.multiraft().groups(), usage.available_bytes() / 4)
         .await?;
 
-    // The next step depends on whether this was enough. The first measurement may have begun too early.
+    // The next step needs the new free space. Wait for two measurements, because the first may have begun too early.
     let mut measurements = member.disk.own.subscribe();
     for _ in 0..2 {
         measurements

@@ -44,6 +44,8 @@ pub async fn run(member: Weak<Member>, engine: SharedEngine) {
         let Some(member) = member.upgrade() else {
             return;
         };
+
+        // A complete sweep begins at the start of the queue.
         let is_complete = Instant::now() >= complete_at;
         let mut sweep = Sweep {
             now_unix_ms: estimated_now(&member).unix_ms(),
@@ -56,6 +58,7 @@ pub async fn run(member: Weak<Member>, engine: SharedEngine) {
         }
         drop(member);
 
+        // The longer the reads have taken, the later the next sweep of the same kind begins.
         let pause = sweep.read_time * PAUSE_FACTOR;
         if is_complete {
             complete_at = Instant::now() + COMPLETE_SWEEP_INTERVAL.max(pause * PAUSE_FACTOR);
@@ -107,22 +110,29 @@ impl Sweep {
             let led = self.led_keys(member, page.keys);
             self.read_time += began.elapsed();
 
-            let deletions = led.into_iter().map(|(shard, due)| async move {
-                (shard, delete(member, &due.replica, due.keys).await)
-            });
-            for (shard, result) in futures::future::join_all(deletions).await {
-                if let Err(error) = result {
-                    tracing::debug!(%shard, %error, "can't delete expired keys; retrying");
-                    self.failed.insert(shard);
-                }
-            }
+            self.delete_in_shards(member, led).await;
             rest = page.rest;
         }
+
         let lag_ms = self
             .oldest_unix_ms
             .map_or(0, |oldest| self.now_unix_ms - oldest);
         metrics::gauge!("kvorum_expiry_lag_seconds").set(Duration::from_millis(lag_ms));
         Ok(())
+    }
+
+    /// Deletes the keys in all shards at once.
+    async fn delete_in_shards(&mut self, member: &Member, shards: BTreeMap<ShardId, DueKeys>) {
+        let deletions = shards.into_iter().map(|(shard, due)| async move {
+            let result = delete(member, &due.replica, due.keys).await;
+            (shard, result)
+        });
+        for (shard, result) in futures::future::join_all(deletions).await {
+            if let Err(error) = result {
+                tracing::debug!(%shard, %error, "can't delete expired keys; retrying");
+                self.failed.insert(shard);
+            }
+        }
     }
 
     /// Groups the due keys of the shards that this node leads.
@@ -134,6 +144,7 @@ impl Sweep {
             };
             self.oldest_unix_ms.get_or_insert(due_unix_ms);
             let of_shard = shards.entry(replica.group().id()).or_insert_with(|| {
+                // This is the shard's oldest key. If it is very late, wake the shard.
                 if self.now_unix_ms - due_unix_ms >= WAKE_AFTER_MS {
                     replica.group().mark_used();
                 }
@@ -144,6 +155,8 @@ impl Sweep {
             });
             of_shard.keys.push(key);
         }
+
+        // Skip the shards that have failed in this sweep, or that another node leads.
         shards
             .retain(|shard, due| !self.failed.contains(shard) && due.replica.check_leads().is_ok());
         shards

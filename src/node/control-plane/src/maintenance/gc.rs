@@ -49,11 +49,9 @@ pub async fn run(
     stopping: CancellationToken,
 ) {
     let mut timer = AlignedTimer::new(gc_interval(changelog));
-    let Some(mut protections) = member
-        .upgrade()
-        .map(|member| member.protections.applied.subscribe())
-    else {
-        return;
+    let mut protections = match member.upgrade() {
+        Some(member) => member.protections.applied.subscribe(),
+        None => return,
     };
     // The shards that were not due in the last pass, with the inputs of that check.
     let mut checked = HashMap::new();
@@ -68,14 +66,14 @@ pub async fn run(
             return;
         };
 
-        // A pass visits all replicas, and owners renew their protections often. So only the timer starts one.
+        // Protections are renewed often, and a pass visits all replicas. So a changed protection only updates the gaps.
         match ProtectionsView::read(&member).await {
             Ok(known) => {
-                if is_tick
-                    && let Err(error) =
-                        advance_safe_points(&member, changelog, &known, &mut checked).await
-                {
-                    tracing::debug!(%error, "can't advance the safe points; retrying");
+                if is_tick {
+                    let pass = advance_safe_points(&member, changelog, &known, &mut checked);
+                    if let Err(error) = pass.await {
+                        tracing::debug!(%error, "can't advance the safe points; retrying");
+                    }
                 }
                 if let Err(error) = protected_history::update_gaps(&member, &known).await {
                     tracing::debug!(%error, "can't check the backup schedules for gaps; retrying");
@@ -83,6 +81,7 @@ pub async fn run(
             }
             Err(error) => tracing::debug!(%error, "can't read the protected timestamps; retrying"),
         }
+
         if is_tick && let Err(error) = compactor.publish(&member).await {
             tracing::warn!(%error, "can't sync the safe points; no old data is deleted until the next attempt");
         }
@@ -115,9 +114,11 @@ async fn advance_safe_points(
     kvorum_platform::count_work("gc_passes", 1);
     let checked_before = std::mem::take(checked);
     let estimate = estimated_now(member);
+
     // The oldest protected timestamp may be outdated. It only avoids useless advances, which would wake the shards.
     let oldest_protected = protected_history::revoke_oversized(member, changelog, known).await?;
     let protected = oldest_protected.unwrap_or(Timestamp::MAX);
+
     // The up-to-date limit that the protections set. Reading it wakes the system shard, so it is read only once, for
     // the first shard that is due.
     let mut confirmed_deletable = None;
@@ -144,17 +145,17 @@ async fn advance_safe_points(
                 }
             }
         }
-        if after_writes.is_none()
-            && limits_when_idle(&state, changelog, protected, estimate).is_none()
-        {
+        let is_due = after_writes.is_some()
+            || limits_when_idle(&state, changelog, protected, estimate).is_some();
+        if !is_due {
             checked.insert(shard, inputs);
             continue;
         }
 
         // The estimate only selects the shards. A timestamp from the oracle decides what is deleted.
         let now = member.timestamps.take(1).await?;
-        let when_idle =
-            limits_when_idle(&state, changelog, protected, member.timestamps.reached(now));
+        let cluster_time = member.timestamps.reached(now);
+        let when_idle = limits_when_idle(&state, changelog, protected, cluster_time);
         let Some(limits) = after_writes.or(when_idle) else {
             continue;
         };
@@ -164,21 +165,31 @@ async fn advance_safe_points(
         };
         confirmed_deletable = Some(deletable);
 
-        let id = RequestId {
-            seen_ts: now,
-            unique: rand::random(),
-        };
-        let advance = Operation::AdvanceSafePoint {
+        let limits = HistoryLimits {
             safe_point: limits.safe_point.min(deletable),
             truncated: limits.truncated.min(deletable),
-            is_urgent: false,
         };
         // If this fails, for example because the shard has no majority, continue with the other shards.
-        let deadline = Instant::now() + ADVANCE_TIMEOUT;
-        if let Err(error) = replica.execute(id, &advance, deadline).await {
+        if let Err(error) = advance(&replica, limits, now).await {
             tracing::debug!(%shard, %error, "can't advance the safe point; retrying");
         }
     }
+    Ok(())
+}
+
+/// Writes new limits to the log of a shard. `now` is a new timestamp.
+async fn advance(replica: &Replica, limits: HistoryLimits, now: Timestamp) -> Result<()> {
+    let id = RequestId {
+        seen_ts: now,
+        unique: rand::random(),
+    };
+    let operation = Operation::AdvanceSafePoint {
+        safe_point: limits.safe_point,
+        truncated: limits.truncated,
+        is_urgent: false,
+    };
+    let deadline = Instant::now() + ADVANCE_TIMEOUT;
+    replica.execute(id, &operation, deadline).await?;
     Ok(())
 }
 
@@ -218,9 +229,9 @@ async fn limits_after_writes(
     let truncated = by_age.max(by_size.unwrap_or_default()).min(protected);
 
     // Keep the versions that running transactions need, and those to which the remaining changelog refers.
-    let safe_point = before_last_write(limits::RETENTION_MS)
-        .min(truncated.max(state.truncated))
-        .min(protected);
+    let for_transactions = before_last_write(limits::RETENTION_MS);
+    let for_changelog = truncated.max(state.truncated);
+    let safe_point = for_transactions.min(for_changelog).min(protected);
 
     // Each advance is a write to the log, so small ones wait unless the changelog is too large.
     let interval_ms = as_ms(gc_interval(changelog));
@@ -228,7 +239,10 @@ async fn limits_after_writes(
     let is_due = has_advanced(safe_point, state.safe_point)
         || has_advanced(truncated, state.truncated)
         || (by_size.is_some() && truncated > state.truncated);
-    Ok(is_due.then_some(HistoryLimits {
+    if !is_due {
+        return Ok(None);
+    }
+    Ok(Some(HistoryLimits {
         safe_point,
         truncated,
     }))
@@ -237,10 +251,10 @@ async fn limits_after_writes(
 /// Estimates the cluster's time. Unlike a new timestamp, this doesn't wake the system shard.
 pub(crate) fn estimated_now(member: &Member) -> Timestamp {
     let clock = Timestamp::from_ms(member.clocks.compare().cautious_time().0);
-    member
-        .timestamps
-        .cluster_time()
-        .map_or(clock, |time| time.max(clock))
+    match member.timestamps.cluster_time() {
+        Some(cluster_time) => cluster_time.max(clock),
+        None => clock,
+    }
 }
 
 /// Returns the time between two passes.

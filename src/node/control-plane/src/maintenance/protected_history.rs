@@ -79,17 +79,15 @@ pub async fn revoke_oversized(
             .call_system_leader(CALL, &ProtectionsCall::RevokeThrough(oldest))
             .await?;
         reached("protection_revoked");
-        let revoked = protections
-            .by_owner()
-            .iter()
-            .filter(|(_, protection)| protection.ts == oldest);
-        for (owner, _) in revoked {
-            tracing::warn!(
-                owner,
-                size_bytes = size.total_bytes,
-                limit_bytes,
-                "revoked a protected timestamp, because its history needs too much space"
-            );
+        for (owner, protection) in protections.by_owner() {
+            if protection.ts == oldest {
+                tracing::warn!(
+                    owner,
+                    size_bytes = size.total_bytes,
+                    limit_bytes,
+                    "revoked a protected timestamp, because its history needs too much space"
+                );
+            }
         }
     }
 

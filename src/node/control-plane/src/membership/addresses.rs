@@ -264,7 +264,7 @@ async fn ask(connector: &Connector, member: &Arc<Member>, addr: &str) -> Result<
         return Ok(());
     }
 
-    let asked = Peer {
+    let replying_node = Peer {
         node_id: reply.node_id,
         store_id: reply.store_id,
         grpc_addr: reply.grpc_addr,
@@ -272,7 +272,7 @@ async fn ask(connector: &Connector, member: &Arc<Member>, addr: &str) -> Result<
         zone: reply.zone,
         version: reply.version,
     };
-    for peer in std::iter::once(asked).chain(reply.connected) {
+    for peer in std::iter::once(replying_node).chain(reply.connected) {
         let record = peer_client::peer_from_proto(peer)?;
         let multiraft = member.multiraft().clone();
         if multiraft.is_connected(record.id) || multiraft.peers().is_removed(record.id) {

@@ -121,8 +121,11 @@ fn spread_over_zones(mut candidates: Vec<(NodeId, &str)>, count: usize) -> Vec<N
     let mut chosen_zones: Vec<&str> = Vec::new();
     while chosen.len() < count {
         let replicas_in = |zone: &str| chosen_zones.iter().filter(|other| **other == zone).count();
-        let counts = candidates.iter().map(|(_, zone)| replicas_in(zone));
-        let Some((best, _)) = counts.enumerate().min_by_key(|(_, replicas)| *replicas) else {
+        let best = (0..candidates.len()).min_by_key(|position| {
+            let (_, zone) = candidates[*position];
+            replicas_in(zone)
+        });
+        let Some(best) = best else {
             break;
         };
 

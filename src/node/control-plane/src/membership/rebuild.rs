@@ -29,7 +29,7 @@ use kvorum_multiraft::{DamageKind, NodeDamage};
 use kvorum_platform::fs::file_system;
 use kvorum_platform::sync_mark::SyncMark;
 use kvorum_platform::task;
-use kvorum_protocol::v1::NodeState;
+use kvorum_protocol::v1::{GetPlacementReply, NodeState};
 use kvorum_replica::peer_call::Protobuf;
 use kvorum_rows::engine::SharedEngine;
 use kvorum_tls::Connector;
@@ -184,27 +184,29 @@ pub fn attach(config: &NodeConfig, engine: &SharedEngine, member: &Arc<Member>) 
 
     // Errors about damaged files also report the damage, which starts the rebuild.
     let member = Arc::downgrade(member);
-    engine.on_corruption(Box::new(move |error| {
-        let Some(member) = member.upgrade() else {
-            return error;
-        };
-        member.multiraft().report_corruption(&error);
-        let NodeRecord { id, grpc_addr, .. } = &member.record;
-        // After `Unavailable`, clients try the other replicas.
-        let kind = if member.multiraft().peers().all().is_empty() {
-            ErrorKind::Corrupt
-        } else {
-            ErrorKind::Unavailable
-        };
-        Error::new(
-            kind,
-            format!(
-                "node {id} at {grpc_addr} has a damaged file ({}): run `kvorum doctor`",
-                error.message
-            ),
-        )
+    engine.on_corruption(Box::new(move |error| match member.upgrade() {
+        Some(member) => report_damaged_file(&member, &error),
+        None => error,
     }));
     Ok(())
+}
+
+/// Records the damage, and returns the error for the request that has found it.
+fn report_damaged_file(member: &Member, error: &Error) -> Error {
+    member.multiraft().report_corruption(error);
+
+    // After `Unavailable`, clients try the other replicas.
+    let kind = if member.multiraft().peers().all().is_empty() {
+        ErrorKind::Corrupt
+    } else {
+        ErrorKind::Unavailable
+    };
+    let NodeRecord { id, grpc_addr, .. } = &member.record;
+    let message = format!(
+        "node {id} at {grpc_addr} has a damaged file ({}): run `kvorum doctor`",
+        error.message
+    );
+    Error::new(kind, message)
 }
 
 fn report_unfinished(record: &RebuildRecord) -> Problem {
@@ -227,6 +229,8 @@ fn report_unfinished(record: &RebuildRecord) -> Problem {
 pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member>) -> Error {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
+
+        // Step 4, for an earlier rebuild.
         if member.rebuild.lock().unfinished.is_some() {
             let data_dir = config.data_dir.clone();
             let member = member.clone();
@@ -247,7 +251,7 @@ pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member
             };
         }
 
-        // The cluster refuses while a shard needs this node. The status shows why, and the next check asks again.
+        // Steps 1 and 2. The cluster refuses while a shard needs this node. The status shows why, and the next check asks again.
         leadership_transfer::transfer_all(member.multiraft()).await;
         let join = peer_addresses(member);
         match begin(connector, &config.data_dir, &member.record, damage, join).await {
@@ -302,8 +306,8 @@ fn rejoin_obstacle(config: &NodeConfig, member: &Member) -> Option<String> {
     }
     let fork_mark = config.data_dir.join(FORK_FILE_NAME);
     let mut marks = config.rejoin_unless.iter().chain([&fork_mark]);
-    let found = marks.find(|file| file_system().contains(file))?;
-    Some(format!("{} exists", found.display()))
+    let mark = marks.find(|file| file_system().contains(file))?;
+    Some(format!("{} exists", mark.display()))
 }
 
 /// Returns a problem if a removed node may have the only copy of acknowledged writes.
@@ -343,16 +347,7 @@ async fn starts_after_removal_began(member: &Member) -> bool {
             .await
         {
             Ok(Protobuf(placement)) => {
-                let stays = placement.nodes.iter().any(|placed| {
-                    let is_this_node = placed
-                        .node
-                        .as_ref()
-                        .is_some_and(|node| node.id == member.record.id.0);
-                    let is_leaving =
-                        matches!(placed.state(), NodeState::Decommissioning | NodeState::Lost);
-                    is_this_node && !is_leaving
-                });
-                if stays {
+                if is_staying(&placement, member.record.id) {
                     tracing::info!("the cluster has confirmed that this node is still a member");
                     return false;
                 }
@@ -364,6 +359,15 @@ async fn starts_after_removal_began(member: &Member) -> bool {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
     true
+}
+
+/// Whether the cluster lists a node, and the node isn't leaving.
+fn is_staying(placement: &GetPlacementReply, id: NodeId) -> bool {
+    placement.nodes.iter().any(|placed| {
+        let is_this_node = placed.node.as_ref().is_some_and(|node| node.id == id.0);
+        let is_leaving = matches!(placed.state(), NodeState::Decommissioning | NodeState::Lost);
+        is_this_node && !is_leaving
+    })
 }
 
 /// Begins the rebuild of a member that can't start because of `error`, if the error is damage and the nodes in `--join`

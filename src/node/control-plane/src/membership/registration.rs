@@ -55,6 +55,7 @@ pub async fn register(
     };
     check_address(member, &peers, &joining)?;
 
+    // A node that repeats its request keeps its ID.
     let registry = cluster_map::registry(&system)?;
     let is_same_node = |record: &&NodeRecord| record.store == joining.store;
     let id = if let Some(registered) = registry.iter().find(is_same_node) {
@@ -89,7 +90,7 @@ async fn pass_on(
     joining: &NodeRecord,
     accepted: ClusterVersion,
 ) -> Result<JoinReply> {
-    let mut last = Error::unavailable(
+    let mut last_error = Error::unavailable(
         "this node has no replica of the node registry, and knows no other node",
     );
 
@@ -103,18 +104,18 @@ async fn pass_on(
             Ok(Err(error))
                 if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Undetermined) =>
             {
-                last = error;
+                last_error = error;
             }
             Ok(reply) => return reply,
             Err(_) => {
-                last = Error::unavailable(format!(
+                last_error = Error::unavailable(format!(
                     "node {} has not registered the new node in time",
                     peer.id
                 ))
             }
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Checks that no other running node has the address of the new node. The address of a node that is down is

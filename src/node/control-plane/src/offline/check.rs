@@ -118,10 +118,10 @@ impl DirectoryReport {
     }
 
     fn check_data(&mut self, directory: &OfflineDirectory) -> Result<()> {
-        self.note(crate::membership::rebuild::check_record(&directory.path))?;
+        self.unless_damaged(crate::membership::rebuild::check_record(&directory.path))?;
 
         // Without the identity, the format of the other files is unknown.
-        let Some(identity) = self.note(directory.identity())? else {
+        let Some(identity) = self.unless_damaged(directory.identity())? else {
             return Ok(());
         };
         self.summary.cluster_version = Some(identity.version.0);
@@ -137,21 +137,21 @@ impl DirectoryReport {
         self.summary.node_id = Some(membership.node_id.0);
 
         // Check the log and the store, each on its own.
-        let log = self.note(directory.log())?;
+        let log = self.unless_damaged(directory.log())?;
         if let Some(damage) = log.as_ref().and_then(SegmentLog::corruption) {
-            self.note_error(damage.clone())?;
+            self.record_damage(damage.clone())?;
         }
-        let Some(OfflineStore { engine, damage }) = self.note(directory.store())? else {
+        let Some(OfflineStore { engine, damage }) = self.unless_damaged(directory.store())? else {
             return Ok(());
         };
         if let Some(damage) = damage {
-            self.note_error(damage)?;
+            self.record_damage(damage)?;
         }
         self.check_store(&engine, membership)?;
 
         // A replica needs both.
         let Some(log) = log else { return Ok(()) };
-        let shards = self.note(kvorum_multiraft::list_groups(&engine))?;
+        let shards = self.unless_damaged(kvorum_multiraft::list_groups(&engine))?;
         for shard in shards.unwrap_or_default() {
             self.check_replica(&engine, &log, shard)?;
         }
@@ -161,13 +161,13 @@ impl DirectoryReport {
     /// Reports the damage that the node has recorded, and reads all rows.
     fn check_store(&mut self, store: &dyn Engine, membership: Membership) -> Result<()> {
         let recorded = kvorum_multiraft::stored_damage(store, membership.cluster_id);
-        if let Some(damage) = self.note(recorded)?.flatten() {
+        if let Some(damage) = self.unless_damaged(recorded)?.flatten() {
             self.problems
                 .push(replica_problems::of_damage(membership.node_id, &damage));
         }
 
         for family in Family::ALL {
-            if let Some(rows) = self.note(count_rows(store, family))? {
+            if let Some(rows) = self.unless_damaged(count_rows(store, family))? {
                 self.summary.verified_rows += rows;
             }
         }
@@ -189,7 +189,7 @@ impl DirectoryReport {
                     .push(Problem::new(ProblemKind::CatchingUp, message, fix).of_shard(shard));
                 return Ok(());
             }
-            Err(error) => return self.note_error(error),
+            Err(error) => return self.record_damage(error),
         };
 
         if replica.copies.iter().any(|copy| copy.has_diverged) {
@@ -198,7 +198,7 @@ impl DirectoryReport {
                 .push(Problem::new(ProblemKind::CorruptData, message, REPLACE).of_shard(shard));
         }
         if let Some(gap) = replica.gap {
-            self.note_error(gap)?;
+            self.record_damage(gap)?;
         }
 
         let voters = &replica.state.descriptor.replicas;
@@ -212,19 +212,19 @@ impl DirectoryReport {
         Ok(())
     }
 
-    /// Returns the value of `result`, or `None` if it has failed because of damage; see [`note_error`](Self::note_error).
-    fn note<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
+    /// Returns the value of `result`, or `None` if it has failed because of damage; see [`record_damage`](Self::record_damage).
+    fn unless_damaged<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
         match result {
             Ok(value) => Ok(Some(value)),
             Err(error) => {
-                self.note_error(error)?;
+                self.record_damage(error)?;
                 Ok(None)
             }
         }
     }
 
     /// Turns damage into a problem. Returns any other error.
-    fn note_error(&mut self, error: Error) -> Result<()> {
+    fn record_damage(&mut self, error: Error) -> Result<()> {
         if error.kind != ErrorKind::Corrupt {
             return Err(error);
         }

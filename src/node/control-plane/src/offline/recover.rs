@@ -241,10 +241,13 @@ fn recovered_unique_index(key: &[u8], version: &Version) -> Result<Option<IndexD
     let Some(new) = old.recovered()?.filter(CatalogueEntry::is_in_use) else {
         return Ok(None);
     };
-    new.building
-        .filter(|building| building.spec.kind == IndexKind::Unique)
-        .map(|building| IndexDefinition::new(new.id, building.number, building.spec))
-        .transpose()
+    let Some(building) = new.building else {
+        return Ok(None);
+    };
+    if building.spec.kind != IndexKind::Unique {
+        return Ok(None);
+    }
+    IndexDefinition::new(new.id, building.number, building.spec).map(Some)
 }
 
 /// Returns the value of a row in the new cluster, or `None` if the row describes the old cluster's nodes or shards.

@@ -399,13 +399,13 @@ fn choose_sources(nodes: &[SurvivingNode]) -> Vec<(KeyRange, Option<RangeSource>
     // `positions[i]` is the replica that has `copies[i]`.
     let mut copies = Vec::new();
     let mut positions = Vec::new();
-    for (node_at, node) in nodes.iter().enumerate() {
-        for (replica_at, replica) in node.replicas.iter().enumerate() {
+    for (node_index, node) in nodes.iter().enumerate() {
+        for (replica_index, replica) in node.replicas.iter().enumerate() {
             for copy in &replica.copies {
                 copies.push(copy.clone());
                 positions.push(ReplicaPosition {
-                    node: node_at,
-                    replica: replica_at,
+                    node: node_index,
+                    replica: replica_index,
                 });
             }
         }

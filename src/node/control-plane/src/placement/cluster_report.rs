@@ -37,6 +37,11 @@ impl ClusterReport {
         cluster_report
     }
 
+    /// Returns the record of each node, together with its description in the view.
+    pub fn records_and_nodes(&self) -> impl Iterator<Item = (&NodeRecord, &PlacementNode)> {
+        self.nodes.iter().zip(&self.view.nodes)
+    }
+
     pub fn node(&self, id: NodeId) -> Option<&PlacementNode> {
         self.view.nodes.iter().find(|node| node.id == id)
     }
@@ -93,23 +98,25 @@ impl KnownShards {
         reports: &BTreeMap<NodeId, NodeReport>,
         record: &PlacementRecord,
     ) -> Self {
-        let led = newest_leader_reports(reports);
+        let leader_reports = newest_leader_reports(reports);
 
         // The descriptor in a report is newer than that in the catalogue, so it replaces it.
-        let reported = led.values().map(|report| report.shard.descriptor.clone());
+        let reported = leader_reports
+            .values()
+            .map(|report| report.shard.descriptor.clone());
         let mut by_id = BTreeMap::new();
         for descriptor in catalogue.into_iter().chain(reported) {
             by_id.insert(descriptor.id, descriptor);
         }
         let descriptors =
             cluster_map::without_merged(by_id.into_values().collect(), |descriptor| descriptor);
-        let merge_targets = merge_targets(&descriptors, &led);
+        let merge_targets = merge_targets(&descriptors, &leader_reports);
 
         let mut shards = Vec::new();
         let mut ranges = BTreeMap::new();
         for descriptor in descriptors {
             let id = descriptor.id;
-            let mut shard = match led.get(&id) {
+            let mut shard = match leader_reports.get(&id) {
                 Some(report) => PlacementShard {
                     last_move: record.moves.get(&id).copied(),
                     merge_into: merge_targets.get(&id).copied(),
@@ -127,32 +134,32 @@ impl KnownShards {
 
 /// Returns the report with the highest term for each shard. A former leader may not know yet that it was replaced.
 fn newest_leader_reports(reports: &BTreeMap<NodeId, NodeReport>) -> LeaderReports<'_> {
-    let mut led = LeaderReports::new();
+    let mut leader_reports = LeaderReports::new();
     for (&leader, report) in reports {
         for shard in &report.led {
             let id = shard.descriptor.id;
-            if led
+            if leader_reports
                 .get(&id)
                 .is_none_or(|other| other.shard.term < shard.term)
             {
-                led.insert(id, LeaderReport { leader, shard });
+                leader_reports.insert(id, LeaderReport { leader, shard });
             }
         }
     }
-    led
+    leader_reports
 }
 
 /// Returns the left neighbour of each shard that may be merged into it automatically. `descriptors` are in key order.
 fn merge_targets(
     descriptors: &[ShardDescriptor],
-    led: &LeaderReports<'_>,
+    leader_reports: &LeaderReports<'_>,
 ) -> BTreeMap<ShardId, ShardId> {
     let mut targets = BTreeMap::new();
     for (left, right) in descriptors.iter().tuple_windows() {
-        let Some(left_report) = led.get(&left.id) else {
+        let Some(left_report) = leader_reports.get(&left.id) else {
             continue;
         };
-        let Some(right_report) = led.get(&right.id) else {
+        let Some(right_report) = leader_reports.get(&right.id) else {
             continue;
         };
         let are_adjacent = left.range.end.as_ref() == Some(&right.range.start);

@@ -71,21 +71,20 @@ impl ComparisonRound {
     }
 
     fn next_part(&mut self, now: Instant) -> Option<KeyRange> {
-        if self
-            .failure
-            .is_some_and(|failure| now < failure.at + failure.pause)
+        if let Some(failure) = self.failure
+            && now < failure.at + failure.pause
         {
-            None
-        } else {
-            self.parts.pop_front()
+            return None;
         }
+        self.parts.pop_front()
     }
 
     /// Postpones a part that has failed. Returns the pause before the next part.
     fn postpone(&mut self, part: KeyRange, now: Instant, interval: Duration) -> Duration {
-        let pause = self
-            .failure
-            .map_or(interval / RETRY_DIVISOR, |failure| failure.pause * 2);
+        let pause = match self.failure {
+            Some(previous) => previous.pause * 2,
+            None => interval / RETRY_DIVISOR,
+        };
         self.parts.push_back(part);
         self.failure = Some(PartFailure { at: now, pause });
         pause
@@ -102,12 +101,10 @@ pub async fn run(member: Weak<Member>, interval: Duration) {
         let Some(member) = member.upgrade() else {
             return;
         };
-        let led = member
-            .replicas()
-            .all()
-            .into_iter()
-            .filter(|replica| replica.check_leads().is_ok());
-        let led: Vec<_> = led.collect();
+
+        // Forget the shards that this node no longer leads.
+        let mut led = member.replicas().all();
+        led.retain(|replica| replica.check_leads().is_ok());
         let led_shards: HashSet<ShardId> = led.iter().map(|replica| replica.group().id()).collect();
         rounds.retain(|shard, _| led_shards.contains(shard));
 
@@ -211,12 +208,15 @@ async fn mark_diverged(member: &Member, replica: &Replica, range: &KeyRange) -> 
 fn record_dispute(replica: &Replica, compared: &KeyRange, is_disputed: bool) {
     let state = replica.group().state();
     let mut disputed = replica.disputed_ranges.lock();
-    let in_shard = disputed
-        .iter()
-        .filter_map(|range| range.intersect(&state.descriptor.range));
-    *disputed = in_shard
-        .flat_map(|range| range.without([compared]))
-        .collect();
+
+    // Keep the earlier results that are still in the shard, and outside of `compared`.
+    let mut remaining = Vec::new();
+    for range in disputed.iter() {
+        if let Some(in_shard) = range.intersect(&state.descriptor.range) {
+            remaining.extend(in_shard.without([compared]));
+        }
+    }
+    *disputed = remaining;
     if is_disputed {
         disputed.push(compared.clone());
     }
@@ -238,22 +238,23 @@ pub fn problem(member: &Member) -> Option<Problem> {
 
 /// Returns the nodes whose checksum differs from that of the majority, or `None` if there is no majority.
 fn diverged(checksums: &[(NodeId, RowsChecksum)]) -> Option<Vec<NodeId>> {
-    let count = |wanted: &RowsChecksum| {
+    let count_equal = |wanted: &RowsChecksum| {
         checksums
             .iter()
-            .filter(|(_, found)| found == wanted)
+            .filter(|(_, checksum)| checksum == wanted)
             .count()
     };
     let (_, majority) = checksums
         .iter()
-        .find(|(_, found)| count(found) > checksums.len() / 2)?;
-    Some(
-        checksums
-            .iter()
-            .filter(|(_, found)| found != majority)
-            .map(|(node, _)| *node)
-            .collect(),
-    )
+        .find(|(_, checksum)| count_equal(checksum) > checksums.len() / 2)?;
+
+    let mut nodes = Vec::new();
+    for (node, checksum) in checksums {
+        if checksum != majority {
+            nodes.push(*node);
+        }
+    }
+    Some(nodes)
 }
 
 /// Returns the checksums of all voters.

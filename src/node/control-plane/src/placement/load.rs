@@ -36,6 +36,23 @@ struct WorkTotals {
     range_since: Timestamp,
 }
 
+impl WorkTotals {
+    /// Returns the load in the `period` since `earlier`.
+    fn load_since(self, earlier: Self, period: Duration) -> ShardLoad {
+        let per_s = |count: u64| count * 1000 / period.as_millis() as u64;
+        let reads_per_s = per_s(self.reads.saturating_sub(earlier.reads));
+        let writes_per_s = per_s(self.writes.saturating_sub(earlier.writes));
+        let busy_time = self.write_time.saturating_sub(earlier.write_time);
+        ShardLoad {
+            requests_per_s: Some(reads_per_s + writes_per_s),
+            writes_per_s,
+            reads_per_s,
+            busy_percent: (busy_time.as_micros() * 100 / period.as_micros()) as u64,
+            is_indivisible: false,
+        }
+    }
+}
+
 #[derive(Clone)]
 struct MeasuredLoad {
     /// The end of the period.
@@ -79,19 +96,7 @@ impl ShardLoads {
             // Another node has led the shard in the meantime, or the shard has other keys now.
             *last = unknown;
         } else if period >= LOAD_PERIOD {
-            let per_s = |after: u64, before| {
-                after.saturating_sub(before) * 1000 / period.as_millis() as u64
-            };
-            let reads_per_s = per_s(totals.reads, last.totals.reads);
-            let writes_per_s = per_s(totals.writes, last.totals.writes);
-            let worked = totals.write_time.saturating_sub(last.totals.write_time);
-            let load = ShardLoad {
-                requests_per_s: Some(reads_per_s + writes_per_s),
-                writes_per_s,
-                reads_per_s,
-                busy_percent: (worked.as_micros() * 100 / period.as_micros()) as u64,
-                is_indivisible: false,
-            };
+            let load = totals.load_since(last.totals, period);
             *last = MeasuredLoad {
                 measured: now,
                 totals,

@@ -51,31 +51,41 @@ const BOUNDARY_TIMEOUT: Duration = Duration::from_secs(1);
 /// `Conflict` or `Unavailable` if the shards can't be merged now. `Undetermined` if they may have been merged.
 pub async fn merge(member: &Arc<Member>, replica: &Arc<Replica>, into: ShardId) -> Result<()> {
     let group = replica.group();
-    check(member, group, into)?;
+    check_mergeable(member, group, into)?;
     prepare_freeze(member, group).await?;
     reached("freeze_prepared");
 
     // The preparation can take long, so check again.
-    let neighbour = check(member, group, into)?;
-    let at = match execute(member, replica, Operation::Freeze { into }).await? {
+    let neighbour = check_mergeable(member, group, into)?;
+    let frozen_at = match execute(member, replica, Operation::Freeze { into }).await? {
         Outcome::Frozen { at } => at,
         other => return Err(unexpected(&other)),
     };
     reached("shard_frozen");
 
-    // `ask_to_absorb` fails if the outcome is unknown. The shard then stays frozen until `settle` finds out.
-    let refusal = match confirm_freeze(member, group, at).await {
-        Ok(()) => match ask_to_absorb(member, group, &neighbour, at).await? {
-            None => return Ok(()),
-            Some(reason) => Error::new(ErrorKind::Conflict, reason),
-        },
-        Err(error) => error,
-    };
+    if let Err(error) = confirm_freeze(member, group, frozen_at).await {
+        unfreeze_after_refusal(member, replica, frozen_at).await?;
+        return Err(error);
+    }
 
-    // The shard was certainly not absorbed, so it can serve its keys again.
+    // This fails if the outcome is unknown. The shard then stays frozen until `settle` finds out.
+    let refusal = ask_to_absorb(member, group, &neighbour, frozen_at).await?;
+    if let Some(reason) = refusal {
+        unfreeze_after_refusal(member, replica, frozen_at).await?;
+        return Err(Error::new(ErrorKind::Conflict, reason));
+    }
+    Ok(())
+}
+
+/// Lets a shard that was certainly not absorbed serve its keys again.
+async fn unfreeze_after_refusal(
+    member: &Member,
+    replica: &Replica,
+    frozen_at: Timestamp,
+) -> Result<()> {
     reached("merge_refused");
-    execute(member, replica, Operation::Unfreeze { frozen_at: at }).await?;
-    Err(refusal)
+    execute(member, replica, Operation::Unfreeze { frozen_at }).await?;
+    Ok(())
 }
 
 /// Asks the leader of `neighbour` to absorb a shard that was frozen at `at`. Returns `None` if it has done so, and the
@@ -124,7 +134,7 @@ fn is_frozen_at(state: &ShardState, at: Timestamp) -> bool {
 
 /// Checks whether the shard of `group` can be merged into the shard `into`. Returns this node's replica of
 /// `into`.
-fn check(member: &Member, group: &Group, into: ShardId) -> Result<Arc<Group>> {
+fn check_mergeable(member: &Member, group: &Group, into: ShardId) -> Result<Arc<Group>> {
     let refuse = |reason| Err(convert::refusal_to_error(&Refusal::CannotAbsorb(reason)));
     let Some(neighbour) = member.multiraft().group(into) else {
         return refuse(MergeRefusalReason::DifferentReplicas);
@@ -136,8 +146,7 @@ fn check(member: &Member, group: &Group, into: ShardId) -> Result<Arc<Group>> {
     }
 
     let members = group.members();
-    let others = neighbour.members();
-    if members != others {
+    if members != neighbour.members() {
         return refuse(MergeRefusalReason::DifferentReplicas);
     }
     if members.is_joint || !members.learners.is_empty() {
@@ -306,24 +315,32 @@ pub async fn settle(
             execute(member, replica, unfreeze).await.map(drop)
         }
         MergeOutcome::Separate => Ok(()),
-        MergeOutcome::Absorbed => {
-            // This node may still have to apply the merge, for which it needs the rows.
-            if let Some(neighbour) = member.replicas().of(frozen.into) {
-                let deadline = Instant::now() + BOUNDARY_TIMEOUT;
-                neighbour
-                    .ready(ReadRequirement::Latest(Vec::new()), deadline)
-                    .await?;
-            }
-
-            // A replica that is still running now has missed the merge.
-            let running = member.multiraft().group(group.id());
-            let is_still_running = running.is_some_and(|running| Arc::ptr_eq(&running, group));
-            if is_still_running && !member.multiraft().is_absorbed(group.id()) {
-                manager.remove_leftover(group.id()).await?;
-            }
-            Ok(())
-        }
+        MergeOutcome::Absorbed => remove_if_missed(member, manager, group, frozen.into).await,
     }
+}
+
+/// Removes this node's replica of a shard that `into` has absorbed, if the node has missed the merge.
+async fn remove_if_missed(
+    member: &Member,
+    manager: &ReplicaManager,
+    group: &Arc<Group>,
+    into: ShardId,
+) -> Result<()> {
+    // This node may still have to apply the merge, for which it needs the rows.
+    if let Some(neighbour) = member.replicas().of(into) {
+        let deadline = Instant::now() + BOUNDARY_TIMEOUT;
+        neighbour
+            .ready(ReadRequirement::Latest(Vec::new()), deadline)
+            .await?;
+    }
+
+    // A replica that is still running now has missed the merge.
+    let running = member.multiraft().group(group.id());
+    let is_still_running = running.is_some_and(|running| Arc::ptr_eq(&running, group));
+    if is_still_running && !member.multiraft().is_absorbed(group.id()) {
+        manager.remove_leftover(group.id()).await?;
+    }
+    Ok(())
 }
 
 /// Asks all nodes, until one knows what has happened to a shard.
@@ -389,7 +406,7 @@ pub async fn answer_find_merge(
         existed_at,
         deadline,
     } = request;
-    let touches = |state: &ShardState| {
+    let can_answer = |state: &ShardState| {
         let range = &state.descriptor.range;
         // Frozen shards can't answer. They may have been absorbed themselves before `shard` existed.
         state.descriptor.id != shard
@@ -398,9 +415,10 @@ pub async fn answer_find_merge(
     };
     for replica in member.replicas().all() {
         let group = replica.group();
-        if !touches(&group.state()) || group.leadership().token().is_none() {
+        if !can_answer(&group.state()) || group.leadership().token().is_none() {
             continue;
         }
+
         // Wait for all commands that may have been sequenced before the deadline of the merge.
         let now = member.timestamps.take(1).await?;
         if now <= deadline {
@@ -413,14 +431,12 @@ pub async fn answer_find_merge(
 
         // The shard is still separate only if its first key has been a boundary since the shard last existed.
         let state = group.state();
-        if touches(&state) {
+        if can_answer(&state) {
             let is_boundary = state.descriptor.range.end.as_ref() == Some(&start);
-            let is_separate = is_boundary && state.end_since <= existed_at;
-            return Ok(if is_separate {
-                MergeOutcome::Separate
-            } else {
-                MergeOutcome::Absorbed
-            });
+            if is_boundary && state.end_since <= existed_at {
+                return Ok(MergeOutcome::Separate);
+            }
+            return Ok(MergeOutcome::Absorbed);
         }
     }
     Err(Error::unavailable(format!(

@@ -3,7 +3,8 @@
 //! ```text
 //! driver      on the leader of the system shard: builds a view of the cluster, asks
 //!             `kvorum_placement` what to do, and sends the decisions to the leaders of the shards
-//! changes     on the leader of a shard: adds, replaces and removes replicas
+//! changes     on the leader of a shard: runs one command at a time, and remembers failures
+//! moves       on the leader of a shard: adds, replaces and removes replicas
 //! split       on the leader of a shard: splits the shard
 //! merge       on the leader of a shard: merges the shard into its left neighbour
 //! comparison  on the leader of a shard: finds replicas that differ from the others
@@ -23,6 +24,7 @@ mod driver;
 mod leaderless;
 mod load;
 mod merge;
+mod moves;
 mod record;
 pub mod redundancy;
 mod replies;
@@ -48,11 +50,12 @@ use kvorum_member::FeatureContext;
 use kvorum_member::config::NodeConfig;
 use kvorum_member::leader_tasks::next_tick;
 use kvorum_member::member::Member;
+use kvorum_multiraft::RemovalVote;
 use kvorum_placement::PlacementAction;
 use kvorum_platform::{AlignedTimer, KeyedLocks, task};
 use kvorum_replica::peer_call::CallHandlers;
 use kvorum_replica::replica::Replica;
-use kvorum_types::ShardId;
+use kvorum_types::{Result, ShardId};
 
 /// How often each node checks whether it has frozen replicas.
 const SETTLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -86,8 +89,8 @@ impl Placement {
 
     /// Regularly checks the frozen replicas on this node until the node stops; see [`merge::settle`].
     async fn settle_merges(placement: Weak<Self>, stopping: CancellationToken) {
-        let mut every = AlignedTimer::new(SETTLE_INTERVAL);
-        while let Some(placement) = next_tick(&mut every, &placement, &stopping).await {
+        let mut timer = AlignedTimer::new(SETTLE_INTERVAL);
+        while let Some(placement) = next_tick(&mut timer, &placement, &stopping).await {
             let Self {
                 member,
                 changes,
@@ -124,30 +127,12 @@ impl Placement {
 
     pub fn add_peer_calls(self: &Arc<Self>, handlers: &mut CallHandlers) {
         handlers.add(calls::REPORT, self, report::report);
-        handlers.add(
-            calls::CREATE_REPLICA,
-            self,
-            |own, new: calls::NewReplica| async move {
-                own.check_no_leftover(new.shard).await?;
-                own.manager.create(new.shard, new.range).await
-            },
-        );
-        handlers.add(calls::COMMAND, self, |own, command| async move {
-            own.changes.start(&own.member, command)
-        });
-        handlers.add(calls::REMOVED, self, |own, shard| async move {
-            if !kvorum_replica::failpoint::ignores_removals() {
-                own.start_cleanup(shard);
-            }
-            Ok(())
-        });
-        handlers.add(
-            calls::REMOVAL_VOTE,
-            &self.member,
-            |member, query: calls::RemovalQuery| async move {
-                member.group(query.shard)?.removal_vote(query.node).await
-            },
-        );
+        handlers.add(calls::CREATE_REPLICA, self, Self::answer_create_replica);
+        handlers.add(calls::COMMAND, self, Self::answer_command);
+        handlers.add(calls::REMOVED, self, Self::answer_removed);
+
+        // The calls that need only the member.
+        handlers.add(calls::REMOVAL_VOTE, &self.member, answer_removal_vote);
         handlers.add(
             calls::PREPARE_FREEZE,
             &self.member,
@@ -163,6 +148,8 @@ impl Placement {
         handlers.add(calls::CHECKSUM, &self.member, comparison::answer_checksum);
         handlers.add(calls::DIVERGED, &self.member, comparison::answer_diverged);
         handlers.add(calls::STORE_VERSION, &self.member, version::answer_store);
+
+        // The calls for the placement driver.
         handlers.add(
             calls::GET_PLACEMENT,
             &self.driver,
@@ -185,4 +172,27 @@ impl Placement {
             PlacementDriver::answer_change,
         );
     }
+
+    async fn answer_create_replica(self: Arc<Self>, new: calls::NewReplica) -> Result<()> {
+        self.check_no_leftover(new.shard).await?;
+        self.manager.create(new.shard, new.range).await
+    }
+
+    async fn answer_command(self: Arc<Self>, command: calls::PlacementCommand) -> Result<()> {
+        self.changes.start(&self.member, command)
+    }
+
+    async fn answer_removed(self: Arc<Self>, shard: ShardId) -> Result<()> {
+        if !kvorum_replica::failpoint::ignores_removals() {
+            self.start_cleanup(shard);
+        }
+        Ok(())
+    }
+}
+
+async fn answer_removal_vote(
+    member: Arc<Member>,
+    query: calls::RemovalQuery,
+) -> Result<Option<RemovalVote>> {
+    member.group(query.shard)?.removal_vote(query.node).await
 }

@@ -55,8 +55,8 @@ impl PlacementDriver {
         request: RedundancyRequest,
     ) -> Result<Redundancy> {
         let RedundancyRequest { node, max_age } = request;
-        let kept = self.begin_round(TIMEOUT)?.last_report(max_age).await?;
-        let cluster_report = &kept.cluster_report;
+        let cached = self.begin_round(TIMEOUT)?.last_report(max_age).await?;
+        let cluster_report = &cached.cluster_report;
         // Such a cluster report may be from before the node has replaced another one.
         if cluster_report.node(node).is_none() {
             return Err(Error::unavailable(format!(
@@ -65,7 +65,7 @@ impl PlacementDriver {
         }
         Ok(Redundancy::assess(
             &cluster_report.view,
-            &kept.record.policy,
+            &cached.record.policy,
             node,
             |voter, shard| cluster_report.serves(voter, shard),
         ))
@@ -79,8 +79,9 @@ pub async fn run(member: Weak<Member>, engine: SharedEngine) {
     let mut max_age = Duration::ZERO;
     while let Some(member) = member.upgrade() {
         let refreshed = refresh(&member, &engine, max_age).await;
-        let refreshed = refreshed
-            .inspect_err(|error| tracing::debug!(%error, "can't check the replicas of this node"));
+        if let Err(error) = &refreshed {
+            tracing::debug!(%error, "can't check the replicas of this node");
+        }
         let is_settled = member.is_removed() || (refreshed.is_ok() && problem(&member).is_none());
         drop(member);
 
@@ -104,6 +105,8 @@ async fn refresh(member: &Member, engine: &SharedEngine, max_age: Duration) -> R
     let mut redundancy = member
         .call_system_leader(calls::REDUNDANCY, &request)
         .await?;
+
+    // `owed` lists the shards of which this node should have a replica. Keep those that it lacks.
     redundancy.owed.retain(|shard| !has_voter(member, *shard));
 
     // A missing replica may have moved away since an old cluster report, so check a new one.
@@ -125,13 +128,11 @@ async fn refresh(member: &Member, engine: &SharedEngine, max_age: Duration) -> R
 
 /// Whether the node has a voting replica. Such a replica reports its problems itself.
 fn has_voter(member: &Member, shard: ShardId) -> bool {
-    member.multiraft().group(shard).is_some_and(|group| {
-        group
-            .state()
-            .descriptor
-            .replicas
-            .contains(&member.record.id)
-    })
+    let Some(group) = member.multiraft().group(shard) else {
+        return false;
+    };
+    let state = group.state();
+    state.descriptor.replicas.contains(&member.record.id)
 }
 
 /// Returns the problem of a node that lacks a replica, or doesn't know yet whether it does.
@@ -182,15 +183,14 @@ pub fn tolerated_failures(member: &Member) -> Option<u32> {
     } = recent_answer(member)?;
     // A node with a full disk doesn't count towards the majority that a write needs.
     let full_disks = member.disk.full_disks();
-    let full = full_disks
+    let is_counted =
+        |node: &NodeId| redundancy.running.contains(node) && !failed_since.contains(node);
+    let full_nodes = full_disks
         .iter()
-        .filter(|(node, _)| redundancy.running.contains(node) && !failed_since.contains(node));
-    let unusable_nodes = failed_since.len() + full.count();
-    Some(
-        redundancy
-            .tolerated_failures
-            .saturating_sub(unusable_nodes as u32),
-    )
+        .filter(|(node, _)| is_counted(node))
+        .count();
+    let unusable_nodes = (failed_since.len() + full_nodes) as u32;
+    Some(redundancy.tolerated_failures.saturating_sub(unusable_nodes))
 }
 
 /// Returns whether every shard would keep its majority without this node, and otherwise the reason. Returns `None` if

@@ -4,9 +4,7 @@ use std::collections::HashMap;
 
 use super::cluster_report::ClusterReport;
 use super::record::{PlacementEvent, PlacementRecord};
-use kvorum_placement::{
-    OperatorState, PlacementDecision, PlacementPolicy, PlacementShard, is_move_unfinished,
-};
+use kvorum_placement::{OperatorState, PlacementDecision, PlacementPolicy, is_move_unfinished};
 use kvorum_protocol::{convert, v1};
 use kvorum_types::NodeId;
 
@@ -53,17 +51,22 @@ fn copies(cluster_report: &ClusterReport) -> Vec<v1::ShardCopy> {
 }
 
 fn placed_shards(cluster_report: &ClusterReport) -> Vec<v1::PlacedShard> {
-    let led = cluster_report
-        .reports
-        .values()
-        .flat_map(|report| &report.led);
-    let errors: HashMap<_, _> = led
-        .filter_map(|led| Some((led.descriptor.id, led.last_error.as_ref()?)))
-        .collect();
+    let mut errors = HashMap::new();
+    for report in cluster_report.reports.values() {
+        for led in &report.led {
+            if let Some(error) = &led.last_error {
+                errors.insert(led.descriptor.id, error.clone());
+            }
+        }
+    }
+
     let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
-    let placed = |shard: &PlacementShard| {
-        let range = cluster_report.ranges.get(&shard.id)?;
-        Some(v1::PlacedShard {
+    let mut placed = Vec::new();
+    for shard in &cluster_report.view.shards {
+        let Some(range) = cluster_report.ranges.get(&shard.id) else {
+            continue;
+        };
+        placed.push(v1::PlacedShard {
             id: shard.id.0,
             start: range.start.clone(),
             end: range.end.clone(),
@@ -73,23 +76,15 @@ fn placed_shards(cluster_report: &ClusterReport) -> Vec<v1::PlacedShard> {
             size_bytes: shard.bytes,
             requests_per_s: shard.requests_per_s,
             paused: shard.failed.is_some_and(|failed| failed.is_recent),
-            last_error: errors
-                .get(&shard.id)
-                .map(ToString::to_string)
-                .unwrap_or_default(),
-        })
-    };
-    cluster_report
-        .view
-        .shards
-        .iter()
-        .filter_map(placed)
-        .collect()
+            last_error: errors.remove(&shard.id).unwrap_or_default(),
+        });
+    }
+    placed
 }
 
 fn placed_nodes(cluster_report: &ClusterReport) -> Vec<v1::PlacedNode> {
     let shards = &cluster_report.view.shards;
-    let records = cluster_report.nodes.iter().zip(&cluster_report.view.nodes);
+    let records = cluster_report.records_and_nodes();
     let replicas_on = |node: NodeId| {
         shards
             .iter()

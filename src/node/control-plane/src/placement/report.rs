@@ -108,15 +108,13 @@ impl Placement {
         let running = self.changes.running(shard);
         let replica = self.member.replicas().of(shard);
         let load = replica.map(|replica| self.changes.load(&replica));
-        // An idle node receives no timestamps.
-        let now_ms = self
-            .member
-            .timestamps
-            .newest_seen()
-            .unix_ms()
-            .max(now_unix_ms());
 
-        // Measuring the history takes time, and matters only if it is large.
+        // An idle node receives no timestamps, so also use its own clock.
+        let newest_timestamp = self.member.timestamps.newest_seen();
+        let now_ms = newest_timestamp.unix_ms().max(now_unix_ms());
+
+        // Estimate the size of the old versions from two upper bounds: the size of the changes, and the space of the history.
+        // Measuring the history takes time, so for few changes, the size of the whole store is used instead.
         let written_bytes = state
             .changes
             .size_bytes

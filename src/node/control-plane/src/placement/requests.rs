@@ -87,13 +87,16 @@ impl PlacementDriver {
                 ));
             }
             Some(What::MoveReplica(wanted)) => {
-                vec![send(check_move(&cluster_report, &wanted)?).await?]
+                let command = check_move(&cluster_report, &wanted)?;
+                vec![send(command).await?]
             }
             Some(What::SplitShard(wanted)) => {
-                vec![send(check_split(&cluster_report, wanted)?).await?]
+                let command = check_split(&cluster_report, wanted)?;
+                vec![send(command).await?]
             }
             Some(What::MergeShard(wanted)) => {
-                vec![send(check_merge(&cluster_report, wanted.shard)?).await?]
+                let command = check_merge(&cluster_report, wanted.shard)?;
+                vec![send(command).await?]
             }
             Some(What::Rebalance(v1::Rebalance {})) => {
                 let decisions = plan_rebalance(&cluster_report.view, &record.policy);
@@ -275,38 +278,14 @@ fn check_merge(cluster_report: &ClusterReport, id: u64) -> Result<PlacementComma
             "the shard after shard {id} is unknown: retry later"
         )));
     };
+
     for shard in [left, right] {
+        // Fail if the shard has no known leader.
         cluster_report.leader(shard.id)?;
         check_unchanging(shard)?;
     }
 
-    // A merge copies no rows, so both shards must be on the same nodes.
-    let only_in = |a: &PlacementShard, b: &PlacementShard| -> Option<NodeId> {
-        a.voters
-            .iter()
-            .copied()
-            .find(|node| !b.voters.contains(node))
-    };
-    let from = only_in(right, left);
-    let to = only_in(left, right);
-    if from.is_some() || to.is_some() {
-        let how = match (from, to) {
-            (Some(from), Some(to)) => {
-                format!(
-                    "move a replica (`kvorum cluster move {} --from {from} --to {to}`)",
-                    right.id
-                )
-            }
-            _ => "wait until both have the same number of replicas".to_owned(),
-        };
-        return refuse(format!(
-            "shard {id} has replicas on nodes {}, but the next shard ({}) has replicas on nodes {}. Shards \
-             can be merged only if their replicas are on the same nodes: {how}, and repeat the command",
-            left.voters.iter().join(", "),
-            right.id,
-            right.voters.iter().join(", ")
-        ));
-    }
+    check_same_nodes(left, right)?;
 
     let is_down = |node: &&NodeId| {
         cluster_report
@@ -325,6 +304,28 @@ fn check_merge(cluster_report: &ClusterReport, id: u64) -> Result<PlacementComma
         split_at: None,
         by_operator: true,
     })
+}
+
+/// Checks that two shards are on the same nodes. A merge needs this, because it copies no rows.
+fn check_same_nodes(left: &PlacementShard, right: &PlacementShard) -> Result<()> {
+    let only_right = right.voters.iter().find(|node| !left.voters.contains(node));
+    let only_left = left.voters.iter().find(|node| !right.voters.contains(node));
+    let how = match (only_right, only_left) {
+        (None, None) => return Ok(()),
+        (Some(from), Some(to)) => format!(
+            "move a replica (`kvorum cluster move {} --from {from} --to {to}`)",
+            right.id
+        ),
+        _ => "wait until both have the same number of replicas".to_owned(),
+    };
+    refuse(format!(
+        "shard {} has replicas on nodes {}, but the next shard ({}) has replicas on nodes {}. Shards \
+         can be merged only if their replicas are on the same nodes: {how}, and repeat the command",
+        left.id.0,
+        left.voters.iter().join(", "),
+        right.id,
+        right.voters.iter().join(", ")
+    ))
 }
 
 /// Checks a request to move a replica.

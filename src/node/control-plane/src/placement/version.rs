@@ -35,16 +35,13 @@ pub async fn raise(
     record: &PlacementRecord,
     cluster_report: &mut ClusterReport,
 ) {
-    // `None` is less than any version.
-    let common = cluster_report
-        .nodes
-        .iter()
-        .map(|node| cluster_report.max_version(node.id))
-        .min()
-        .flatten();
-    let Some(version) = common.filter(|common| *common > cluster_report.view.version) else {
+    let Some(version) = common_version(cluster_report) else {
         return;
     };
+    if version <= cluster_report.view.version {
+        return;
+    }
+
     match store_everywhere(member, records, record, cluster_report, version).await {
         Ok(()) => {
             tracing::info!(%version, "raised the cluster version");
@@ -54,6 +51,15 @@ pub async fn raise(
             tracing::info!(%version, %error, "can't raise the cluster version yet; retrying")
         }
     }
+}
+
+/// Returns the newest version that all nodes support, or `None` if a node has not replied.
+fn common_version(cluster_report: &ClusterReport) -> Option<ClusterVersion> {
+    let mut versions = Vec::new();
+    for node in &cluster_report.nodes {
+        versions.push(cluster_report.max_version(node.id)?);
+    }
+    versions.into_iter().min()
 }
 
 /// Stores a version on all nodes, and then in the system keyspace.

@@ -1,0 +1,246 @@
+//! Adds, removes and moves the replicas of a shard that this node leads. A replica moves in these steps:
+//!
+//! ```text
+//! create an empty replica on the new node
+//! add it as a learner          it receives a snapshot and the log, but doesn't vote
+//! change the voters            through joint consensus, in which the old and the new voters each need a majority
+//! tell the old node            it deletes its replica
+//! ```
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+
+use tokio::time::{Duration, Instant};
+
+use super::calls::{self, NewReplica};
+use crate::leadership_transfer::transfer_to_any;
+use kvorum_member::member::{Member, upgrade};
+use kvorum_multiraft::Group;
+use kvorum_platform::reached;
+use kvorum_types::bugs::{self, Bug};
+use kvorum_types::{Error, NodeId, Result};
+
+/// A new replica becomes a voter when it lacks at most this number of log entries.
+const VOTER_LAG_ENTRIES: u64 = 500;
+const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// The leader stops waiting if the node with the new replica is disconnected for this long, so that the shard can be
+/// repaired. An interrupted copy keeps waiting, and the placement driver decides whether the move continues.
+const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(10);
+/// A change is abandoned after this number of failed snapshot transfers to a connected node, without progress in between.
+const MAX_FAILED_SNAPSHOTS: u64 = 20;
+/// While a new replica has no data, the leader repeats the call that creates it at this interval, because the
+/// node may have lost the replica.
+const CREATE_INTERVAL: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time limit for committing a new set of voters.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
+pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Adds and removes replicas. If this is interrupted, the group keeps a learner or a joint membership. The
+/// placement driver notices that, and sends another command.
+pub async fn change_replicas(
+    member: &Weak<Member>,
+    group: &Arc<Group>,
+    add: Option<NodeId>,
+    remove: Option<NodeId>,
+) -> Result<()> {
+    let members = group.members();
+    if members.is_joint {
+        reached("joint_voters_resumed");
+        // If the interrupted change removes this node's replica, one of the remaining voters must complete it.
+        if !members.next_voters.contains(&group.node()) {
+            let mut voters = members.next_voters;
+            voters.sort_by_key(|node| group.lag_of(*node).unwrap_or(u64::MAX));
+            return transfer_to_any(group, voters, TRANSFER_TIMEOUT).await;
+        }
+    }
+
+    // A new replica catches up as a learner before it votes.
+    let mut voters: BTreeSet<NodeId> = members.next_voters.iter().copied().collect();
+    if let Some(node) = add {
+        if !members.contains(node) {
+            create_replica(member, node, group).await?;
+            reached("replica_created");
+            check_unfrozen(group)?;
+            group.add_learner(node).await?;
+        }
+        reached("learner_added");
+        if !bugs::on(Bug::LearnerPromotedEarly) {
+            wait_until_caught_up(member, group, node).await?;
+        }
+        voters.insert(node);
+    }
+
+    // The leader can't remove its own replica. The placement driver requests this only if the shard has no
+    // other replica. In this case, the leader adds the new replica, and transfers the leadership to it. The
+    // driver then requests the removal of the old replica.
+    let removes_leader = remove == Some(group.node());
+    if !removes_leader && let Some(node) = remove {
+        voters.remove(&node);
+    }
+
+    // Change the voters, or complete an interrupted change.
+    let voters_differ = !voters.iter().eq(&members.next_voters);
+    if members.is_joint {
+        change_voters(group, voters).await?;
+    } else if voters_differ {
+        check_majority(member, group, &voters)?;
+        change_voters(group, voters).await?;
+    }
+
+    if removes_leader {
+        return match add {
+            Some(next_leader) => group.transfer_leader(next_leader, TRANSFER_TIMEOUT).await,
+            None => Ok(()),
+        };
+    }
+    match remove {
+        Some(node) => finish_removal(member, group, node).await,
+        None => Ok(()),
+    }
+}
+
+async fn change_voters(group: &Arc<Group>, voters: BTreeSet<NodeId>) -> Result<()> {
+    reached("voters_changing");
+    check_unfrozen(group)?;
+    let Ok(changed) = tokio::time::timeout(COMMIT_TIMEOUT, group.change_voters(voters)).await
+    else {
+        return Err(Error::unavailable(format!(
+            "a majority of the replicas has not confirmed the change within {COMMIT_TIMEOUT:?}"
+        )));
+    };
+    changed?;
+    Ok(())
+}
+
+/// Removes a replica that doesn't vote.
+async fn finish_removal(member: &Weak<Member>, group: &Group, node: NodeId) -> Result<()> {
+    if group.members().learners.contains(&node) {
+        check_unfrozen(group)?;
+        group.remove_learner(node).await?;
+    }
+    reached("replica_removed");
+
+    // Tell the node that its replica was removed from the group, so that the node deletes the replica. If the
+    // node can't be reached, the placement driver tells it later.
+    let member = upgrade(member)?;
+    let told = calls::REMOVED
+        .send(member.multiraft(), node, &group.id(), CALL_TIMEOUT)
+        .await;
+    if let Err(error) = told {
+        tracing::debug!(%node, %error, "can't tell a node that its replica was removed");
+    }
+    Ok(())
+}
+
+/// Checks that the shard is not frozen. The left neighbour absorbs a frozen shard only if both have the same
+/// replicas, so these must not change. Only a leader that has applied all earlier entries can check this.
+fn check_unfrozen(group: &Group) -> Result<()> {
+    if group.leadership().token().is_some() && group.state().frozen.is_none() {
+        Ok(())
+    } else {
+        Err(Error::unavailable(format!(
+            "can't change the replicas of shard {} now: it is being merged, or another node leads it",
+            group.id()
+        )))
+    }
+}
+
+/// Checks that this node is connected to a majority of the new voters. Otherwise, the change might neither be
+/// committed nor reverted.
+fn check_majority(member: &Weak<Member>, group: &Group, voters: &BTreeSet<NodeId>) -> Result<()> {
+    let member = upgrade(member)?;
+    let is_connected =
+        |node: &&NodeId| **node == group.node() || member.multiraft().is_connected(**node);
+    let connected = voters.iter().filter(is_connected).count();
+    if connected > voters.len() / 2 {
+        return Ok(());
+    }
+    Err(Error::unavailable(format!(
+        "this node is connected to only {connected} of the {} new voters of shard {}",
+        voters.len(),
+        group.id()
+    )))
+}
+
+async fn create_replica(member: &Weak<Member>, node: NodeId, group: &Group) -> Result<()> {
+    let member = upgrade(member)?;
+    let new = NewReplica {
+        shard: group.id(),
+        range: group.state().descriptor.range.clone(),
+    };
+    calls::CREATE_REPLICA
+        .send(member.multiraft(), node, &new, CALL_TIMEOUT)
+        .await
+}
+
+/// Waits until the learner on `node` lacks only a few entries. Fails if the node is disconnected, or refuses its snapshot.
+async fn wait_until_caught_up(member: &Weak<Member>, group: &Group, node: NodeId) -> Result<()> {
+    let mut earlier_failures = group.failed_snapshots(node);
+    let mut most_copied_bytes = 0;
+    let mut connected_at = Instant::now();
+    // The last time at which the replica had data, or was created.
+    let mut existed_at = Instant::now();
+    loop {
+        let Some(lag_entries) = group.lag_of(node) else {
+            return Err(Error::unavailable(format!(
+                "this node no longer sends the log of shard {} to node {node}",
+                group.id()
+            )));
+        };
+        if lag_entries <= VOTER_LAG_ENTRIES {
+            return Ok(());
+        }
+
+        // Give up on a node that stays disconnected.
+        let is_connected = upgrade(member)?.multiraft().is_connected(node);
+        if is_connected {
+            connected_at = Instant::now();
+        }
+        if connected_at.elapsed() >= DISCONNECTED_TIMEOUT {
+            return Err(Error::unavailable(format!(
+                "node {node} has been disconnected for {DISCONNECTED_TIMEOUT:?}, so it can't receive a replica"
+            )));
+        }
+
+        // Failed snapshots count only while the node is connected, and the copy makes no progress.
+        let copy = group.copies().into_iter().find(|copy| copy.to == node);
+        let copied_bytes = copy.map_or(0, |copy| copy.copied_bytes);
+        if !is_connected || copied_bytes > most_copied_bytes {
+            earlier_failures = group.failed_snapshots(node);
+        }
+        most_copied_bytes = most_copied_bytes.max(copied_bytes);
+        let failures = group.failed_snapshots(node) - earlier_failures;
+        if failures > MAX_FAILED_SNAPSHOTS {
+            return Err(Error::unavailable(format!(
+                "node {node} has not received its replica in {failures} attempts; its log and the log of this \
+                 node show why"
+            )));
+        }
+
+        // The node may have lost its replica in the meantime. Creating it again has no effect if it exists.
+        let has_data = lag_entries != u64::MAX;
+        if has_data {
+            existed_at = Instant::now();
+        } else if existed_at.elapsed() >= CREATE_INTERVAL {
+            existed_at = Instant::now();
+            if let Err(error) = create_replica(member, node, group).await {
+                tracing::debug!(%node, %error, "can't check whether a node still has its new replica");
+            }
+        }
+        tokio::time::sleep(LAG_CHECK_INTERVAL).await;
+    }
+}
+
+/// Returns whether a failed move to `node` can continue. The node must still be a member of the group. If it is
+/// connected but still far behind, it is assumed to have refused its snapshot.
+pub fn can_continue(member: &Weak<Member>, group: &Group, node: NodeId) -> bool {
+    let is_connected = member
+        .upgrade()
+        .is_some_and(|member| member.multiraft().is_connected(node));
+    let is_far_behind = group
+        .lag_of(node)
+        .is_some_and(|entries| entries > VOTER_LAG_ENTRIES);
+    let has_refused = is_connected && is_far_behind;
+    group.members().contains(node) && !has_refused
+}
