@@ -185,19 +185,23 @@ impl Grant {
 
 fn parse_range(target: &[u8]) -> Option<KeyRange> {
     let key = |text: &str| percent_decode(text.as_bytes()).collect::<Bytes>();
-    let text = std::str::from_utf8(target)
-        .ok()
-        .filter(|text| !text.is_empty())?;
+    let text = std::str::from_utf8(target).ok()?;
+    if text.is_empty() {
+        return None;
+    }
     let range = match text.split_once("..") {
         None => KeyRange::single(key(text)),
-        Some((start, end)) => KeyRange::new(key(start), (!end.is_empty()).then(|| key(end))),
+        Some((start, "")) => KeyRange::new(key(start), None),
+        Some((start, end)) => KeyRange::new(key(start), Some(key(end))),
     };
-    let fits = range.start.len() <= limits::MAX_KEY_BYTES
-        && range
-            .end
-            .as_ref()
-            .is_none_or(|end| end.len() <= limits::MAX_KEY_BYTES + 1);
-    (fits && !range.is_empty()).then_some(range)
+
+    // The end may be one byte longer than a key, so that a range can end directly after the longest key.
+    let end_bytes = range.end.as_ref().map_or(0, Bytes::len);
+    let fits = range.start.len() <= limits::MAX_KEY_BYTES && end_bytes <= limits::MAX_KEY_BYTES + 1;
+    if !fits || range.is_empty() {
+        return None;
+    }
+    Some(range)
 }
 
 fn is_name_pattern(target: &[u8]) -> bool {

@@ -21,31 +21,24 @@ impl Permissions {
     pub fn new(grants: Vec<Grant>) -> Self {
         let is_unrestricted = grants
             .iter()
-            .any(|grant| (grant.scope, grant.level) == (GrantScope::Cluster, AccessLevel::Admin));
-        let ranges = |level: AccessLevel| {
-            let ranges = grants.iter().filter_map(|grant| match grant.scope {
-                _ if is_unrestricted => Some(KeyRange::all()),
-                GrantScope::Keys | GrantScope::Tuple | GrantScope::Range
-                    if grant.level >= level =>
-                {
-                    grant.keys()
-                }
-                GrantScope::Backup if level == AccessLevel::Read => Some(KeyRange::all()),
-                _ => None,
-            });
-            KeyRange::merge(ranges.collect())
+            .any(|grant| grant.scope == GrantScope::Cluster && grant.level == AccessLevel::Admin);
+        let keys_for = |level| {
+            if is_unrestricted {
+                vec![KeyRange::all()]
+            } else {
+                granted_keys(&grants, level)
+            }
         };
-        let readable = ranges(AccessLevel::Read);
-        let writable = ranges(AccessLevel::Write);
-        let write_only = grants
-            .iter()
-            .filter(|grant| grant.scope == GrantScope::WriteOnlyRange);
-        let changeable = KeyRange::merge(
-            write_only
-                .filter_map(Grant::keys)
-                .chain(writable.clone())
-                .collect(),
-        );
+        let readable = keys_for(AccessLevel::Read);
+        let writable = keys_for(AccessLevel::Write);
+
+        let mut changeable = writable.clone();
+        for grant in &grants {
+            if grant.scope == GrantScope::WriteOnlyRange {
+                changeable.extend(grant.keys());
+            }
+        }
+        let changeable = KeyRange::merge(changeable);
         Self {
             grants,
             is_unrestricted,
@@ -133,13 +126,26 @@ impl Permissions {
     }
 }
 
+/// Returns the keys that the grants allow at `level`, without those of write-only grants.
+fn granted_keys(grants: &[Grant], level: AccessLevel) -> Vec<KeyRange> {
+    let mut ranges = Vec::new();
+    for grant in grants {
+        match grant.scope {
+            GrantScope::Keys | GrantScope::Tuple | GrantScope::Range if grant.level >= level => {
+                ranges.extend(grant.keys());
+            }
+            // A backup contains all keys.
+            GrantScope::Backup if level == AccessLevel::Read => ranges.push(KeyRange::all()),
+            _ => {}
+        }
+    }
+    KeyRange::merge(ranges)
+}
+
 /// Returns the last of the sorted ranges that starts at or before `key`.
 fn range_at<'a>(ranges: &'a [KeyRange], key: &[u8]) -> Option<&'a KeyRange> {
-    ranges.get(
-        ranges
-            .partition_point(|range| range.start.as_ref() <= key)
-            .checked_sub(1)?,
-    )
+    let started = ranges.partition_point(|range| range.start.as_ref() <= key);
+    ranges[..started].last()
 }
 
 #[cfg(test)]

@@ -123,22 +123,7 @@ impl AccessRules {
     pub fn merge(mut self, restored: Self) -> Result<(Self, NameCollisions)> {
         let mut collisions = NameCollisions::default();
         for (name, grants) in restored.roles {
-            let mut free = name.clone();
-            let mut number = 1;
-            while self
-                .roles
-                .get(&free)
-                .is_some_and(|existing| *existing != grants)
-            {
-                number += 1;
-                let suffix = format!("-{number}");
-                free = name
-                    .chars()
-                    .take(limits::MAX_NAME_BYTES - suffix.len())
-                    .chain(suffix.chars())
-                    .collect();
-            }
-
+            let free = self.name_for_restored_role(&name, &grants);
             if free != name {
                 collisions.renamed_roles.insert(name, free.clone());
             }
@@ -159,14 +144,33 @@ impl AccessRules {
         Ok((self.check_size()?, collisions))
     }
 
+    /// Returns the first of `name`, `name-2`, `name-3` and so on that is unused, or whose role has the same grants.
+    fn name_for_restored_role(&self, name: &str, grants: &[Grant]) -> String {
+        let mut candidate = name.to_owned();
+        let mut number = 1;
+        while let Some(existing) = self.roles.get(&candidate)
+            && existing != grants
+        {
+            number += 1;
+            let suffix = format!("-{number}");
+            candidate = name
+                .chars()
+                .take(limits::MAX_NAME_BYTES - suffix.len())
+                .collect();
+            candidate.push_str(&suffix);
+        }
+        candidate
+    }
+
     fn check_size(self) -> Result<Self> {
-        match codec::encode::<Self>(&self).len() {
-            size_bytes if size_bytes > MAX_RULES_BYTES => Err(Error::invalid(format!(
+        let size_bytes = codec::encode::<Self>(&self).len();
+        if size_bytes > MAX_RULES_BYTES {
+            return Err(Error::invalid(format!(
                 "all users and roles together would have {size_bytes} bytes, but the limit is {MAX_RULES_BYTES}. \
                  Nothing was changed: drop unused users and roles"
-            ))),
-            _ => Ok(self),
+            )));
         }
+        Ok(self)
     }
 
     fn change(&mut self, name: &str, change: AccessChange) -> Result<()> {
@@ -178,11 +182,11 @@ impl AccessRules {
                 self.roles.insert(name.to_owned(), grants);
                 self.user(name)?.roles.insert(name.to_owned());
             }
-            AccessChange::DropUser => drop(
+            AccessChange::DropUser => {
                 self.users
                     .remove(name)
-                    .ok_or_else(|| missing("user", name))?,
-            ),
+                    .ok_or_else(|| missing("user", name))?;
+            }
             AccessChange::SetPassword(hash, key) => {
                 let user = self.user(name)?;
                 user.password_hash = hash;
@@ -218,9 +222,9 @@ impl AccessRules {
                 self.roles
                     .remove(name)
                     .ok_or_else(|| missing("role", name))?;
-                self.users
-                    .values_mut()
-                    .for_each(|user| user.roles.retain(|role| role != name));
+                for user in self.users.values_mut() {
+                    user.roles.remove(name);
+                }
             }
             AccessChange::Grant(grant) => {
                 self.revoke(name, &grant)?;
@@ -245,9 +249,10 @@ impl AccessRules {
             ));
         }
         check_new("user", name, &self.users)?;
-        user.roles
-            .iter()
-            .try_for_each(|role| self.role(role).map(drop))?;
+        for role in &user.roles {
+            // This fails if the role doesn't exist.
+            self.role(role)?;
+        }
         self.users.insert(name.to_owned(), user);
         Ok(())
     }
@@ -278,14 +283,13 @@ impl AccessRules {
 
     /// Combines the grants of a user's roles.
     pub fn permissions(&self, user: &UserRecord) -> Permissions {
-        Permissions::new(
-            user.roles
-                .iter()
-                .filter_map(|role| self.roles.get(role))
-                .flatten()
-                .cloned()
-                .collect(),
-        )
+        let mut grants = Vec::new();
+        for role in &user.roles {
+            if let Some(of_role) = self.roles.get(role) {
+                grants.extend_from_slice(of_role);
+            }
+        }
+        Permissions::new(grants)
     }
 }
 

@@ -108,13 +108,11 @@ impl ChangelogMerger {
         }
 
         // The other parts of an omitted transaction are not needed, and no other transaction has its timestamp.
-        if self.pending.get(&page.through).is_some_and(Vec::is_empty) {
-            for progress in self
-                .ranges
-                .iter_mut()
-                .filter(|progress| progress.position == page.through.prev())
-            {
-                progress.position = page.through;
+        if self.is_omitted(page.through) {
+            for progress in &mut self.ranges {
+                if progress.position == page.through.prev() {
+                    progress.position = page.through;
+                }
             }
         }
 
@@ -140,14 +138,18 @@ impl ChangelogMerger {
         reason = "`None` does not mean the end, unlike for an iterator"
     )]
     pub fn next(&mut self) -> Option<Changes> {
-        let first = self
-            .pending
-            .first_entry()
-            .filter(|first| *first.key() <= self.watermark)?;
+        let first = self.pending.first_entry()?;
+        if *first.key() > self.watermark {
+            return None;
+        }
         let (commit_ts, mut changes) = first.remove_entry();
         changes.sort_unstable_by(|a, b| a.key.cmp(&b.key));
         self.uncount(&changes);
         Some(Changes { commit_ts, changes })
+    }
+
+    fn is_omitted(&self, commit_ts: Timestamp) -> bool {
+        self.pending.get(&commit_ts).is_some_and(Vec::is_empty)
     }
 
     fn omit_if_too_large(&mut self, commit_ts: Timestamp) {
@@ -225,6 +227,7 @@ impl ChangelogMerger {
         &self.ranges
     }
 
+    /// Returns the index of the part that contains a key.
     fn find(&self, key: &[u8]) -> Option<usize> {
         let index = self
             .ranges
@@ -309,7 +312,7 @@ impl ChangelogMerger {
         let Some(index) = self.find(&change.key) else {
             return;
         };
-        let is_omitted = self.pending.get(&commit_ts).is_some_and(Vec::is_empty);
+        let is_omitted = self.is_omitted(commit_ts);
         let is_advancing = advancing.binary_search(&index).is_ok();
         let is_known = commit_ts <= self.ranges[index].position;
         if is_omitted || is_known || !is_advancing {

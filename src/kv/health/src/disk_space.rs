@@ -106,10 +106,14 @@ impl DiskUsage {
             (self.limit_bytes() / 2).saturating_mul(3),
             self.limit_bytes().saturating_mul(5),
         );
-        match self.spare_bytes() {
-            spare if spare < full_bytes || self.missing_bytes > 0 => DiskLevel::Full,
-            spare if spare < low_bytes => DiskLevel::Low,
-            _ => DiskLevel::Normal,
+
+        let spare_bytes = self.spare_bytes();
+        if spare_bytes < full_bytes || self.missing_bytes > 0 {
+            DiskLevel::Full
+        } else if spare_bytes < low_bytes {
+            DiskLevel::Low
+        } else {
+            DiskLevel::Normal
         }
     }
 
@@ -142,11 +146,14 @@ impl DiskUsage {
 
     /// Whether deleting old versions of this size helps enough to justify the loss of the changelog.
     pub fn is_worth_discarding(self, old_bytes: u64) -> bool {
+        // It must free half of the missing space, or add a quarter to the spare space. If no space is missing, only the
+        // second condition counts.
         let missing_bytes = self
             .resume_bytes()
             .checked_sub(self.spare_bytes())
             .unwrap_or(u64::MAX);
-        old_bytes > (missing_bytes / 2).min(self.spare_bytes() / 4).max(MIB)
+        let useful_bytes = (missing_bytes / 2).min(self.spare_bytes() / 4);
+        old_bytes > useful_bytes.max(MIB)
     }
 }
 

@@ -74,12 +74,22 @@ impl Oracle {
     /// time: until a raise has been applied, this function continues to return a ceiling.
     pub fn next_ceiling(&self, now: PhysicalMs) -> Option<Timestamp> {
         let next = self.next(now);
-        let due = self.required > self.ceiling
-            || ahead(physical(now), RAISE_WHEN_LEFT_MS) > self.ceiling
-            || ahead(next, MIN_RAISE_MS / 2) > self.ceiling;
-        let from_now = ahead(physical(now), CEILING_AHEAD_MS);
-        let to = from_now.max(ahead(next.max(self.required), MIN_RAISE_MS));
-        (due && to > self.ceiling).then_some(to)
+        let has_failed = self.required > self.ceiling;
+        let is_clock_near = ahead(physical(now), RAISE_WHEN_LEFT_MS) > self.ceiling;
+        let is_next_near = ahead(next, MIN_RAISE_MS / 2) > self.ceiling;
+        let is_due = has_failed || is_clock_near || is_next_near;
+        if !is_due {
+            return None;
+        }
+
+        // The new ceiling must be ahead of both the clock and the timestamps.
+        let by_clock = ahead(physical(now), CEILING_AHEAD_MS);
+        let by_timestamps = ahead(next.max(self.required), MIN_RAISE_MS);
+        let ceiling = by_clock.max(by_timestamps);
+        if ceiling <= self.ceiling {
+            return None;
+        }
+        Some(ceiling)
     }
 
     /// Sets the ceiling after a raise has been applied. A lower ceiling has no effect.

@@ -61,11 +61,9 @@ impl ClockComparison {
         for sample in others.into_iter().chain([own]) {
             walls_unix_ms.push(sample.wall_unix_ms);
             earliest_ms = earliest_ms.min(sample.steady_ms);
-            if PhysicalMs::from_unix_ms(sample.wall_unix_ms)
-                .0
-                .abs_diff(sample.steady_ms)
-                <= MAX_JUMP_MS
-            {
+            let wall = PhysicalMs::from_unix_ms(sample.wall_unix_ms);
+            let has_jumped = wall.0.abs_diff(sample.steady_ms) > MAX_JUMP_MS;
+            if !has_jumped {
                 steady_ms = steady_ms.max(sample.steady_ms);
             }
         }
@@ -89,7 +87,10 @@ impl ClockComparison {
     ///
     /// If all clocks have made a large jump, for example because of a faulty time server, the jump is ignored.
     pub fn majority_time(&self) -> Option<PhysicalMs> {
-        (self.clocks() > self.nodes / 2).then(|| self.cautious_time())
+        if self.clocks() <= self.nodes / 2 {
+            return None;
+        }
+        Some(self.cautious_time())
     }
 
     /// Returns the [majority's time](Self::majority_time), or the earliest known time if too few clocks are known.
@@ -100,9 +101,14 @@ impl ClockComparison {
 
     /// Whether the missing clocks can't change the majority's time by more than [`MAX_CLOCK_OFFSET_MS`].
     pub fn is_conclusive(&self) -> bool {
-        let mut majorities = self.walls_unix_ms.windows(self.nodes / 2 + 1);
-        self.clocks() == self.nodes
-            || majorities.any(|clocks| clocks[0] - clocks[self.nodes / 2] <= MAX_CLOCK_OFFSET_MS)
+        if self.clocks() == self.nodes {
+            return true;
+        }
+
+        // Otherwise, the clocks of some majority must agree. They are sorted, so compare its first and its last one.
+        let majority = self.nodes / 2 + 1;
+        let mut majorities = self.walls_unix_ms.windows(majority);
+        majorities.any(|clocks| clocks[0] - clocks[majority - 1] <= MAX_CLOCK_OFFSET_MS)
     }
 
     /// Returns the median of the wall clocks, or `None` if there are other nodes, but none of their clocks is known.
@@ -122,11 +128,8 @@ impl ClockComparison {
 
     /// Returns how far this node's clock is ahead of the [median](Self::median_unix_ms). Negative if it is behind.
     pub fn offset_ms(&self, cluster_unix_ms: u64) -> Option<i64> {
-        Some(
-            self.own_unix_ms
-                .wrapping_sub(self.median_unix_ms(cluster_unix_ms)?)
-                .cast_signed(),
-        )
+        let median_unix_ms = self.median_unix_ms(cluster_unix_ms)?;
+        Some(self.own_unix_ms.wrapping_sub(median_unix_ms).cast_signed())
     }
 }
 

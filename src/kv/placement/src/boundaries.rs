@@ -42,35 +42,37 @@ pub(super) fn load_splits(
 ) -> Vec<PlacementDecision> {
     let nodes = cluster.available().count();
     // The load of both parts is unknown for some seconds after a split.
-    let loaded = view
-        .shards
-        .iter()
-        .filter(|shard| shard.is_loaded() || shard.awaits_load());
-    let loaded: usize = loaded
-        .map(|shard| 1 + usize::from(shard.is_splitting))
-        .sum();
+    let mut loaded = 0;
+    for shard in &view.shards {
+        if shard.is_loaded() || shard.awaits_load() {
+            loaded += if shard.is_splitting { 2 } else { 1 };
+        }
+    }
+
     let mut shards = shards.to_vec();
     shards.sort_by_key(|shard| (Reverse((shard.busy_percent, shard.reads_per_s)), shard.id));
-    let splits = shards.into_iter().filter_map(|shard| {
-        let PlacementShard {
-            busy_percent,
-            reads_per_s,
-            ..
-        } = *shard;
-        let reason = if busy_percent > MAX_BUSY_PERCENT {
-            PlacementReason::ShardLoad { busy_percent }
-        } else if reads_per_s > MAX_READS_PER_S && nodes > shard.voters.len() {
-            PlacementReason::ShardReads { reads_per_s }
-        } else {
-            return None;
-        };
-        Some(PlacementDecision {
-            shard: shard.id,
-            action: PlacementAction::Split,
-            reason,
-        })
-    });
+    let splits = shards
+        .into_iter()
+        .filter_map(|shard| load_split(shard, nodes));
     splits.take(nodes.saturating_sub(loaded)).collect()
+}
+
+/// Splits a shard that has too many writes, or too many reads while some of the `nodes` have no replica of it.
+fn load_split(shard: &PlacementShard, nodes: usize) -> Option<PlacementDecision> {
+    let busy_percent = shard.busy_percent;
+    let reads_per_s = shard.reads_per_s;
+    let reason = if busy_percent > MAX_BUSY_PERCENT {
+        PlacementReason::ShardLoad { busy_percent }
+    } else if reads_per_s > MAX_READS_PER_S && nodes > shard.voters.len() {
+        PlacementReason::ShardReads { reads_per_s }
+    } else {
+        return None;
+    };
+    Some(PlacementDecision {
+        shard: shard.id,
+        action: PlacementAction::Split,
+        reason,
+    })
 }
 
 /// Splits a shard that exceeds the limit of the policy, or that is much larger than a share. A node then has
@@ -124,17 +126,17 @@ pub(super) fn slice(
         return None;
     }
     let min_bytes = cluster.sizes.min_slice_bytes();
-    let large = shards
-        .iter()
-        .filter(|shard| shard.can_split && shard.bytes > min_bytes);
-    if let Some(necessary) = large
-        .clone()
-        .find_map(|shard| necessary_slice(cluster, shard))
-    {
-        return Some(necessary);
+    let mut large = shards.to_vec();
+    large.retain(|shard| shard.can_split && shard.bytes > min_bytes);
+    for shard in &large {
+        if let Some(necessary) = necessary_slice(cluster, shard) {
+            return Some(necessary);
+        }
     }
 
-    let slices = large.filter_map(|shard| balancing_slice(cluster, view, shard));
+    let slices = large
+        .iter()
+        .filter_map(|shard| balancing_slice(cluster, view, shard));
     let best =
         slices.max_by_key(|slice| (slice.gap_bytes, slice.has_neighbour, slice.shard_bytes))?;
     Some(best.split)
@@ -180,7 +182,15 @@ fn balancing_slice(
     let change = replicas::even_out(cluster, &shard.part(percent))?.change;
 
     // Cut the slice from the side on which it can be merged.
-    let [matches_left, matches_right] = matching_neighbours(view, shard, &change);
+    let has_same_nodes = |neighbour| has_all_voters_after(neighbour, shard, &change);
+    let matches_left = view
+        .shards
+        .iter()
+        .any(|left| shard.merge_into == Some(left.id) && has_same_nodes(left));
+    let matches_right = view
+        .shards
+        .iter()
+        .any(|right| right.merge_into == Some(shard.id) && has_same_nodes(right));
     let split_percent = if matches_right {
         100 - percent
     } else {
@@ -194,26 +204,15 @@ fn balancing_slice(
     })
 }
 
-/// Returns whether the shard could be merged with its left and its right neighbour after the change.
-fn matching_neighbours(
-    view: &ClusterView,
+/// Returns whether `neighbour` has a voter on each node on which `shard` has one after the change.
+fn has_all_voters_after(
+    neighbour: &PlacementShard,
     shard: &PlacementShard,
     change: &ReplicaChange,
-) -> [bool; 2] {
-    let matches = |other: &PlacementShard| {
-        let staying = shard.voters.iter().filter(|id| Some(**id) != change.remove);
-        staying
-            .chain(&change.add)
-            .all(|id| other.voters.contains(id))
-    };
-    [
-        view.shards
-            .iter()
-            .any(|left| shard.merge_into == Some(left.id) && matches(left)),
-        view.shards
-            .iter()
-            .any(|right| right.merge_into == Some(shard.id) && matches(right)),
-    ]
+) -> bool {
+    let staying = shard.voters.iter().filter(|id| Some(**id) != change.remove);
+    let mut voters = staying.chain(&change.add);
+    voters.all(|id| neighbour.voters.contains(id))
 }
 
 /// Two neighbours that should be merged.
@@ -226,63 +225,87 @@ pub(super) struct Merge<'a> {
     pub(super) is_urgent: bool,
 }
 
+/// Orders the possible merges. The fields are compared in turn, and the lowest rank goes first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct MergeRank {
+    is_optional: bool,
+    copied_bytes: u64,
+    /// Other shards can be merged while the load of the last result is measured.
+    awaits_load: bool,
+    merged_bytes: u64,
+}
+
 /// Returns the merge that copies the least data. Each move makes it cheaper, so the next plan continues it.
 pub(super) fn next_merge<'a>(
     cluster: &ClusterLoad<'_>,
     view: &ClusterView,
     shards: &[&'a PlacementShard],
 ) -> Option<Merge<'a>> {
-    let is_crowded = compare_with_limit(cluster, view).is_gt();
-    let is_healthy = |shard: &&PlacementShard| {
-        shard.diverged.is_empty() && shard.voters.iter().all(|id| cluster.replies(*id))
+    let has_too_many_shards = compare_with_limit(cluster, view).is_gt();
+    let mut healthy = BTreeMap::new();
+    for &shard in shards {
+        if shard.diverged.is_empty() && shard.voters.iter().all(|id| cluster.replies(*id)) {
+            healthy.insert(shard.id, shard);
+        }
+    }
+
+    let mut merges = Vec::new();
+    for &right in healthy.values() {
+        if let Some(left_id) = right.merge_into
+            && let Some(&left) = healthy.get(&left_id)
+            && fit_together(cluster, left, right)
+        {
+            let has_tiny_shard = cluster.sizes.is_tiny(left) || cluster.sizes.is_tiny(right);
+            let is_urgent = has_too_many_shards || has_tiny_shard;
+            merges.extend(plan_merge(cluster, left, right, is_urgent));
+        }
+    }
+    let (_, best) = merges.into_iter().min_by_key(|(rank, _)| *rank)?;
+    Some(best)
+}
+
+/// Returns the merge of two neighbours with its rank, or `None` if their replicas can't be brought together.
+fn plan_merge<'a>(
+    cluster: &ClusterLoad<'_>,
+    left: &'a PlacementShard,
+    right: &'a PlacementShard,
+    is_urgent: bool,
+) -> Option<(MergeRank, Merge<'a>)> {
+    // The smaller shard moves to the nodes of the larger one. Only an urgent merge is worth such copies.
+    let (small, large) = if cluster.sizes.weight(left) < cluster.sizes.weight(right) {
+        (left, right)
+    } else {
+        (right, left)
     };
-    let shards: BTreeMap<_, _> = shards
+    let copies = large
+        .voters
         .iter()
-        .copied()
-        .filter(is_healthy)
-        .map(|it| (it.id, it))
-        .collect();
-    let merges = shards.values().filter_map(|&right| {
-        let left = *shards
-            .get(&right.merge_into?)
-            .filter(|left| fit_together(cluster, left, right))?;
-        let weight = |shard| cluster.sizes.weight(shard);
-        let (small, large) = if weight(left) < weight(right) {
-            (left, right)
-        } else {
-            (right, left)
-        };
-        let is_urgent = is_crowded || cluster.sizes.is_tiny(left) || cluster.sizes.is_tiny(right);
-        let copies = large
-            .voters
-            .iter()
-            .filter(|id| !small.voters.contains(id))
-            .count() as u64;
-        let alignment = match copies {
-            0 => None,
-            _ if is_urgent => Some((small, replicas::align(cluster, small, large)?)),
-            _ => return None,
-        };
-        // Other shards can be merged while the load of the last result is measured.
-        let must_wait =
-            copies == 0 && (left.requests_per_s.is_none() || right.requests_per_s.is_none());
-        let rank = (
-            !is_urgent,
-            copies * weight(small),
-            must_wait,
-            left.bytes + right.bytes,
-        );
-        Some((
-            rank,
-            Merge {
-                left,
-                right,
-                alignment,
-                is_urgent,
-            },
-        ))
-    });
-    merges.min_by_key(|(rank, _)| *rank).map(|(_, merge)| merge)
+        .filter(|id| !small.voters.contains(id))
+        .count() as u64;
+    let mut alignment = None;
+    if copies > 0 {
+        if !is_urgent {
+            return None;
+        }
+        alignment = Some((small, replicas::align(cluster, small, large)?));
+    }
+
+    let is_load_unknown = left.requests_per_s.is_none() || right.requests_per_s.is_none();
+    let rank = MergeRank {
+        is_optional: !is_urgent,
+        copied_bytes: copies * cluster.sizes.weight(small),
+        awaits_load: copies == 0 && is_load_unknown,
+        merged_bytes: left.bytes + right.bytes,
+    };
+    Some((
+        rank,
+        Merge {
+            left,
+            right,
+            alignment,
+            is_urgent,
+        },
+    ))
 }
 
 /// Returns whether the merged shard would be well below the limits at which it is split.

@@ -68,27 +68,27 @@ pub(super) struct ClusterLoad<'a> {
 
 impl<'a> ClusterLoad<'a> {
     pub(super) fn new(view: &'a ClusterView, policy: &'a PlacementPolicy) -> Self {
-        let load = |node: &'a PlacementNode| {
-            (
-                node.id,
-                NodeLoad {
-                    node,
-                    replicas: 0,
-                    weight: 0,
-                    loaded_replicas: 0,
-                    leaders: 0,
-                    store_bytes: node.store_bytes,
-                    shard_bytes: 0,
-                },
-            )
-        };
-        let mut nodes: BTreeMap<NodeId, NodeLoad<'a>> = view.nodes.iter().map(load).collect();
+        let mut nodes: BTreeMap<NodeId, NodeLoad<'a>> = BTreeMap::new();
+        for node in &view.nodes {
+            let load = NodeLoad {
+                node,
+                replicas: 0,
+                weight: 0,
+                loaded_replicas: 0,
+                leaders: 0,
+                store_bytes: node.store_bytes,
+                shard_bytes: 0,
+            };
+            nodes.insert(node.id, load);
+        }
         let staying_nodes = view
             .nodes
             .iter()
             .filter(|node| why_replace(node, policy).is_none())
             .count();
         let sizes = SizeLimits::new(view, policy, staying_nodes);
+
+        // Count the replicas and the leaders of each node.
         for shard in &view.shards {
             for id in shard.voters.iter().chain(&shard.learners) {
                 if let Some(load) = nodes.get_mut(id) {
@@ -99,6 +99,7 @@ impl<'a> ClusterLoad<'a> {
                 load.leaders += 1;
             }
         }
+
         let knows_sizes = view
             .shards
             .iter()
@@ -177,12 +178,11 @@ impl<'a> ClusterLoad<'a> {
 
     /// Returns the weight of a node that could become a voter of the shard, without its learner.
     pub(super) fn other_weight(&self, id: NodeId, shard: &PlacementShard) -> u64 {
-        self.weight(id)
-            .saturating_sub(if shard.learners.contains(&id) {
-                self.sizes.weight(shard)
-            } else {
-                0
-            })
+        if shard.learners.contains(&id) {
+            self.weight(id).saturating_sub(self.sizes.weight(shard))
+        } else {
+            self.weight(id)
+        }
     }
 
     pub(super) fn loaded_replicas(&self, id: NodeId) -> usize {
@@ -233,10 +233,9 @@ impl<'a> ClusterLoad<'a> {
         } else {
             shard.replica_bytes()
         };
-        disk::percent(
-            from.node,
-            from.shard_bytes.saturating_sub(shard.replica_bytes()),
-        ) >= disk::percent(to.node, to.shard_bytes + added_bytes)
+        let from_bytes = from.shard_bytes.saturating_sub(shard.replica_bytes());
+        let to_bytes = to.shard_bytes + added_bytes;
+        disk::percent(from.node, from_bytes) >= disk::percent(to.node, to_bytes)
     }
 
     /// Returns a voter of the shard, other than `id` and `leaving`, that is in the same zone as `id`.

@@ -53,26 +53,28 @@ pub(super) fn percent_with(node: &PlacementNode, store_bytes: u64, shard: &Place
 ///
 /// `Invalid` if the node is too full.
 pub fn check_space(node: &PlacementNode, shard: &PlacementShard) -> Result<()> {
-    space_obstacle(node, shard).map_or(Ok(()), |obstacle| {
-        Err(Error::invalid(format!(
+    match space_obstacle(node, shard) {
+        Some(obstacle) => Err(Error::invalid(format!(
             "{obstacle}. Nothing was changed: choose another node, or free some disk space"
-        )))
-    })
+        ))),
+        None => Ok(()),
+    }
 }
 
 pub(super) fn space_obstacle(node: &PlacementNode, shard: &PlacementShard) -> Option<String> {
+    if percent_with(node, node.store_bytes, shard) <= FULL_PERCENT {
+        return None;
+    }
     let mib = |bytes: u64| bytes.div_ceil(1 << 20);
-    (percent_with(node, node.store_bytes, shard) > FULL_PERCENT).then(|| {
-        format!(
-            "node {} is too full for a replica of shard {}: it uses {} MiB, and the replica needs {} MiB, but the \
+    Some(format!(
+        "node {} is too full for a replica of shard {}: it uses {} MiB, and the replica needs {} MiB, but the \
              limit is {FULL_PERCENT} % of {} MiB",
-            node.id,
-            shard.id,
-            mib(node.store_bytes),
-            mib(needed_bytes(node, shard)),
-            mib(node.capacity_bytes.unwrap_or_default())
-        )
-    })
+        node.id,
+        shard.id,
+        mib(node.store_bytes),
+        mib(needed_bytes(node, shard)),
+        mib(node.capacity_bytes.unwrap_or_default())
+    ))
 }
 
 /// Returns why a replica on `node` would fit nowhere if this node started again without data.
@@ -80,10 +82,10 @@ pub fn rebuild_obstacle(
     view: &super::view::ClusterView,
     node: kvorum_types::NodeId,
 ) -> Option<String> {
-    // Place the replicas one by one: on the emptied node if they fit, and otherwise on another one.
+    let rebuilt = view.nodes.iter().find(|known| known.id == node)?;
     let mut emptied = PlacementNode {
         store_bytes: 0,
-        ..view.nodes.iter().find(|it| it.id == node)?.clone()
+        ..rebuilt.clone()
     };
     let mut others: Vec<_> = view
         .nodes
@@ -96,7 +98,9 @@ pub fn rebuild_obstacle(
         .iter()
         .filter(|shard| shard.voters.contains(&node))
         .collect();
-    // In the worst order, the largest replica arrives last.
+
+    // Place the replicas one by one: on the emptied node if they fit, and otherwise on another one. In the worst order,
+    // the largest replica arrives last.
     shards.sort_by_key(|shard| shard.replica_bytes());
     for shard in shards {
         let fits = |other: &&mut PlacementNode| {

@@ -36,9 +36,12 @@ pub(super) fn balance<'a>(
     let mut nodes: Vec<NodeId> = cluster.available().collect();
     nodes.sort_by_key(|id| (Reverse(cluster.leaders(*id)), *id));
     let difference = min_difference(cluster);
-    if cluster.leaders(*nodes.first()?) < cluster.leaders(*nodes.last()?) + difference {
+    let most_leaders = cluster.leaders(*nodes.first()?);
+    let fewest_leaders = cluster.leaders(*nodes.last()?);
+    if most_leaders < fewest_leaders + difference {
         return None;
     }
+
     let mut transfers = Transfers::new();
     for shard in shards {
         let Some(leader) = shard.leader.filter(|leader| cluster.is_available(*leader)) else {
@@ -52,6 +55,7 @@ pub(super) fn balance<'a>(
                 .or_insert(shard);
         }
     }
+
     let chains = nodes
         .iter()
         .filter_map(|from| shortest_chain(cluster, &transfers, *from, difference));
@@ -115,53 +119,102 @@ pub(super) fn balance_load<'a>(
         *loads.get_mut(&leader)? += requests_per_s;
     }
     let (&from, &from_per_s) = loads.iter().max_by_key(|(_, load)| **load)?;
-    let rate = |shard: &PlacementShard| shard.requests_per_s.unwrap_or(0);
-    let chain_to = |to: NodeId, to_per_s: u64| {
-        let possible = |leader, next| {
-            let led = movable
-                .iter()
-                .copied()
-                .filter(move |shard| shard.leader == Some(leader));
-            led.filter(move |shard| successors(cluster, shard).any(|id| id == next))
-        };
-        let exchanged = if cluster.leaders(from) > cluster.leaders(to) {
-            None
-        } else {
-            Some(possible(to, from).min_by_key(|shard| rate(shard))?)
-        };
-        // Ideally, half of the gap moves. Require that the gap shrinks at least by half.
-        let gap = from_per_s - to_per_s;
-        let gap_after =
-            |shard| gap.abs_diff(2 * rate(shard).saturating_sub(exchanged.map_or(0, rate)));
-        let busy = possible(from, to).min_by_key(|shard| gap_after(shard))?;
-        let transfers = [(busy, to)]
-            .into_iter()
-            .chain(exchanged.map(|shard| (shard, from)))
-            .collect();
-        let reason = PlacementReason::UnevenLoad {
-            from,
-            from_per_s,
-            to,
-            to_per_s,
-        };
-        (gap_after(busy) <= gap / 2).then_some(LeaderChain { transfers, reason })
+    let busiest = NodeRequests {
+        node: from,
+        per_s: from_per_s,
     };
-    let is_much_lower = |load: u64| from_per_s - load >= MIN_LOAD_GAP_PER_S.max(from_per_s / 3);
-    let mut targets: Vec<(NodeId, u64)> = loads
-        .into_iter()
-        .filter(|(_, load)| is_much_lower(*load))
-        .collect();
-    targets.sort_by_key(|(id, load)| (*load, *id));
+
+    // Try the nodes with a much lower load, the quietest one first.
+    let min_gap_per_s = MIN_LOAD_GAP_PER_S.max(from_per_s / 3);
+    let mut targets = Vec::new();
+    for (node, per_s) in loads {
+        if from_per_s - per_s >= min_gap_per_s {
+            targets.push(NodeRequests { node, per_s });
+        }
+    }
+    targets.sort_by_key(|target| (target.per_s, target.node));
     targets
         .into_iter()
-        .find_map(|(to, to_per_s)| chain_to(to, to_per_s))
+        .find_map(|target| shift_load(cluster, movable, busiest, target))
+}
+
+/// The requests that the leaders on a node receive.
+#[derive(Clone, Copy)]
+struct NodeRequests {
+    node: NodeId,
+    per_s: u64,
+}
+
+/// Returns transfers that at least halve the gap between the loads of two nodes.
+fn shift_load<'a>(
+    cluster: &ClusterLoad<'_>,
+    movable: &[&'a PlacementShard],
+    from: NodeRequests,
+    to: NodeRequests,
+) -> Option<LeaderChain<'a>> {
+    // Unless the busy node leads more shards, it receives the quietest shard of the other node in exchange.
+    let mut exchanged = None;
+    if cluster.leaders(from.node) <= cluster.leaders(to.node) {
+        let candidates = transferable(cluster, movable, to.node, from.node);
+        exchanged = Some(
+            candidates
+                .into_iter()
+                .min_by_key(|shard| load_per_s(shard))?,
+        );
+    }
+    let exchanged_per_s = exchanged.map_or(0, load_per_s);
+
+    // Ideally, half of the gap moves.
+    let gap = from.per_s - to.per_s;
+    let gap_after = |shard: &PlacementShard| {
+        let moved_per_s = load_per_s(shard).saturating_sub(exchanged_per_s);
+        gap.abs_diff(2 * moved_per_s)
+    };
+    let candidates = transferable(cluster, movable, from.node, to.node);
+    let busy = candidates
+        .into_iter()
+        .min_by_key(|shard| gap_after(shard))?;
+    if gap_after(busy) > gap / 2 {
+        return None;
+    }
+
+    let mut transfers = vec![(busy, to.node)];
+    if let Some(shard) = exchanged {
+        transfers.push((shard, from.node));
+    }
+    let reason = PlacementReason::UnevenLoad {
+        from: from.node,
+        from_per_s: from.per_s,
+        to: to.node,
+        to_per_s: to.per_s,
+    };
+    Some(LeaderChain { transfers, reason })
+}
+
+/// Returns those of the shards whose leadership can move between two nodes.
+fn transferable<'a>(
+    cluster: &ClusterLoad<'_>,
+    shards: &[&'a PlacementShard],
+    from: NodeId,
+    to: NodeId,
+) -> Vec<&'a PlacementShard> {
+    let mut shards = shards.to_vec();
+    shards.retain(|shard| {
+        shard.leader == Some(from) && successors(cluster, shard).any(|id| id == to)
+    });
+    shards
+}
+
+fn load_per_s(shard: &PlacementShard) -> u64 {
+    shard.requests_per_s.unwrap_or(0)
 }
 
 /// Returns how many more shards a node must lead than another one before a leadership is transferred.
 fn min_difference(cluster: &ClusterLoad<'_>) -> usize {
     let nodes = cluster.available().count();
     let leaders: usize = cluster.available().map(|id| cluster.leaders(id)).sum();
-    (leaders * TOLERATED_PERCENT / (nodes * 100).max(1) + 1).max(2)
+    let tolerated = leaders * TOLERATED_PERCENT / (nodes * 100).max(1);
+    (tolerated + 1).max(2)
 }
 
 /// Returns the shortest chain from the node `from` to a node that leads at least `difference` fewer shards.
@@ -172,6 +225,7 @@ fn shortest_chain<'a>(
     from: NodeId,
     difference: usize,
 ) -> Option<LeaderChain<'a>> {
+    // This is a breadth-first search. `chains` has the shortest chain to each node that it has reached.
     let mut chains = BTreeMap::from([(from, Vec::new())]);
     // The nodes at the ends of the longest chains so far. Each round adds one transfer to these chains.
     let mut ends = vec![from];
@@ -187,6 +241,7 @@ fn shortest_chain<'a>(
                 }
             }
         }
+
         let is_target = |to: &NodeId| cluster.leaders(from) >= cluster.leaders(*to) + difference;
         let targets = next.iter().copied().filter(is_target);
         if let Some(to) = targets.min_by_key(|to| (cluster.leaders(*to), *to)) {

@@ -105,6 +105,7 @@ impl<'a> Planner<'a> {
                 .filter(|id| cluster.is_alive(**id))
                 .count()
         };
+
         // In joint consensus, the leader needs a majority of the old voters and a majority of the new voters.
         // Together, these can be fewer nodes than a majority of all voters. So don't require a majority of
         // all voters here.
@@ -121,6 +122,7 @@ impl<'a> Planner<'a> {
                 shard.id,
             )
         });
+
         let moving = view
             .shards
             .iter()
@@ -161,6 +163,7 @@ impl<'a> Planner<'a> {
                 self.change(shard, &repair);
             }
         }
+
         for rule in RULES {
             for shard in &others {
                 if self.changes >= self.max_changes {
@@ -186,16 +189,18 @@ impl<'a> Planner<'a> {
                 .iter()
                 .filter_map(|shard| boundaries::size_split(&self.cluster, shard)),
         );
+
+        // Limit the number of concurrent splits, and of all shards.
         let running = view
             .shards
             .iter()
             .filter(|shard| shard.is_splitting)
             .count();
-        let allowed = match self.max_changes {
-            0 => 0,
-            _ => MAX_SPLITS
-                .min(MAX_SHARDS.saturating_sub(view.shards.len()))
-                .saturating_sub(running),
+        let room = MAX_SHARDS.saturating_sub(view.shards.len());
+        let allowed = if self.max_changes == 0 {
+            0
+        } else {
+            MAX_SPLITS.min(room).saturating_sub(running)
         };
         splits.truncate(allowed);
         if !splits.is_empty() {
@@ -245,11 +250,11 @@ impl<'a> Planner<'a> {
         let mut loaded = self.stable_shards();
         loaded.retain(|shard| shard.is_loaded());
         loaded.sort_by_key(|shard| shard.bytes);
-        let next = loaded
-            .iter()
-            .find_map(|shard| Some((*shard, share_load(&self.cluster, shard, &loaded)?)));
-        if let Some((shard, change)) = next {
-            self.change(shard, &change);
+        for shard in &loaded {
+            if let Some(change) = share_load(&self.cluster, shard, &loaded) {
+                self.change(shard, &change);
+                return;
+            }
         }
     }
 

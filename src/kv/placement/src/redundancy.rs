@@ -41,6 +41,7 @@ pub struct UnderReplicatedShard {
 /// possible.
 pub fn wanted_replicas(configured: usize, nodes: usize) -> usize {
     if nodes < configured {
+        // Setting the lowest bit rounds `nodes - 1` up to an odd number.
         nodes.saturating_sub(1) | 1
     } else {
         configured
@@ -60,54 +61,69 @@ impl Redundancy {
         node: NodeId,
         serves: impl Fn(NodeId, ShardId) -> bool,
     ) -> Self {
-        let running = view.nodes.iter().filter(|known| known.down_ms.is_none());
-        let staying = view
-            .nodes
-            .iter()
-            .filter(|it| matches!(it.state, OperatorState::Active | OperatorState::Draining));
-        let wanted = wanted_replicas(policy.replicas as usize, staying.count());
-        let serving = |shard: &PlacementShard| {
-            shard
+        let is_staying = |node: &&PlacementNode| {
+            matches!(node.state, OperatorState::Active | OperatorState::Draining)
+        };
+        let staying_nodes = view.nodes.iter().filter(is_staying).count();
+        let wanted = wanted_replicas(policy.replicas as usize, staying_nodes);
+
+        let mut tolerated = Vec::new();
+        let mut under_replicated = None;
+        let mut owed = Vec::new();
+        for shard in &view.shards {
+            let id = shard.id;
+            let serving = shard
                 .voters
                 .iter()
-                .filter(|voter| serves(**voter, shard.id))
-                .count()
-        };
-        let tolerated =
-            |shard: &PlacementShard| tolerated_failures(shard.voters.len(), serving(shard));
-        let under_replicated = view.shards.iter().find_map(|shard| {
-            let id = shard.id;
-            let count = serving(shard);
-            let needed = wanted.max(shard.voters.len());
-            (count < needed).then(|| UnderReplicatedShard {
-                message: format!("shard {id} has only {count} of {needed} replicas"),
-                obstacle: obstacle(view, policy, shard),
-            })
-        });
-        // Without a leader, the voters of a shard may be outdated.
-        let led = view.shards.iter().filter(|shard| shard.leader.is_some());
-        let owed = led
-            .clone()
-            .filter(|shard| shard.voters.contains(&node) && !serves(node, shard.id));
-        // If shards have too few voters, no voter is to blame. One node answers for them, so that the others stay ready.
-        let thin = led
-            .clone()
-            .filter(|shard| wanted >= 3 && shard.voters.len() < 3 + shard.diverged.len());
-        // That is the node with a diverged replica, or else the newest node that could receive one.
-        let awaited = thin.filter_map(|shard| match shard.diverged.first() {
-            Some(diverged) => Some(*diverged),
-            None => candidates(view, shard).map(|candidate| candidate.id).max(),
-        });
+                .filter(|voter| serves(**voter, id))
+                .count();
+            tolerated.push(tolerated_failures(shard.voters.len(), serving));
 
+            // Report the first shard that lacks a replica.
+            let needed = wanted.max(shard.voters.len());
+            if serving < needed && under_replicated.is_none() {
+                under_replicated = Some(UnderReplicatedShard {
+                    message: format!("shard {id} has only {serving} of {needed} replicas"),
+                    obstacle: obstacle(view, policy, shard),
+                });
+            }
+
+            // Without a leader, the voters of a shard may be outdated.
+            if shard.leader.is_some() && shard.voters.contains(&node) && !serves(node, id) {
+                owed.push(id);
+            }
+        }
+
+        let running = view.nodes.iter().filter(|known| known.down_ms.is_none());
         Self {
-            tolerated_failures: view.shards.iter().map(tolerated).min().unwrap_or(0),
+            tolerated_failures: tolerated.into_iter().min().unwrap_or(0),
             stop_obstacle: stop_obstacle(view, node, &serves),
             running: running.map(|known| known.id).collect(),
-            owed: owed.map(|shard| shard.id).collect(),
-            is_awaited: awaited.max() == Some(node),
+            owed,
+            is_awaited: wanted >= 3 && awaited_node(view) == Some(node),
             under_replicated,
         }
     }
+}
+
+/// Returns the node that reports the shards with fewer than three intact voters. No voter is to blame for them. So
+/// a single node answers for all of them, and the others stay ready.
+fn awaited_node(view: &ClusterView) -> Option<NodeId> {
+    let mut awaited = None;
+    for shard in &view.shards {
+        let has_too_few_voters = shard.voters.len() < 3 + shard.diverged.len();
+        if shard.leader.is_none() || !has_too_few_voters {
+            continue;
+        }
+
+        // Choose the node with a diverged replica, or else the newest node that could receive one.
+        let node = match shard.diverged.first() {
+            Some(diverged) => Some(*diverged),
+            None => candidates(view, shard).map(|candidate| candidate.id).max(),
+        };
+        awaited = awaited.max(node);
+    }
+    awaited
 }
 
 /// Returns the nodes that could receive a replica of the shard, regardless of their disks.
@@ -134,12 +150,16 @@ fn obstacle(
             "changes of replicas are paused: run `kvorum cluster settings --max-moves 2`".into(),
         );
     }
+
+    // This is `Some` only if no candidate has enough space.
     let too_full: Option<Vec<_>> = candidates(view, shard)
         .map(|node| space_obstacle(node, shard))
         .collect();
     if let Some(reason) = too_full.and_then(|mut reasons| reasons.pop()) {
         return Some(format!("{reason}: enlarge its disk, or add a node"));
     }
+
+    // Otherwise, name a node that is down, preferably a voter of the shard.
     let down = view
         .nodes
         .iter()

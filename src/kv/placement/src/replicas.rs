@@ -107,7 +107,10 @@ fn replace_diverged(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option
     let node = diverged.min_by_key(|id| (shard.leader == Some(*id), *id))?;
     let reason = PlacementReason::ReplicaDiverged { node };
     let add = cluster.best_candidate(shard, Some(node));
-    (shard.voters.len() > 1).then_some(ReplicaChange {
+    if shard.voters.len() <= 1 {
+        return None;
+    }
+    Some(ReplicaChange {
         add,
         remove: Some(node),
         reason,
@@ -172,6 +175,8 @@ fn replace(
             ..removal
         });
     }
+
+    // No node can take the replica over. Remove it anyway if the shard is no worse off without it.
     let is_better = if is_decommissioning(&reason) {
         cluster.needed_replicas(shard) < shard.voters.len()
     } else {
@@ -258,8 +263,11 @@ fn spread_over_zones(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Optio
         .min_by_key(|(id, _)| (shard.leader == Some(*id), Reverse(cluster.weight(*id)), *id))?;
     let add = cluster.best_candidate(shard, Some(node))?;
     let is_new_zone = cluster.voter_in_same_zone(add, shard, Some(node)).is_none();
+    if !is_new_zone {
+        return None;
+    }
     let reason = PlacementReason::SharedZone { node, other };
-    is_new_zone.then_some(ReplicaChange {
+    Some(ReplicaChange {
         add: Some(add),
         remove: Some(node),
         reason,
@@ -270,23 +278,21 @@ fn spread_over_zones(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Optio
 fn relieve_disks(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
     let is_almost_full =
         |id: &NodeId| shard.replica_bytes() > 0 && cluster.disk_percent(*id) > RELIEVE_PERCENT;
-    movable_voters(cluster, shard)
-        .filter(is_almost_full)
-        .find_map(|node| {
-            // A node frees the space of a removed replica only after some time. Without this check, the node would
-            // lose all of its replicas in the meantime.
-            let to = balancing_target(cluster, shard, node)
-                .filter(|to| cluster.stays_fuller(node, *to, shard))?;
-            let reason = PlacementReason::DiskAlmostFull {
-                node,
-                percent: cluster.disk_percent(node),
-            };
-            Some(ReplicaChange {
+    for node in movable_voters(cluster, shard).filter(is_almost_full) {
+        // A node frees the space of a removed replica only after some time. Without `stays_fuller`, the node would
+        // lose all of its replicas in the meantime.
+        if let Some(to) = balancing_target(cluster, shard, node)
+            && cluster.stays_fuller(node, to, shard)
+        {
+            let percent = cluster.disk_percent(node);
+            return Some(ReplicaChange {
                 add: Some(to),
                 remove: Some(node),
-                reason,
-            })
-        })
+                reason: PlacementReason::DiskAlmostFull { node, percent },
+            });
+        }
+    }
+    None
 }
 
 /// Returns the best target for an optional move of the replica on `from`. Skips nodes that would exceed
@@ -316,50 +322,59 @@ fn keeps_zones(
 /// Moves a replica to a node with much less data.
 /// A small shard moves only to a node that has at least two replicas fewer.
 pub(super) fn even_out(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<BalancingMove> {
-    let moves = movable_voters(cluster, shard).filter_map(|from| {
-        let to = balancing_target(cluster, shard, from)?;
-        let from_bytes = cluster.weight(from);
-        let to_bytes = cluster.other_weight(to, shard);
-        let gap_bytes = from_bytes.saturating_sub(to_bytes);
-        // `share_load` would reverse such a move.
-        let gathers_load = shard.is_loaded()
-            && cluster.loaded_replicas(from) == 1
-            && cluster.loaded_replicas(to) > 0;
-        if gathers_load || !cluster.sizes.is_worth_moving(shard, gap_bytes) {
-            return None;
-        }
-        let from_replicas = cluster.replicas(from);
-        let to_replicas = cluster.other_replicas(to, shard);
-        let reason = if shard.bytes > cluster.sizes.resolution_bytes {
-            PlacementReason::UnevenData {
-                from,
-                from_bytes,
-                to,
-                to_bytes,
-            }
-        } else if from_replicas >= to_replicas + 2 {
-            PlacementReason::UnevenReplicas {
-                from,
-                from_replicas,
-                to,
-                to_replicas,
-            }
-        } else {
-            return None;
-        };
-        let change = ReplicaChange {
-            add: Some(to),
-            remove: Some(from),
-            reason,
-        };
-        Some(BalancingMove { change, gap_bytes })
-    });
+    let moves =
+        movable_voters(cluster, shard).filter_map(|from| balancing_move(cluster, shard, from));
     moves.min_by_key(|balancing| {
         (
             Reverse(balancing.gap_bytes),
             balancing.change.remove == shard.leader,
         )
     })
+}
+
+/// Returns the move of the replica on `from`, if it would improve the balance enough.
+fn balancing_move(
+    cluster: &ClusterLoad<'_>,
+    shard: &PlacementShard,
+    from: NodeId,
+) -> Option<BalancingMove> {
+    let to = balancing_target(cluster, shard, from)?;
+    let from_bytes = cluster.weight(from);
+    let to_bytes = cluster.other_weight(to, shard);
+    let gap_bytes = from_bytes.saturating_sub(to_bytes);
+
+    // `share_load` would reverse such a move.
+    let gathers_load =
+        shard.is_loaded() && cluster.loaded_replicas(from) == 1 && cluster.loaded_replicas(to) > 0;
+    if gathers_load || !cluster.sizes.is_worth_moving(shard, gap_bytes) {
+        return None;
+    }
+
+    let from_replicas = cluster.replicas(from);
+    let to_replicas = cluster.other_replicas(to, shard);
+    let reason = if shard.bytes > cluster.sizes.resolution_bytes {
+        PlacementReason::UnevenData {
+            from,
+            from_bytes,
+            to,
+            to_bytes,
+        }
+    } else if from_replicas >= to_replicas + 2 {
+        PlacementReason::UnevenReplicas {
+            from,
+            from_replicas,
+            to,
+            to_replicas,
+        }
+    } else {
+        return None;
+    };
+    let change = ReplicaChange {
+        add: Some(to),
+        remove: Some(from),
+        reason,
+    };
+    Some(BalancingMove { change, gap_bytes })
 }
 
 /// Moves a replica of a loaded shard to a node without any, if the leader also leads another one of `loaded`.
@@ -404,6 +419,10 @@ pub(super) fn align(
         .collect();
     let is_possible = targets.iter().all(|id| cluster.accepts(*id, shard))
         && shard.voters.iter().all(|id| cluster.is_available(*id));
+    if !is_possible {
+        return None;
+    }
+
     let (from, to) = best_move(
         cluster,
         shard,
@@ -413,7 +432,7 @@ pub(super) fn align(
     let reason = PlacementReason::Alignment {
         neighbour: neighbour.id,
     };
-    is_possible.then_some(ReplicaChange {
+    Some(ReplicaChange {
         add: Some(to),
         remove: Some(from),
         reason,

@@ -13,48 +13,63 @@ pub fn stop_obstacle(
     node: NodeId,
     serves: impl Fn(NodeId, ShardId) -> bool,
 ) -> Option<String> {
-    let why_not_counted = |voter: NodeId, shard: ShardId| {
-        let known = view
-            .nodes
-            .iter()
-            .find(|known| known.id == voter && known.down_ms.is_none());
-        match known.map(|known| known.state) {
-            None => Some(format!("node {voter} is down")),
-            Some(OperatorState::Lost) => Some(format!("node {voter} is lost")),
-            Some(_) if !serves(voter, shard) => {
-                Some(format!("the replica on node {voter} is not up to date"))
-            }
-            Some(OperatorState::Draining) => Some(format!(
-                "node {voter} is draining (`kvorum cluster activate {voter}` ends this)"
-            )),
-            Some(OperatorState::Active | OperatorState::Decommissioning) => None,
-        }
-    };
-    let obstacle = |shard: &PlacementShard| {
-        let id = shard.id;
-        let voters = shard.voters.len();
-        if shard.leader.is_none() {
-            return Some(format!("shard {id} has no leader"));
-        }
-        if shard.is_joint {
-            return Some(format!("the replicas of shard {id} are being changed"));
-        }
-        let others = shard.voters.iter().filter(|voter| **voter != node);
-        let mut reasons: Vec<String> = others
-            .filter_map(|voter| why_not_counted(*voter, id))
-            .collect();
-        let left = voters - 1 - reasons.len();
-        let needed = majority(voters);
-        reasons.insert(
-            0,
-            format!("shard {id} needs {needed} of its {voters} replicas, but would have {left}"),
-        );
-        (left < needed).then(|| reasons.join("; "))
-    };
     view.shards
         .iter()
         .filter(|shard| shard.voters.contains(&node))
-        .find_map(obstacle)
+        .find_map(|shard| shard_obstacle(view, shard, node, &serves))
+}
+
+/// Like [`stop_obstacle`], for one shard in which `node` votes.
+fn shard_obstacle(
+    view: &ClusterView,
+    shard: &PlacementShard,
+    node: NodeId,
+    serves: impl Fn(NodeId, ShardId) -> bool,
+) -> Option<String> {
+    let id = shard.id;
+    if shard.leader.is_none() {
+        return Some(format!("shard {id} has no leader"));
+    }
+    if shard.is_joint {
+        return Some(format!("the replicas of shard {id} are being changed"));
+    }
+
+    let mut reasons = Vec::new();
+    for &voter in &shard.voters {
+        if voter != node {
+            reasons.extend(why_not_counted(view, voter, serves(voter, id)));
+        }
+    }
+
+    let voters = shard.voters.len();
+    let left = voters - 1 - reasons.len();
+    let needed = majority(voters);
+    if left >= needed {
+        return None;
+    }
+    let summary =
+        format!("shard {id} needs {needed} of its {voters} replicas, but would have {left}");
+    reasons.insert(0, summary);
+    Some(reasons.join("; "))
+}
+
+/// Returns why a voter doesn't count towards the majority of its shard.
+fn why_not_counted(view: &ClusterView, voter: NodeId, is_up_to_date: bool) -> Option<String> {
+    let running = view
+        .nodes
+        .iter()
+        .find(|known| known.id == voter && known.down_ms.is_none());
+    let Some(running) = running else {
+        return Some(format!("node {voter} is down"));
+    };
+    match running.state {
+        OperatorState::Lost => Some(format!("node {voter} is lost")),
+        _ if !is_up_to_date => Some(format!("the replica on node {voter} is not up to date")),
+        OperatorState::Draining => Some(format!(
+            "node {voter} is draining (`kvorum cluster activate {voter}` ends this)"
+        )),
+        OperatorState::Active | OperatorState::Decommissioning => None,
+    }
 }
 
 #[cfg(test)]

@@ -11,7 +11,8 @@ use super::{outcome, single};
 use kvorum_rows::mvcc::{self, Version, VersionRow};
 use kvorum_types::batch::BatchExecutor;
 use kvorum_types::{
-    BatchResult, BatchStep, BudgetKind, Condition, Outcome, Record, Refusal, Result, Timestamp,
+    BatchResult, BatchStep, BudgetKind, Condition, Outcome, Record, Refusal, RequestId, Result,
+    Timestamp,
 };
 
 #[derive(Clone, Copy)]
@@ -109,23 +110,13 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
     if let Some(excess) = context.excess {
         return Ok(Outcome::Refused(Refusal::OverBudget(excess)));
     }
-    let view = context.view();
-    let current = |key: &Bytes| context.current(key);
     for condition in body.conditions {
         if let Some(lock) = lock::find_conflict(context, Access::Read(&condition.key))? {
             return Ok(Outcome::Refused(Refusal::Locked(lock)));
         }
     }
-    // The first condition that is not met decides.
     let mut stored = StoredVersions::new();
-    let mut succeeded = true;
-    for Condition { key, expect } in body.conditions {
-        let row = read_once(&mut stored, key, current)?;
-        if !single::matches(view, key, context.existing(row)?, expect)? {
-            succeeded = false;
-            break;
-        }
-    }
+    let succeeded = are_met(context, body.conditions, &mut stored)?;
 
     // Read the keys of the chosen branch.
     let steps = body.steps(succeeded);
@@ -138,8 +129,11 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
         if let Some(lock) = lock::find_conflict(context, access)? {
             return Ok(Outcome::Refused(Refusal::Locked(lock)));
         }
-        context.existing(read_once(&mut stored, step.key(), current)?)?;
+        let row = read_once(&mut stored, step.key(), |key| context.current(key))?;
+        // This fails if the key has expired only because the timestamp is ahead of the clock.
+        context.existing(row)?;
     }
+
     // Execute the steps in memory, so that a refusal leaves nothing to undo.
     let (executor, results) = match execute_steps(context, context.timestamp, &stored, steps)? {
         Ok(executed) => executed,
@@ -151,29 +145,16 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
             succeeded,
         }));
     }
+
     // Write the final value of each changed key.
     for (key, record) in executor.written() {
         let previous = stored.remove(&key).flatten();
+        let existed = previous
+            .as_ref()
+            .is_some_and(|row| row.version.exists_at(context.timestamp));
         let version = match record {
-            Some(Record {
-                value,
-                commit_ts,
-                create_ts,
-                version: number,
-                lease,
-                expiry,
-            }) => Version {
-                create_ts,
-                number,
-                lease: (lease != 0).then_some(lease),
-                ..Version::put(None, commit_ts, context.id, value).with_expiry(expiry)
-            },
-            None if previous
-                .as_ref()
-                .is_some_and(|row| row.version.exists_at(context.timestamp)) =>
-            {
-                Version::tombstone(context.timestamp, context.id)
-            }
+            Some(record) => version_of(record, context.id),
+            None if existed => Version::tombstone(context.timestamp, context.id),
             // The key did not exist before the batch, and still does not exist.
             None => continue,
         };
@@ -184,6 +165,37 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
         succeeded,
         results,
     })
+}
+
+/// Returns whether all conditions are met. Reads no key after the first condition that is not.
+fn are_met(
+    context: &CommandContext<'_, '_>,
+    conditions: &[Condition],
+    stored: &mut StoredVersions,
+) -> Result<bool> {
+    for Condition { key, expect } in conditions {
+        let row = read_once(stored, key, |key| context.current(key))?;
+        if !single::matches(context.view(), key, context.existing(row)?, expect)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Converts a record that the request `id` has written.
+fn version_of(record: Record, id: RequestId) -> Version {
+    let lease = if record.lease == 0 {
+        None
+    } else {
+        Some(record.lease)
+    };
+    let put = Version::put(None, record.commit_ts, id, record.value);
+    Version {
+        create_ts: record.create_ts,
+        number: record.version,
+        lease,
+        ..put.with_expiry(record.expiry)
+    }
 }
 
 /// The versions of the keys in a batch, before the batch.
@@ -218,11 +230,13 @@ fn execute_steps(
         (key.clone(), existing.and_then(record))
     });
     let mut executor = BatchExecutor::new(commit_ts, records);
+
     let mut results = Vec::with_capacity(steps.len());
     for step in steps {
+        // Before a get returns a stored value, count it, and load it if it is large.
         if let BatchStep::Get { key } = step
-            && let (Some(value), Some(Some(row))) =
-                (executor.stored_value_mut(key), stored.get(key))
+            && let Some(value) = executor.stored_value_mut(key)
+            && let Some(Some(row)) = stored.get(key)
         {
             context
                 .meter

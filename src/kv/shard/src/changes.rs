@@ -10,7 +10,7 @@
 //! The deletion of a range can have any number of changes. Such a transaction gets its own page, which may cover only
 //! the first of the requested keys.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 
 use bytes::{Bytes, BytesMut};
 use itertools::Itertools;
@@ -77,7 +77,10 @@ fn logged_version(entry: &BatchEntry) -> Option<(&Bytes, &Bytes)> {
     let BatchEntry::Put(Family::Current, key, raw) = entry else {
         return None;
     };
-    (!matches!(key.first(), Some(&keyspace::INDEX | &keyspace::SAGA))).then_some((key, raw))
+    match key.first() {
+        Some(&keyspace::INDEX | &keyspace::SAGA) => None,
+        _ => Some((key, raw)),
+    }
 }
 
 /// Returns the changelogs that contain the changes of a shard: its own one, which ends at `through`, and
@@ -108,7 +111,7 @@ fn merge_scans<'v>(
 }
 
 /// Returns the rows of a single changelog after `after`, up to and including `through`.
-fn rows_of(
+pub(super) fn rows_of(
     view: &dyn View,
     changelog: InheritedHistory,
     after: Timestamp,
@@ -282,11 +285,11 @@ impl ChangesPagePlan {
             let (row, value) = row?;
             let (shard, _, key) = shard_history::parse_key(&row)?;
             let new_bytes = size_bytes + change_bytes(&key, &value)?;
-            if !range.contains(&key)
-                || keys.len() >= limits::MAX_TXN_KEYS
-                || new_bytes > MAX_PART_BYTES
-            {
-                rest = range.contains(&key).then_some(key);
+            if !range.contains(&key) {
+                break;
+            }
+            if keys.len() >= limits::MAX_TXN_KEYS || new_bytes > MAX_PART_BYTES {
+                rest = Some(key);
                 break;
             }
             size_bytes = new_bytes;
@@ -314,8 +317,10 @@ impl ChangesPagePlan {
 
     /// Returns an upper bound for the [encoded size](Changes::encoded_bytes) of the page, in bytes.
     pub fn max_page_bytes(&self, request: &ChangesRequest) -> usize {
+        if !request.before_images {
+            return self.size_bytes;
+        }
         match self.transactions.len() {
-            _ if !request.before_images => self.size_bytes,
             0 => 0,
             1 => self.size_bytes + request.max_before_bytes,
             _ => request
@@ -357,19 +362,21 @@ impl ChangesPagePlan {
                     add_before_images(view, transaction, keys, request.max_before_bytes)?;
             }
             for (change, (key, shard)) in transaction.changes.iter_mut().zip(keys) {
-                if let Some((previous, previous_ts)) =
-                    last_changes.insert(key, (change, *commit_ts))
-                {
+                // This change has superseded the previous one of its key, so that value can be read directly.
+                let replaced = last_changes.insert(key, (change, *commit_ts));
+                if let Some((previous, previous_ts)) = replaced {
                     let version = mvcc::superseded_at(view, *shard, key, *commit_ts)?;
                     set_value(view, previous, previous_ts, version)?;
                 }
             }
         }
 
+        // Search for the value of each key's last change.
         for (key, (change, commit_ts)) in last_changes {
             let version = mvcc::committed_at(view, key, commit_ts)?;
             set_value(view, change, commit_ts, version)?;
         }
+
         transactions.retain(|transaction| transaction.commit_ts <= through);
         for (transaction, (_, keys)) in transactions.iter_mut().zip(&self.transactions) {
             explain_deletions(view, transaction, keys)?;
@@ -491,123 +498,4 @@ fn add_before_images(
         };
     }
     Ok(size_bytes)
-}
-
-/// Returns the number of changes in a shard after a timestamp. The number is approximate: changes are counted
-/// in the order in which they were written to the changelog, which differs from the order of their commit
-/// timestamps if a transaction held its locks for a long time. Changes from before a split are counted even
-/// if their keys are now in the other shard. Changes that were applied after `state` was read are not
-/// counted.
-///
-/// # Errors
-///
-/// Errors of the storage engine; `Corrupt` if rows are malformed.
-pub fn count_changes_after(view: &dyn View, state: &ShardState, after: Timestamp) -> Result<u64> {
-    let mut count = 0;
-    for changelog in changelogs(state, Timestamp::MAX).filter(|changelog| changelog.through > after)
-    {
-        if let Some(row) = rows_of(view, changelog, after, Timestamp::MAX).next() {
-            count += changelog
-                .totals
-                .since(ChangelogValue::decode(&row?.1)?.totals)
-                .entries
-                + 1;
-        }
-    }
-    Ok(count)
-}
-
-/// The size of all changes after a timestamp is estimated from this number of rows in each changelog. A single
-/// row is not sufficient: if it was written long after its commit timestamp, the estimate is too low.
-const COMPARED_ROWS: usize = 64;
-
-/// Returns the approximate size of the changes after a timestamp in each history that a shard reads.
-///
-/// # Errors
-///
-/// Errors of the storage engine; `Corrupt` if rows are malformed.
-pub fn change_bytes_after(
-    view: &dyn View,
-    state: &ShardState,
-    after: Timestamp,
-) -> Result<BTreeMap<ShardId, u64>> {
-    let mut sizes = BTreeMap::new();
-    for changelog in changelogs(state, state.closed).filter(|changelog| changelog.through > after) {
-        let mut size_bytes = 0;
-        for row in rows_of(view, changelog, after, state.closed).take(COMPARED_ROWS) {
-            let later = changelog
-                .totals
-                .since(ChangelogValue::decode(&row?.1)?.totals);
-            size_bytes = later.size_bytes.max(size_bytes);
-        }
-        sizes.insert(changelog.shard, size_bytes);
-    }
-    Ok(sizes)
-}
-
-/// Returns the timestamp up to which a shard's changelog must be truncated so that it contains at most
-/// `max_bytes` of changes, or `None` if it is already small enough. Only the leader calls this, and sends the
-/// result through the log.
-///
-/// # Errors
-///
-/// Errors of the storage engine; `Corrupt` if rows are malformed.
-pub fn truncation_point(
-    view: &dyn View,
-    state: &ShardState,
-    max_bytes: u64,
-) -> Result<Option<Timestamp>> {
-    let fits = |after: Timestamp| -> Result<(bool, Option<Timestamp>)> {
-        let mut kept = 0;
-        let mut first = None;
-        for changelog in
-            changelogs(state, state.closed).filter(|changelog| changelog.through > after)
-        {
-            // For each row, compute the size of all changes that were written to this changelog after it. The
-            // result is too small if the row was written late, because its transaction held locks for a long
-            // time. So use the largest result of several rows.
-            let mut size_bytes = 0;
-            for (number, row) in rows_of(view, changelog, after, state.closed)
-                .take(COMPARED_ROWS)
-                .enumerate()
-            {
-                let (key, value) = row?;
-                let later = changelog
-                    .totals
-                    .since(ChangelogValue::decode(&value)?.totals)
-                    .size_bytes;
-                size_bytes = later.max(size_bytes);
-                if number == 0 {
-                    let commit_ts = shard_history::parse_key(&key)?.1;
-                    first = Some(first.map_or(commit_ts, |first: Timestamp| first.min(commit_ts)));
-                }
-            }
-            kept += size_bytes;
-        }
-        Ok((
-            kept <= max_bytes && (max_bytes > 0 || first.is_none()),
-            first,
-        ))
-    };
-    if fits(state.truncated)?.0 {
-        return Ok(None);
-    }
-
-    // The binary search assumes that rows with higher timestamps have higher totals. This is not always true
-    // after transactions that held their locks for a long time, but the result is accurate enough.
-    let mut too_low = state.truncated;
-    let mut sufficient = state.closed;
-    while let Some(middle) = midpoint(too_low, sufficient) {
-        match fits(middle)? {
-            (true, _) => sufficient = middle,
-            // Skip to the next row, since there are no changes between `middle` and that row.
-            (false, next) => too_low = next.map_or(middle, |next| next.prev().max(middle)),
-        }
-    }
-    Ok(Some(sufficient))
-}
-
-fn midpoint(low: Timestamp, high: Timestamp) -> Option<Timestamp> {
-    let distance = high.0.saturating_sub(low.0);
-    (distance > 1).then(|| Timestamp(low.0 + distance / 2))
 }

@@ -18,7 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::ShardState;
-use super::changes::{changelogs, count_changes_after};
+use super::changelog_size::count_changes_after;
+use super::changes::changelogs;
 use super::expiry::of_row;
 use super::participant::lock;
 use super::read::{PageRequest, ReadAttempt, ResolvedTxns, ScanPage, scan_page};
@@ -154,7 +155,7 @@ impl KeyCounter<'_> {
         range: &KeyRange,
         known: Vec<CountedSpan>,
     ) -> Result<(CountPage, Vec<CountedSpan>)> {
-        let mut has_news = known.iter().any(|span| span.at != self.at);
+        let mut has_new_spans = known.iter().any(|span| span.at != self.at);
         let mut known = self.correct(known)?.into_iter().peekable();
         let mut page = CountPage {
             next: Some(range.start.clone()),
@@ -166,53 +167,40 @@ impl KeyCounter<'_> {
         while scanned_keys < MAX_SCANNED_KEYS
             && let Some(start) = page.next.clone()
         {
-            let (span, is_kept) = match known.next_if(|span| span.range.start == start) {
-                Some(span) => (span, true),
-                None => {
-                    // Scan the gap before the next known span.
-                    let end = match known.peek() {
-                        Some(next) => Some(next.range.start.clone()),
-                        None => range.end.clone(),
-                    };
-                    let found = match self.scan(KeyRange::new(start.clone(), end.clone()))? {
-                        ReadAttempt::Read(found) => found,
-                        ReadAttempt::Locked(locks) => {
-                            page.locks = locks;
-                            break;
-                        }
-                    };
-
-                    // A scan that ends early, for example after many tombstones, has done the work of a whole page.
-                    let is_full = found.next.is_some();
-                    let ended_early = is_full && found.rows.len() < self.span_keys;
-                    scanned_keys += if ended_early {
-                        MAX_SCANNED_KEYS
-                    } else {
-                        self.span_keys
-                    };
-
-                    // A few keys at the edge of the range must not replace the span that contains them.
-                    let is_kept = is_full || (start != range.start && end != range.end);
-                    has_news |= is_kept;
-
-                    // The span includes the expired keys, but the page must not.
-                    let mut span = CountedSpan {
-                        range: KeyRange::new(start, found.next.or(end)),
-                        at: self.at,
-                        keys: found.rows.len() as u64,
-                        first_expiry: None,
-                    };
-                    for (_, record) in &found.rows {
-                        let expires_at = record.expiry.timestamp();
-                        span.first_expiry = Timestamp::earlier(span.first_expiry, expires_at);
-                        if record.expiry.has_passed(self.at) {
-                            expired_keys += 1;
-                            page.last_expiry = page.last_expiry.max(expires_at);
-                        }
+            let mut is_kept = true;
+            let span = if let Some(span) = known.next_if(|span| span.range.start == start) {
+                span
+            } else {
+                // Scan the gap before the next known span.
+                let end = match known.peek() {
+                    Some(next) => Some(next.range.start.clone()),
+                    None => range.end.clone(),
+                };
+                let gap = KeyRange::new(start, end);
+                let scanned = match self.scan(gap.clone())? {
+                    ReadAttempt::Read(scanned) => scanned,
+                    ReadAttempt::Locked(locks) => {
+                        page.locks = locks;
+                        break;
                     }
-                    (span, is_kept)
+                };
+                scanned_keys += self.work_of(&scanned);
+
+                // A few keys at the edge of the range must not replace the span that contains them.
+                let is_at_edge = gap.start == range.start || gap.end == range.end;
+                is_kept = scanned.next.is_some() || !is_at_edge;
+                has_new_spans |= is_kept;
+
+                // The span includes the expired keys, but the page must not.
+                for (_, record) in &scanned.rows {
+                    if record.expiry.has_passed(self.at) {
+                        expired_keys += 1;
+                        page.last_expiry = page.last_expiry.max(record.expiry.timestamp());
+                    }
                 }
+                self.span_of(gap, scanned)
             };
+
             page.keys += span.keys;
             let is_last = span.range.end == range.end;
             page.next = if is_last {
@@ -227,10 +215,35 @@ impl KeyCounter<'_> {
 
         page.keys -= expired_keys;
         spans.extend(known);
-        if !has_news {
+        if !has_new_spans {
             return Ok((page, Vec::new()));
         }
         Ok((page, self.join_small(spans)))
+    }
+
+    /// Returns how much a scan counts towards [`MAX_SCANNED_KEYS`].
+    fn work_of(&self, scanned: &ScanPage) -> usize {
+        // A scan that ends early, for example after many tombstones, has done the work of a whole page.
+        let ended_early = scanned.next.is_some() && scanned.rows.len() < self.span_keys;
+        if ended_early {
+            MAX_SCANNED_KEYS
+        } else {
+            self.span_keys
+        }
+    }
+
+    /// Returns the span for the part of `gap` that a scan has read.
+    fn span_of(&self, gap: KeyRange, scanned: ScanPage) -> CountedSpan {
+        let mut first_expiry = None;
+        for (_, record) in &scanned.rows {
+            first_expiry = Timestamp::earlier(first_expiry, record.expiry.timestamp());
+        }
+        CountedSpan {
+            range: KeyRange::new(gap.start, scanned.next.or(gap.end)),
+            at: self.at,
+            keys: scanned.rows.len() as u64,
+            first_expiry,
+        }
     }
 
     fn scan(&self, range: KeyRange) -> Result<ReadAttempt<ScanPage>> {
@@ -265,18 +278,19 @@ impl KeyCounter<'_> {
     fn correct(&self, known: Vec<CountedSpan>) -> Result<Vec<CountedSpan>> {
         let mut spans = Vec::with_capacity(known.len());
         self.add_unlocked(&known, &mut spans)?;
+
         // If nothing was written between its timestamp and that of the count, a span needs no correction.
         let last_write = self.state.garbage.last_write.max(self.state.range_since);
-        for span in spans
-            .iter_mut()
-            .filter(|span| span.at.min(self.at) >= last_write)
-        {
-            span.at = self.at;
+        for span in &mut spans {
+            if span.at.min(self.at) >= last_write {
+                span.at = self.at;
+            }
         }
 
         // A change costs about as much as scanning two keys.
         let max_changes = MAX_CHANGES.min(spans.iter().map(|span| span.keys).sum::<u64>() / 2);
         let changes_after = |at| count_changes_after(self.view, self.state, at);
+
         // Find the part of the history that is available, and worth replaying.
         let mut oldest = self.at;
         let mut newest = self.at;
@@ -291,6 +305,7 @@ impl KeyCounter<'_> {
             }
         }
 
+        // Replay that part.
         spans.retain(|span| (oldest..=newest).contains(&span.at));
         for log in changelogs(self.state, newest).filter(|log| log.through.min(newest) > oldest) {
             let rows = shard_history::between(log.shard, oldest, log.through.min(newest));
@@ -301,13 +316,10 @@ impl KeyCounter<'_> {
         // A span that has grown is divided, so that the edges of ranges remain cheap.
         spans.retain(|span| span.keys <= 2 * self.span_keys as u64);
         spans.retain(|span| span.first_expiry.is_none_or(|first| first > self.at));
-        Ok(spans
-            .into_iter()
-            .map(|span| CountedSpan {
-                at: self.at,
-                ..span
-            })
-            .collect())
+        for span in &mut spans {
+            span.at = self.at;
+        }
+        Ok(spans)
     }
 
     /// Leaves out the spans with locks whose transactions could still add rows to the needed part of the history.
@@ -325,6 +337,7 @@ impl KeyCounter<'_> {
         if spans.iter().all(is_unlocked) {
             unlocked.extend_from_slice(spans);
         } else if spans.len() > 1 {
+            // Find the locked spans by halving.
             let (left, right) = spans.split_at(spans.len() / 2);
             self.add_unlocked(left, unlocked)?;
             self.add_unlocked(right, unlocked)?;

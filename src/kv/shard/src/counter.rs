@@ -46,23 +46,23 @@ pub(super) fn add(
             // contain a number, the client has reused the id of a command that was not an addition. Return
             // the outcome of that command.
             let sum = first.inline_value().and_then(|value| parse(value));
-            return Ok(sum.map_or_else(
-                || outcome::of_version(&first.version),
-                |value| Outcome::Added { commit_ts, value },
-            ));
+            return Ok(match sum {
+                Some(value) => Outcome::Added { commit_ts, value },
+                None => outcome::of_version(&first.version),
+            });
         }
         KeyCheck::Answered(outcome) => return Ok(outcome),
         KeyCheck::Ready(current) => current,
     };
+
     let existing = context.existing(current.as_ref())?;
     let lifetime = lifetime(existing).or_expiry(expiry);
-    match stored_sum(key, existing, delta) {
-        Ok(value) => Ok(
-            match single::write(context, key, current, Some(&text(value)), lifetime)? {
-                Outcome::Put { commit_ts, .. } => Outcome::Added { commit_ts, value },
-                refused => refused,
-            },
-        ),
-        Err(refusal) => Ok(outcome::record(context, key, Outcome::Refused(refusal))),
+    let value = match stored_sum(key, existing, delta) {
+        Ok(value) => value,
+        Err(refusal) => return Ok(outcome::record(context, key, Outcome::Refused(refusal))),
+    };
+    match single::write(context, key, current, Some(&text(value)), lifetime)? {
+        Outcome::Put { commit_ts, .. } => Ok(Outcome::Added { commit_ts, value }),
+        refused => Ok(refused),
     }
 }

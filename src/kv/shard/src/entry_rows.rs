@@ -171,6 +171,8 @@ pub(super) fn unpack(
     if head.compressed_bytes as usize > encoded.len() || head.unpacked_bytes() > MAX_PACKED_BYTES {
         return Err(malformed());
     }
+
+    // Decompress the rows.
     let compressed = encoded.split_to(head.compressed_bytes as usize);
     let packed = lz4_flex::block::decompress(&compressed, packed_bytes).map_err(|_| malformed())?;
     if packed.len() != packed_bytes {
@@ -178,6 +180,7 @@ pub(super) fn unpack(
     }
     let (versions, txn_rows) = packed.split_at(head.versions_bytes as usize);
 
+    // Find the value of each version in its lock.
     let mut decoder = EncodedRows(versions);
     let mut headers = Vec::new();
     for (key, header) in &mut decoder {
@@ -195,6 +198,7 @@ pub(super) fn unpack(
         .iter()
         .fold(0, |hash, value| xxh3_64_with_seed(value, hash));
 
+    // Add the complete versions, and then the locks and records.
     let mut unpacked = Vec::with_capacity(head.unpacked_bytes() + SEGMENT_MARGIN_BYTES);
     let versions: Vec<Vec<u8>> = headers
         .iter()
@@ -203,7 +207,7 @@ pub(super) fn unpack(
         .collect();
     let writes = headers.iter().zip(&versions);
     encode_writes(
-        writes.map(|(it, version)| (Family::Current, (it.key, Some(&version[..])))),
+        writes.map(|(header, version)| (Family::Current, (header.key, Some(&version[..])))),
         &mut unpacked,
     );
     unpacked.extend_from_slice(txn_rows);

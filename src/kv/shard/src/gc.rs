@@ -26,14 +26,14 @@ pub(super) fn advance_safe_point(
     let state = &mut *context.state;
     let timestamp = context.timestamp;
     let resolved = oldest.map_or(timestamp, |lock| lock.prepare_ts.prev());
-    let usual = Timestamp::from_ms(timestamp.ms().saturating_sub(limits::RETENTION_MS));
-    state.safe_point = state
-        .safe_point
-        .max(wanted.min(if is_urgent { resolved } else { usual }));
-    state.truncated = state
-        .truncated
-        .max(truncated.min(resolved))
-        .max(state.safe_point);
+    let by_retention = Timestamp::from_ms(timestamp.ms().saturating_sub(limits::RETENTION_MS));
+    let limit = if is_urgent { resolved } else { by_retention };
+
+    // Neither timestamp ever moves back.
+    let safe_point = wanted.min(limit);
+    let truncated = truncated.min(resolved);
+    state.safe_point = state.safe_point.max(safe_point);
+    state.truncated = state.truncated.max(truncated).max(state.safe_point);
     state
         .inherited
         .retain(|history| history.through > state.safe_point);

@@ -24,7 +24,8 @@
 //! | `constraints` | ranges whose new values a feature must check |
 //! | `invariants` | assertions about the effects of each command |
 //! | `outcome` | recognising retries |
-//! | `read`, `changes`, `count` | reads of data and of the changelog; counts of keys |
+//! | `read`, `changes` | reads of data and of the changelog |
+//! | `count`, `changelog_size` | the number of keys, and the size of the changelog |
 //! | `checksum`, `garbage`, `gc` | checksums for comparing replicas, and garbage collection |
 
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
@@ -33,6 +34,7 @@
 mod apply;
 mod batch;
 mod budget;
+mod changelog_size;
 mod changes;
 mod checksum;
 mod command;
@@ -61,10 +63,8 @@ mod tests;
 
 pub use apply::{AppliedEntry, ShardEntry, StateChange, applied_bytes, apply};
 pub use budget::CommandBudget;
-pub use changes::{
-    ChangesPage, ChangesPagePlan, ChangesRequest, change_bytes_after, count_changes_after,
-    truncation_point,
-};
+pub use changelog_size::{change_bytes_after, count_changes_after, truncation_point};
+pub use changes::{ChangesPage, ChangesPagePlan, ChangesRequest};
 pub use checksum::{RowsChecksum, checksum_at, checksum_rows};
 pub use command::ShardCommand;
 pub use constraints::WriteConstraints;

@@ -133,21 +133,24 @@ impl RangeValidation {
     }
 
     fn on_write(&self, key: &Bytes, raw: &Bytes) -> Result<()> {
-        let after = self.ranges.partition_point(|range| range.start <= key);
-        if after
-            .checked_sub(1)
-            .is_some_and(|place| self.ranges[place].contains(key))
-        {
-            let VersionSummary {
-                commit_ts, expiry, ..
-            } = VersionSummary::of(raw)?;
-            self.record_expiry(after_start(expiry, self.start_ts));
-            if commit_ts > self.start_ts {
-                self.record(ValidationProgress::Changed(AbortReason::Changed {
-                    key: key.clone(),
-                    commit_ts,
-                }));
-            }
+        let started = self.ranges.partition_point(|range| range.start <= key);
+        let is_in_ranges = self.ranges[..started]
+            .last()
+            .is_some_and(|range| range.contains(key));
+        if !is_in_ranges {
+            return Ok(());
+        }
+
+        let VersionSummary {
+            commit_ts, expiry, ..
+        } = VersionSummary::of(raw)?;
+        self.record_expiry(after_start(expiry, self.start_ts));
+        if commit_ts > self.start_ts {
+            let reason = AbortReason::Changed {
+                key: key.clone(),
+                commit_ts,
+            };
+            self.record(ValidationProgress::Changed(reason));
         }
         Ok(())
     }

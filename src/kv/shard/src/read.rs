@@ -177,26 +177,31 @@ enum LockEffect {
 
 impl LockEffect {
     /// Returns the result of reading a key with this lock and the version `row`. Calls `load` only if the result is
-    /// this version.
+    /// this version. The inner error is the lock, if its transaction must be resolved first.
     fn read(
         self,
         row: Option<VersionRow>,
         load: impl FnOnce(VersionRow) -> Result<Option<Record>>,
     ) -> Result<Result<Option<Record>, Lock>> {
-        Ok(match self {
-            Self::Ignored => Ok(row.map(load).transpose()?.flatten()),
-            Self::Deleted => Ok(None),
-            Self::Unresolved(lock) => Err(lock),
+        let record = match self {
+            Self::Unresolved(lock) => return Ok(Err(lock)),
+            Self::Ignored => match row {
+                Some(row) => load(row)?,
+                None => None,
+            },
+            Self::Deleted => None,
             // The staged value will replace `row`: no other version can be written while the key is locked.
             Self::Committed {
                 txn,
                 commit_ts,
                 value,
                 metadata,
-            } => Ok(metadata
-                .version(row.as_ref(), commit_ts, txn, value)
-                .into_record()),
-        })
+            } => {
+                let version = metadata.version(row.as_ref(), commit_ts, txn, value);
+                version.into_record()
+            }
+        };
+        Ok(Ok(record))
     }
 }
 
@@ -365,11 +370,13 @@ pub(super) fn scan_page_examining(
     let mut skipped = None;
     let hides_expired = !request.with_expired && request.at != Timestamp::MAX;
     let mut hidden_bytes = 0;
-    for (examined, found) in examine(view, counts, request, resolved).enumerate() {
-        let (key, raw, effect) = found?;
-        let full = rows > 0 && (rows >= max_rows || bytes >= max_bytes);
+    for (examined, next) in examine(view, counts, request, resolved).enumerate() {
+        let (key, raw, effect) = next?;
+
+        // End the page at one of its limits.
+        let is_full = rows > 0 && (rows >= max_rows || bytes >= max_bytes);
         let has_worked_enough = examined >= max_examined || hidden_bytes > limits::MAX_PAGE_BYTES;
-        if full || has_worked_enough || locks.len() >= MAX_PAGE_LOCKS {
+        if is_full || has_worked_enough || locks.len() >= MAX_PAGE_LOCKS {
             // A forward scan continues at `key`, the first key that was not examined. A reverse scan
             // continues below the last key that was examined.
             page.next = match request.direction {
@@ -381,6 +388,7 @@ pub(super) fn scan_page_examining(
             break;
         }
 
+        // Find the record of the key, or the lock that hides it.
         let read = match (effect, raw) {
             (Some(effect), raw) => {
                 let row = raw.map(VersionRow::decode).transpose()?;
@@ -483,11 +491,13 @@ fn examine<'v>(
             (Ok((key, ..)), Ok((locked, _)), Direction::Reverse) => locked.cmp(key),
         }
     });
-    let keys = merged.map(|found| match found {
+    let keys = merged.map(|sides| match sides {
         EitherOrBoth::Left(version) => version,
         EitherOrBoth::Right(lock) => lock.map(|(key, effect)| (key, None, effect)),
         EitherOrBoth::Both(version, lock) => {
-            version.and_then(|(key, row, _)| Ok((key, row, lock?.1)))
+            let (key, row, _) = version?;
+            let (_, effect) = lock?;
+            Ok((key, row, effect))
         }
     });
     Box::new(keys.map_ok(with_deletion))

@@ -114,20 +114,19 @@ impl LockResolver {
                     self.query_status(true, actions);
                     return None;
                 };
-                let window = *so_far.insert(completion::narrow(*so_far, window));
+                let window = completion::narrow(*so_far, window);
+                *so_far = Some(window);
                 self.calls.remove(call);
                 if !self.calls.is_empty() {
                     return None;
                 }
+
+                // All listed keys are locked, so the transaction is committed, unless a key has expired first.
                 if window.missed_expiry().is_some() {
                     return self.finish(TxnVisibility::NotVisible, false);
                 }
-                self.finish(
-                    TxnVisibility::Committed {
-                        commit_ts: window.prepare_ts,
-                    },
-                    false,
-                )
+                let commit_ts = window.prepare_ts;
+                self.finish(TxnVisibility::Committed { commit_ts }, false)
             }
             TxnEvent::Moved { call, .. } => {
                 self.calls.mark_failed(call);
@@ -190,6 +189,7 @@ impl LockResolver {
         }
     }
 
+    /// Ends the resolution. For `confirm`, see [`LockResolution::confirm`].
     fn finish(&mut self, visibility: TxnVisibility, confirm: bool) -> Option<LockResolution> {
         self.calls.clear();
         self.stage = ResolverStage::Done;

@@ -50,15 +50,15 @@ pub(super) fn prepare(
 
     let mut missing = Vec::new();
     for range in ranges {
-        let reason = match context.excess {
-            Some(excess) => Some(AbortReason::OverBudget(excess)),
-            None => match lock::find_conflict(context, Access::Delete(range))? {
-                Some(lock) if context.may_wait_for(lock.txn) => {
-                    return Ok(Outcome::Refused(Refusal::Locked(lock)));
-                }
-                younger => younger.map(AbortReason::Locked),
-            },
-        };
+        let mut reason = context.excess.map(AbortReason::OverBudget);
+        if reason.is_none()
+            && let Some(lock) = lock::find_conflict(context, Access::Delete(range))?
+        {
+            if context.may_wait_for(lock.txn) {
+                return Ok(Outcome::Refused(Refusal::Locked(lock)));
+            }
+            reason = Some(AbortReason::Locked(lock));
+        }
         if let Some(reason) = reason {
             record::put_aborted(context, &range.start, reason.clone())?;
             return Ok(Outcome::Txn(TxnOutcome::Aborted { reason }));
@@ -122,6 +122,7 @@ pub(super) fn release(
         let Some(mut released) = held.range().intersect(span) else {
             continue;
         };
+        // A command writes tombstones for at most one lock.
         if has_deleted {
             return Ok(Some(released.start));
         }
@@ -133,6 +134,8 @@ pub(super) fn release(
             }
             Decision::Committed { .. } | Decision::Aborted => None,
         };
+
+        // Shorten the lock, or remove it.
         released.end = rest.clone().or(released.end);
         lock::remove(context, &held);
         for kept in held.range().without([&released]) {
@@ -155,10 +158,10 @@ fn delete_first_keys(
     let mut existing = Vec::new();
     let mut size_bytes = 0;
     let mut rest = None;
-    for (examined, found) in
+    for (examined, scanned) in
         mvcc::scan(context.view(), range, Direction::Forward, Timestamp::MAX).enumerate()
     {
-        let ScannedKey { key, row } = found?;
+        let ScannedKey { key, row } = scanned?;
         // The new rows must not keep the buffers of the scan in memory.
         let key = Bytes::copy_from_slice(&key);
         if examined >= max_rows || size_bytes >= STEP_BYTES {

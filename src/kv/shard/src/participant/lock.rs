@@ -117,7 +117,7 @@ pub fn deletions(view: &dyn View, counts: TxnCounts, range: &KeyRange) -> Result
 
 /// Returns the deletion locks that overlap a range, and don't start before the key `first`.
 pub fn deletions_from(view: &dyn View, first: &Bytes, range: &KeyRange) -> Result<Vec<StoredLock>> {
-    let mut found = Vec::new();
+    let mut locks = Vec::new();
     let rows = mvcc::family_range(
         Family::Lock,
         &KeyRange::new(first.clone(), range.end.clone()),
@@ -127,7 +127,7 @@ pub fn deletions_from(view: &dyn View, first: &Bytes, range: &KeyRange) -> Resul
         let mut input = &row[..];
         let is_before = ordered::take_bytes(&mut input).is_some_and(|key| key <= range.start);
         match input.first() {
-            Some(&DELETION_LOCK) => found.push(decode(&row, &value)?),
+            Some(&DELETION_LOCK) => locks.push(decode(&row, &value)?),
             Some(&WRITE_LOCK) => {}
             _ => continue,
         }
@@ -137,9 +137,9 @@ pub fn deletions_from(view: &dyn View, first: &Bytes, range: &KeyRange) -> Resul
         }
     }
 
-    found.retain(|held| held.range().intersect(range).is_some());
-    found.reverse();
-    Ok(found)
+    locks.retain(|held| held.range().intersect(range).is_some());
+    locks.reverse();
+    Ok(locks)
 }
 
 /// Returns the write lock or deletion lock with the smallest prepare timestamp in a range. The staged values, which
@@ -211,9 +211,9 @@ pub fn own_range_lock(view: &dyn View, range: &KeyRange, id: TxnId) -> Result<Op
 
 /// Returns the locks that transaction `id` holds in a range, sorted by key, without its deletion locks.
 ///
-/// If the first key has a lock with
-/// a list of other locks, these are read directly, and only the keys after them are searched. Usually, there
-/// are no such keys. A search can be slow because of deleted rows and the locks of other transactions.
+/// If the first key has a lock with a list of other locks, these are read directly, and only the keys after them are
+/// searched. Usually, there are no such keys.
+/// A search can be slow because of deleted rows and the locks of other transactions.
 pub fn own_locks_in(view: &dyn View, span: &KeyRange, id: TxnId) -> Result<Vec<StoredLock>> {
     let mut held = Vec::new();
     let mut rest = Some(span.clone());
@@ -221,19 +221,22 @@ pub fn own_locks_in(view: &dyn View, span: &KeyRange, id: TxnId) -> Result<Vec<S
     if let Some(others) = first.as_ref().and_then(|first| first.others.clone()) {
         held.extend(first);
         for row in &others {
-            held.extend(
-                get(view, row)?.filter(|other| other.txn == id && span.contains(&other.key)),
-            );
+            if let Some(other) = get(view, row)?
+                && other.txn == id
+                && span.contains(&other.key)
+            {
+                held.push(other);
+            }
         }
         // After a merge, the transaction can have more locks in the range. They were acquired by another
         // command, when their keys were still in another shard.
         rest = end_of(&held).and_then(|end| span.intersect(&KeyRange::new(end, None)));
     }
 
-    for other in rest
-        .iter()
-        .flat_map(|rest| scan(view, rest, Direction::Forward))
-    {
+    let Some(rest) = rest else {
+        return Ok(held);
+    };
+    for other in scan(view, &rest, Direction::Forward) {
         let other = other?;
         if other.txn == id && !other.is_deletion() {
             held.push(other);
@@ -264,56 +267,93 @@ pub enum Access<'k> {
 ///
 /// If the shard has no locks of a conflicting kind, returns `None` without reading any rows.
 pub fn find_conflict(context: &CommandContext<'_, '_>, access: Access<'_>) -> Result<Option<Lock>> {
+    let counts = context.state.counts;
+    let conflict = match access {
+        Access::Read(_) | Access::Range(_) if counts.write_locks() == 0 => None,
+        Access::Delete(_) if counts.locks == 0 => None,
+        Access::Read(key) => read_conflict(context, key)?,
+        Access::Range(range) => range_read_conflict(context, range)?,
+        Access::Write(key) => write_conflict(context, key)?,
+        Access::Delete(range) => deletion_conflict(context, range)?,
+    };
+    Ok(conflict.map(StoredLock::into_lock))
+}
+
+/// Whether a lock counts for the command. A prepare ignores those of its own transaction.
+fn applies(context: &CommandContext<'_, '_>, held: &StoredLock) -> bool {
+    context.ignore_locks_of != Some(held.txn)
+}
+
+/// A transaction may read the keys that it deletes, so only the deletion locks of others block its reads.
+fn is_foreign_deletion(context: &CommandContext<'_, '_>, held: &StoredLock) -> bool {
+    held.is_deletion() && held.txn != context.id
+}
+
+fn read_conflict(context: &CommandContext<'_, '_>, key: &[u8]) -> Result<Option<StoredLock>> {
+    if let Some(held) = write_lock(context.view(), key)?
+        && applies(context, &held)
+    {
+        return Ok(Some(held));
+    }
+    let mut covering = context.range_locks.covering(key);
+    Ok(covering
+        .find(|held| is_foreign_deletion(context, held))
+        .cloned())
+}
+
+fn range_read_conflict(
+    context: &CommandContext<'_, '_>,
+    range: &KeyRange,
+) -> Result<Option<StoredLock>> {
+    let inside = scan(context.view(), range, Direction::Forward);
+    if let Some(held) = find(inside, |held| held.is_write() && applies(context, held))? {
+        return Ok(Some(held));
+    }
+    let mut overlapping = context.range_locks.overlapping(range);
+    Ok(overlapping
+        .find(|held| is_foreign_deletion(context, held))
+        .cloned())
+}
+
+/// Searches for a write lock, then for a read lock, and then for a lock on a range.
+fn write_conflict(context: &CommandContext<'_, '_>, key: &[u8]) -> Result<Option<StoredLock>> {
     let view = context.view();
     let counts = context.state.counts;
-    let ranges = context.range_locks;
-    let blocks = |held: &StoredLock| context.ignore_locks_of != Some(held.txn);
+    if counts.write_locks() > 0
+        && let Some(held) = write_lock(view, key)?
+        && applies(context, &held)
+    {
+        return Ok(Some(held));
+    }
 
-    // A transaction may read the keys that it deletes.
-    let is_foreign = |held: &StoredLock| held.txn != context.id;
-    let is_foreign_deletion = |held: &&StoredLock| held.is_deletion() && is_foreign(held);
-    let found = match access {
-        Access::Read(_) | Access::Range(_) if counts.write_locks() == 0 => None,
-        Access::Read(key) => {
-            let on_key = write_lock(view, key)?.filter(blocks);
-            on_key.or_else(|| ranges.covering(key).find(is_foreign_deletion).cloned())
+    if counts.read_locks > 0 && !bugs::on(Bug::ReadLocksIgnored) {
+        let readers = KeyRange::prefix(row_of_kind(key, READ_LOCK).freeze());
+        let read_locks = rows(view, &readers, Direction::Forward);
+        if let Some(held) = find(read_locks, |held| applies(context, held))? {
+            return Ok(Some(held));
         }
-        Access::Range(range) => {
-            let locks = scan(view, range, Direction::Forward);
-            let on_key = find(locks, |held| held.is_write() && blocks(held))?;
-            on_key.or_else(|| ranges.overlapping(range).find(is_foreign_deletion).cloned())
-        }
-        Access::Delete(_) if counts.locks == 0 => None,
-        Access::Delete(range) => {
-            let locks = scan(view, range, Direction::Forward);
-            let in_range = find(locks, |held| held.is_write() || is_foreign(held))?;
-            in_range.or_else(|| {
-                ranges
-                    .overlapping(range)
-                    .find(|held| is_foreign(held))
-                    .cloned()
-            })
-        }
-        Access::Write(key) => {
-            let mut found = if counts.write_locks() > 0 {
-                write_lock(view, key)?.filter(blocks)
-            } else {
-                None
-            };
-            if found.is_none() && counts.read_locks > 0 && !bugs::on(Bug::ReadLocksIgnored) {
-                let readers = KeyRange::prefix(row_of_kind(key, READ_LOCK).freeze());
-                found = find(rows(view, &readers, Direction::Forward), blocks)?;
-            }
-            if found.is_none() && counts.has_locked_ranges() && !bugs::on(Bug::RangeLocksIgnored) {
-                found = ranges
-                    .covering(key)
-                    .find(|held| held.is_deletion() || blocks(held))
-                    .cloned();
-            }
-            found
-        }
-    };
-    Ok(found.map(StoredLock::into_lock))
+    }
+
+    if counts.has_locked_ranges() && !bugs::on(Bug::RangeLocksIgnored) {
+        let mut covering = context.range_locks.covering(key);
+        return Ok(covering
+            .find(|held| held.is_deletion() || applies(context, held))
+            .cloned());
+    }
+    Ok(None)
+}
+
+/// The deletion of a range conflicts with any lock of another transaction, and with its own write locks.
+fn deletion_conflict(
+    context: &CommandContext<'_, '_>,
+    range: &KeyRange,
+) -> Result<Option<StoredLock>> {
+    let inside = scan(context.view(), range, Direction::Forward);
+    if let Some(held) = find(inside, |held| held.is_write() || held.txn != context.id)? {
+        return Ok(Some(held));
+    }
+    let mut overlapping = context.range_locks.overlapping(range);
+    Ok(overlapping.find(|held| held.txn != context.id).cloned())
 }
 
 /// Returns the first lock that matches.

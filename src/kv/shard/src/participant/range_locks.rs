@@ -3,7 +3,7 @@
 //! Any range lock that starts before a key may cover it. Without this copy, each write would have to read all locks
 //! before its key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map};
 
 use bytes::Bytes;
 
@@ -54,15 +54,11 @@ impl RangeLocks {
 
     /// Returns the locks that cover a key.
     pub fn covering<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = &'a StoredLock> {
-        let after = self.locked.partition_point(|range| range.start <= key);
-        let is_locked = after
-            .checked_sub(1)
-            .is_some_and(|place| self.locked[place].contains(key));
-        let locks = self
-            .locks
-            .values()
-            .take(if is_locked { usize::MAX } else { 0 });
-        locks
+        let started = self.locked.partition_point(|range| range.start <= key);
+        let is_locked = self.locked[..started]
+            .last()
+            .is_some_and(|range| range.contains(key));
+        self.candidates(is_locked)
             .filter(move |(range, _)| range.contains(key))
             .map(|(_, held)| held)
     }
@@ -70,13 +66,18 @@ impl RangeLocks {
     /// Returns the locks that overlap a range.
     pub fn overlapping<'a>(&'a self, other: &'a KeyRange) -> impl Iterator<Item = &'a StoredLock> {
         let is_locked = !other.overlapping(&self.locked).is_empty();
-        let locks = self
-            .locks
-            .values()
-            .take(if is_locked { usize::MAX } else { 0 });
-        locks
+        self.candidates(is_locked)
             .filter(move |(range, _)| range.contains(&other.start) || other.contains(&range.start))
             .map(|(_, held)| held)
+    }
+
+    /// Returns the locks that a search must check: all of them, or none if their union shows that the keys are not locked.
+    fn candidates(&self, is_locked: bool) -> btree_map::Values<'_, Bytes, (KeyRange, StoredLock)> {
+        if is_locked {
+            self.locks.values()
+        } else {
+            btree_map::Values::default()
+        }
     }
 
     /// Adds the lock in a row if it is a range lock, and returns whether it is.

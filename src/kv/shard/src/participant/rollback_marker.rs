@@ -16,17 +16,17 @@ pub fn write(context: &mut CommandContext<'_, '_>, key: &Bytes) -> Result<Outcom
     if let Some(held) = lock::own_lock(context.view(), key, context.id)? {
         return Ok(Outcome::Txn(TxnOutcome::StillLocked(held.window())));
     }
-    Ok(Outcome::Txn(
-        match record::find_result(context, Some(key), [key])? {
-            Some(TxnOutcome::Aborted {
-                reason: AbortReason::RolledBack,
-            }) => TxnOutcome::RollbackMarkerWritten,
-            Some(known) => known,
-            None if bugs::on(Bug::NoRollbackMarker) => TxnOutcome::RollbackMarkerWritten,
-            None => {
-                record::put_aborted(context, key, AbortReason::RolledBack)?;
-                TxnOutcome::RollbackMarkerWritten
-            }
-        },
-    ))
+    let outcome = match record::find_result(context, Some(key), [key])? {
+        // The key already has a marker.
+        Some(TxnOutcome::Aborted {
+            reason: AbortReason::RolledBack,
+        }) => TxnOutcome::RollbackMarkerWritten,
+        Some(known) => known,
+        None if bugs::on(Bug::NoRollbackMarker) => TxnOutcome::RollbackMarkerWritten,
+        None => {
+            record::put_aborted(context, key, AbortReason::RolledBack)?;
+            TxnOutcome::RollbackMarkerWritten
+        }
+    };
+    Ok(Outcome::Txn(outcome))
 }

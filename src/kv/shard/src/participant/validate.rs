@@ -58,11 +58,13 @@ pub fn check(
     if let Some(refusal) = context.too_old() {
         return Ok(ValidationResult::Refused(refusal));
     }
+
     // Check for changes before locks: if the data has changed, waiting for a lock would not help.
     let mut expires_at = None;
     if let Some(reason) = find_abort_reason(context, part, &mut expires_at)? {
         return Ok(ValidationResult::Aborted(reason));
     }
+
     let reads = part.reads.iter().map(|key| Access::Read(key));
     let writes = part.writes.iter().map(|write| Access::Write(write.key()));
     let ranges = part.ranges.iter().map(Access::Range);
@@ -76,6 +78,7 @@ pub fn check(
         }
         return Ok(ValidationResult::Aborted(AbortReason::Locked(lock)));
     }
+
     if let Some(at) = expires_at
         && at <= context.timestamp
     {
@@ -104,6 +107,7 @@ fn find_abort_reason(
     {
         return Ok(Some(AbortReason::ConstraintChanged));
     }
+
     for key in &part.reads {
         let Some(row) = context.current(key)? else {
             continue;
@@ -119,6 +123,7 @@ fn find_abort_reason(
     if part.ranges.is_empty() {
         return Ok(None);
     }
+
     let view = context.view();
     let meter = context.meter;
     // Short ranges are checked now. The driver validates long ones before it submits the command again.
@@ -192,6 +197,7 @@ fn stage_writes(
             }));
         }
     }
+
     let mut staged = Vec::with_capacity(part.writes.len());
     for write in &part.writes {
         let mut value = write.value().cloned();

@@ -89,6 +89,8 @@ pub fn absorb(context: &mut CommandContext<'_, '_>, neighbour: &Bytes) -> Result
         Ok(range) => range,
         Err(reason) => return Ok(Outcome::Refused(Refusal::CannotAbsorb(reason))),
     };
+
+    // Combine the states of both shards.
     context.shards.absorbed.push(neighbour.descriptor.id);
     state.inherited = inherited(state, &neighbour);
     let ours = state.counts;
@@ -108,6 +110,8 @@ pub fn absorb(context: &mut CommandContext<'_, '_>, neighbour: &Bytes) -> Result
         .retain(|history| history.through > state.safe_point);
     state.garbage = state.garbage.plus(neighbour.garbage);
     state.constraints.absorb(&neighbour.constraints, timestamp);
+
+    // Extend the range.
     state.end_since = neighbour.end_since;
     state.range_since = timestamp;
     let ShardDescriptor {

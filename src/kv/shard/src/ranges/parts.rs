@@ -48,6 +48,7 @@ pub(super) fn key_at_offset(
     search(range, offset_bytes, offset_bytes / ERROR_DIVISOR, estimate)
 }
 
+/// Builds the key at `offset_bytes` byte by byte, until the keys with this prefix have at most `error_bytes`.
 fn search(
     range: &KeyRange,
     offset_bytes: u64,
@@ -60,10 +61,13 @@ fn search(
         && size_bytes(KeyRange::prefix(key.clone())) > error_bytes
     {
         let extended = |byte: u8| Bytes::from([&key[..], &[byte][..]].concat());
+
+        // Find the largest next byte that doesn't pass the offset, one bit after the other.
         let mut byte = 0_u8;
         for bit in (0..u8::BITS).rev() {
             let larger = byte | (1_u8 << bit);
-            if size_bytes(KeyRange::new(Bytes::new(), Some(extended(larger)))) <= offset_bytes {
+            let before = KeyRange::new(Bytes::new(), Some(extended(larger)));
+            if size_bytes(before) <= offset_bytes {
                 byte = larger;
             }
         }

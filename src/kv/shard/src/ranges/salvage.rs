@@ -102,6 +102,7 @@ type RangeViews<'r, 'v> = [(&'r KeyRange, &'v dyn View)];
 ///
 /// Errors of the engine, and `Corrupt` if a row is malformed.
 pub fn end_open_txns(ranges: &RangeViews<'_, '_>) -> Result<SalvagedTxns> {
+    // Find the open transactions, and the primary key of each.
     let mut primaries = BTreeMap::new();
     for (range, view) in ranges {
         for held in lock::scan(*view, range, Direction::Forward) {
@@ -128,31 +129,7 @@ pub fn end_open_txns(ranges: &RangeViews<'_, '_>) -> Result<SalvagedTxns> {
         if committed.len() == primaries.len() {
             break;
         }
-
-        // Any version that a transaction has written proves its commit (rule R6).
-        let since = primaries
-            .keys()
-            .next()
-            .map_or(Timestamp::ZERO, |oldest| oldest.seen_ts);
-        let history = shard_history::stored(*view, Family::History)?
-            .into_iter()
-            .flat_map(|shard| {
-                view.scan(
-                    Family::History,
-                    &shard_history::between(shard, since, Timestamp::MAX),
-                    Direction::Forward,
-                )
-            });
-        for row in view
-            .scan(Family::Current, range, Direction::Forward)
-            .chain(history)
-        {
-            let (_, raw) = row?;
-            let Version { id, commit_ts, .. } = VersionRow::decode(raw)?.version;
-            if primaries.contains_key(&id) {
-                committed.insert(id, commit_ts);
-            }
-        }
+        find_commits_in_versions(*view, range, &primaries, &mut committed)?;
     }
 
     let rows = ranges
@@ -164,6 +141,35 @@ pub fn end_open_txns(ranges: &RangeViews<'_, '_>) -> Result<SalvagedTxns> {
         committed: committed.len(),
         rolled_back: primaries.len() - committed.len(),
     })
+}
+
+/// Adds those of the `open` transactions to `committed` that have written a version. This proves their commit (rule R6).
+fn find_commits_in_versions(
+    view: &dyn View,
+    range: &KeyRange,
+    open: &BTreeMap<TxnId, Bytes>,
+    committed: &mut HashMap<TxnId, Timestamp>,
+) -> Result<()> {
+    // Search the current versions, and those that were superseded since the oldest transaction began.
+    let since = open
+        .keys()
+        .next()
+        .map_or(Timestamp::ZERO, |oldest| oldest.seen_ts);
+    let shards = shard_history::stored(view, Family::History)?;
+    let current = view.scan(Family::Current, range, Direction::Forward);
+    let superseded = shards.into_iter().flat_map(|shard| {
+        let rows = shard_history::between(shard, since, Timestamp::MAX);
+        view.scan(Family::History, &rows, Direction::Forward)
+    });
+
+    for row in current.chain(superseded) {
+        let (_, raw) = row?;
+        let Version { id, commit_ts, .. } = VersionRow::decode(raw)?.version;
+        if open.contains_key(&id) {
+            committed.insert(id, commit_ts);
+        }
+    }
+    Ok(())
 }
 
 /// Returns the commit timestamp if the transaction record proves the commit (rule R4).
@@ -240,13 +246,19 @@ fn write_committed(
         };
 
         let tombstone = Version::tombstone(commit_ts, held.txn);
-        for found in mvcc::scan(view, &deleted, Direction::Forward, Timestamp::MAX) {
-            let found = found?;
-            if found
+        for scanned in mvcc::scan(view, &deleted, Direction::Forward, Timestamp::MAX) {
+            let scanned = scanned?;
+            if scanned
                 .row
                 .is_some_and(|row| row.version.commit_ts < commit_ts)
             {
-                mvcc::write(&mut overlay, ShardId::SYSTEM, &found.key, None, &tombstone)?;
+                mvcc::write(
+                    &mut overlay,
+                    ShardId::SYSTEM,
+                    &scanned.key,
+                    None,
+                    &tombstone,
+                )?;
             }
         }
     }

@@ -52,6 +52,7 @@ pub fn split(
         return Ok(Outcome::Refused(Refusal::ReplicasChanging));
     }
 
+    // Divide the range and its locks.
     let kept = KeyRange::new(range.start, Some(at.clone()));
     let moved = KeyRange::new(at.clone(), range.end);
     if state.counts.has_locked_ranges() && !bugs::on(Bug::SplitKeepsRangeLocks) {
@@ -80,6 +81,7 @@ pub fn split(
         );
     }
 
+    // Create the state of the new shard, and shrink this one.
     let epoch = Epoch(state.descriptor.epoch.0 + 1);
     let inherited = changes::changelogs(state, timestamp).collect();
     let replicas = state.descriptor.replicas.clone();

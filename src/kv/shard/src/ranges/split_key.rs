@@ -50,7 +50,8 @@ pub fn split_key_for_size(
     };
 
     // Find the key at the intended offset.
-    let estimate = (estimate(range) > MAX_READ_BYTES).then_some(estimate);
+    let is_large = estimate(range) > MAX_READ_BYTES;
+    let estimate = if is_large { Some(estimate) } else { None };
     let rows = MeasuredRows {
         view,
         range,
@@ -166,10 +167,17 @@ pub fn request_span(operation: &Operation) -> Option<KeyRange> {
         keys.truncate(1);
     }
     let (first, last) = keys.into_iter().minmax().into_option()?;
-    let mut ranges = part.into_iter().flat_map(|part| part.all_ranges());
-    let end = ranges.try_fold(key_after(last), |end, range| {
-        Some(end.max(range.end.clone()?))
-    });
+
+    // Extend the end to include the ranges of a transaction. `None` is unbounded.
+    let mut end = Some(key_after(last));
+    if let Some(part) = part {
+        for range in part.all_ranges() {
+            end = match (end, &range.end) {
+                (Some(end), Some(range_end)) => Some(end.max(range_end.clone())),
+                _ => None,
+            };
+        }
+    }
     Some(KeyRange::new(
         Bytes::copy_from_slice(first),
         end.as_deref().map(Bytes::copy_from_slice),
@@ -212,6 +220,7 @@ pub fn split_key_for_load(sample: &[KeyRange], range: &KeyRange) -> Option<Bytes
     })
 }
 
+/// Returns the depths of groups to try, from the largest groups to the smallest. See [`group`] for `None`.
 fn depths() -> impl Iterator<Item = Option<usize>> {
     GROUP_DEPTHS.into_iter().map(Some).chain([None])
 }

@@ -28,12 +28,21 @@ const MAX_SAMPLES: usize = 32;
 pub fn idle_safe_point(state: &ShardState, now: Timestamp, retention_ms: u64) -> Option<Timestamp> {
     let last_write = state.garbage.last_write;
     let expired = Timestamp::from_ms(now.ms().saturating_sub(retention_ms));
-    let inherited = state.inherited.iter().map(|history| history.through).max();
-    let next = expired
-        .min(last_write)
-        .max(inherited.filter(|end| *end <= expired).unwrap_or_default());
-    let is_due = next >= last_write || next.ms() > state.safe_point.ms() + retention_ms / 4;
-    (is_due && next > state.safe_point).then_some(next)
+    let mut next = expired.min(last_write);
+    let inherited_end = state.inherited.iter().map(|history| history.through).max();
+    if let Some(end) = inherited_end
+        && end <= expired
+    {
+        next = next.max(end);
+    }
+
+    let is_last_step = next >= last_write;
+    let is_large_step = next.ms() > state.safe_point.ms() + retention_ms / 4;
+    let is_due = is_last_step || is_large_step;
+    if !is_due || next <= state.safe_point {
+        return None;
+    }
+    Some(next)
 }
 
 /// Returns the ranges of a family in which none of the shards needs a row.
@@ -122,6 +131,8 @@ impl GarbageTracker {
         self.observe(state);
         let expired = self.expired.since(self.compacted);
         let retained = state.garbage.since(self.expired);
+
+        // Deletions count once at least half of them have expired.
         let deleted_bytes = if expired.deleted_bytes >= retained.deleted_bytes {
             expired.deleted_bytes
         } else {
@@ -155,12 +166,20 @@ impl GarbageTracker {
             };
         }
 
+        // Sample the totals if there were new writes.
         let samples = &mut self.samples;
-        if samples.last().unwrap_or(&self.expired).last_write < state.garbage.last_write {
+        let newest = samples.last().unwrap_or(&self.expired);
+        if newest.last_write < state.garbage.last_write {
             samples.push(state.garbage);
         }
+
+        // The newest sample that the safe point has passed shows how much has expired.
         let passed = samples.partition_point(|sample| sample.last_write <= state.safe_point);
-        self.expired = samples.drain(..passed).next_back().unwrap_or(self.expired);
+        if let Some(sample) = samples.drain(..passed).next_back() {
+            self.expired = sample;
+        }
+
+        // If there are too many samples, remove the one that leaves the smallest gap.
         let gap =
             |middle: &usize| samples[middle + 1].last_write.0 - samples[middle - 1].last_write.0;
         if samples.len() > MAX_SAMPLES

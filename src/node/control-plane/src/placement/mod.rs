@@ -130,8 +130,6 @@ impl Placement {
         handlers.add(calls::CREATE_REPLICA, self, Self::answer_create_replica);
         handlers.add(calls::COMMAND, self, Self::answer_command);
         handlers.add(calls::REMOVED, self, Self::answer_removed);
-
-        // The calls that need only the member.
         handlers.add(calls::REMOVAL_VOTE, &self.member, answer_removal_vote);
         handlers.add(
             calls::PREPARE_FREEZE,
@@ -148,8 +146,6 @@ impl Placement {
         handlers.add(calls::CHECKSUM, &self.member, comparison::answer_checksum);
         handlers.add(calls::DIVERGED, &self.member, comparison::answer_diverged);
         handlers.add(calls::STORE_VERSION, &self.member, version::answer_store);
-
-        // The calls for the placement driver.
         handlers.add(
             calls::GET_PLACEMENT,
             &self.driver,
