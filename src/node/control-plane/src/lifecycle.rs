@@ -5,7 +5,7 @@
 //!   └─── already in a cluster ──────────^
 //! ```
 //!
-//! [`joining`] has the ways in which a node becomes a member.
+//! The module `joining` has the ways in which a node becomes a member.
 //!
 //! Once it is a member, `failed` runs the checks that can stop the node: for a failed disk, a rebuild, a removal, a
 //! duplicate of the node, and a foreign cluster.

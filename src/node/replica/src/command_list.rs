@@ -10,7 +10,7 @@
 //! ```
 //!
 //! The items that only carry out a decision are combined into one *cleanup* command. Each other item becomes a separate
-//! command. A [`ListPlan`] remembers their positions in the list, so that the outcomes can be put back in order.
+//! command. A `ListPlan` remembers their positions in the list, so that the outcomes can be put back in order.
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;

@@ -212,8 +212,8 @@ pub fn own_range_lock(view: &dyn View, range: &KeyRange, id: TxnId) -> Result<Op
 /// Returns the locks that transaction `id` holds in a range, sorted by key, without its deletion locks.
 ///
 /// If the first key has a lock with a list of other locks, these are read directly, and only the keys after them are
-/// searched. Usually, there are no such keys.
-/// A search can be slow because of deleted rows and the locks of other transactions.
+/// searched. Usually, there are no such keys. A search can be slow because of deleted rows and the locks of other
+/// transactions.
 pub fn own_locks_in(view: &dyn View, span: &KeyRange, id: TxnId) -> Result<Vec<StoredLock>> {
     let mut held = Vec::new();
     let mut rest = Some(span.clone());

@@ -81,7 +81,7 @@ impl Replica {
     ///
     /// # Errors
     ///
-    /// `TooOld` with [`oldest`](Error::oldest) if the changelog was truncated past `after`.
+    /// `TooOld` with [`oldest`](kvorum_types::Error::oldest) if the changelog was truncated past `after`.
     pub async fn wait_for_changes(
         &self,
         range: &KeyRange,
