@@ -68,7 +68,7 @@ pub(super) fn space_obstacle(node: &PlacementNode, shard: &PlacementShard) -> Op
     let mib = |bytes: u64| bytes.div_ceil(1 << 20);
     Some(format!(
         "node {} is too full for a replica of shard {}: it uses {} MiB, and the replica needs {} MiB, but the \
-             limit is {FULL_PERCENT} % of {} MiB",
+         limit is {FULL_PERCENT} % of {} MiB",
         node.id,
         shard.id,
         mib(node.store_bytes),

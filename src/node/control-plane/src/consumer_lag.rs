@@ -18,21 +18,21 @@ use kvorum_types::Result;
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Updates the metrics until the node stops.
-pub async fn run(core: Weak<NodeLifecycle>, stopping: CancellationToken) {
+pub async fn run(node: Weak<NodeLifecycle>, stopping: CancellationToken) {
     let mut timer = AlignedTimer::new(INTERVAL);
     // The names of the consumers in the last report. If a consumer is missing from the next report, its
     // metrics are set to NaN.
     let mut reported = HashSet::new();
     let has_consumers = SystemCache::default();
-    while let Some(core) = next_tick(&mut timer, &core, &stopping).await {
-        let consumers = match consumers(&core, &has_consumers).await {
+    while let Some(node) = next_tick(&mut timer, &node, &stopping).await {
+        let consumers = match consumers(&node, &has_consumers).await {
             Ok(consumers) => consumers,
             Err(error) => {
                 tracing::debug!(%error, "can't read the lag of the consumers; retrying");
                 Vec::new()
             }
         };
-        if let Ok(member) = core.member() {
+        if let Ok(member) = node.member() {
             for consumer in &consumers {
                 report(&member.lag, consumer);
             }
@@ -52,17 +52,17 @@ pub async fn run(core: Weak<NodeLifecycle>, stopping: CancellationToken) {
 
 /// Returns all consumers if this node leads the system shard, otherwise an empty list.
 async fn consumers(
-    core: &NodeLifecycle,
+    node: &NodeLifecycle,
     has_consumers: &SystemCache<bool>,
 ) -> Result<Vec<LaggingConsumer>> {
-    let Ok(member) = core.member() else {
+    let Ok(member) = node.member() else {
         return Ok(Vec::new());
     };
     if !member.leads_system() {
         return Ok(Vec::new());
     }
 
-    let client = core.client().await?;
+    let client = node.client().await?;
     // Cache only whether there are any consumers. Their lag must always be read, because it also changes
     // without writes to the system shard.
     let has_any = async { Ok(!client.connection().consumers().await?.is_empty()) };

@@ -6,6 +6,13 @@
 //! A program reads this file to find out whether it may touch the other files. So later releases may add fields, but
 //! must keep the existing ones, and the way in which the checksum is computed.
 //!
+//! ```text
+//! node.json                       what a start does
+//! missing, in a new directory     creates both files
+//! intact                          uses it, and replaces the copy if that differs
+//! damaged, outdated or missing    fails, and says whether the copy can repair it
+//! ```
+//!
 //! The module also has the paths within a data directory, and helpers that write files and directories durably.
 
 use std::path::{Path, PathBuf};
@@ -18,7 +25,8 @@ use kvorum_types::{
     ClusterId, ClusterVersion, Error, ErrorKind, NodeId, Result, StoreId, SupportedVersions,
 };
 
-/// The field `format` in all releases. Development builds wrote numbers up to 14, and refuse any other number.
+/// The value of the field `format` in all releases. Builds from before the first release wrote numbers up to 14. They
+/// refuse any other number, so they never open the directory of a release.
 const RELEASE_FORMAT: u32 = 100;
 pub const FILE_NAME: &str = "node.json";
 pub const COPY_NAME: &str = "node.copy.json";

@@ -300,7 +300,8 @@ impl NodeLifecycle {
         let member = &running.member;
         let disk_failed = async {
             let error = member.multiraft().disk_failed().await;
-            // A compaction has found a damaged file. It would find it again after a restart.
+            // If a compaction has found a damaged file, a restart wouldn't help. Report the damage, so that the node is
+            // rebuilt.
             if error.kind == ErrorKind::Corrupt {
                 member.multiraft().report_corruption(&error);
                 std::future::pending::<()>().await;
@@ -345,9 +346,9 @@ impl NodeLifecycle {
         self.stopping.cancel();
         // If this fails, the runtime has already stopped, and the node's tasks with it.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            let core = self.clone();
+            let node = self.clone();
             runtime.spawn(async move {
-                if let Err(error) = core.shutdown().await {
+                if let Err(error) = node.shutdown().await {
                     tracing::error!(%error, "the shutdown of a dropped node failed");
                 }
             });

@@ -105,8 +105,8 @@ impl ReplicaManager {
         let _guard = self.member.replica_changes.lock().await;
         self.member.replicas().remove(shard);
 
-        // Protect the rows of the merged shard before forgetting the old one. `remove_absorbed` syncs these
-        // states.
+        // The rows now belong to the absorbing shard. So garbage collection must learn the ranges of the other shards before
+        // it forgets this one. Take their states first: `remove_absorbed` then makes them durable.
         let mut others = self.member.multiraft().all_groups();
         others.retain(|group| group.id() != shard);
         let states: Vec<_> = others

@@ -18,7 +18,8 @@ pub(crate) const WAIT_FIX: &str =
 const RESTART_FIX: &str =
     "check the disk and the log of the node, and then run `systemctl restart kvorum`";
 
-/// Returns one problem for each silent or relayed node, and at most one of each other kind. Omits [`MultiRaftHealth::damage`].
+/// Returns one problem for each node that is silent, or reachable only through another one. Of each other kind, returns at
+/// most one. Omits [`MultiRaftHealth::damage`].
 pub fn describe(health: &MultiRaftHealth) -> Vec<Problem> {
     let mut problems = Vec::new();
     for node in &health.silent_nodes {
@@ -31,7 +32,7 @@ pub fn describe(health: &MultiRaftHealth) -> Vec<Problem> {
         problems.push(slow_disk(operation));
     }
 
-    // The damage is the only reason why the replicas of a quarantined node have stopped.
+    // A quarantined node has stopped all its replicas because of damage, so don't report them separately.
     let is_quarantined = health
         .damage
         .as_ref()

@@ -62,6 +62,7 @@ struct OpenBatch {
 /// The open batches of one shard: batches of writes whose outcome is not known yet.
 #[derive(Default)]
 pub struct ReadBarrier {
+    /// See [`newest_read`](Self::newest_read).
     newest_read: AtomicU64,
     open: Arc<Mutex<Vec<OpenBatch>>>,
 }
@@ -96,8 +97,8 @@ impl ReadBarrier {
         self.collect(|batch| batch.first.is_none_or(|first| first <= ts))
     }
 
-    /// Returns the first open batch at or above `ts`, if any. If it has a log entry, applying it closes `ts`: the
-    /// replica then has all changes up to `ts`.
+    /// Returns the oldest open batch whose timestamps are at or above `ts`, if any. Once the log entry of that batch is
+    /// applied, `ts` is *closed*: the replica has all changes up to `ts`.
     pub fn closing(&self, ts: Timestamp) -> BarrierWait {
         let open = self.open.lock();
         let at_or_above = open
@@ -133,6 +134,7 @@ pub struct BarrierGuard {
 }
 
 impl BarrierGuard {
+    /// Records the first timestamp of the batch. New reads below it then don't wait for the batch.
     pub fn set_timestamp(&self, first: Timestamp) {
         let mut open = self.open.lock();
         if let Some(batch) = open.iter_mut().find(|batch| self.is_for(batch)) {
@@ -152,6 +154,7 @@ impl BarrierGuard {
 
     /// Reports the outcome of the batch to the waiting reads.
     pub fn complete(mut self, outcome: BatchOutcome) {
+        // The guard is dropped here, which wakes the reads.
         self.outcome = outcome;
     }
 }

@@ -46,6 +46,7 @@ pub struct PeerClocks {
     multiraft: Weak<MultiRaft>,
     timestamps: TimestampBatcher,
     started: Instant,
+    /// This node's clock, which ignores large jumps of the wall clock.
     own: Mutex<PhysicalClock>,
     /// The last reply of each node, and when it arrived. The time in transit is not added, so a clock never seems to
     /// be later than it is.
@@ -84,12 +85,13 @@ impl PeerClocks {
             let offset_ms = self.compare().offset_ms(self.cluster_unix_ms());
             metrics::gauge!("kvorum_clock_offset_seconds")
                 .set(offset_ms.map_or(f64::NAN, |ms| ms as f64 / 1000.0));
+
+            // Log each problem only when it begins.
             let problems = self.problems();
-            for problem in problems
-                .iter()
-                .filter(|problem| !logged.contains(&problem.kind))
-            {
-                tracing::error!("{}: {}", problem.message, problem.fix);
+            for problem in &problems {
+                if !logged.contains(&problem.kind) {
+                    tracing::error!("{}: {}", problem.message, problem.fix);
+                }
             }
             logged = problems.iter().map(|problem| problem.kind).collect();
             timer.tick().await;
@@ -105,6 +107,7 @@ impl PeerClocks {
         Ok(self.own_sample())
     }
 
+    /// Compares this node's clock with the recent samples of the others.
     pub fn compare(&self) -> ClockComparison {
         let own = self.own_sample();
         let samples = self.samples.lock();
@@ -146,7 +149,7 @@ impl PeerClocks {
         if let Some(offset_ms) = comparison.offset_ms(cluster_unix_ms)
             && offset_ms.unsigned_abs() > MAX_CLOCK_OFFSET_MS
         {
-            problems.push(clock_skew(offset_ms, comparison.clocks()));
+            problems.push(clock_skew_problem(offset_ms, comparison.clocks()));
         }
 
         // The timestamps differ from the clocks of most nodes.
@@ -156,7 +159,7 @@ impl PeerClocks {
         {
             let offset_ms = cluster_unix_ms.wrapping_sub(median_unix_ms).cast_signed();
             if offset_ms.unsigned_abs() > MAX_TIMESTAMP_OFFSET_MS {
-                problems.push(cluster_time(offset_ms));
+                problems.push(cluster_time_problem(offset_ms));
             }
         }
         problems
@@ -185,6 +188,7 @@ impl PeerClocks {
         }
     }
 
+    /// Asks all other nodes for their clocks in the background, unless they have just been asked.
     fn request_samples(self: &Arc<Self>) {
         let mut next_round = self.next_round.lock();
         if Instant::now() < *next_round {
@@ -205,9 +209,13 @@ impl PeerClocks {
 
     /// Requests one sample, and further ones until the round trip is known.
     async fn probe(self: Arc<Self>, multiraft: Arc<MultiRaft>, peer: NodeId) {
-        while self.request_sample(&multiraft, peer).await
-            && self.round_trips.of_peer(peer).is_none()
-        {
+        loop {
+            let has_replied = self.request_sample(&multiraft, peer).await;
+            if !has_replied || self.round_trips.of_peer(peer).is_some() {
+                return;
+            }
+
+            // Pause, unless the node is stopping.
             let stopped = tokio::time::timeout(PROBE_PAUSE, multiraft.stopping()).await;
             if stopped.is_ok() {
                 return;
@@ -234,7 +242,7 @@ impl PeerClocks {
     }
 }
 
-fn clock_skew(offset_ms: i64, clocks: usize) -> Problem {
+fn clock_skew_problem(offset_ms: i64, clocks: usize) -> Problem {
     Problem::new(
         ProblemKind::ClockSkew,
         format!(
@@ -246,7 +254,7 @@ fn clock_skew(offset_ms: i64, clocks: usize) -> Problem {
     )
 }
 
-fn cluster_time(offset_ms: i64) -> Problem {
+fn cluster_time_problem(offset_ms: i64) -> Problem {
     let message = format!(
         "the cluster's timestamps are {} the clocks of most nodes; the limit is {} s",
         describe_offset(offset_ms),

@@ -17,6 +17,9 @@
 //! changes that were committed before the node sent the request. So the data is at most as old as the
 //! request, even if the reply was delayed.
 //!
+//! Each replica has a [`ClosedTimestampTracker`]. Each node has one [`ClosedTimestamps`], which contains its
+//! [`TimestampAges`].
+//!
 //! [follower reads]: https://github.com/cockroachdb/cockroach/blob/master/docs/RFCS/20180603_follower_reads.md
 
 use std::collections::VecDeque;
@@ -133,8 +136,9 @@ impl TimestampAges {
         for (position, (timestamp, requested)) in self.requested.drain(..).enumerate().rev() {
             let age = now.saturating_duration_since(requested);
             let gap = last_kept_at.saturating_duration_since(requested);
-            let is_new = position >= MAX_RECORDED / 2;
-            if is_new || (gap >= age / SPACING_FACTOR && age <= max_age) {
+            let is_in_newer_half = position >= MAX_RECORDED / 2;
+            let is_far_from_next = gap >= age / SPACING_FACTOR;
+            if is_in_newer_half || (is_far_from_next && age <= max_age) {
                 kept.push_front((timestamp, requested));
                 last_kept_at = requested;
             }
@@ -155,7 +159,8 @@ impl TimestampAges {
         let end = self
             .requested
             .partition_point(|(timestamp, _)| *timestamp <= at);
-        let (_, requested) = self.requested.get(end.checked_sub(1)?)?;
+        let newest = end.checked_sub(1)?;
+        let (_, requested) = self.requested.get(newest)?;
         let age = now.saturating_duration_since(*requested);
         if age > awake {
             return None;
@@ -171,17 +176,19 @@ pub struct ClosedTimestamps {
     pub requests: KeyedLocks<NodeId>,
     /// The timestamp at which all replicas of this node can be read without finding locks.
     node_wide: AtomicU64,
-    /// The number of further updates for which `node_wide` counts as used.
+    /// For how many more rounds of updates `node_wide` counts as used. Each read of it restarts this countdown.
     wanted_updates: AtomicU64,
     pub ages: Mutex<TimestampAges>,
 }
 
 impl ClosedTimestamps {
-    /// About a minute.
+    /// The start of the countdown in `wanted_updates`: about a minute.
     const UPDATES_AFTER_USE: u64 = 300;
 
-    /// Counts an update, and returns whether a read has recently used [`node_wide`](Self::node_wide).
+    /// Counts a round of updates. Returns whether a read has recently used [`node_wide`](Self::node_wide), so that
+    /// it is worth searching for locks to advance it.
     pub fn begin_update(&self) -> bool {
+        // Count down. This fails at zero.
         self.wanted_updates
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
                 left.checked_sub(1)

@@ -9,8 +9,9 @@
 //! reply       decided    forgotten  prepared    send alone: a key is locked by transaction 5
 //! ```
 //!
-//! The items that only carry out a decision are combined into one *cleanup* command. Each other item becomes a separate
-//! command. A `ListPlan` remembers their positions in the list, so that the outcomes can be put back in order.
+//! The numbers are transactions. The items that only carry out a commit or an abort are combined into one *cleanup* command.
+//! Each other item becomes a separate command. A `ListPlan` remembers their positions in the list, so that the outcomes can
+//! be put back in order.
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -95,8 +96,11 @@ impl Replica {
         let mut outcomes = outcomes.into_iter();
 
         // Put each outcome at the position of its item. An item without an outcome keeps the reply `SendAlone`.
-        let has_cleanup = !plan.cleanup_items.is_empty();
-        if has_cleanup && let Some(Outcome::Cleanup(item_outcomes)) = outcomes.next().flatten() {
+        let mut cleanup_outcome = None;
+        if !plan.cleanup_items.is_empty() {
+            cleanup_outcome = outcomes.next().flatten();
+        }
+        if let Some(Outcome::Cleanup(item_outcomes)) = cleanup_outcome {
             for (item, outcome) in plan.cleanup_items.into_iter().zip(item_outcomes) {
                 if let Some(outcome) = outcome {
                     replies[item.position] = self.end_cleanup(item.committed, outcome);
@@ -114,7 +118,8 @@ impl Replica {
         })
     }
 
-    /// Sorts the items into the cleanup command and separate commands. `has_waiters` is that of [`ListReply`].
+    /// Sorts the items into the cleanup command and separate commands. `has_waiters` tells whether the shard has unreplicated
+    /// locks.
     async fn plan_list(&self, items: Vec<TxnListItem>, has_waiters: bool) -> ListPlan<'_> {
         let has_range_deletions = self.group.state().counts.deletion_locks > 0;
         let mut plan = ListPlan::default();

@@ -77,27 +77,31 @@ struct InjectedDelay {
 
 fn delay_for(action: &TxnAction) -> Option<InjectedDelay> {
     static DELAY: OnceLock<Option<InjectedDelay>> = OnceLock::new();
-    if !HAS_FAILPOINTS {
+    if !HAS_FAILPOINTS || !locks_or_commits_primary(action) {
         return None;
     }
-    let TxnAction::Send {
-        command:
-            TxnCommand::Prepare {
-                listed: Some(_), ..
-            }
-            | TxnCommand::CommitPrimary { .. },
-        ..
-    } = action
-    else {
-        return None;
+    *DELAY.get_or_init(configured_delay)
+}
+
+fn locks_or_commits_primary(action: &TxnAction) -> bool {
+    let TxnAction::Send { command, .. } = action else {
+        return false;
     };
-    *DELAY.get_or_init(|| {
-        let text = std::env::var("KVORUM_DELAY").ok()?;
-        let (ms, percent) = text.strip_prefix("primary:")?.split_once(':')?;
-        let probability = f64::from(percent.parse::<u8>().ok()?.min(100)) / 100.0;
-        Some(InjectedDelay {
-            duration: Duration::from_millis(ms.parse().ok()?),
-            probability,
-        })
+    match command {
+        // Only the prepare for the primary key's shard lists the keys of the transaction.
+        TxnCommand::Prepare { listed, .. } => listed.is_some(),
+        TxnCommand::CommitPrimary { .. } => true,
+        _ => false,
+    }
+}
+
+/// Parses `KVORUM_DELAY`. Returns `None` if it is missing or malformed.
+fn configured_delay() -> Option<InjectedDelay> {
+    let text = std::env::var("KVORUM_DELAY").ok()?;
+    let (ms, percent) = text.strip_prefix("primary:")?.split_once(':')?;
+    let percent: u8 = percent.parse().ok()?;
+    Some(InjectedDelay {
+        duration: Duration::from_millis(ms.parse().ok()?),
+        probability: f64::from(percent.min(100)) / 100.0,
     })
 }

@@ -1,11 +1,11 @@
 //! Gets a new timestamp for a read, and makes the replica readable at it, in one round trip if possible.
 //!
 //! In general, a read first asks the oracle, and then the shard's leader (rules R2 and R13 in
-//! docs/architecture/rules.md). There are two shortcuts:
+//! docs/architecture/rules.md). The timestamp oracle runs on the leader of the system shard, so there are two shortcuts:
 //!
 //! ```text
-//! follower whose leader is the oracle    one message returns the timestamp and the read index
-//! leader of the system shard             one majority confirms the oracle and the leader
+//! a follower whose leader is on the oracle's node   one message returns the timestamp and the read index
+//! the leader of the system shard                    one check with a majority confirms both the oracle and the leader
 //! ```
 
 use tokio::time::Instant;
@@ -31,6 +31,8 @@ impl Replica {
     /// `Unavailable` if the oracle or the leader doesn't answer in time.
     pub async fn wait_readable_now(&self, deadline: Instant) -> Result<FreshRead> {
         self.group.mark_used();
+
+        // Try a shortcut. `Ok(None)` means that there is none.
         let timer = WaitTimer::start(WaitCause::ReadBarrier);
         let shortcut = match self.group.leadership() {
             Leadership::Leading(token) if self.group.id() == ShardId::SYSTEM => {
@@ -49,6 +51,7 @@ impl Replica {
 
         match shortcut {
             Ok(Some(read)) => {
+                // Count the read, without a key. The replica now has all changes up to its timestamp.
                 self.recent_reads.record(|| None);
                 self.closed_timestamp_tracker.lock().close(read.at);
                 return Ok(read);
@@ -67,7 +70,7 @@ impl Replica {
         Ok(FreshRead { at, source })
     }
 
-    /// The shortcut of the system shard's leader. Returns `None` if the oracle must first raise its ceiling.
+    /// The shortcut of the system shard's leader. Returns `None` if the oracle can't allocate a timestamp without waiting.
     async fn allocate_as_oracle(
         &self,
         token: LeaderToken,
@@ -77,6 +80,8 @@ impl Replica {
             return Ok(None);
         };
         let at = timestamp.first();
+
+        // The timestamp is valid only if this node still leads, in the same term.
         self.confirm_leadership(self.barrier().before_snapshot(at), deadline)
             .await?;
         if self.leader_token()? != token {

@@ -15,6 +15,9 @@
 //! reads            reads the rows
 //! blocking_reads   moves the read to another thread if the rows are not in memory
 //! ```
+//!
+//! Timestamps come from the *oracle*, which runs on the leader of the system shard (`oracle_server`). Each node requests
+//! them through `timestamps`. Subscribers read the changelog through `changes`.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 // An internal crate: only items that need an explanation have one, and it may refer to private items.

@@ -195,7 +195,7 @@ impl Replica {
 
             // The commands behind this one will now wait for its locks.
             let has_prepared = matches!(outcome, Outcome::Txn(TxnOutcome::Prepared(_)));
-            if has_prepared && waiter.has_followers() {
+            if has_prepared && waiter.has_successors() {
                 self.report_prepared(submission.id, submission.operation, &outcome);
             }
             return Ok(outcome);

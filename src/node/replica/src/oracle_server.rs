@@ -31,6 +31,7 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// How far a restore may move the time ahead.
 const MAX_ADVANCE_DAYS: u64 = 1000;
 
+/// The state of the oracle during one leadership of this node.
 struct LeaderTerm {
     token: LeaderToken,
     oracle: Oracle,
@@ -46,6 +47,7 @@ pub struct OracleServer {
     clock: Mutex<OracleClock>,
     started: Instant,
     term: Mutex<Option<LeaderTerm>>,
+    /// Held while the ceiling is raised.
     raise_lock: tokio::sync::Mutex<()>,
 }
 
@@ -93,7 +95,7 @@ impl OracleServer {
             let allocation = self.term_of(token)?.oracle.allocate(now, count);
             match allocation {
                 Ok(first) => {
-                    // The block depends on no entry that is still unapplied, so don't wait for a slow store.
+                    // Confirm the leadership. Unlike a read, the allocation needn't wait until the log is applied.
                     let confirmation = self.group.read_index(token, witness).await?;
                     return Ok(confirmation.map(|_| allocation_at(first, now)));
                 }
@@ -113,7 +115,8 @@ impl OracleServer {
         Some(allocation_at(first, now))
     }
 
-    /// Moves the time past `ts`, and returns the start of the history. The time continues from there at normal speed.
+    /// Moves the cluster's time past `ts`, for a restore of newer data. The time continues from there at normal speed.
+    /// Returns the timestamp at which the history of the system shard begins.
     ///
     /// # Errors
     ///
@@ -134,7 +137,7 @@ impl OracleServer {
                 .advance_to(PhysicalMs(ts.ms() + 1), self.monotonic_ms());
             // The allocation stores a ceiling above `ts`, so later leaders continue from there.
             if self.allocate(1).await?.first <= ts {
-                return Err(replaced());
+                return Err(leader_changed());
             }
         }
         Ok(self.group.state().history_start)
@@ -163,7 +166,7 @@ impl OracleServer {
         MutexGuard::try_map(self.term.lock(), |term| {
             term.as_mut().filter(|term| term.token == token)
         })
-        .map_err(|_| replaced())
+        .map_err(|_| leader_changed())
     }
 
     /// Creates the oracle for a new leader term. The new oracle allocates timestamps above the ceiling of the
@@ -197,6 +200,7 @@ impl OracleServer {
         let agreed = self
             .peer_clocks
             .time_for_new_leader(self.group.members().voters.len())?;
+        // The previous leader has kept its ceiling ahead of its clock.
         let reached = PhysicalMs(ceiling.ms().saturating_sub(CEILING_AHEAD_MS));
         let days = agreed.0.saturating_sub(reached.0) / DAY_MS;
         if days > 0 && ceiling != Timestamp::ZERO {
@@ -278,7 +282,7 @@ fn allocation_at(first: Timestamp, now: PhysicalMs) -> Allocation {
     }
 }
 
-fn replaced() -> Error {
+fn leader_changed() -> Error {
     Error::unavailable(
         "the leader of the system shard changed during the allocation of timestamps: retry",
     )

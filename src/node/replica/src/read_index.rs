@@ -13,7 +13,7 @@
 //! Before it replies, the leader waits for all batches that the read must see (rule R1 in
 //! docs/architecture/rules.md), and then confirms that it is still the leader. Queries of concurrent reads are
 //! combined into one message. Each message is sent after its reads have arrived, and its reply is never used
-//! for later reads.
+//! for later reads. A query that would hold up its message is sent again in a slower [`RetryTier`].
 //!
 //! If the leader is also the timestamp oracle, a query can ask for a new timestamp together with its index. The leader
 //! first allocates the timestamp, and then waits for the batches below it.
@@ -121,7 +121,7 @@ impl ReadIndexQuery {
     }
 }
 
-/// The answer to a query. The follower must accept both parts.
+/// The answer to a query. The follower must check each part with [`LeaderReply::accept`] before it uses it.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
 pub struct GrantedIndex {
     /// A replica that has applied its log up to this index can serve the read.

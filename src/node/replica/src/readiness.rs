@@ -9,6 +9,9 @@
 //!
 //! The *closed timestamp* is the one up to which a replica has all changes. A read at or below it doesn't have to wait.
 //! Bounded-staleness reads use such a timestamp, if it is recent enough.
+//!
+//! A leader may delay entries for the followers that it doesn't need for a majority. Its *needed index* marks the entries
+//! that must not be delayed, because a reader is waiting for them.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -140,6 +143,7 @@ impl Replica {
             });
         }
 
+        // If the oracle has certainly issued `at`, no later write can get a timestamp at or below it.
         let is_issued = at <= self.context.timestamps.newest_seen();
         let source = self.ready(ReadRequirement::Snapshot(at), deadline).await?;
         if is_issued {
@@ -169,11 +173,13 @@ impl Replica {
                     self.recent_reads.record(|| Some(key));
                 }
             }
-            // The commit of the reading transaction then needs no check of its start timestamp.
+            // Remember that `at` was issued. If the reading transaction commits here, the oracle needn't confirm that.
             ReadRequirement::Snapshot(at) => self.context.timestamps.note_issued(*at),
         }
         self.group.mark_used();
         let reply = self.read_index_in_background(from, need, deadline).await?;
+
+        // Followers have readers, so don't delay the next entries either.
         Ok(reply.inspect(|index| self.group.replica().needed_index.note_reader(*index)))
     }
 
@@ -199,7 +205,8 @@ impl Replica {
         });
     }
 
-    /// Like [`read_index`](Self::read_index), but keeps the shard awake only briefly.
+    /// Like [`read_index`](Self::read_index), but for background work: it doesn't count as a use of the shard, so an idle
+    /// shard soon hibernates again.
     ///
     /// # Errors
     ///
@@ -222,6 +229,8 @@ impl Replica {
             Ok(Err(error)) => return Err(self.with_hint(error)),
             Err(_) => return Err(self.not_ready("has not heard from a majority in time")),
         };
+
+        // The follower will wait for this entry, so send it without delay.
         Ok(reply.inspect(|index| self.group.replica().needed_index.raise(*index)))
     }
 

@@ -63,14 +63,14 @@ impl Replica {
             }
         };
 
+        // Read the key, on another thread if its row is not in memory.
         let key = ReplicaKey {
             replica: self.group.replica(),
             key: key.clone(),
         };
         let target = key.clone();
         let read = move |views: &ReadViews<'_>| {
-            // Get the number of locks only after the wait. If the number is 0, the read does not search for
-            // locks. With an outdated number, it could miss a lock.
+            // The read searches for locks only if `state.counts` shows any. So the state must be from after the wait above.
             views.read(&target, |state, view| {
                 let resolved = ResolvedTxns::new();
                 shard::read_key(view, state.counts, &target.key, Timestamp::MAX, &resolved)
@@ -174,8 +174,8 @@ impl Replica {
         let count = move || {
             let _hold = watermarks.protect(replica.group(), at)?;
 
-            // The replica remembers the counts of parts of the range, its spans. They are brought up to date from the
-            // changelog, so the versions since the oldest count need a hold too.
+            // A *span* is a part of the range whose keys an earlier call has counted. Its count is brought up to date from
+            // the changelog, so the history since the oldest count needs a hold too.
             let known = spans.lock().within(&range);
             let mut oldest_count = at;
             for span in &known {
@@ -189,7 +189,7 @@ impl Replica {
             let current = replica.state();
             shard::check_readable(&current, at)?;
 
-            // Without that hold, the changelog can't be used, and all spans are counted again.
+            // Without `history_hold`, the changelog can't be used, and all spans are counted again.
             let complete_after = if history_hold.is_ok() {
                 current.truncated
             } else {
@@ -205,6 +205,7 @@ impl Replica {
             };
             let (page, counted) = counter.count(&range, known)?;
 
+            // Remember the spans for the next call.
             let mut spans = spans.lock();
             for span in counted {
                 spans.insert(span);

@@ -3,6 +3,9 @@
 //!
 //! A command can wait for two kinds of locks. [Unreplicated locks](UnreplicatedLocks) exist only in the leader's memory, and
 //! only prevent conflicts. The locks of prepared transactions are rows in the shard, and no command can pass them.
+//!
+//! A coordinator may defer the release of a transaction's locks, to save messages. If a request is waiting for such a lock,
+//! the replica *reports* it, and the coordinator then releases it at once.
 
 use std::sync::Arc;
 
@@ -185,7 +188,7 @@ impl Replica {
         Ok(Some(outcome))
     }
 
-    /// Asks the coordinator of a lock for which a request waits not to delay its release.
+    /// Reports that a request is waiting for `lock`, so that its coordinator doesn't delay the release.
     pub(crate) fn report_blocking(&self, lock: &Lock) {
         // If the channel is full, the lock is released when the delay is over.
         if let Ok(slot) = self.context.blocking_locks.try_reserve() {
@@ -218,7 +221,8 @@ impl Replica {
         }
     }
 
-    /// A former leader ignores its unreplicated locks, so that it redirects commands immediately.
+    /// Whether commands must wait for unreplicated locks. A former leader ignores them, so that it redirects commands
+    /// immediately.
     pub(crate) fn has_unreplicated_locks(&self) -> bool {
         self.unreplicated_locks.is_used() && self.is_leader()
     }
@@ -344,7 +348,7 @@ impl Replica {
         let token = self.leader_token()?;
         batches.wait(deadline).await?;
         match tokio::time::timeout_at(deadline, self.group.ensure_leader()).await {
-            Ok(Ok(point)) => self.check_same_term(token, &point),
+            Ok(Ok(confirmed)) => self.check_same_term(token, &confirmed),
             Ok(Err(error)) => Err(self.with_hint(error)),
             Err(_) => Err(Error::unavailable(
                 "the leader of the shard did not receive replies from a majority before the deadline: retry",
@@ -362,8 +366,8 @@ impl Replica {
     /// # Errors
     ///
     /// `Unavailable` if the term has changed.
-    fn check_same_term(&self, token: LeaderToken, point: &ReadIndex) -> Result<()> {
-        if point.token == token {
+    fn check_same_term(&self, token: LeaderToken, confirmed: &ReadIndex) -> Result<()> {
+        if confirmed.token == token {
             return Ok(());
         }
         Err(Error::unavailable(format!(
@@ -389,6 +393,7 @@ impl Replica {
         }
     }
 
+    /// Returns the error that sends a client to `leader`, or makes it refresh its cluster map.
     pub fn moved(&self, leader: Option<NodeId>) -> Error {
         if leader.is_some() {
             return not_leader(&self.group, leader);

@@ -75,6 +75,7 @@ pub struct TimestampBatcher {
     newest: Arc<NewestTimestamp>,
 }
 
+/// The newest timestamp that this node knows, and the oracle's clock in the newest reply.
 #[derive(Default)]
 struct NewestTimestamp {
     timestamp: AtomicU64,
@@ -211,9 +212,10 @@ impl TimestampBatcher {
         ))
     }
 
-    /// Returns the time that has been reached, given that `ts` was issued. Compare deadlines with this time, because
-    /// a timestamp can be [ahead](Allocation::lead_ms).
+    /// Returns the issued timestamp `ts` without its [lead](Allocation::lead_ms): a time that the oracle's clock has
+    /// reached. Compare deadlines with this time, so that they don't pass early.
     pub fn reached(&self, ts: Timestamp) -> Timestamp {
+        // If the oracle's clock is unknown, assume the largest lead.
         let earliest =
             || Timestamp::from_ms(ts.ms().saturating_sub(kvorum_oracle::CEILING_AHEAD_MS));
         ts.min(self.cluster_time().unwrap_or_else(earliest))
@@ -247,6 +249,7 @@ impl TimestampBatcher {
     }
 }
 
+/// Sends one request at a time to the oracle, until the queue is closed.
 async fn run(
     mut queue: mpsc::Receiver<QueuedRequest>,
     source: Arc<dyn TimestampSource>,

@@ -4,7 +4,8 @@
 //! - Most blocks are then evicted before their second read. Inserting them costs CPU time, and displaces metadata. So a full
 //!   cache admits only a sample. A block that is read often is soon part of it.
 //! - A search is faster if the metadata of a file is *whole*. But once the metadata of all files exceeds the cache, each
-//!   search would read hundreds of kilobytes. So before that happens, new files of `current` get *partitioned* metadata.
+//!   search would read hundreds of kilobytes. So before that happens, new files get *partitioned* metadata, which is
+//!   read in small pieces. This applies only to the family `current`, which has the newest version of each key.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

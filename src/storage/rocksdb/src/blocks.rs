@@ -1,8 +1,10 @@
 //! Stores the rows of shard histories in blocks, because RocksDB's cost depends mostly on the number of its rows.
 //!
-//! The keys that share their first eight bytes form a *stream*. Rows beyond the end of their stream are packed. A block
-//! is a row of a second column family, under the key of its last row. All other rows are *loose*: they are stored one by
-//! one, and take precedence over packed rows.
+//! A *shard history* consists of old versions, requests and changes. Its keys begin with the shard's id and a timestamp, so
+//! most new rows are appended. The keys that share their first eight bytes, the shard's id, form a *stream*.
+//!
+//! Rows that are appended to their stream are *packed* into blocks. A block is one row of a second column family, under
+//! the key of its last row. All other rows are *loose*: they are stored one by one, and take precedence over packed rows.
 //!
 //! ```text
 //! written back          blocks                        loose

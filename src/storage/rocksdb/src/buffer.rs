@@ -11,7 +11,8 @@
 //! ```
 //!
 //! The segments are kept in *lanes*, each with its own indexes. There is a lane for each family, and one for each keyspace
-//! of `current`. Otherwise, the regular scans of a few system keys would make every replica sort the keys of all users.
+//! of the family `current`, which has the newest versions. A *keyspace* is determined by the first byte of a key. Without
+//! these lanes, the regular scans of a few system keys would make every replica sort the keys of all users.
 //!
 //! ```text
 //! lane 0 .. FAMILIES       all segments of a family; those of `current` serve only the write-back

@@ -1,5 +1,5 @@
-//! The calls to RocksDB. A *table* is a column family. Each [`Family`] has one, and those of the shard history
-//! have a second one for blocks.
+//! The calls to RocksDB. A *table* is a column family. Each [`Family`] has one. Some have a second one,
+//! in which many rows are packed into one block; see the module `blocks`.
 //!
 //! `Database` opens, writes, flushes and compacts the tables, and `TableReader` reads them. The functions at the end
 //! convert RocksDB's errors, and decide which of them mean damage.
@@ -35,6 +35,7 @@ pub(super) struct Database {
     pub block_cache: BlockCache,
     pub empty_ranges: EmptyRanges,
     pub on_corruption: OnceLock<CorruptionHandler>,
+    /// The operations in progress, so that the node notices if one hangs.
     pub pending: OnceLock<Arc<PendingOperations>>,
     /// The error of the first write or sync that failed. After a failure, the state of the disk is unknown,
     /// and all writes are rejected.

@@ -24,7 +24,7 @@ pub(super) struct EmptyRanges(Mutex<KnownRanges>);
 struct KnownRanges {
     period: Period,
     running_writes: usize,
-    /// At most one range for each stream; see `blocks`.
+    /// At most one range for each stream, which is the changelog of one shard.
     by_stream: HashMap<u64, KeyRange>,
 }
 

@@ -4,7 +4,10 @@
 //! and RocksDB flushes all families in one atomic step. So a crash loses only the most recent batches, and never a part
 //! of one.
 //!
-//! A sync is therefore a flush: it creates a file for each family that has changed, and takes milliseconds or more.
+//! A *family* is a separate key space of the engine, such as `current` for the newest versions. The rows of *shard
+//! histories*, such as old versions and the changelog, are sorted by shard and time.
+//!
+//! Without a log, a sync is a flush: it creates a file for each family that has changed, and takes milliseconds or more.
 //!
 //! ```text
 //! RocksEngine ─▶ write_back ─▶ buffer      recent batches, in memory

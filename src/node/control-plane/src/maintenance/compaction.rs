@@ -2,7 +2,16 @@
 //!
 //! A deleted row takes space until the engine *compacts* its file, which means rewriting it. [`reclaim`] decides when this is
 //! worth its cost, with a *tracker* of each shard's garbage. The engine removes only rows below the *GC watermarks*: the safe
-//! points that [`Compactor::publish`] has made durable.
+//! points that [`Compactor::publish`] has made durable. A shard's *safe point* is the timestamp before which it needs no old
+//! versions.
+//!
+//! Each background round has three steps:
+//!
+//! ```text
+//! due shards        compact the keys of each replica that has enough expired garbage
+//! unneeded ranges   compact the rows that no replica needs: expired history, and replicas that have moved away
+//! Raft log          shrink it if enough of it has expired
+//! ```
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
@@ -22,7 +31,7 @@ use kvorum_shard::reclaim::{self, GarbageTracker, MIN_GARBAGE_BYTES, Reclaimable
 use kvorum_shard::{self as shard, ShardState};
 use kvorum_types::{Error, ErrorKind, KeyRange, Result, ShardId, Timestamp};
 
-/// The number of the record with the trackers: see [`keys::read_node_record`].
+/// Identifies the node's stored record with the trackers; see [`keys::read_node_record`].
 const TRACKERS_RECORD: u8 = 32;
 /// The families whose rows are sorted by key, and not by time.
 const FAMILIES_BY_KEY: [Family; 4] = [Family::Value, Family::Current, Family::Lock, Family::Txn];
@@ -89,6 +98,7 @@ impl Compactor {
             let all_are_running = !multiraft.has_new_shards()
                 && multiraft.all_groups().iter().all(|group| group.has_data());
             if all_are_running {
+                // If shards were just compacted, also free their history without waiting.
                 let space = spaces.entry(family).or_default();
                 self.compact_unneeded(member, family, space, has_compacted)
                     .await?;
@@ -152,8 +162,8 @@ impl Compactor {
         Ok(!has_tombstones)
     }
 
-    /// Compacts the ranges of a family that no replica needs, if they are large enough. With `is_eager`, shard
-    /// histories are compacted even if less than half of their family has expired.
+    /// Compacts the ranges of a family that no replica needs, if they are large enough. The families with old versions and
+    /// changes wait until half of their rows are unneeded, unless `is_eager` is set.
     async fn compact_unneeded(
         &self,
         member: &Member,
@@ -234,8 +244,7 @@ impl Compactor {
     /// Syncs the applied state of all replicas to disk. Then lets the storage engine delete the data that is
     /// older than the replicas' safe points.
     pub async fn publish(&self, member: &Member) -> Result<()> {
-        // Without this lock, a new replica could receive rows that are then deleted, because the ranges below
-        // were determined before the replica existed.
+        // No replica may be created meanwhile. Otherwise, it could receive rows in a range that is about to be deleted.
         let _no_new_replicas = member.replica_changes.lock().await;
         let applied: Vec<_> = member
             .multiraft()
@@ -248,6 +257,8 @@ impl Compactor {
             self.gc_watermarks.publish(shard, state.retention());
         }
 
+        // Delete the files and the large values below the watermarks.
+        //
         // A shard that was just split off may need old data, but its watermark is not published yet. Until then,
         // don't delete any files.
         if member.multiraft().has_new_shards() {
@@ -320,7 +331,8 @@ impl Compactor {
             // Measure again: the previous compaction may have rewritten the same files.
             let range_bytes = self.size_bytes(family, vec![range.clone()]).await?;
             let mean_bytes = total_bytes / ranges.len() as u64;
-            if range_bytes <= mean_bytes / 32 {
+            let is_tiny = range_bytes <= mean_bytes / 32;
+            if is_tiny {
                 continue;
             }
             if !has_space(member, kept_bytes) {
@@ -486,8 +498,8 @@ fn delete_values(
             continue;
         }
 
-        // A snapshot that is being installed may have delivered the row of `garbage`, but not its value yet. The value
-        // would then never be deleted. The next round continues instead.
+        // Stop if a snapshot is being installed. It may have delivered the row that lists a value as garbage, but not the
+        // value yet, which would then never be deleted. The next round continues.
         let write = || engine.write(batch, Durability::Buffered);
         match multiraft.while_rows_are_unchanged(write) {
             Some(written) => written?,

@@ -38,7 +38,8 @@ const GRACE: Duration = Duration::from_secs(5);
 const FOLLOW_UP: Duration = Duration::from_secs(600);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const CONCURRENT_CALLS: usize = 32;
-/// The log that a copy of a replica may keep on a full disk. Copies must still be able to finish, because they move data away.
+/// While a replica is copied to another node, its log can't be shrunk. On a full disk, a copy is restarted if it keeps more
+/// log than this. Smaller ones continue, because they move data away.
 const MAX_COPY_LOG_BYTES: u64 = 16 << 20;
 
 /// The request of [`CALL`].
@@ -87,7 +88,8 @@ pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
             return;
         };
         match reclaimer.round(&member).await {
-            // Clearing the baseline lets the deletions continue that were paused for lack of space.
+            // On a full disk, deletions may use only a part of the baseline, the spare space at the end of the last round.
+            // Reset it, so that paused deletions can continue.
             Ok(()) => member.disk.own.send_modify(|own| own.baseline_bytes = None),
             Err(error) => tracing::warn!(%error, "can't free disk space; retrying"),
         }
@@ -127,6 +129,7 @@ struct DiskReclaimer {
 }
 
 impl DiskReclaimer {
+    /// Frees space once; see the steps at the top of this file.
     async fn round(&mut self, member: &Member) -> Result<()> {
         shrink_log(member).await?;
         let Some(usage) = self.usage_if_short(member) else {
@@ -151,7 +154,8 @@ impl DiskReclaimer {
             return self.continue_sweep(member, &ranges).await;
         }
 
-        // Check again after the pause. A node that has just started doesn't know yet which other nodes have space.
+        // Let readers finish with the old versions, and then check again. A node that has just started doesn't know yet which
+        // other nodes have space.
         sleep(GRACE).await;
         shrink_log(member).await?;
         self.retain_expendable(member, usage, &ranges, &mut histories)

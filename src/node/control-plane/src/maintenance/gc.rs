@@ -88,10 +88,12 @@ pub async fn run(
     }
 }
 
-/// The inputs with which the safe point of a shard could not be advanced.
+/// The state in which a shard was found not to be due. Until this changes, its changelog needn't be measured again.
 #[derive(PartialEq, Eq)]
 struct CheckedShard {
+    /// The timestamp of the shard's last command.
     closed: Timestamp,
+    /// The oldest protected timestamp.
     protected: Timestamp,
 }
 
@@ -115,12 +117,12 @@ async fn advance_safe_points(
     let checked_before = std::mem::take(checked);
     let estimate = estimated_now(member);
 
-    // The oldest protected timestamp may be outdated. It only avoids useless advances, which would wake the shards.
+    // `protected` may be outdated, so it only selects the shards that are due. That avoids waking shards in vain.
     let oldest_protected = protected_history::revoke_oversized(member, changelog, known).await?;
     let protected = oldest_protected.unwrap_or(Timestamp::MAX);
 
-    // The up-to-date limit that the protections set. Reading it wakes the system shard, so it is read only once, for
-    // the first shard that is due.
+    // What is actually deleted is limited by an up-to-date read of the protections. That read wakes the system shard, so it
+    // is made only once, for the first shard that is due.
     let mut confirmed_deletable = None;
 
     for replica in member.replicas().all() {
@@ -152,13 +154,15 @@ async fn advance_safe_points(
             continue;
         }
 
-        // The estimate only selects the shards. A timestamp from the oracle decides what is deleted.
+        // Compute the limits again with a timestamp from the oracle, because the estimate of the time may be wrong.
         let now = member.timestamps.take(1).await?;
         let cluster_time = member.timestamps.reached(now);
         let when_idle = limits_when_idle(&state, changelog, protected, cluster_time);
         let Some(limits) = after_writes.or(when_idle) else {
             continue;
         };
+
+        // Keep the history that is protected.
         let deletable = match confirmed_deletable {
             Some(deletable) => deletable,
             None => protected_history::deletable_through(member, now).await?,
@@ -200,7 +204,7 @@ fn limits_when_idle(
     protected: Timestamp,
     now: Timestamp,
 ) -> Option<HistoryLimits> {
-    // The shard's time stops when its retention reaches the protected timestamp.
+    // The safe point is `retention_ms` behind the time. Limit the time, so that the safe point doesn't pass `protected`.
     let retention_ms = as_ms(changelog.time).max(limits::RETENTION_MS);
     let now_ms = now.ms().min(protected.ms().saturating_add(retention_ms));
     let safe_point = reclaim::idle_safe_point(state, Timestamp::from_ms(now_ms), retention_ms)?;

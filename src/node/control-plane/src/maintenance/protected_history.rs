@@ -124,7 +124,7 @@ struct HistorySize {
 async fn history_after(member: &Member, ts: Timestamp) -> Result<HistorySize> {
     let groups = member.multiraft().groups();
     let measure = move || {
-        // After a split, several shards share a history.
+        // After a split, several replicas read the same history. Count it once, with the largest of their sizes.
         let mut histories = BTreeMap::<ShardId, u64>::new();
         let mut largest_changelog_bytes = 0;
         for group in groups {
@@ -142,7 +142,7 @@ async fn history_after(member: &Member, ts: Timestamp) -> Result<HistorySize> {
             largest_changelog_bytes = largest_changelog_bytes.max(changelog_bytes);
 
             for (shard, change_bytes) in changelogs {
-                // Indexes and sagas have old versions, but no changelog.
+                // Also measure the old versions, because indexes and sagas have no changelog.
                 let rows = shard_history::between(shard, ts, Timestamp::MAX);
                 let version_bytes = group.engine().approximate_bytes(Family::History, &rows);
                 let size_bytes = histories.entry(shard).or_default();
@@ -171,7 +171,8 @@ pub async fn update_gaps(member: &Member, known: &ProtectionsView) -> Result<()>
     if known.protections.gaps(truncated, now) == *member.protections.gaps.lock() {
         return Ok(());
     }
-    // The schedule may have advanced, and this node has applied only the truncation that followed.
+
+    // Confirm the change. This node may have seen a truncation, but not yet the new backup that allowed it.
     let latest = member
         .call_system_leader(CALL, &ProtectionsCall::ReadLatest)
         .await?;

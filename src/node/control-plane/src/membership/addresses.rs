@@ -5,7 +5,7 @@
 //! ```text
 //! the node still runs at its old address     this is a copy: refuse to start
 //! --join contains only unknown addresses     all nodes have moved, or all are copies: forget the old addresses
-//! no --join, and no other member runs        the same
+//! no --join, and no other member runs        also forget the old addresses
 //! otherwise                                  this node has moved: connect to the others, which learn its address
 //! ```
 //!

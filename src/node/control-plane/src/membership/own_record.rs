@@ -1,5 +1,5 @@
 //! Keeps the system keyspace up to date: the registry record of this node, and the catalogue entries of the
-//! shards that it leads.
+//! shards that it leads. The *registry* lists the nodes of the cluster, and the *catalogue* lists its shards.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -35,6 +35,7 @@ pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
             }
         }
 
+        // Usually, the scan returns only the active replicas. A new scan begins with all of them.
         let groups = scan.next(member.multiraft());
         if let Err(error) = catalogue.publish(&member, groups).await {
             // Check all replicas again, because some of these may hibernate before the next attempt.
@@ -42,7 +43,7 @@ pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
             tracing::debug!(%error, "can't update the shard catalogue; retrying");
         }
 
-        // Check again only after a change of the system shard, which contains the catalogue.
+        // Look for merged shards only after a change of the system shard, which contains the catalogue.
         let version = member.replicas().system_version();
         if member.leads_system() && version != checked_version {
             match delete_merged(&member).await {

@@ -97,7 +97,8 @@ pub fn prepare_directory(config: &mut NodeConfig) -> Result<()> {
         return Ok(());
     }
 
-    // The record may be an old copy, so move only the data of the node that it names, or the rest of an interrupted move.
+    // The record may be left over from an earlier rebuild. So move the data only if it belongs to the node in the record,
+    // or if an earlier move was interrupted.
     let old = config
         .data_dir
         .join(OLD_DATA)
@@ -234,8 +235,11 @@ pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member
         if member.rebuild.lock().unfinished.is_some() {
             let data_dir = config.data_dir.clone();
             let member = member.clone();
-            let finished = task::spawn_blocking(move || finish(&data_dir, &member)).await;
-            if let Err(error) = finished.map_err(io::Error::other).flatten() {
+            let finished = match task::spawn_blocking(move || finish(&data_dir, &member)).await {
+                Ok(finished) => finished,
+                Err(thread_error) => Err(io::Error::other(thread_error)),
+            };
+            if let Err(error) = finished {
                 tracing::warn!(%error, "can't finish the rebuild; retrying");
             }
         }

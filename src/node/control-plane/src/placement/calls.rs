@@ -217,7 +217,8 @@ pub struct MergeStatusRequest {
     pub shard: ShardId,
     /// The first key of the shard.
     pub start: Bytes,
-    /// The shard existed at this time. If the boundary at its start is newer, it was absorbed in the meantime.
+    /// A time at which the shard existed. If the boundary at `start` was created after this time, the shard was
+    /// absorbed in between.
     pub existed_at: Timestamp,
     /// After this time, the shard can't be absorbed any more.
     pub deadline: Timestamp,

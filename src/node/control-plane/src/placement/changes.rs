@@ -44,7 +44,7 @@ pub struct ReplicaChanges {
     failed: Mutex<HashMap<ShardId, FailedCommand>>,
     /// The shards that could not be split, with their sizes at that time in bytes.
     unsplittable: Mutex<HashMap<ShardId, u64>>,
-    /// The busy shards that could not be split, and when this was noticed.
+    /// The *hot* shards, whose load no split would divide, and when this was noticed.
     hot: Mutex<HashMap<ShardId, Instant>>,
     loads: ShardLoads,
 }

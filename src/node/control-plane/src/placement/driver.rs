@@ -49,6 +49,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the driver of a new node waits for `kvorum cluster init` to write the settings.
 const INIT_TIME: Duration = Duration::from_secs(10);
+/// The name of the [`PlacementRecord`] in error messages.
 const RECORD: &str = "the record of the placement driver";
 
 pub struct PlacementDriver {
@@ -218,7 +219,7 @@ impl DriverRound<'_> {
             .await
     }
 
-    /// Returns the record without a read of the system shard, unless this node has applied a change since the last one.
+    /// Returns the cached record. It is read again only if the system shard has changed.
     async fn cached_record(&self) -> Result<Option<PlacementRecord>> {
         let replicas = self.member.replicas();
         self.driver.record.get(replicas, self.find_record()).await

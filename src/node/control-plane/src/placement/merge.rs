@@ -10,7 +10,8 @@
 //!
 //! If a step before the last one fails, or if the left neighbour refuses the merge, the shard is unfrozen
 //! immediately. If the outcome of the last step is unknown, or if the leader has crashed, [`settle`] finds
-//! out whether the shards were merged. Every node regularly calls it for its frozen replicas.
+//! out whether the shards were merged. Every node regularly calls it for its frozen replicas. It waits for the *deadline* of
+//! the merge: a fixed time after the freeze, from which on the neighbour refuses to absorb the shard.
 
 use std::sync::Arc;
 
@@ -153,15 +154,15 @@ fn check_mergeable(member: &Member, group: &Group, into: ShardId) -> Result<Arc<
         return Err(convert::refusal_to_error(&Refusal::ReplicasChanging));
     }
 
-    let is_down =
-        |node: &&NodeId| **node != group.node() && !member.multiraft().is_connected(**node);
-    match members.voters.iter().find(is_down) {
-        None => Ok(neighbour),
-        Some(node) => Err(Error::unavailable(format!(
-            "node {node} has a replica of shard {}, but is not connected. All replicas must be available for a merge",
-            group.id()
-        ))),
+    for &node in &members.voters {
+        if node != group.node() && !member.multiraft().is_connected(node) {
+            return Err(Error::unavailable(format!(
+                "node {node} has a replica of shard {}, but is not connected. All replicas must be available for a merge",
+                group.id()
+            )));
+        }
     }
+    Ok(neighbour)
 }
 
 async fn execute(member: &Member, replica: &Replica, operation: Operation) -> Result<Outcome> {
@@ -326,7 +327,7 @@ async fn remove_if_missed(
     group: &Arc<Group>,
     into: ShardId,
 ) -> Result<()> {
-    // This node may still have to apply the merge, for which it needs the rows.
+    // Let this node's replica of `into` catch up first. It may still have to apply the merge, for which it needs the rows.
     if let Some(neighbour) = member.replicas().of(into) {
         let deadline = Instant::now() + BOUNDARY_TIMEOUT;
         neighbour

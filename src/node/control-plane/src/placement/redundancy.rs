@@ -24,7 +24,9 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// The pauses while the node lacks something, or gets no answer.
 const RETRIES: Backoff = Backoff::from_millis(50, 1000);
 const TIMEOUT: Duration = Duration::from_secs(4);
-/// The number of the [`NewNodeRecord`]; see [`keys::read_node_record`].
+/// Accepts a cluster report of any age.
+const ANY_AGE: Duration = Duration::MAX;
+/// Identifies the stored [`NewNodeRecord`]; see [`keys::read_node_record`].
 const NEW_NODE: u8 = 66;
 
 /// Whether the node has joined without replicas, and has not seen all shards complete since then.
@@ -33,7 +35,7 @@ struct NewNodeRecord(bool);
 
 kvorum_types::stored!(NewNodeRecord);
 
-/// Blocks until the record is on disk.
+/// Stores whether this is a new node. Blocks until the record is on disk.
 pub fn set_new_node(engine: &dyn Engine, is_new_node: bool) -> Result<()> {
     keys::write_node_record(
         engine,
@@ -57,7 +59,8 @@ impl PlacementDriver {
         let RedundancyRequest { node, max_age } = request;
         let cached = self.begin_round(TIMEOUT)?.last_report(max_age).await?;
         let cluster_report = &cached.cluster_report;
-        // Such a cluster report may be from before the node has replaced another one.
+
+        // A report without the node is older than its arrival, and doesn't show whether it has replaced another node.
         if cluster_report.node(node).is_none() {
             return Err(Error::unavailable(format!(
                 "node {node} was not part of the last cluster report"
@@ -88,7 +91,7 @@ pub async fn run(member: Weak<Member>, engine: SharedEngine) {
         // A node that lacks nothing accepts any cached report. Otherwise, it asks again soon, and for a recent one.
         if is_settled {
             retries = RETRIES;
-            max_age = Duration::MAX;
+            max_age = ANY_AGE;
             timer.tick().await;
         } else {
             max_age = retries.next_delay();
@@ -97,6 +100,7 @@ pub async fn run(member: Weak<Member>, engine: SharedEngine) {
     }
 }
 
+/// Asks the driver, and stores its answer. The answer is based on a cluster report that is at most `max_age` old.
 async fn refresh(member: &Member, engine: &SharedEngine, max_age: Duration) -> Result<()> {
     let request = RedundancyRequest {
         node: member.record.id,
@@ -110,10 +114,11 @@ async fn refresh(member: &Member, engine: &SharedEngine, max_age: Duration) -> R
     redundancy.owed.retain(|shard| !has_voter(member, *shard));
 
     // A missing replica may have moved away since an old cluster report, so check a new one.
-    if max_age == Duration::MAX && !redundancy.owed.is_empty() {
+    if max_age == ANY_AGE && !redundancy.owed.is_empty() {
         return Box::pin(refresh(member, engine, Duration::ZERO)).await;
     }
 
+    // A node is no longer new once all shards have their replicas.
     if redundancy.under_replicated.is_none() && member.redundancy.lock().is_new_node {
         let engine = engine.clone();
         task::run_blocking("storing the state of the node", move || {
@@ -165,6 +170,7 @@ pub fn problem(member: &Member) -> Option<Problem> {
         }
     }
 
+    // Report a replica that this node still lacks.
     let shard = redundancy
         .owed
         .iter()

@@ -78,7 +78,7 @@ fn obstacle(cluster_report: &ClusterReport, node: NodeId) -> Option<String> {
         }
     }
 
-    // A node that still serves must be able to get its replicas back. A quarantined node has nothing to lose.
+    // If the node still serves shards, their new replicas must fit on some disk. Otherwise, it has nothing to lose.
     let report = cluster_report.reports.get(&node)?;
     if report.serving.is_empty() {
         return None;

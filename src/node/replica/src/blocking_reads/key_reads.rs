@@ -3,6 +3,15 @@
 //! A get first reads only from memory, on the thread of its request. If its row is missing there, the get is *cold*, and is
 //! repeated on a thread for blocking work. A switch of threads costs more than a read from the operating system's cache, so
 //! cold gets that arrive together share a switch. For example, 128 cold gets run on 8 threads with 16 gets each.
+//!
+//! ```text
+//! get ── try the memory ── hit ──────────────────────────────────────> result
+//!                       └─ miss ── queue ── group of gets on a thread ──> result
+//! ```
+//!
+//! A miss wastes a search. So while most gets miss, only a few of them try the memory first.
+//!
+//! A request reserves memory for a value only after it has received it. Until then, *slots* limit the memory of cold gets.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,18 +29,18 @@ use kvorum_types::{Error, Result};
 
 /// Reading this many keys from memory costs less than switching to another thread.
 const MAX_SHORT_READ_KEYS: usize = 32;
-/// After this many misses, only one in [`GETS_PER_TRY`] gets tries the memory first.
+/// When the count of recent misses reaches this number, only one in [`GETS_PER_TRY`] gets tries the memory first.
 const MAX_MISSES: usize = 16;
 const GETS_PER_TRY: usize = 64;
-/// A hit cancels this many misses. If it cancelled all of them, a rare hit would make the next 16 gets search twice.
+/// A hit lowers the count of misses by this number. If it reset the count, a rare hit would make the next 16 gets search
+/// twice.
 const MISSES_PER_HIT: usize = 4;
 /// Cold gets that arrive together are divided among up to this many threads, so that the disk can serve them in parallel.
 const THREADS_PER_BURST: usize = 8;
 /// The gets of a thread wait for each other, so their number is limited.
 const MAX_GROUP_GETS: usize = 128;
 
-/// A get reserves memory only after it has its value. Until then, a cold get holds a slot, and a further one for each
-/// [`SLOT_BYTES`] of its value.
+/// The slots of a node. A cold get holds one, and a further one for each [`SLOT_BYTES`] of its value.
 const SLOTS: usize = 1024;
 const SLOT_BYTES: usize = 8 * 1024;
 
@@ -69,6 +78,7 @@ struct HeldValue<T> {
     _slots: OwnedSemaphorePermit,
 }
 
+/// Runs the gets of all replicas on a node.
 pub struct KeyReads {
     /// The node's runtime. A caller of an embedded store may use another one, which can stop before the queue is emptied.
     runtime: Handle,
@@ -214,9 +224,11 @@ impl KeyReads {
     fn enqueue(self: &Arc<Self>, get: ColdGet) {
         let mut queue = self.queue.lock();
         queue.push(get);
+
+        // The first get starts the task that empties the queue. Tokio usually runs that task after the current one, which
+        // can add more gets until then.
         if queue.len() == 1 {
             drop(queue);
-            // Tokio usually runs this task after the current one, which can add more gets until then.
             self.runtime.spawn(self.clone().run_queued().boxed());
         }
     }

@@ -19,7 +19,8 @@ impl AccessKind {
         locks: false,
     };
 
-    /// Commands without locks don't block each other, so they can be executed in the same batch.
+    /// Two accesses conflict if one of them writes, and one of them leaves a lock. Commands that leave no locks don't block
+    /// each other, because they can be executed in the same batch.
     pub fn conflicts_with(self, other: Self) -> bool {
         (self.writes || other.writes) && (self.locks || other.locks)
     }
@@ -96,6 +97,7 @@ impl AccessSet {
         !self.reads.ranges.is_empty() || !self.writes.ranges.is_empty()
     }
 
+    /// Whether a key or range of this command conflicts with a range of `other`.
     pub fn conflicts_with_ranges_of(&self, other: &Self) -> bool {
         for own in self.parts() {
             for theirs in other.parts() {

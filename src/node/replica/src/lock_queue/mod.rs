@@ -12,9 +12,12 @@
 //! T2 ends                            the put is executed, and then T3
 //! ```
 //!
-//! The commands are ordered by their *rank*, which begins as their id. If a command waits for the lock of a younger
-//! transaction, it is ranked just behind that transaction. So every wait is for a lower rank, and the queue adds no
-//! deadlock. A command is overtaken only by transactions that began before one of the lock holders that it has found.
+//! The commands are ordered by their *rank*. At first, this is their request id, so older commands go first. If a command
+//! waits for the lock of a younger transaction, the *holder*, it is ranked just behind that transaction. So every wait is for
+//! a lower rank, and the queue adds no deadlock. A command is overtaken only by transactions that began before one of the
+//! holders that it has found.
+//!
+//! A command waits only for its *predecessor*: the nearest command before it with which it conflicts.
 
 mod access;
 #[cfg(test)]
@@ -37,8 +40,9 @@ pub struct LockQueue(Mutex<Queue>);
 /// The position of a command in the queue. Ranks are compared field by field, and lower ones go first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
+    /// The id of the command, or of the younger holder behind which it has moved.
     id: RequestId,
-    /// Whether `id` belongs to a lock holder, whose own commands come first.
+    /// Whether `id` is that of a holder. The holder's own commands then come first.
     is_behind_holder: bool,
     /// Orders commands whose other fields are equal.
     arrival: u64,
@@ -54,8 +58,8 @@ struct Place {
     wake: CancellationToken,
     /// Whether the command should be executed once, regardless of the commands before it.
     skips_queue: bool,
-    /// The waits of the commands directly behind this one.
-    followers: Vec<CancellationToken>,
+    /// Wake the commands whose predecessor is this one.
+    successors: Vec<CancellationToken>,
 }
 
 #[derive(Default)]
@@ -140,7 +144,7 @@ impl Place {
             holder: None,
             wake: CancellationToken::new(),
             skips_queue: false,
-            followers: Vec::new(),
+            successors: Vec::new(),
         }
     }
 
@@ -156,12 +160,13 @@ impl Place {
         self.wake.clone()
     }
 
-    fn add_follower(&mut self, wake: CancellationToken) {
+    fn add_successor(&mut self, wake: CancellationToken) {
         // Remove the waits that have ended before the vector would grow.
-        if self.followers.len() == self.followers.capacity() {
-            self.followers.retain(|follower| !follower.is_cancelled());
+        if self.successors.len() == self.successors.capacity() {
+            self.successors
+                .retain(|successor| !successor.is_cancelled());
         }
-        self.followers.push(wake);
+        self.successors.push(wake);
     }
 }
 
@@ -214,8 +219,8 @@ impl Queue {
         }
         self.with_ranges.remove(&rank);
         place.wake.cancel();
-        for follower in place.followers.drain(..) {
-            follower.cancel();
+        for successor in place.successors.drain(..) {
+            successor.cancel();
         }
         place
     }
@@ -258,6 +263,7 @@ impl Queue {
         &'q self,
         own: &'q AccessedKeys,
     ) -> impl Iterator<Item = &'q BTreeSet<Rank>> {
+        // The map is sorted by key, so the entries of a key or a range are adjacent.
         let entries_from = move |key: &Bytes| self.by_key.range((key.clone(), AccessKind::FIRST)..);
         let at_keys = own
             .keys
@@ -310,7 +316,7 @@ impl LockWaiter<'_> {
         let own = &queue.places[&self.rank];
         let predecessor = queue.predecessor(self.rank, own.id, &own.access)?;
         let wake = queue.place(self.rank).begin_wait();
-        queue.place(predecessor).add_follower(wake.clone());
+        queue.place(predecessor).add_successor(wake.clone());
         Some(wake)
     }
 
@@ -324,10 +330,11 @@ impl LockWaiter<'_> {
         });
     }
 
-    pub fn has_followers(&self) -> bool {
+    /// Whether another command is waiting for this one.
+    pub fn has_successors(&self) -> bool {
         let mut queue = self.queue.0.lock();
-        let followers = &queue.place(self.rank).followers;
-        followers.iter().any(|follower| !follower.is_cancelled())
+        let successors = &queue.place(self.rank).successors;
+        successors.iter().any(|successor| !successor.is_cancelled())
     }
 
     fn move_to(&mut self, rank: Rank) {

@@ -128,7 +128,7 @@ fn transactions_that_lock_a_key_get_their_turns_in_the_order_of_their_ids() {
     let behind = third
         .wait_for_predecessor()
         .expect("the second one is first");
-    assert!(second.has_followers() && !behind.is_cancelled());
+    assert!(second.has_successors() && !behind.is_cancelled());
     drop(second);
     assert!(behind.is_cancelled() && third.wait_for_predecessor().is_none());
     drop(third);

@@ -1,8 +1,12 @@
 //! Batches that have been evaluated, until their results can be released.
 //!
-//! A result may depend on the rows of earlier batches. It is valid once the batch's own entry has been applied: a
-//! replica applies an entry only on the state on which it was evaluated. A batch without an entry is a read. Its
-//! results are valid once the batch before it is valid, and the leader has confirmed that it still leads.
+//! A batch is evaluated on top of the rows of earlier batches, which may never be applied. So its results are held back
+//! until they are *valid*:
+//!
+//! ```text
+//! a batch with a log entry   when the entry has been applied; a replica ignores it if it was evaluated on another state
+//! a batch that only reads    when the batch before it is valid, and the leader has confirmed that it still leads
+//! ```
 //!
 //! The *pipeline* is the set of batches in flight. A batch that ends without becoming valid *breaks* it, because later
 //! batches may have read its rows. While a batch waits, *quorum checks* notice if the leader has lost its majority, so
@@ -77,12 +81,15 @@ impl Drop for PipelineSlot {
             pipeline.batches -= 1;
             pipeline.size_bytes -= self.size_bytes;
             pipeline.is_broken |= !self.is_valid;
-            pipeline.last_duration = self.duration.unwrap_or(pipeline.last_duration);
+            if let Some(duration) = self.duration {
+                pipeline.last_duration = duration;
+            }
         });
         self.validity.set(self.is_valid).ok();
     }
 }
 
+/// Counts the consecutive checks in which the leader has not reached a majority.
 #[derive(Default)]
 pub struct QuorumCheck {
     failures: u32,
@@ -234,7 +241,7 @@ impl InFlightBatch {
             }
         }
         match self.group.ensure_leader().await {
-            Ok(point) if point.token == self.token => ReadCheck::Valid,
+            Ok(confirmed) if confirmed.token == self.token => ReadCheck::Valid,
             _ => ReadCheck::NotLeader,
         }
     }

@@ -13,7 +13,8 @@
 //! exceeds its budget is evaluated again with a larger one.
 //!
 //! The sequencer does a limited amount of work for each command. The caller's task waits for everything else: for
-//! the memory of a large command, and for the validation of long ranges.
+//! the memory of a large command, and for the *validation* of long ranges, which checks that a transaction's range reads
+//! are still current.
 
 mod deadlocks;
 mod evaluation;
@@ -182,7 +183,8 @@ impl Sequencer {
                 CommandResult::Failed(error) => return Err(error),
                 CommandResult::Deferred => {}
                 CommandResult::NeedsLargerBudget => budget = budget.larger(),
-                // The next attempt registers a new validation with the evaluator. Only then can its ranges be read.
+                // This result comes twice. First, begin a validation, which the next attempt registers with the evaluator.
+                // Then read its ranges.
                 CommandResult::NeedsRangeValidation => match &validation_permit {
                     None => {
                         let permit = self.validations.begin(id, operation, deadline).await?;
@@ -252,8 +254,8 @@ impl Sequencer {
     }
 }
 
-/// Reserves the memory for the value that a compare-and-swap returns. The value is rarely large, so its request has
-/// reserved nothing in advance, unlike that of a batch.
+/// Reserves the memory for the value that a compare-and-swap returns. The value is rarely large, so nothing was reserved
+/// for it when the request arrived. Returns `None` for other operations.
 async fn reserve_outcome(
     operation: &Operation,
     budget: CommandBudget,

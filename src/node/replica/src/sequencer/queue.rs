@@ -40,6 +40,7 @@ pub struct QueuedCommand {
 }
 
 impl QueuedCommand {
+    /// Returns the sequencer's side and the caller's side of a command. `rows` is held until the command has a result.
     pub fn new(
         command: ShardCommand,
         deadline: Instant,
@@ -115,7 +116,8 @@ pub struct PendingResult {
 }
 
 impl PendingResult {
-    /// Converts the end of the wait for `receiver`. Withdraws the command unless a batch has claimed it.
+    /// Converts the end of the wait for `receiver`: a result, a closed channel, or a timeout. Without a result, withdraws
+    /// the command unless a batch has claimed it.
     pub fn result(
         self,
         received: Result<Result<Result<CommandResult>, RecvError>, Elapsed>,
@@ -170,6 +172,7 @@ enum ReplyTarget {
 }
 
 impl CommandCaller {
+    /// Whether the caller no longer waits.
     fn is_gone(&self, now: Instant) -> bool {
         let is_closed = match &self.reply_to {
             ReplyTarget::Single { result, .. } => result.is_closed(),
@@ -198,7 +201,7 @@ impl CommandCaller {
         match self.reply_to {
             // An error means that the caller has already given up.
             ReplyTarget::Single { result, .. } => drop(result.send(reply)),
-            // The caller repeats a command without an outcome alone, and then learns the reason.
+            // A list carries no errors. The caller sends such a command again on its own, and then learns the reason.
             ReplyTarget::List { list, position } => {
                 if let Ok(CommandResult::Outcome(outcome)) = reply {
                     list.results.lock()[position] = Some(outcome);

@@ -24,7 +24,8 @@ use kvorum_types::{
     TxnOutcome, TxnWrite, limits,
 };
 
-/// How long a command waits if its transaction may block others. The search for deadlocks doesn't see these waits.
+/// How long a command waits if its transaction holds locks itself. It is short, because the deadlock detector doesn't know
+/// about the waits of commands.
 const HOLDER_TIMEOUT: Duration = Duration::from_millis(50);
 
 impl UnreplicatedLocks {
@@ -72,8 +73,8 @@ impl UnreplicatedLocks {
         Some(permit)
     }
 
-    /// Admits a commit whose wait has timed out, if only locking reads are in its way, and its client takes no locks.
-    /// Otherwise, it would never get a turn at a busy key.
+    /// Admits a commit whose wait has timed out, so that it doesn't starve at a busy key. Returns `None` if its client
+    /// could take locks itself, or if anything other than a locking read holds one of its keys.
     pub fn overtake(&self, id: RequestId, operation: &Operation) -> Option<WritePermit<'_>> {
         use TxnCommand::{Commit, CommitPrimary, Prepare};
         let Operation::Txn(Commit { part, .. } | CommitPrimary { part, .. } | Prepare { part, .. }) =
@@ -161,7 +162,7 @@ fn has_stored_writes(operation: &Operation, outcome: &Outcome) -> bool {
 fn blocked_ranges(operation: &Operation) -> Vec<KeyRange> {
     let single = |key: &Bytes| KeyRange::single(key.clone());
     let ranges = match operation {
-        // The end of a lease deletes its keys on time. It has no locks, so it would never get a turn at a busy key.
+        // The end of a lease waits for nothing. Its keys must be deleted on time, and it could starve at a busy key.
         Operation::Txn(
             TxnCommand::Commit { primary, part }
             | TxnCommand::Prepare { primary, part, .. }

@@ -1,4 +1,5 @@
-//! Unreplicated locks: the queues behind locking reads, and behind the retries of etcd's API.
+//! Unreplicated locks make transactions on a busy key take turns, instead of conflicting. Clients take them with locking
+//! reads, and etcd's API takes them when it retries a transaction.
 //!
 //! They correspond to CockroachDB's [unreplicated locks]. We add the early handover described in [`admission`].
 //!
@@ -63,7 +64,7 @@ pub struct LockOptions {
 #[derive(Default)]
 pub struct UnreplicatedLocks {
     table: Mutex<LockTable>,
-    /// Saves commands the mutex while there are no locks.
+    /// Whether the table has entries. While it has none, commands needn't lock the mutex.
     is_used: AtomicBool,
 }
 

@@ -4,10 +4,13 @@
 //! either a lock or a waiting write:
 //!
 //! ```text
-//! lock    Unconfirmed ── its turn ──> Granted ── predictable commit ──> HandedOn
-//!              ^─────── a commit that was handed on fails ───────────────┘
+//! lock    Unconfirmed ── its turn ──> Granted ── its owner commits a known value ──> HandedOn
+//!              ^──────────────────── that commit fails ───────────────────────────────┘
 //! write   Write, until its `WritePermit` is dropped
 //! ```
+//!
+//! The *owner* of an entry is its transaction. Once a lock is *handed on*, the next owner may read the new value, although it
+//! is not replicated yet. That value is *provisional*.
 
 use std::collections::VecDeque;
 use std::time::Duration;
