@@ -10,10 +10,14 @@
 //! A read passes through:
 //!
 //! ```text
-//! reads            on the leader, waits at the `barrier` for concurrent writes, and confirms the leadership
+//! readiness        on the leader, waits at the `barrier` for concurrent writes, and confirms the leadership
 //! read_index       on a follower, asks the leader how much of the log it must apply first
-//! blocking_reads   reads the rows, on another thread if they are not in memory
+//! reads            reads the rows
+//! blocking_reads   moves the read to another thread if the rows are not in memory
 //! ```
+//!
+//! Timestamps come from the *oracle*, which runs on the leader of the system shard (`oracle_server`). Each node requests
+//! them through `timestamps`. Subscribers read the changelog through `changes`.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 // An internal crate: only items that need an explanation have one, and it may refer to private items.
@@ -45,6 +49,7 @@ pub mod replica;
 mod single_replica;
 
 pub mod local_replicas;
+pub mod readiness;
 pub mod reads;
 pub mod system_cache;
 

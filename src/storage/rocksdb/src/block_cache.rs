@@ -4,7 +4,8 @@
 //! - Most blocks are then evicted before their second read. Inserting them costs CPU time, and displaces metadata. So a full
 //!   cache admits only a sample. A block that is read often is soon part of it.
 //! - A search is faster if the metadata of a file is *whole*. But once the metadata of all files exceeds the cache, each
-//!   search would read hundreds of kilobytes. So before that happens, new files of `current` get *partitioned* metadata.
+//!   search would read hundreds of kilobytes. So before that happens, new files get *partitioned* metadata, which is
+//!   read in small pieces. This applies only to the family `current`, which has the newest version of each key.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -74,6 +75,7 @@ impl BlockCache {
             return;
         }
 
+        // Measuring is expensive, so do it only after enough new rows.
         let mut layout = self.layout.lock();
         layout.bytes_until_check = layout.bytes_until_check.saturating_sub(added_bytes);
         if layout.bytes_until_check > 0 {
@@ -81,6 +83,7 @@ impl BlockCache {
         }
         layout.bytes_until_check = self.capacity_bytes / 2;
 
+        // Change the layout if the metadata has begun or ceased to fit.
         let fits = self.fits_metadata(db, table) == Some(true);
         if fits == layout.may_be_whole {
             return;

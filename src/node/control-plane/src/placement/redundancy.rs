@@ -24,7 +24,9 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// The pauses while the node lacks something, or gets no answer.
 const RETRIES: Backoff = Backoff::from_millis(50, 1000);
 const TIMEOUT: Duration = Duration::from_secs(4);
-/// The number of the [`NewNodeRecord`]; see [`keys::read_node_record`].
+/// Accepts a cluster report of any age.
+const ANY_AGE: Duration = Duration::MAX;
+/// Identifies the stored [`NewNodeRecord`]; see [`keys::read_node_record`].
 const NEW_NODE: u8 = 66;
 
 /// Whether the node has joined without replicas, and has not seen all shards complete since then.
@@ -33,7 +35,7 @@ struct NewNodeRecord(bool);
 
 kvorum_types::stored!(NewNodeRecord);
 
-/// Blocks until the record is on disk.
+/// Stores whether this is a new node. Blocks until the record is on disk.
 pub fn set_new_node(engine: &dyn Engine, is_new_node: bool) -> Result<()> {
     keys::write_node_record(
         engine,
@@ -55,9 +57,10 @@ impl PlacementDriver {
         request: RedundancyRequest,
     ) -> Result<Redundancy> {
         let RedundancyRequest { node, max_age } = request;
-        let kept = self.begin_round(TIMEOUT)?.last_report(max_age).await?;
-        let cluster_report = &kept.cluster_report;
-        // Such a cluster report may be from before the node has replaced another one.
+        let cached = self.begin_round(TIMEOUT)?.last_report(max_age).await?;
+        let cluster_report = &cached.cluster_report;
+
+        // A report without the node is older than its arrival, and doesn't show whether it has replaced another node.
         if cluster_report.node(node).is_none() {
             return Err(Error::unavailable(format!(
                 "node {node} was not part of the last cluster report"
@@ -65,7 +68,7 @@ impl PlacementDriver {
         }
         Ok(Redundancy::assess(
             &cluster_report.view,
-            &kept.record.policy,
+            &cached.record.policy,
             node,
             |voter, shard| cluster_report.serves(voter, shard),
         ))
@@ -79,15 +82,16 @@ pub async fn run(member: Weak<Member>, engine: SharedEngine) {
     let mut max_age = Duration::ZERO;
     while let Some(member) = member.upgrade() {
         let refreshed = refresh(&member, &engine, max_age).await;
-        let refreshed = refreshed
-            .inspect_err(|error| tracing::debug!(%error, "can't check the replicas of this node"));
+        if let Err(error) = &refreshed {
+            tracing::debug!(%error, "can't check the replicas of this node");
+        }
         let is_settled = member.is_removed() || (refreshed.is_ok() && problem(&member).is_none());
         drop(member);
 
         // A node that lacks nothing accepts any cached report. Otherwise, it asks again soon, and for a recent one.
         if is_settled {
             retries = RETRIES;
-            max_age = Duration::MAX;
+            max_age = ANY_AGE;
             timer.tick().await;
         } else {
             max_age = retries.next_delay();
@@ -96,6 +100,7 @@ pub async fn run(member: Weak<Member>, engine: SharedEngine) {
     }
 }
 
+/// Asks the driver, and stores its answer. The answer is based on a cluster report that is at most `max_age` old.
 async fn refresh(member: &Member, engine: &SharedEngine, max_age: Duration) -> Result<()> {
     let request = RedundancyRequest {
         node: member.record.id,
@@ -104,13 +109,16 @@ async fn refresh(member: &Member, engine: &SharedEngine, max_age: Duration) -> R
     let mut redundancy = member
         .call_system_leader(calls::REDUNDANCY, &request)
         .await?;
+
+    // `owed` lists the shards of which this node should have a replica. Keep those that it lacks.
     redundancy.owed.retain(|shard| !has_voter(member, *shard));
 
     // A missing replica may have moved away since an old cluster report, so check a new one.
-    if max_age == Duration::MAX && !redundancy.owed.is_empty() {
+    if max_age == ANY_AGE && !redundancy.owed.is_empty() {
         return Box::pin(refresh(member, engine, Duration::ZERO)).await;
     }
 
+    // A node is no longer new once all shards have their replicas.
     if redundancy.under_replicated.is_none() && member.redundancy.lock().is_new_node {
         let engine = engine.clone();
         task::run_blocking("storing the state of the node", move || {
@@ -125,13 +133,11 @@ async fn refresh(member: &Member, engine: &SharedEngine, max_age: Duration) -> R
 
 /// Whether the node has a voting replica. Such a replica reports its problems itself.
 fn has_voter(member: &Member, shard: ShardId) -> bool {
-    member.multiraft().group(shard).is_some_and(|group| {
-        group
-            .state()
-            .descriptor
-            .replicas
-            .contains(&member.record.id)
-    })
+    let Some(group) = member.multiraft().group(shard) else {
+        return false;
+    };
+    let state = group.state();
+    state.descriptor.replicas.contains(&member.record.id)
 }
 
 /// Returns the problem of a node that lacks a replica, or doesn't know yet whether it does.
@@ -164,6 +170,7 @@ pub fn problem(member: &Member) -> Option<Problem> {
         }
     }
 
+    // Report a replica that this node still lacks.
     let shard = redundancy
         .owed
         .iter()
@@ -182,15 +189,14 @@ pub fn tolerated_failures(member: &Member) -> Option<u32> {
     } = recent_answer(member)?;
     // A node with a full disk doesn't count towards the majority that a write needs.
     let full_disks = member.disk.full_disks();
-    let full = full_disks
+    let is_counted =
+        |node: &NodeId| redundancy.running.contains(node) && !failed_since.contains(node);
+    let full_nodes = full_disks
         .iter()
-        .filter(|(node, _)| redundancy.running.contains(node) && !failed_since.contains(node));
-    let unusable_nodes = failed_since.len() + full.count();
-    Some(
-        redundancy
-            .tolerated_failures
-            .saturating_sub(unusable_nodes as u32),
-    )
+        .filter(|(node, _)| is_counted(node))
+        .count();
+    let unusable_nodes = (failed_since.len() + full_nodes) as u32;
+    Some(redundancy.tolerated_failures.saturating_sub(unusable_nodes))
 }
 
 /// Returns whether every shard would keep its majority without this node, and otherwise the reason. Returns `None` if

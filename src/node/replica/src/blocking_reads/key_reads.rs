@@ -3,6 +3,15 @@
 //! A get first reads only from memory, on the thread of its request. If its row is missing there, the get is *cold*, and is
 //! repeated on a thread for blocking work. A switch of threads costs more than a read from the operating system's cache, so
 //! cold gets that arrive together share a switch. For example, 128 cold gets run on 8 threads with 16 gets each.
+//!
+//! ```text
+//! get ── try the memory ── hit ──────────────────────────────────────> result
+//!                       └─ miss ── queue ── group of gets on a thread ──> result
+//! ```
+//!
+//! A miss wastes a search. So while most gets miss, only a few of them try the memory first.
+//!
+//! A request reserves memory for a value only after it has received it. Until then, *slots* limit the memory of cold gets.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,7 +20,7 @@ use futures::FutureExt;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::ReadLimits;
 use super::views::{ReadViews, ReplicaKey};
@@ -20,18 +29,18 @@ use kvorum_types::{Error, Result};
 
 /// Reading this many keys from memory costs less than switching to another thread.
 const MAX_SHORT_READ_KEYS: usize = 32;
-/// After this many misses, only one in [`GETS_PER_TRY`] gets tries the memory first.
+/// When the count of recent misses reaches this number, only one in [`GETS_PER_TRY`] gets tries the memory first.
 const MAX_MISSES: usize = 16;
 const GETS_PER_TRY: usize = 64;
-/// A hit cancels this many misses. If it cancelled all of them, a rare hit would make the next 16 gets search twice.
+/// A hit lowers the count of misses by this number. If it reset the count, a rare hit would make the next 16 gets search
+/// twice.
 const MISSES_PER_HIT: usize = 4;
 /// Cold gets that arrive together are divided among up to this many threads, so that the disk can serve them in parallel.
 const THREADS_PER_BURST: usize = 8;
 /// The gets of a thread wait for each other, so their number is limited.
 const MAX_GROUP_GETS: usize = 128;
 
-/// A get reserves memory only after it has its value. Until then, a cold get holds a slot, and a further one for each
-/// [`SLOT_BYTES`] of its value.
+/// The slots of a node. A cold get holds one, and a further one for each [`SLOT_BYTES`] of its value.
 const SLOTS: usize = 1024;
 const SLOT_BYTES: usize = 8 * 1024;
 
@@ -44,14 +53,32 @@ pub(crate) enum ReadKeys<'k> {
     Counted(usize),
 }
 
-/// Reads a key, and returns the function that passes the result to the caller.
-type ColdRead = Box<dyn FnOnce(&ReadViews<'_>) -> Box<dyn FnOnce() + Send> + Send>;
+/// Passes the result of a cold get to its caller.
+type SendReply = Box<dyn FnOnce() + Send>;
+/// Reads a key. The reply is sent separately, so that a group of gets can wake its callers together.
+type ColdRead = Box<dyn FnOnce(&ReadViews<'_>) -> SendReply + Send>;
+
 struct ColdGet {
     /// Set if the get reads the newest version, and can therefore share a view with others.
     latest: Option<ReplicaKey>,
     read: ColdRead,
 }
 
+/// The reply to a cold get. It holds slots until the caller takes it.
+struct ColdReply<T, F> {
+    /// `None` if the value was dropped for lack of slots. The caller must then call `read` again.
+    value: Option<HeldValue<T>>,
+    read: F,
+    _slot: OwnedSemaphorePermit,
+}
+
+/// The result of a cold get, with the slots for its size.
+struct HeldValue<T> {
+    result: Result<T>,
+    _slots: OwnedSemaphorePermit,
+}
+
+/// Runs the gets of all replicas on a node.
 pub struct KeyReads {
     /// The node's runtime. A caller of an embedded store may use another one, which can stop before the queue is emptied.
     runtime: Handle,
@@ -106,16 +133,15 @@ impl KeyReads {
             }
             _ => None,
         };
-        match from_memory {
-            Some(result) => result,
-            None if key_count == 1 => self.get_cold(latest.cloned(), value_bytes, read).await,
-            None => {
-                self.limits
-                    .pages
-                    .run(move || read(&ReadViews::separate(ReadTier::Disk)))
-                    .await
-            }
+        if let Some(result) = from_memory {
+            return result;
         }
+
+        if key_count == 1 {
+            return self.get_cold(latest.cloned(), value_bytes, read).await;
+        }
+        let from_disk = move || read(&ReadViews::separate(ReadTier::Disk));
+        self.limits.pages.run(from_disk).await
     }
 
     /// Reads one key from memory. Returns `None` after a miss, and for most gets while misses are frequent.
@@ -158,20 +184,29 @@ impl KeyReads {
         let Ok(slot) = self.slots.clone().try_acquire_owned() else {
             return read(&own_view());
         };
-        let (reply, replied) = oneshot::channel();
+
+        let (sender, receiver) = oneshot::channel();
         let cold_read: ColdRead = Box::new(move |views| {
             let result = read(views);
 
             // The value waits for its caller only if there are slots for its size. Otherwise, it is dropped.
-            let further_slots = (result.as_ref().map_or(0, value_bytes) / SLOT_BYTES) as u32;
-            let slots = slot
-                .semaphore()
-                .clone()
-                .try_acquire_many_owned(further_slots);
-            let kept = slots.ok().map(|slots| (result, slots));
+            let size_bytes = result.as_ref().map_or(0, value_bytes);
+            let semaphore = slot.semaphore().clone();
+            let value = match semaphore.try_acquire_many_owned((size_bytes / SLOT_BYTES) as u32) {
+                Ok(slots) => Some(HeldValue {
+                    result,
+                    _slots: slots,
+                }),
+                Err(_) => None,
+            };
 
             // Sending fails only if the caller has been cancelled.
-            Box::new(move || drop(reply.send((kept, read, slot))))
+            let reply = ColdReply {
+                value,
+                read,
+                _slot: slot,
+            };
+            Box::new(move || drop(sender.send(reply)))
         });
         self.enqueue(ColdGet {
             latest,
@@ -179,11 +214,9 @@ impl KeyReads {
         });
 
         let aborted = |_| Error::unavailable("the read was aborted; try again");
-        let (kept, read, _slot) = replied.await.map_err(aborted)?;
-
-        // `None` means that the value was dropped for lack of slots, and must be read again.
-        match kept {
-            Some((result, _slots)) => result,
+        let ColdReply { value, read, _slot } = receiver.await.map_err(aborted)?;
+        match value {
+            Some(HeldValue { result, _slots }) => result,
             None => read(&own_view()),
         }
     }
@@ -191,9 +224,11 @@ impl KeyReads {
     fn enqueue(self: &Arc<Self>, get: ColdGet) {
         let mut queue = self.queue.lock();
         queue.push(get);
+
+        // The first get starts the task that empties the queue. Tokio usually runs that task after the current one, which
+        // can add more gets until then.
         if queue.len() == 1 {
             drop(queue);
-            // Tokio usually runs this task after the current one, which can add more gets until then.
             self.runtime.spawn(self.clone().run_queued().boxed());
         }
     }
@@ -210,21 +245,28 @@ impl KeyReads {
         join_all(groups).await;
     }
 
-    /// Wakes the callers together, so that their replies can share a message.
+    /// Runs gets on one thread. Wakes their callers together, so that their replies can share a message.
     async fn run_group(&self, gets: Vec<ColdGet>) {
-        let read = || {
-            let (keys, reads): (Vec<_>, Vec<_>) =
-                gets.into_iter().map(|get| (get.latest, get.read)).unzip();
-            let views = ReadViews::shared(keys.iter().flatten());
-            let replies: Vec<_> = reads.into_iter().map(|read| read(&views)).collect();
+        let read_all = || {
+            let mut keys = Vec::with_capacity(gets.len());
+            let mut reads = Vec::with_capacity(gets.len());
+            for get in gets {
+                if let Some(key) = get.latest {
+                    keys.push(key);
+                }
+                reads.push(get.read);
+            }
+            let views = ReadViews::shared(&keys);
+            let replies: Vec<SendReply> = reads.into_iter().map(|read| read(&views)).collect();
             Ok(replies)
         };
+
         // After an error, the callers see that their channels are closed.
-        let Ok(replies) = self.limits.cold_gets.run(read).await else {
+        let Ok(replies) = self.limits.cold_gets.run(read_all).await else {
             return;
         };
-        for reply in replies {
-            reply();
+        for send_reply in replies {
+            send_reply();
         }
     }
 }

@@ -12,9 +12,12 @@
 //! T2 ends                            the put is executed, and then T3
 //! ```
 //!
-//! The commands are ordered by their *rank*, which begins as their id. If a command waits for the lock of a younger
-//! transaction, it is ranked just behind that transaction. So every wait is for a lower rank, and the queue adds no
-//! deadlock. A command is overtaken only by transactions that began before one of the lock holders that it has found.
+//! The commands are ordered by their *rank*. At first, this is their request id, so older commands go first. If a command
+//! waits for the lock of a younger transaction, the *holder*, it is ranked just behind that transaction. So every wait is for
+//! a lower rank, and the queue adds no deadlock. A command is overtaken only by transactions that began before one of the
+//! holders that it has found.
+//!
+//! A command waits only for its *predecessor*: the nearest command before it with which it conflicts.
 
 mod access;
 #[cfg(test)]
@@ -37,8 +40,9 @@ pub struct LockQueue(Mutex<Queue>);
 /// The position of a command in the queue. Ranks are compared field by field, and lower ones go first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
+    /// The id of the command, or of the younger holder behind which it has moved.
     id: RequestId,
-    /// Whether `id` belongs to a lock holder, whose own commands come first.
+    /// Whether `id` is that of a holder. The holder's own commands then come first.
     is_behind_holder: bool,
     /// Orders commands whose other fields are equal.
     arrival: u64,
@@ -54,8 +58,8 @@ struct Place {
     wake: CancellationToken,
     /// Whether the command should be executed once, regardless of the commands before it.
     skips_queue: bool,
-    /// The waits of the commands directly behind this one.
-    followers: Vec<CancellationToken>,
+    /// Wake the commands whose predecessor is this one.
+    successors: Vec<CancellationToken>,
 }
 
 #[derive(Default)]
@@ -98,8 +102,8 @@ impl LockQueue {
         let access = AccessSet::of(operation);
         let mut queue = self.0.lock();
         let rank = queue.next_rank(id);
-        // Without a conflicting command before it, the new one doesn't join.
-        queue.predecessor(rank, id, &access)?;
+        // The command joins only if there is a conflicting one before it.
+        let _predecessor = queue.predecessor(rank, id, &access)?;
         queue.insert(rank, Place::new(id, access));
         Some(LockWaiter { queue: self, rank })
     }
@@ -140,7 +144,7 @@ impl Place {
             holder: None,
             wake: CancellationToken::new(),
             skips_queue: false,
-            followers: Vec::new(),
+            successors: Vec::new(),
         }
     }
 
@@ -156,20 +160,23 @@ impl Place {
         self.wake.clone()
     }
 
-    fn add_follower(&mut self, wake: CancellationToken) {
+    fn add_successor(&mut self, wake: CancellationToken) {
         // Remove the waits that have ended before the vector would grow.
-        if self.followers.len() == self.followers.capacity() {
-            self.followers.retain(|follower| !follower.is_cancelled());
+        if self.successors.len() == self.successors.capacity() {
+            self.successors
+                .retain(|successor| !successor.is_cancelled());
         }
-        self.followers.push(wake);
+        self.successors.push(wake);
     }
 }
 
+/// Removes a rank from an index, and the key too if this was its last rank.
 fn remove_from<K: Ord>(index: &mut BTreeMap<K, BTreeSet<Rank>>, key: &K, rank: Rank) {
-    if let Some(ranks) = index.get_mut(key)
-        && ranks.remove(&rank)
-        && ranks.is_empty()
-    {
+    let Some(ranks) = index.get_mut(key) else {
+        return;
+    };
+    let was_removed = ranks.remove(&rank);
+    if was_removed && ranks.is_empty() {
         index.remove(key);
     }
 }
@@ -212,8 +219,8 @@ impl Queue {
         }
         self.with_ranges.remove(&rank);
         place.wake.cancel();
-        for follower in place.followers.drain(..) {
-            follower.cancel();
+        for successor in place.successors.drain(..) {
+            successor.cancel();
         }
         place
     }
@@ -230,23 +237,25 @@ impl Queue {
     /// Returns the last conflicting command before `rank`. Commands with the same id belong to the same transaction, so
     /// they must not wait for each other.
     fn predecessor(&self, rank: Rank, id: RequestId, access: &AccessSet) -> Option<Rank> {
+        // `None` is less than any rank.
         let mut last = None;
 
         // The commands that name a key which this one uses.
         for own in access.parts() {
             for ranks in self.conflicting_by_key(own) {
-                let mut earlier = ranks.range(..rank);
-                last = last.max(earlier.rfind(|other| self.places[*other].id != id));
+                let last_by_key = ranks
+                    .range(..rank)
+                    .rfind(|other| self.places[*other].id != id);
+                last = last.max(last_by_key);
             }
         }
 
         // The commands with a range that overlaps this one's keys or ranges.
-        let conflicts = |other: &&Rank| {
+        let last_by_range = self.with_ranges.range(..rank).rfind(|other| {
             let other = &self.places[*other];
             other.id != id && access.conflicts_with_ranges_of(&other.access)
-        };
-        last.max(self.with_ranges.range(..rank).rfind(conflicts))
-            .copied()
+        });
+        last.max(last_by_range).copied()
     }
 
     /// Returns the entries of `by_key` that conflict with the keys and ranges in `own`.
@@ -254,6 +263,7 @@ impl Queue {
         &'q self,
         own: &'q AccessedKeys,
     ) -> impl Iterator<Item = &'q BTreeSet<Rank>> {
+        // The map is sorted by key, so the entries of a key or a range are adjacent.
         let entries_from = move |key: &Bytes| self.by_key.range((key.clone(), AccessKind::FIRST)..);
         let at_keys = own
             .keys
@@ -297,13 +307,16 @@ impl LockWaiter<'_> {
     pub fn wait_for_predecessor(&mut self) -> Option<CancellationToken> {
         let mut queue = self.queue.0.lock();
         queue.set_holder(self.rank, None);
-        if std::mem::take(&mut queue.place(self.rank).skips_queue) {
+        let place = queue.place(self.rank);
+        if place.skips_queue {
+            place.skips_queue = false;
             return None;
         }
+
         let own = &queue.places[&self.rank];
         let predecessor = queue.predecessor(self.rank, own.id, &own.access)?;
         let wake = queue.place(self.rank).begin_wait();
-        queue.place(predecessor).add_follower(wake.clone());
+        queue.place(predecessor).add_successor(wake.clone());
         Some(wake)
     }
 
@@ -317,10 +330,11 @@ impl LockWaiter<'_> {
         });
     }
 
-    pub fn has_followers(&self) -> bool {
+    /// Whether another command is waiting for this one.
+    pub fn has_successors(&self) -> bool {
         let mut queue = self.queue.0.lock();
-        let followers = &queue.place(self.rank).followers;
-        followers.iter().any(|follower| !follower.is_cancelled())
+        let successors = &queue.place(self.rank).successors;
+        successors.iter().any(|successor| !successor.is_cancelled())
     }
 
     fn move_to(&mut self, rank: Rank) {

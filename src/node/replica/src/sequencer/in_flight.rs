@@ -1,8 +1,12 @@
 //! Batches that have been evaluated, until their results can be released.
 //!
-//! A result may depend on the rows of earlier batches. It is valid once the batch's own entry has been applied: a
-//! replica applies an entry only on the state on which it was evaluated. A batch without an entry is a read. Its
-//! results are valid once the batch before it is valid, and the leader has confirmed that it still leads.
+//! A batch is evaluated on top of the rows of earlier batches, which may never be applied. So its results are held back
+//! until they are *valid*:
+//!
+//! ```text
+//! a batch with a log entry   when the entry has been applied; a replica ignores it if it was evaluated on another state
+//! a batch that only reads    when the batch before it is valid, and the leader has confirmed that it still leads
+//! ```
 //!
 //! The *pipeline* is the set of batches in flight. A batch that ends without becoming valid *breaks* it, because later
 //! batches may have read its rows. While a batch waits, *quorum checks* notice if the leader has lost its majority, so
@@ -14,13 +18,13 @@ use std::time::Duration;
 use tokio::sync::{SetOnce, watch};
 use tokio::time::Instant;
 
-use super::queue::{CommandCaller, fail_all};
+use super::queue::{BoxedCommand, CommandCaller, fail_all};
 use crate::barrier::{BarrierGuard, BatchOutcome};
 use crate::lock_queue::LockQueue;
 use crate::timestamps::UnconfirmedTimestamps;
 use kvorum_multiraft::{ApplyResponse, Group, LeaderToken, Leadership, Proposal, ProposeError};
 use kvorum_shard::CommandResult;
-use kvorum_types::{Error, NodeId, Outcome, Result, TxnId};
+use kvorum_types::{Decision, Error, NodeId, Operation, Outcome, Result, TxnCommand, TxnId};
 
 /// The interval of quorum checks while a batch is in flight.
 pub const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -77,12 +81,15 @@ impl Drop for PipelineSlot {
             pipeline.batches -= 1;
             pipeline.size_bytes -= self.size_bytes;
             pipeline.is_broken |= !self.is_valid;
-            pipeline.last_duration = self.duration.unwrap_or(pipeline.last_duration);
+            if let Some(duration) = self.duration {
+                pipeline.last_duration = duration;
+            }
         });
         self.validity.set(self.is_valid).ok();
     }
 }
 
+/// Counts the consecutive checks in which the leader has not reached a majority.
 #[derive(Default)]
 pub struct QuorumCheck {
     failures: u32,
@@ -227,13 +234,14 @@ impl InFlightBatch {
     }
 
     async fn check_read(&self, previous: Option<BatchValidity>) -> ReadCheck {
-        if let Some(previous) = previous
-            && !*previous.wait().await
-        {
-            return ReadCheck::PreviousInvalid;
+        if let Some(previous) = previous {
+            let is_valid = *previous.wait().await;
+            if !is_valid {
+                return ReadCheck::PreviousInvalid;
+            }
         }
         match self.group.ensure_leader().await {
-            Ok(point) if point.token == self.token => ReadCheck::Valid,
+            Ok(confirmed) if confirmed.token == self.token => ReadCheck::Valid,
             _ => ReadCheck::NotLeader,
         }
     }
@@ -246,13 +254,11 @@ impl InFlightBatch {
         }
 
         // After a split or a freeze, the locks for which commands wait may be in another shard.
-        let has_moved_keys = |(_, result): &(_, CommandResult)| {
-            matches!(
-                result,
-                CommandResult::Outcome(Outcome::Split { .. } | Outcome::Frozen { .. })
-            )
-        };
-        if self.results.iter().any(has_moved_keys) {
+        if self
+            .results
+            .iter()
+            .any(|(_, result)| has_moved_keys(result))
+        {
             self.locks.wake_all();
         }
         for ended in self.ended_txns.iter().filter(|ended| ended.is_aborted) {
@@ -279,6 +285,46 @@ impl InFlightBatch {
     fn fail(&mut self, error: &Error) {
         fail_all(self.results.drain(..).map(|(caller, _)| caller), error);
     }
+}
+
+fn has_moved_keys(result: &CommandResult) -> bool {
+    matches!(
+        result,
+        CommandResult::Outcome(Outcome::Split { .. } | Outcome::Frozen { .. })
+    )
+}
+
+/// Returns the transactions that a batch ends in its shard.
+pub fn ended_txns(commands: &[BoxedCommand], results: &[CommandResult]) -> Vec<EndedTxn> {
+    let mut ended = Vec::new();
+    for (command, result) in commands.iter().zip(results) {
+        match (&command.operation, result) {
+            (Operation::Txn(txn_command), CommandResult::Outcome(_)) => {
+                ended.extend(ended_by(command.id, txn_command));
+            }
+            (Operation::Cleanup(items), CommandResult::Outcome(Outcome::Cleanup(outcomes))) => {
+                for (item, outcome) in items.iter().zip(outcomes) {
+                    if outcome.is_some() {
+                        ended.extend(ended_by(item.txn, &item.command));
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+    ended
+}
+
+fn ended_by(txn: TxnId, command: &TxnCommand) -> Option<EndedTxn> {
+    if !command.ends_txn() {
+        return None;
+    }
+    let is_aborted = match command {
+        TxnCommand::Abort { .. } => true,
+        TxnCommand::ResolveLocks { decision, .. } => matches!(decision, Decision::Aborted),
+        _ => false,
+    };
+    Some(EndedTxn { txn, is_aborted })
 }
 
 fn unknown_outcome(reason: &str) -> Error {

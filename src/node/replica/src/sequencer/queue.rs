@@ -40,6 +40,7 @@ pub struct QueuedCommand {
 }
 
 impl QueuedCommand {
+    /// Returns the sequencer's side and the caller's side of a command. `rows` is held until the command has a result.
     pub fn new(
         command: ShardCommand,
         deadline: Instant,
@@ -115,23 +116,32 @@ pub struct PendingResult {
 }
 
 impl PendingResult {
-    /// Converts the end of the wait for `receiver`. Withdraws the command unless a batch has claimed it.
+    /// Converts the end of the wait for `receiver`: a result, a closed channel, or a timeout. Without a result, withdraws
+    /// the command unless a batch has claimed it.
     pub fn result(
         self,
         received: Result<Result<Result<CommandResult>, RecvError>, Elapsed>,
     ) -> Result<CommandResult> {
-        match received {
-            Ok(Ok(result)) => result,
-            // If this side claims the command first, no batch will execute it.
-            _ if !self.claimed.swap(true, Ordering::AcqRel) => Err(not_proposed()),
-            Ok(Err(_)) => Err(Error::undetermined(
-                "the node stopped before the outcome of the command was known: the command may have taken effect",
-            )),
-            Err(_) => Err(Error::undetermined(
+        if let Ok(Ok(result)) = received {
+            return result;
+        }
+
+        // If this side claims the command first, no batch will execute it.
+        let was_claimed = self.claimed.swap(true, Ordering::AcqRel);
+        if !was_claimed {
+            return Err(not_proposed());
+        }
+
+        let has_timed_out = received.is_err();
+        if has_timed_out {
+            return Err(Error::undetermined(
                 "the outcome of the command was not known before the deadline: it may still take effect. \
                  Retry with the same request ID, or read the data before repeating the command",
-            )),
+            ));
         }
+        Err(Error::undetermined(
+            "the node stopped before the outcome of the command was known: the command may have taken effect",
+        ))
     }
 }
 
@@ -162,6 +172,7 @@ enum ReplyTarget {
 }
 
 impl CommandCaller {
+    /// Whether the caller no longer waits.
     fn is_gone(&self, now: Instant) -> bool {
         let is_closed = match &self.reply_to {
             ReplyTarget::Single { result, .. } => result.is_closed(),
@@ -190,7 +201,7 @@ impl CommandCaller {
         match self.reply_to {
             // An error means that the caller has already given up.
             ReplyTarget::Single { result, .. } => drop(result.send(reply)),
-            // The caller repeats a command without an outcome alone, and then learns the reason.
+            // A list carries no errors. The caller sends such a command again on its own, and then learns the reason.
             ReplyTarget::List { list, position } => {
                 if let Ok(CommandResult::Outcome(outcome)) = reply {
                     list.results.lock()[position] = Some(outcome);
@@ -258,7 +269,11 @@ impl WaitingCommands {
     pub fn receive(&mut self, submitted: Submitted) {
         match submitted {
             Submitted::Single(queued) => self.push(queued),
-            Submitted::List(list) => list.into_iter().for_each(|queued| self.push(queued)),
+            Submitted::List(list) => {
+                for queued in list {
+                    self.push(queued);
+                }
+            }
         }
     }
 
@@ -289,10 +304,11 @@ impl WaitingCommands {
         let mut commands = Vec::with_capacity(capacity);
         let mut callers = Vec::with_capacity(capacity);
         for queue in [&mut self.small, &mut self.large] {
-            let first = commands.len();
+            // The limits apply to each queue separately.
+            let max_commands = commands.len() + MAX_BATCH_COMMANDS;
             let mut requests_bytes = 0;
             let mut budgets_bytes = 0;
-            while commands.len() - first < MAX_BATCH_COMMANDS
+            while commands.len() < max_commands
                 && requests_bytes < MAX_REQUESTS_BYTES
                 && budgets_bytes < MAX_BUDGETS_BYTES
                 && let Some(QueuedCommand { command, caller }) = queue.pop_front()
