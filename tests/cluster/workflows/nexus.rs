@@ -15,8 +15,16 @@ use crate::backups::{Backups, on, test_each_storage};
 use crate::support::{Cluster, TIMEOUT, WITH_TEMPORAL};
 
 async fn create_endpoint(temporal: &TemporalConnection, name: &str) -> Result<(), tonic::Status> {
+    create_endpoint_for(temporal, name, "default").await
+}
+
+pub(super) async fn create_endpoint_for(
+    temporal: &TemporalConnection,
+    name: &str,
+    namespace: &str,
+) -> Result<(), tonic::Status> {
     let worker = endpoint_target::Worker {
-        namespace: "default".to_owned(),
+        namespace: namespace.to_owned(),
         task_queue: QUEUE.to_owned(),
     };
     let target = Some(EndpointTarget {

@@ -3,16 +3,17 @@
 use std::time::Duration;
 
 use kvorum::client::WorkflowAction;
-use kvorum_temporal_server::api::service as rpc;
+use kvorum_temporal_server::api::{operator, service as rpc};
 use kvorum_temporal_server::{METHODS, NamespaceAccess};
 use kvorum_tls::Connector;
 use prost::Message;
 use prost_reflect::{DynamicMessage, Value};
 use tonic::Code;
 
-use super::{TemporalConnection, coverage};
+use super::nexus::create_endpoint_for;
+use super::{TemporalConnection, coverage, seconds};
 use crate::security::{SecureCluster, assert_denied};
-use crate::support::WITH_TEMPORAL;
+use crate::support::{TIMEOUT, WITH_TEMPORAL};
 
 async fn connect(cluster: &SecureCluster, user: Option<(&str, &str)>) -> TemporalConnection {
     let connector = Connector::new(Some(cluster.certificates.only_ca())).expect("valid files");
@@ -97,7 +98,7 @@ async fn every_call_needs_credentials_and_the_right_role() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --all"]
-async fn tokens_and_transactions_do_not_bypass_the_permissions() {
+async fn tokens_transactions_and_lists_do_not_bypass_the_permissions() {
     let cluster = start().await;
     let owner = connect(&cluster, Some(("owner", "write namespace default"))).await;
     let stranger = connect(
@@ -143,6 +144,81 @@ async fn tokens_and_transactions_do_not_bypass_the_permissions() {
     let listed: rpc::ListNamespacesResponse =
         stranger.call("ListNamespaces", ()).await.expect("listed");
     assert!(listed.namespaces.is_empty(), "{listed:?}");
+
+    let admin = connect(&cluster, Some(("operator", "admin cluster"))).await;
+    assert_pages_hide_namespaces(&admin, &stranger).await;
+    assert_pages_hide_endpoints(&admin, &stranger).await;
+}
+
+/// Registers the namespace "other", which is the only one that `stranger` may read, and hidden ones after it.
+async fn assert_pages_hide_namespaces(admin: &TemporalConnection, stranger: &TemporalConnection) {
+    for name in ["other", "secret-1", "secret-2", "secret-3"] {
+        let request = rpc::RegisterNamespaceRequest {
+            namespace: name.to_owned(),
+            workflow_execution_retention_period: seconds(86_400),
+            ..Default::default()
+        };
+        admin
+            .call::<()>("RegisterNamespace", request)
+            .await
+            .expect("registered");
+    }
+
+    for page_size in 1..=5 {
+        let request = rpc::ListNamespacesRequest {
+            page_size,
+            ..Default::default()
+        };
+        let page: rpc::ListNamespacesResponse = stranger
+            .call("ListNamespaces", request)
+            .await
+            .expect("listed");
+        assert_eq!(page.namespaces.len(), 1, "{page:?}");
+        assert!(page.next_page_token.is_empty(), "{page:?}");
+    }
+}
+
+/// The pages of `stranger` must be the same as if only the endpoints for the namespace "other" existed.
+async fn assert_pages_hide_endpoints(admin: &TemporalConnection, stranger: &TemporalConnection) {
+    // The server needs more than one read for this number of endpoints.
+    for number in 0..110 {
+        let namespace = if number < 5 { "other" } else { "default" };
+        create_endpoint_for(admin, &format!("shop-{number}"), namespace)
+            .await
+            .expect("created");
+    }
+
+    let visible = list_endpoints(stranger, 1_000, Vec::new()).await.endpoints;
+    assert_eq!(visible.len(), 5, "{visible:?}");
+    for page_size in 1..=6 {
+        let mut token = Vec::new();
+        let mut expected_pages = visible.chunks(page_size).peekable();
+        while let Some(expected) = expected_pages.next() {
+            let page = list_endpoints(stranger, page_size, token).await;
+            assert_eq!(page.endpoints, expected);
+            let expected_token = expected_pages.peek().map_or("", |next| next[0].id.as_str());
+            assert_eq!(page.next_page_token, expected_token.as_bytes());
+            token = page.next_page_token;
+        }
+    }
+}
+
+async fn list_endpoints(
+    user: &TemporalConnection,
+    page_size: usize,
+    next_page_token: Vec<u8>,
+) -> operator::ListNexusEndpointsResponse {
+    let path = "/temporal.api.operatorservice.v1.OperatorService/ListNexusEndpoints";
+    let request = operator::ListNexusEndpointsRequest {
+        page_size: page_size as i32,
+        next_page_token,
+        name: String::new(),
+    };
+    let response = user
+        .send(path, request.encode_to_vec(), TIMEOUT)
+        .await
+        .expect("listed");
+    operator::ListNexusEndpointsResponse::decode(response).expect("a response")
 }
 
 /// The source is a kvorum node too, because Temporal's development server has neither TLS nor users.

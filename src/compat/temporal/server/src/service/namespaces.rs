@@ -55,38 +55,40 @@ async fn check_changelog_prefix(
     )
 }
 
-/// Returns the namespaces of one page that the caller may read, and the token for the next page.
+/// Returns a page of the namespaces that the caller may read, and the token for the next page. Neither the token nor the
+/// length of the page depends on hidden namespaces.
 async fn readable_page(
     call: &TemporalCall,
-    token: Vec<u8>,
+    mut token: Vec<u8>,
     page_size: i32,
 ) -> ApiResult<(Vec<Namespace>, Vec<u8>)> {
     check_page_token(&token)?;
-    let mut namespaces = Vec::new();
-    let mut token = token;
+    let max_entries = page_entries(page_size);
+
+    // Read until the list ends, or a readable namespace no longer fits, which gives the page its token.
+    let mut readable = ListPage::new(max_entries);
     loop {
-        let page: ListPage = call
-            .router
-            .call(
-                0,
-                &ShardCall::ListNamespaces(token.into(), page_entries(page_size)),
-            )
-            .await?;
-        for entry in page.entries() {
+        let list = ShardCall::ListNamespaces(token.into(), max_entries + 1);
+        let stored: ListPage = call.router.call(0, &list).await?;
+        for entry in stored.entries() {
             let namespace: Namespace = codec::decode(entry, "a namespace")?;
-            namespaces.extend(call.may_read(&namespace.name).then_some(namespace));
+            if call.may_read(&namespace.name) {
+                readable.insert(namespace.name.into(), entry.clone());
+            }
         }
 
-        token = page.next_token();
-        if token.is_empty() {
-            return Ok((namespaces, token));
-        }
-
-        // A token is the name of a namespace, so it must not be one that is hidden from the caller.
-        if let Some(name) = namespaces.last().map(|last| last.name.clone()) {
-            return Ok((namespaces, name.into_bytes()));
+        token = stored.next_token();
+        if token.is_empty() || !readable.next_token().is_empty() {
+            break;
         }
     }
+
+    let mut namespaces = Vec::new();
+    for entry in readable.entries() {
+        let namespace: Namespace = codec::decode(entry, "a namespace")?;
+        namespaces.push(namespace);
+    }
+    Ok((namespaces, readable.next_token()))
 }
 
 /// Returns the name of the namespace that a request gives by name or by id.

@@ -1,6 +1,8 @@
 //! The calls about endpoints. Administrators of the cluster change them. Other users see an endpoint if they may read
 //! its target namespace.
 
+use prost::Message;
+
 use crate::calls::{EndpointCall, EndpointChange, ShardCall};
 use crate::service::call::TemporalCall;
 use kvorum_temporal_workflow::api::nexus::{Endpoint, EndpointSpec};
@@ -13,6 +15,8 @@ use kvorum_temporal_workflow::{ApiError, ApiResult, Proto, checks, require};
 
 const DEFAULT_PAGE_ENTRIES: usize = 100;
 const MAX_PAGE_ENTRIES: usize = 1_000;
+/// Clients accept responses of up to 4 MiB.
+const MAX_PAGE_BYTES: usize = 2 * 1024 * 1024;
 
 fn is_visible(call: &TemporalCall, endpoint: &Endpoint) -> bool {
     target_of(endpoint).is_some_and(|target| call.may_read(&target.namespace))
@@ -115,39 +119,23 @@ pub async fn get(
     }
 }
 
-async fn page(
-    call: &TemporalCall,
-    token: Vec<u8>,
-    max_entries: usize,
-) -> ApiResult<rpc::ListNexusEndpointsResponse> {
-    let from_id = String::from_utf8(token)
-        .ok()
-        .filter(|id| id.is_empty() || check_id(id).is_ok());
-    let from_id = from_id.ok_or_else(|| ApiError::invalid("Invalid NextPageToken."))?;
-    let Proto(page) = call
-        .router
-        .call(
-            0,
-            &ShardCall::Endpoints(EndpointCall::List {
-                from_id,
-                max_entries,
-            }),
-        )
-        .await?;
-    Ok(page)
-}
-
 pub async fn list(
     call: &TemporalCall,
     request: rpc::ListNexusEndpointsRequest,
 ) -> ApiResult<rpc::ListNexusEndpointsResponse> {
-    let mut found = match usize::try_from(request.page_size) {
-        _ if !request.name.is_empty() => rpc::ListNexusEndpointsResponse {
-            endpoints: Vec::from_iter(call.router.find_endpoint("", &request.name).await?),
-            next_page_token: Vec::new(),
-        },
-        Ok(0) => page(call, request.next_page_token, DEFAULT_PAGE_ENTRIES).await?,
-        Ok(size @ 1..=MAX_PAGE_ENTRIES) => page(call, request.next_page_token, size).await?,
+    if !request.name.is_empty() {
+        let mut response = rpc::ListNexusEndpointsResponse::default();
+        if let Some(endpoint) = call.router.find_endpoint("", &request.name).await?
+            && is_visible(call, &endpoint)
+        {
+            response.endpoints.push(endpoint);
+        }
+        return Ok(response);
+    }
+
+    let max_entries = match usize::try_from(request.page_size) {
+        Ok(0) => DEFAULT_PAGE_ENTRIES,
+        Ok(size @ 1..=MAX_PAGE_ENTRIES) => size,
         Ok(_) => {
             return Err(ApiError::invalid(format!(
                 "page_size exceeds limit of {MAX_PAGE_ENTRIES}"
@@ -155,25 +143,73 @@ pub async fn list(
         }
         Err(_) => return Err(ApiError::invalid("page_size is negative")),
     };
-    found
-        .endpoints
-        .retain(|endpoint| is_visible(call, endpoint));
-    Ok(found)
+    visible_page(call, request.next_page_token, max_entries).await
+}
+
+/// Returns a page of the endpoints that the caller may see. Its token is the id of the next visible endpoint, so neither
+/// the token nor the length of the page depends on hidden ones.
+async fn visible_page(
+    call: &TemporalCall,
+    mut token: Vec<u8>,
+    max_entries: usize,
+) -> ApiResult<rpc::ListNexusEndpointsResponse> {
+    let entries_per_read = DEFAULT_PAGE_ENTRIES.max(max_entries + 1);
+    let mut page = rpc::ListNexusEndpointsResponse::default();
+    let mut size_bytes = 0;
+
+    // The cluster's limit on the number of endpoints bounds this loop.
+    loop {
+        let stored = stored_page(call, token, entries_per_read).await?;
+        for endpoint in stored.endpoints {
+            if !is_visible(call, &endpoint) {
+                continue;
+            }
+            size_bytes += endpoint.encoded_len();
+            if page.endpoints.len() == max_entries || size_bytes > MAX_PAGE_BYTES {
+                page.next_page_token = endpoint.id.into_bytes();
+                return Ok(page);
+            }
+            page.endpoints.push(endpoint);
+        }
+
+        token = stored.next_page_token;
+        if token.is_empty() {
+            return Ok(page);
+        }
+    }
+}
+
+/// Returns a page of all endpoints, including those that the caller may not see.
+async fn stored_page(
+    call: &TemporalCall,
+    token: Vec<u8>,
+    max_entries: usize,
+) -> ApiResult<rpc::ListNexusEndpointsResponse> {
+    let from_id = match String::from_utf8(token) {
+        Ok(id) if id.is_empty() || check_id(&id).is_ok() => id,
+        _ => return Err(ApiError::invalid("Invalid NextPageToken.")),
+    };
+    let list = ShardCall::Endpoints(EndpointCall::List {
+        from_id,
+        max_entries,
+    });
+    let Proto(page) = call.router.call(0, &list).await?;
+    Ok(page)
 }
 
 /// Checks that no endpoint leads to a namespace that is about to be deleted.
 pub async fn check_not_target(call: &TemporalCall, namespace: &str) -> ApiResult<()> {
     let mut token = Vec::new();
     loop {
-        let found = page(call, token, MAX_PAGE_ENTRIES).await?;
+        let page = stored_page(call, token, MAX_PAGE_ENTRIES).await?;
         let is_target = |endpoint: &&Endpoint| {
             target_of(endpoint).is_some_and(|target| target.namespace == namespace)
         };
-        if let Some(name) = found.endpoints.iter().find(is_target).map(name_of) {
+        if let Some(name) = page.endpoints.iter().find(is_target).map(name_of) {
             let problem = "cannot delete a namespace that is a target of a Nexus endpoint";
             return Err(ApiError::precondition(format!("{problem} {name}")));
         }
-        token = found.next_page_token;
+        token = page.next_page_token;
         if token.is_empty() {
             return Ok(());
         }
