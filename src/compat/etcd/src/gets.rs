@@ -43,30 +43,42 @@ impl GetBatcher {
     /// for example because its values are too large. The caller must then read the key itself.
     pub async fn get(self: &Arc<Self>, key: Bytes) -> Option<(Option<Record>, Timestamp)> {
         let (sender, result) = oneshot::channel();
-        let start = || {
-            tokio::spawn(self.clone().run());
-            Vec::new()
-        };
-        self.queue
-            .lock()
-            .get_or_insert_with(start)
-            .push((key, sender));
+        {
+            // The first read of an idle batcher starts the task that sends the batches.
+            let mut queue = self.queue.lock();
+            if queue.is_none() {
+                tokio::spawn(self.clone().run());
+            }
+            queue.get_or_insert_default().push((key, sender));
+        }
         result.await.ok()
     }
 
+    /// Removes the queued reads. If there are none, records that no task is sending batches, and returns `None`.
+    fn take_queued(&self) -> Option<Vec<QueuedGet>> {
+        let mut queue = self.queue.lock();
+        let gets = queue.take()?;
+        if gets.is_empty() {
+            return None;
+        }
+        *queue = Some(Vec::new());
+        Some(gets)
+    }
+
+    /// Sends batches until no reads are queued.
     async fn run(self: Arc<Self>) {
         loop {
             // Let the requests that have already arrived join the batch.
             tokio::task::yield_now().await;
-            let mut gets = {
-                let mut queue = self.queue.lock();
-                queue.take_if(|gets| gets.is_empty());
-                let Some(gets) = queue.as_mut() else { return };
-                std::mem::take(gets)
+            let Some(mut gets) = self.take_queued() else {
+                return;
             };
             let batches = std::iter::from_fn(|| {
-                (!gets.is_empty())
-                    .then(|| self.read(gets.split_off(gets.len().saturating_sub(MAX_KEYS))))
+                if gets.is_empty() {
+                    return None;
+                }
+                let start = gets.len().saturating_sub(MAX_KEYS);
+                Some(self.read(gets.split_off(start)))
             });
             let reads =
                 futures::stream::iter(batches).for_each_concurrent(CONCURRENT_BATCHES, |read| read);
@@ -85,10 +97,10 @@ impl GetBatcher {
             }
             client.get_many(keys).await
         };
-        if let Ok(found) = read.await {
-            for (sender, record) in senders.into_iter().zip(found.records) {
+        if let Ok(reply) = read.await {
+            for (sender, record) in senders.into_iter().zip(reply.records) {
                 // The caller may have given up.
-                let _ = sender.send((record, found.at_ts));
+                let _ = sender.send((record, reply.at_ts));
             }
         }
     }

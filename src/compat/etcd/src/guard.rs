@@ -77,11 +77,16 @@ fn is_limited(call: &EtcdCall) -> bool {
 /// the node's permissions, because even a deletion must read keys.
 async fn authorize(call: &EtcdCall, request: &TxnRequest) -> Result<Option<EtcdCall>, Status> {
     let mut leases = BTreeSet::new();
+    // The keys whose previous values the response contains. They count as read.
     let mut returned = Vec::new();
     request.visit_operations(|operation| match operation {
         Request::RequestPut(put) => {
-            leases.extend((put.lease != 0).then_some(put.lease.cast_unsigned()));
-            returned.extend(put.prev_kv.then(|| KeyRange::single(put.key.clone())));
+            if put.lease != 0 {
+                leases.insert(put.lease.cast_unsigned());
+            }
+            if put.prev_kv {
+                returned.push(KeyRange::single(put.key.clone()));
+            }
         }
         Request::RequestDeleteRange(delete) if delete.prev_kv => {
             returned.push(selected(&delete.key, &delete.range_end))
@@ -92,44 +97,44 @@ async fn authorize(call: &EtcdCall, request: &TxnRequest) -> Result<Option<EtcdC
         check_lease(call, lease).await?;
     }
 
-    if call
-        .admitted
-        .user
-        .permissions
-        .grants()
+    let grants = call.admitted.user.permissions.grants();
+    let has_write_only_grant = grants
         .iter()
-        .all(|grant| grant.scope != GrantScope::WriteOnlyRange)
-    {
+        .any(|grant| grant.scope == GrantScope::WriteOnlyRange);
+    if !has_write_only_grant {
         return Ok(None);
     }
 
-    let semantics::ReadWriteSet { reads, writes } = semantics::accessed_keys(request);
-    let [reads, writes] = [[reads, returned].concat(), writes].map(|ranges| {
-        Vec::from_iter(
-            KeyRange::merge(ranges)
-                .iter()
-                .map(|range| call.prefix().stored_range(range)),
-        )
-    });
+    let mut keys = semantics::accessed_keys(request);
+    keys.reads.extend(returned);
+    let reads = stored_ranges(call, keys.reads);
+    let writes = stored_ranges(call, keys.writes);
     call.check_keys(&reads, &writes).await?;
+
     let mut elevated = call.clone();
     elevated.client = call.admitted.node.client().await.or_status()?;
     Ok(Some(elevated))
 }
 
+/// Merges overlapping ranges, and adds the prefix of the stored keys.
+fn stored_ranges(call: &EtcdCall, ranges: Vec<KeyRange>) -> Vec<KeyRange> {
+    KeyRange::merge(ranges)
+        .iter()
+        .map(|range| call.prefix().stored_range(range))
+        .collect()
+}
+
 /// As in etcd, a user may add a key to another user's lease only with the permission to write its other keys.
 async fn check_lease(call: &EtcdCall, id: u64) -> Result<(), Status> {
     let client = call.admitted.node.client().await.or_status()?;
-    let found = client
+    let leases = client
         .connection()
         .lease_request(id, What::GetWithKeys(false))
         .await
         .or_status()?
         .leases;
-    if found
-        .iter()
-        .all(|lease| lease.owner == call.admitted.user.name)
-    {
+    let user = &call.admitted.user.name;
+    if leases.iter().all(|lease| lease.owner == *user) {
         return Ok(());
     }
 

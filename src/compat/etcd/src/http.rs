@@ -42,6 +42,53 @@ pub struct EtcdPort {
     origins: Vec<String>,
 }
 
+/// The response to a request that is not a gRPC call.
+struct HttpReply {
+    code: StatusCode,
+    content_type: &'static str,
+    body: Body,
+}
+
+impl HttpReply {
+    fn json(code: StatusCode, body: Body) -> Self {
+        Self {
+            code,
+            content_type: JSON,
+            body,
+        }
+    }
+
+    fn error(code: StatusCode, status: &Status) -> Self {
+        Self::json(code, Body::new(error_json(status).to_string()))
+    }
+
+    fn page(content_type: &'static str, (code, text): TextPage) -> Self {
+        Self {
+            code,
+            content_type,
+            body: Body::new(text),
+        }
+    }
+
+    /// `allowed_origin` is the origin of the web page that may read the response.
+    fn into_response(self, allowed_origin: Option<HeaderValue>) -> Response<Body> {
+        let mut response = Response::new(self.body);
+        *response.status_mut() = self.code;
+        let headers = response.headers_mut();
+        headers.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static(self.content_type),
+        );
+        if let Some(origin) = allowed_origin {
+            headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+            let allowed = HeaderValue::from_static("content-type, authorization");
+            headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, allowed);
+            headers.insert(header::VARY, header::ORIGIN.into());
+        }
+        response
+    }
+}
+
 impl PortHandler for EtcdPort {
     fn node(&self, _: &CallHead) -> Option<&Arc<dyn GatewayNode>> {
         Some(&self.grpc.node)
@@ -57,11 +104,9 @@ impl PortHandler for EtcdPort {
         let origin = head.http.headers.get(header::ORIGIN).cloned();
 
         // By default, no web page can write to a node on the machine of its visitor.
-        let is_allowed = origin.as_ref().is_none_or(|origin| {
-            self.origins
-                .iter()
-                .any(|allowed| allowed == "*" || origin == allowed)
-        });
+        let is_allowed = origin
+            .as_ref()
+            .is_none_or(|origin| self.allows_origin(origin));
         let checked = if is_allowed {
             self.leader.check(&head)
         } else {
@@ -75,32 +120,17 @@ impl PortHandler for EtcdPort {
 
         // This is an HTTP request, or a gRPC call that was refused above.
         Box::pin(async move {
-            let served = match checked {
+            let result = match checked {
                 Ok(()) => self.serve_http(head, body).await,
                 Err(status) => Err(status),
             };
-            self.grpc.count(served.as_ref().err());
-            let (code, kind, body) = match served {
-                Ok(response) => response,
+            self.grpc.count(result.as_ref().err());
+            let reply = match result {
+                Ok(reply) => reply,
                 Err(status) if is_grpc => return status.into_http(),
-                Err(status) => (
-                    http_status(status.code()),
-                    JSON,
-                    Body::new(error_json(&status).to_string()),
-                ),
+                Err(status) => HttpReply::error(http_status(status.code()), &status),
             };
-
-            let mut response = Response::new(body);
-            *response.status_mut() = code;
-            let headers = response.headers_mut();
-            headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
-            if is_allowed && let Some(origin) = origin {
-                headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-                let allowed = HeaderValue::from_static("content-type, authorization");
-                headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, allowed);
-                headers.insert(header::VARY, header::ORIGIN.into());
-            }
-            response
+            reply.into_response(if is_allowed { origin } else { None })
         })
     }
 }
@@ -110,11 +140,14 @@ fn convert_token(head: &mut CallHead) {
     let Some(token) = head.header(&TOKEN).or(head.header(header::AUTHORIZATION)) else {
         return;
     };
-    let token = Some(token.trim_start_matches("Bearer ")).filter(|token| !token.is_empty());
-    match token.and_then(|token| HeaderValue::try_from(format!("Bearer {token}")).ok()) {
-        Some(value) => head.http.headers.insert(header::AUTHORIZATION, value),
-        None => head.http.headers.remove(header::AUTHORIZATION),
-    };
+    let token = token.trim_start_matches("Bearer ");
+    if !token.is_empty()
+        && let Ok(value) = HeaderValue::try_from(format!("Bearer {token}"))
+    {
+        head.http.headers.insert(header::AUTHORIZATION, value);
+    } else {
+        head.http.headers.remove(header::AUTHORIZATION);
+    }
 }
 
 impl EtcdPort {
@@ -141,95 +174,77 @@ impl EtcdPort {
         })
     }
 
-    async fn serve_json(
-        &self,
-        mut head: Box<CallHead>,
-        body: Body,
-    ) -> Result<(StatusCode, Body), Status> {
-        let path = head.path();
-        let short = path
-            .strip_prefix("/v3beta")
-            .or_else(|| path.strip_prefix("/v3"))
-            .unwrap_or_default();
-        let method = METHODS
+    fn allows_origin(&self, origin: &HeaderValue) -> bool {
+        self.origins
             .iter()
-            .find(|method| method.json_paths.contains(&short));
-        let found =
-            method.and_then(|method| Some((method.grpc_path, json::method(method.grpc_path)?)));
-        let (path, descriptor) = found.ok_or_else(|| Status::not_found("Not Found"))?;
-        if head.http.method != Method::POST {
-            let error = error_json(&Status::unimplemented("Method Not Allowed"));
-            return Ok((StatusCode::METHOD_NOT_ALLOWED, Body::new(error.to_string())));
+            .any(|allowed| allowed == "*" || origin == allowed)
+    }
+
+    /// Serves one of etcd's pages, or a JSON request.
+    async fn serve_http(&self, head: Box<CallHead>, body: Body) -> Result<HttpReply, Status> {
+        if head.http.method == Method::OPTIONS {
+            return Ok(HttpReply::page(TEXT, (StatusCode::OK, String::new())));
         }
 
-        head.http.uri = Uri::from_static(path);
+        let uri = head.http.uri.clone();
+        let first_segment = uri.path().split('/').nth(1);
+        match (uri.path(), first_segment) {
+            ("/version", _) => {
+                let versions =
+                    json!({ "etcdserver": cluster::VERSION, "etcdcluster": cluster::VERSION });
+                Ok(HttpReply::page(
+                    JSON,
+                    (StatusCode::OK, versions.to_string()),
+                ))
+            }
+            (_, Some("livez")) => {
+                // A node must not be restarted for lack of memory, or because it waits for its cluster.
+                let node = &self.grpc.node;
+                CallMemory::current()
+                    .open(node.memory().node_account().reservation(Purpose::Requests));
+                let page = health::liveness(&uri, &node.status());
+                Ok(HttpReply::page(TEXT, page))
+            }
+            (_, Some("readyz")) => {
+                let call = self.admit(head, CallRoute::PUBLIC).await?;
+                Ok(HttpReply::page(TEXT, health::readiness(&call).await))
+            }
+            ("/health", _) => {
+                let call = self.admit(head, CallRoute::PUBLIC).await?;
+                Ok(HttpReply::page(JSON, health::health(&call).await))
+            }
+            ("/metrics", _) => {
+                let call = self.admit(head, CallRoute::STATUS).await?;
+                Ok(HttpReply::page(TEXT, health::metrics(&call).await?))
+            }
+            _ => self.serve_json(head, body).await,
+        }
+    }
+
+    /// Converts a JSON request into a gRPC call, and serves it.
+    async fn serve_json(&self, mut head: Box<CallHead>, body: Body) -> Result<HttpReply, Status> {
+        let not_found = || Status::not_found("Not Found");
+        let grpc_path = grpc_path_of(head.path()).ok_or_else(not_found)?;
+        let descriptor = json::method(grpc_path).ok_or_else(not_found)?;
+        if head.http.method != Method::POST {
+            let status = Status::unimplemented("Method Not Allowed");
+            return Ok(HttpReply::error(StatusCode::METHOD_NOT_ALLOWED, &status));
+        }
+
+        head.http.uri = Uri::from_static(grpc_path);
         // This makes `EtcdCall` encode the responses as JSON.
         head.http.extensions.insert(descriptor.clone());
 
         // Base64 and the names of fields make JSON larger than protobuf.
-        let requests = json::requests(
-            descriptor,
-            body,
-            2 * self.grpc.method(path)?.max_request_bytes,
-        );
-        Ok(
-            match self
-                .grpc
-                .call(
-                    head,
-                    Body::new(StreamBody::new(requests.map_ok(Frame::data))),
-                )
-                .await?
-            {
-                GrpcReplies::One(json) => (StatusCode::OK, Body::new(Full::new(json))),
-                GrpcReplies::Stream(lines) | GrpcReplies::Pieces(lines) => {
-                    (StatusCode::OK, json_lines(lines))
-                }
-            },
-        )
-    }
+        let max_bytes = 2 * self.grpc.method(grpc_path)?.max_request_bytes;
+        let requests = json::requests(descriptor, body, max_bytes);
+        let grpc_body = Body::new(StreamBody::new(requests.map_ok(Frame::data)));
 
-    /// Returns the status, the content type and the body.
-    async fn serve_http(
-        &self,
-        head: Box<CallHead>,
-        body: Body,
-    ) -> Result<(StatusCode, &'static str, Body), Status> {
-        let uri = head.http.uri.clone();
-        let node = &self.grpc.node;
-        let (kind, (code, text)): (_, TextPage) = match (uri.path(), uri.path().split('/').nth(1)) {
-            _ if head.http.method == Method::OPTIONS => (TEXT, (StatusCode::OK, String::new())),
-            ("/version", _) => {
-                let versions =
-                    json!({ "etcdserver": cluster::VERSION, "etcdcluster": cluster::VERSION });
-                (JSON, (StatusCode::OK, versions.to_string()))
-            }
-            (_, Some("livez")) => {
-                // A node must not be restarted for lack of memory, or because it waits for its cluster.
-                CallMemory::current()
-                    .open(node.memory().node_account().reservation(Purpose::Requests));
-                (TEXT, health::liveness(&uri, &node.status()))
-            }
-            (_, Some("readyz")) => (
-                TEXT,
-                health::readiness(&self.admit(head, CallRoute::PUBLIC).await?).await,
-            ),
-            ("/health", _) => (
-                JSON,
-                health::health(&self.admit(head, CallRoute::PUBLIC).await?).await,
-            ),
-            ("/metrics", _) => (
-                TEXT,
-                health::metrics(&self.admit(head, CallRoute::STATUS).await?).await?,
-            ),
-            _ => {
-                return self
-                    .serve_json(head, body)
-                    .await
-                    .map(|(code, body)| (code, JSON, body));
-            }
+        let reply_body = match self.grpc.call(head, grpc_body).await? {
+            GrpcReplies::One(json) => Body::new(Full::new(json)),
+            GrpcReplies::Stream(lines) | GrpcReplies::Pieces(lines) => json_lines(lines),
         };
-        Ok((code, kind, Body::new(text)))
+        Ok(HttpReply::json(StatusCode::OK, reply_body))
     }
 
     async fn admit(&self, head: Box<CallHead>, route: CallRoute) -> Result<EtcdCall, Status> {
@@ -240,13 +255,29 @@ impl EtcdPort {
     }
 }
 
+/// Returns the gRPC method for the path of a JSON request, such as `/v3/kv/put`.
+fn grpc_path_of(json_path: &str) -> Option<&'static str> {
+    let unversioned = json_path
+        .strip_prefix("/v3beta")
+        .or_else(|| json_path.strip_prefix("/v3"))
+        .unwrap_or_default();
+    let method = METHODS
+        .iter()
+        .find(|method| method.json_paths.contains(&unversioned))?;
+    Some(method.grpc_path)
+}
+
 /// Sends responses up to the first error, which is also a line.
 fn json_lines(mut lines: MessageStream<Bytes>) -> Body {
     let frames = async_stream::stream! {
         while let Some(line) = lines.next().await {
             match line {
                 Ok(line) => yield Frame::data(line),
-                Err(status) => return yield Frame::data(format!("{}\n", json!({ "error": error_json(&status) })).into()),
+                Err(status) => {
+                    let error = json!({ "error": error_json(&status) });
+                    yield Frame::data(format!("{error}\n").into());
+                    return;
+                }
             }
         }
     };
@@ -254,11 +285,13 @@ fn json_lines(mut lines: MessageStream<Bytes>) -> Body {
 }
 
 fn error_json(status: &Status) -> serde_json::Value {
-    let mut json = json!({ "error": status.message(), "code": status.code() as i32, "message": status.message() });
-    if let Some(details) = status
-        .metadata()
-        .get(errors::DETAILS)
-        .and_then(|details| details.to_str().ok())
+    let mut json = json!({
+        "error": status.message(),
+        "code": status.code() as i32,
+        "message": status.message(),
+    });
+    if let Some(details) = status.metadata().get(errors::DETAILS)
+        && let Ok(details) = details.to_str()
     {
         json["kvorum_error"] = details.into();
     }

@@ -22,6 +22,7 @@ const LISTED_LEASE_BYTES: usize = 16;
 /// The memory for a renewal in progress.
 const RENEWAL_BYTES: usize = 8 * 1024;
 
+/// Sends a request about the lease `id`. Returns the lease in the reply, if any, and the header for the response.
 async fn send(
     call: &EtcdCall,
     id: i64,
@@ -80,9 +81,10 @@ pub async fn revoke(
 ) -> Result<pb::LeaseRevokeResponse, Status> {
     call.check_alarms(false).await?;
     let (lease, header) = send(call, request.id, What::Revoke(true)).await?;
-    lease
-        .map(|_| pb::LeaseRevokeResponse { header })
-        .ok_or_else(errors::lease_not_found)
+    if lease.is_none() {
+        return Err(errors::lease_not_found());
+    }
+    Ok(pb::LeaseRevokeResponse { header })
 }
 
 pub fn keep_alive(
@@ -126,13 +128,12 @@ pub async fn time_to_live(
         return Ok(missing);
     };
 
-    call.reserve_response(
-        lease
-            .keys
-            .iter()
-            .map(|key| size_of_val(key) + key.len())
-            .sum(),
-    )?;
+    let size_bytes: usize = lease
+        .keys
+        .iter()
+        .map(|key| size_of_val(key) + key.len())
+        .sum();
+    call.reserve_response(size_bytes)?;
     let keys = lease
         .keys
         .iter()

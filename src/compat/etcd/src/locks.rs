@@ -33,97 +33,104 @@ use kvorum_gateway::MessageStream;
 /// The time to live of the lease for a contender without one.
 const DEFAULT_TTL_S: i64 = 60;
 
-/// Returns the request for all contenders of `name`.
-fn contenders(name: &[u8]) -> RangeRequest {
-    // `0` is the byte after `/`.
-    let key = Bytes::from([name, b"/"].concat());
-    let range_end = Bytes::from([name, b"0"].concat());
-    RangeRequest {
-        key,
-        range_end,
-        ..RangeRequest::default()
-    }
-}
-
-/// Returns the request for the oldest or the newest contender, without its value.
-fn by_age(name: &[u8], order: SortOrder) -> RangeRequest {
-    RangeRequest {
-        limit: 1,
-        keys_only: true,
-        sort_order: order.into(),
-        sort_target: SortTarget::Create.into(),
-        ..contenders(name)
-    }
-}
-
-fn get(key: &Bytes) -> Request {
-    Request::RequestRange(RangeRequest {
-        key: key.clone(),
-        ..RangeRequest::default()
+pub async fn lock(call: &EtcdCall, request: pb::LockRequest) -> Result<pb::LockResponse, Status> {
+    let (own, header) = acquire(call, request.name, request.lease, None).await?;
+    Ok(pb::LockResponse {
+        header,
+        key: own.key,
     })
 }
 
-fn put(leader: &LeaderKey, value: Bytes) -> Request {
-    let key = leader.key.clone();
-    let lease = leader.lease;
-    Request::RequestPut(pb::PutRequest {
-        key,
-        value,
-        lease,
-        ..Default::default()
-    })
-}
-
-/// Returns a transaction that executes `then` if the key was created at the revision `leader.rev`.
-fn if_created(leader: &LeaderKey, then: Request) -> TxnRequest {
-    let compare = pb::Compare {
-        result: CompareResult::Equal.into(),
-        target: CompareTarget::Create.into(),
-        key: leader.key.clone(),
-        target_union: Some(TargetUnion::CreateRevision(leader.rev)),
-        range_end: Bytes::new(),
-    };
-    TxnRequest {
-        compare: vec![compare],
-        success: vec![then.into()],
-        failure: Vec::new(),
-    }
-}
-
-fn first_key(response: pb::TxnResponse) -> Option<KeyValue> {
-    match response.responses.into_iter().next()?.response? {
-        Response::ResponseRange(range) => range.kvs.into_iter().next(),
-        _ => None,
-    }
-}
-
-fn revision(header: Option<ResponseHeader>) -> i64 {
-    header.map_or(0, |header| header.revision)
-}
-
-/// Converts NOT_FOUND to UNKNOWN, as etcd's lock and election services do. Other codes are kept, because they tell
-/// clients to retry or to log in.
-fn unknown(status: Status) -> Status {
-    if status.code() == Code::NotFound {
-        Status::unknown(status.message())
-    } else {
-        status
-    }
-}
-
-fn watch_all(
+pub async fn unlock(
     call: &EtcdCall,
-    watchers: Vec<WatchCreateRequest>,
-) -> MessageStream<pb::WatchResponse> {
-    let request = |create| {
-        Ok(pb::WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(create)),
-        })
+    request: pb::UnlockRequest,
+) -> Result<pb::UnlockResponse, Status> {
+    let delete = pb::DeleteRangeRequest {
+        key: request.key,
+        ..Default::default()
     };
-    watch::watch(
-        call.clone(),
-        futures::stream::iter(watchers.into_iter().map(request)).boxed(),
-    )
+    Ok(pb::UnlockResponse {
+        header: txn::delete_range(call, delete).await?.header,
+    })
+}
+
+pub async fn campaign(
+    call: &EtcdCall,
+    request: pb::CampaignRequest,
+) -> Result<pb::CampaignResponse, Status> {
+    let (own, header) = acquire(call, request.name, request.lease, Some(request.value)).await?;
+    Ok(pb::CampaignResponse {
+        header,
+        leader: Some(own),
+    })
+}
+
+pub async fn proclaim(
+    call: &EtcdCall,
+    request: pb::ProclaimRequest,
+) -> Result<pb::ProclaimResponse, Status> {
+    let leader = required(request.leader)?;
+    let update = if_created(&leader, put(&leader, request.value));
+    let response = txn::txn(call, update).await.map_err(hide_not_found)?;
+    if !response.succeeded {
+        return Err(Status::unknown("election: not leader"));
+    }
+    Ok(pb::ProclaimResponse {
+        header: response.header,
+    })
+}
+
+pub async fn resign(
+    call: &EtcdCall,
+    request: pb::ResignRequest,
+) -> Result<pb::ResignResponse, Status> {
+    Ok(pb::ResignResponse {
+        header: release(call, &required(request.leader)?).await?,
+    })
+}
+
+pub async fn leader(
+    call: &EtcdCall,
+    request: pb::LeaderRequest,
+) -> Result<pb::LeaderResponse, Status> {
+    let response = leader_at(call, &request.name, 0).await?;
+    if response.kv.is_none() {
+        return Err(Status::unknown("election: no leader"));
+    }
+    Ok(response)
+}
+
+/// Reports each new leader, and each new value of the leader. While there is a leader, only its key is watched.
+pub fn observe(call: EtcdCall, request: pb::LeaderRequest) -> MessageStream<pb::LeaderResponse> {
+    Box::pin(async_stream::try_stream! {
+        // The revision at which the leader is read. 0 is the current one.
+        let mut at = 0;
+        loop {
+            let current = leader_at(&call, &request.name, at).await?;
+            let has_leader = current.kv.is_some();
+            let watcher = next_changes(&request.name, &current);
+            if has_leader {
+                yield current;
+            }
+
+            // Report the leader's new values until it is deleted. Without a leader, wait for the first contender.
+            let mut responses = watch_all(&call, vec![watcher]);
+            at = 'changes: loop {
+                let events = next_events(&mut responses).await?;
+                // The events stay in memory until the last of them has been reported.
+                let _memory = call.take_response_memory();
+                for event in events {
+                    let is_deletion = event.r#type() == EventType::Delete;
+                    let Some(kv) = event.kv else { continue };
+                    if is_deletion || !has_leader {
+                        break 'changes kv.mod_revision;
+                    }
+                    let header = call.header(timestamp(kv.mod_revision));
+                    yield pb::LeaderResponse { header, kv: Some(kv) };
+                }
+            };
+        }
+    })
 }
 
 /// Waits until the caller is the oldest contender, and returns its key. If the caller gives up, a key that this call
@@ -141,10 +148,9 @@ async fn acquire(
     // Run in a separate task, which can clean up after the call was cancelled.
     let contend = tokio::spawn(kvorum_memory::inherit(async move {
         let (own, is_new) = enqueue(&call, name, lease, value).await?;
-        let waited = abandoned
-            .run_until_cancelled(wait_for_predecessors(&call, &own))
-            .await;
-        match waited.unwrap_or_else(|| Err(errors::stopped())) {
+        let wait = wait_for_predecessors(&call, &own);
+        let outcome = abandoned.run_until_cancelled(wait).await;
+        match outcome.unwrap_or_else(|| Err(errors::stopped())) {
             Ok(header) => Ok((own, header)),
             Err(status) => {
                 // An older key belongs to an earlier call, whose caller may hold the lock.
@@ -158,7 +164,7 @@ async fn acquire(
     contend
         .await
         .map_err(|_| errors::stopped())?
-        .map_err(unknown)
+        .map_err(hide_not_found)
 }
 
 /// Creates the key of a contender, unless it exists. A `value` replaces the value of an existing key. Also returns
@@ -218,13 +224,12 @@ async fn wait_for_predecessors(
 ) -> Result<Option<ResponseHeader>, Status> {
     loop {
         // Find the newest contender that is older than the caller.
-        let before = RangeRequest {
+        let newest_older = RangeRequest {
             max_create_revision: own.rev - 1,
             ..by_age(&own.name, SortOrder::Descend)
         };
-        let pb::RangeResponse {
-            header, mut kvs, ..
-        } = range::range(call, before).await?;
+        let mut older = range::range(call, newest_older).await?;
+        let header = older.header;
 
         // If the caller's key still exists, it also existed at the revision of `header`.
         let own_key = RangeRequest {
@@ -236,31 +241,41 @@ async fn wait_for_predecessors(
         if stored.is_none_or(|kv| kv.create_revision != own.rev) {
             return Err(Status::unknown("mutex: session is expired"));
         }
-        let Some(before) = kvs.pop() else {
+        let Some(predecessor) = older.kvs.pop() else {
             return Ok(header);
         };
 
-        // Wait for the deletion of the previous key or of the caller's own, and then look again.
-        let start_revision = revision(header) + 1;
-        let filters = vec![FilterType::Noput.into()];
-        let deletion = |key| WatchCreateRequest {
-            key,
-            start_revision,
-            filters: filters.clone(),
-            ..Default::default()
-        };
-        let mut responses = watch_all(call, vec![deletion(before.key), deletion(own.key.clone())]);
-        while let Some(response) = responses.next().await.transpose()? {
-            if !response.cancel_reason.is_empty() {
-                return Err(Status::unknown(response.cancel_reason));
-            }
-            if response.canceled || !response.events.is_empty() {
-                break;
-            }
-        }
+        // Look again once the predecessor's key or the caller's own has been deleted.
+        let keys = [predecessor.key, own.key.clone()];
+        wait_for_deletion(call, keys, revision(header) + 1).await?;
     }
 }
 
+/// Returns when one of the keys is deleted at or after `start_revision`, or when that revision has been compacted.
+async fn wait_for_deletion(
+    call: &EtcdCall,
+    keys: [Bytes; 2],
+    start_revision: i64,
+) -> Result<(), Status> {
+    let watchers = keys.map(|key| WatchCreateRequest {
+        key,
+        start_revision,
+        filters: vec![FilterType::Noput.into()],
+        ..Default::default()
+    });
+    let mut responses = watch_all(call, watchers.into());
+    while let Some(response) = responses.next().await.transpose()? {
+        if !response.cancel_reason.is_empty() {
+            return Err(Status::unknown(response.cancel_reason));
+        }
+        if response.canceled || !response.events.is_empty() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes a contender's key, unless it has been created again since.
 async fn release(call: &EtcdCall, own: &LeaderKey) -> Result<Option<ResponseHeader>, Status> {
     let delete = pb::DeleteRangeRequest {
         key: own.key.clone(),
@@ -270,88 +285,13 @@ async fn release(call: &EtcdCall, own: &LeaderKey) -> Result<Option<ResponseHead
     Ok(txn::txn(call, request).await?.header)
 }
 
-pub async fn lock(call: &EtcdCall, request: pb::LockRequest) -> Result<pb::LockResponse, Status> {
-    let (own, header) = acquire(call, request.name, request.lease, None).await?;
-    Ok(pb::LockResponse {
-        header,
-        key: own.key,
-    })
-}
-
-pub async fn unlock(
-    call: &EtcdCall,
-    request: pb::UnlockRequest,
-) -> Result<pb::UnlockResponse, Status> {
-    let delete = pb::DeleteRangeRequest {
-        key: request.key,
-        ..Default::default()
-    };
-    Ok(pb::UnlockResponse {
-        header: txn::delete_range(call, delete).await?.header,
-    })
-}
-
-pub async fn campaign(
-    call: &EtcdCall,
-    request: pb::CampaignRequest,
-) -> Result<pb::CampaignResponse, Status> {
-    let (own, header) = acquire(call, request.name, request.lease, Some(request.value)).await?;
-    Ok(pb::CampaignResponse {
-        header,
-        leader: Some(own),
-    })
-}
-
-fn required(leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
-    leader.ok_or_else(|| Status::unknown(r#""leader" field must be provided"#))
-}
-
-pub async fn proclaim(
-    call: &EtcdCall,
-    request: pb::ProclaimRequest,
-) -> Result<pb::ProclaimResponse, Status> {
-    let leader = required(request.leader)?;
-    let update = if_created(&leader, put(&leader, request.value));
-    let response = txn::txn(call, update).await.map_err(unknown)?;
-    if !response.succeeded {
-        return Err(Status::unknown("election: not leader"));
-    }
-    Ok(pb::ProclaimResponse {
-        header: response.header,
-    })
-}
-
-pub async fn resign(
-    call: &EtcdCall,
-    request: pb::ResignRequest,
-) -> Result<pb::ResignResponse, Status> {
-    Ok(pb::ResignResponse {
-        header: release(call, &required(request.leader)?).await?,
-    })
-}
-
-pub async fn leader(
-    call: &EtcdCall,
-    request: pb::LeaderRequest,
-) -> Result<pb::LeaderResponse, Status> {
-    let found = leader_at(call, &request.name, 0).await?;
-    if found.kv.is_some() {
-        Ok(found)
-    } else {
-        Err(Status::unknown("election: no leader"))
-    }
-}
-
 /// Returns the oldest candidate at a revision, or now if it is 0. Reads the value of no other candidate.
 async fn leader_at(call: &EtcdCall, name: &[u8], at: i64) -> Result<pb::LeaderResponse, Status> {
-    let mut oldest = range::range(
-        call,
-        RangeRequest {
-            revision: at,
-            ..by_age(name, SortOrder::Ascend)
-        },
-    )
-    .await?;
+    let request = RangeRequest {
+        revision: at,
+        ..by_age(name, SortOrder::Ascend)
+    };
+    let mut oldest = range::range(call, request).await?;
     let header = if at > 0 {
         call.header(timestamp(at))
     } else {
@@ -372,38 +312,125 @@ async fn leader_at(call: &EtcdCall, name: &[u8], at: i64) -> Result<pb::LeaderRe
     })
 }
 
-/// Reports each new leader, and each new value of the leader. While there is a leader, only its key is watched.
-pub fn observe(call: EtcdCall, request: pb::LeaderRequest) -> MessageStream<pb::LeaderResponse> {
-    Box::pin(async_stream::try_stream! {
-        // The revision at which the leader is read. 0 is the current one.
-        let mut at = 0;
-        loop {
-            let found = leader_at(&call, &request.name, at).await?;
-            let start_revision = revision(found.header) + 1;
-            let has_leader = found.kv.is_some();
-            let RangeRequest { key, range_end, .. } = match &found.kv {
-                Some(kv) => RangeRequest { key: Bytes::copy_from_slice(&kv.key), ..RangeRequest::default() },
-                None => contenders(&request.name),
-            };
-            if has_leader {
-                yield found;
-            }
+/// Returns the watcher for the changes after `current`: those of the leader's key, or of all contenders if there is none.
+fn next_changes(name: &[u8], current: &pb::LeaderResponse) -> WatchCreateRequest {
+    let keys = match &current.kv {
+        Some(kv) => RangeRequest {
+            key: Bytes::copy_from_slice(&kv.key),
+            ..RangeRequest::default()
+        },
+        None => contenders(name),
+    };
+    WatchCreateRequest {
+        key: keys.key,
+        range_end: keys.range_end,
+        start_revision: revision(current.header) + 1,
+        fragment: true,
+        ..Default::default()
+    }
+}
 
-            // Report the leader's new values until it is deleted. Without a leader, wait for the first contender.
-            let changes = WatchCreateRequest { key, range_end, start_revision, fragment: true, ..Default::default() };
-            let mut responses = watch_all(&call, vec![changes]);
-            at = 'changes: loop {
-                let response = responses.next().await.transpose()?.filter(|response| !response.canceled);
-                let events = response.ok_or_else(|| Status::unknown("etcdserver: the watch for the election was cancelled"))?.events;
-                // The events stay in memory until the last of them has been reported.
-                let _memory = call.take_response_memory();
-                for (kind, kv) in events.into_iter().filter_map(|event| Some((event.r#type(), event.kv?))) {
-                    if kind == EventType::Delete || !has_leader {
-                        break 'changes kv.mod_revision;
-                    }
-                    yield pb::LeaderResponse { header: call.header(timestamp(kv.mod_revision)), kv: Some(kv) };
-                }
-            };
-        }
+async fn next_events(
+    responses: &mut MessageStream<pb::WatchResponse>,
+) -> Result<Vec<pb::Event>, Status> {
+    match responses.next().await.transpose()? {
+        Some(response) if !response.canceled => Ok(response.events),
+        _ => Err(Status::unknown(
+            "etcdserver: the watch for the election was cancelled",
+        )),
+    }
+}
+
+/// Returns the request for all contenders of `name`.
+fn contenders(name: &[u8]) -> RangeRequest {
+    // `0` is the byte after `/`.
+    let key = Bytes::from([name, b"/"].concat());
+    let range_end = Bytes::from([name, b"0"].concat());
+    RangeRequest {
+        key,
+        range_end,
+        ..RangeRequest::default()
+    }
+}
+
+/// Returns the request for the oldest or the newest contender, without its value.
+fn by_age(name: &[u8], order: SortOrder) -> RangeRequest {
+    RangeRequest {
+        limit: 1,
+        keys_only: true,
+        sort_order: order.into(),
+        sort_target: SortTarget::Create.into(),
+        ..contenders(name)
+    }
+}
+
+fn get(key: &Bytes) -> Request {
+    Request::RequestRange(RangeRequest {
+        key: key.clone(),
+        ..RangeRequest::default()
     })
+}
+
+fn put(leader: &LeaderKey, value: Bytes) -> Request {
+    Request::RequestPut(pb::PutRequest {
+        key: leader.key.clone(),
+        value,
+        lease: leader.lease,
+        ..Default::default()
+    })
+}
+
+/// Returns a transaction that executes `then` if the key was created at the revision `leader.rev`.
+fn if_created(leader: &LeaderKey, then: Request) -> TxnRequest {
+    let compare = pb::Compare {
+        result: CompareResult::Equal.into(),
+        target: CompareTarget::Create.into(),
+        key: leader.key.clone(),
+        target_union: Some(TargetUnion::CreateRevision(leader.rev)),
+        range_end: Bytes::new(),
+    };
+    TxnRequest {
+        compare: vec![compare],
+        success: vec![then.into()],
+        failure: Vec::new(),
+    }
+}
+
+fn first_key(response: pb::TxnResponse) -> Option<KeyValue> {
+    match response.responses.into_iter().next()?.response? {
+        Response::ResponseRange(range) => range.kvs.into_iter().next(),
+        _ => None,
+    }
+}
+
+fn revision(header: Option<ResponseHeader>) -> i64 {
+    header.map_or(0, |header| header.revision)
+}
+
+/// Converts NOT_FOUND to UNKNOWN, as etcd's lock and election services do. Other codes are kept, because they tell
+/// clients to retry or to log in.
+fn hide_not_found(status: Status) -> Status {
+    if status.code() == Code::NotFound {
+        Status::unknown(status.message())
+    } else {
+        status
+    }
+}
+
+/// Opens a watch stream with these watchers.
+fn watch_all(
+    call: &EtcdCall,
+    watchers: Vec<WatchCreateRequest>,
+) -> MessageStream<pb::WatchResponse> {
+    let request = |create| {
+        Ok(pb::WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        })
+    };
+    let requests = futures::stream::iter(watchers.into_iter().map(request));
+    watch::watch(call.clone(), requests.boxed())
+}
+
+fn required(leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
+    leader.ok_or_else(|| Status::unknown(r#""leader" field must be provided"#))
 }

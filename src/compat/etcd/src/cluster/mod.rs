@@ -81,20 +81,23 @@ pub async fn status(call: &EtcdCall, _: pb::StatusRequest) -> Result<pb::StatusR
         .replicas
         .into_iter()
         .find(|replica| is_system(&replica.shard));
-    let leader = match (&system, now) {
-        (_, None) => 0,
-        (Some(system), _) => system.leader,
-        (None, _) => {
-            let shards = call.client.connection().map().await.or_status()?.shards;
-            shards
-                .iter()
-                .find(|placement| is_system(&placement.shard))
-                .map_or(0, |placement| placement.leader)
-        }
+    let leader = if now.is_none() {
+        0
+    } else if let Some(system) = &system {
+        system.leader
+    } else {
+        let shards = call.client.connection().map().await.or_status()?.shards;
+        let placement = shards.iter().find(|placement| is_system(&placement.shard));
+        placement.map_or(0, |placement| placement.leader)
+    };
+
+    let header = match now {
+        Some(now) => call.header(now),
+        None => call.recent_header(),
     };
     let system = system.unwrap_or_default();
     Ok(pb::StatusResponse {
-        header: now.map_or_else(|| call.recent_header(), |now| call.header(now)),
+        header,
         version: VERSION.into(),
         db_size: status.store_bytes.cast_signed(),
         db_size_in_use: status.store_bytes.cast_signed(),

@@ -80,16 +80,21 @@ impl<Id: Copy> IntervalNode<Id> {
         (&self.range.start, self.id)
     }
 
+    /// Recomputes `max_end` after a child has changed.
     fn updated(mut self: Box<Self>) -> IntervalTree<Id> {
-        let ends = [&self.left, &self.right]
-            .into_iter()
-            .flatten()
-            .map(|child| &child.max_end);
-        self.max_end = ends.fold(&self.range.end, later_end).clone();
+        let mut max_end = &self.range.end;
+        if let Some(left) = &self.left {
+            max_end = later_end(max_end, &left.max_end);
+        }
+        if let Some(right) = &self.right {
+            max_end = later_end(max_end, &right.max_end);
+        }
+        self.max_end = max_end.clone();
         Some(self)
     }
 }
 
+/// Splits a tree into the nodes for which `is_before` is true, which must be its first ones, and the others.
 fn split<Id: Copy>(
     tree: IntervalTree<Id>,
     is_before: &impl Fn(&IntervalNode<Id>) -> bool,
@@ -108,6 +113,7 @@ fn split<Id: Copy>(
     }
 }
 
+/// Joins two trees. All nodes of `before` must precede those of `after`. The higher priority becomes the root.
 fn join<Id: Copy>(before: IntervalTree<Id>, after: IntervalTree<Id>) -> IntervalTree<Id> {
     match (before, after) {
         (Some(mut before), Some(after)) if before.priority > after.priority => {

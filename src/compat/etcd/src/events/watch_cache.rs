@@ -51,19 +51,16 @@ struct StreamCursor {
 
 impl StreamCursor {
     fn set_indexed(&mut self, id: StreamId, index: &mut RangeIndex<StreamId>, is_indexed: bool) {
-        match (
-            std::mem::replace(&mut self.is_indexed, is_indexed),
-            is_indexed,
-        ) {
-            (false, true) => self
-                .keys
-                .ranges()
-                .for_each(|range| index.insert(id, &range)),
-            (true, false) => self
-                .keys
-                .ranges()
-                .for_each(|range| index.remove(id, &range)),
-            _ => {}
+        if self.is_indexed == is_indexed {
+            return;
+        }
+        self.is_indexed = is_indexed;
+        for range in self.keys.ranges() {
+            if is_indexed {
+                index.insert(id, &range);
+            } else {
+                index.remove(id, &range);
+            }
         }
     }
 }
@@ -168,9 +165,13 @@ impl WatchCache {
 
     /// Returns the revision up to which a stream has taken all of its events.
     pub fn taken(&self, stream: StreamId) -> i64 {
-        self.streams.get(&stream).map_or(0, |cursor| {
-            cursor.next.map_or(self.position, |next| next - 1)
-        })
+        let Some(cursor) = self.streams.get(&stream) else {
+            return 0;
+        };
+        match cursor.next {
+            Some(next) => next - 1,
+            None => self.position,
+        }
     }
 
     /// Returns the next revisions for a stream, but none after `through`.
@@ -193,10 +194,10 @@ impl WatchCache {
 
         let mut batch = Vec::new();
         let mut size_bytes = 0;
-        for revision in self
+        let first = self
             .revisions
-            .range(self.revisions.partition_point(|one| one.revision < next)..)
-        {
+            .partition_point(|events| events.revision < next);
+        for revision in self.revisions.range(first..) {
             if size_bytes >= BATCH_BYTES
                 || batch.len() >= max_revisions
                 || revision.revision > through
@@ -233,23 +234,23 @@ impl WatchCache {
 
     /// Adds the next revision, and wakes the streams that may need it. Returns the number of ranges that were examined.
     pub fn publish(&mut self, new: RevisionEvents) -> usize {
-        let mut found = Vec::new();
+        let mut affected = Vec::new();
         let examined = self
             .index
-            .search(&new.events, event_key, |stream| found.push(stream));
+            .search(&new.events, event_key, |stream| affected.push(stream));
+
         // The keys of an omitted revision are unknown, so it may concern any stream.
         if new.is_omitted {
-            found.extend(
-                self.streams
-                    .iter()
-                    .filter(|(_, cursor)| cursor.is_indexed)
-                    .map(|(id, _)| *id),
-            );
+            for (stream, cursor) in &self.streams {
+                if cursor.is_indexed {
+                    affected.push(*stream);
+                }
+            }
         }
 
-        found.sort_unstable();
-        found.dedup();
-        for stream in found {
+        affected.sort_unstable();
+        affected.dedup();
+        for stream in affected {
             let Some(cursor) = self.streams.get_mut(&stream) else {
                 continue;
             };

@@ -1,4 +1,8 @@
 //! Converts a body with JSON objects into a body with gRPC messages.
+//!
+//! ```text
+//! data of the body ──▶ RequestBuffer ── a complete object ──▶ RawRequest ── parse ──▶ gRPC frame
+//! ```
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -44,60 +48,63 @@ pub fn requests(
     max_bytes: usize,
 ) -> impl Stream<Item = Result<Bytes, Status>> {
     let call = CallMemory::current();
+    let is_unary = !method.is_client_streaming();
     async_stream::try_stream! {
-            let mut buffer = RequestBuffer::default();
-            // Whether a method with a single request has yet to receive it.
-            let mut needs_request = !method.is_client_streaming();
-            // The memory for the buffer, which grows by doubling.
-            let mut memory = call.reservation(Purpose::Requests);
-            let mut deadline = None;
-            let mut discarded_bytes = 0;
-            while let Some(data) = next_data(&mut body, deadline).await? {
-                if !needs_request && !method.is_client_streaming() {
-                    // Unread data resets the stream, so discard the rest of the body, up to a limit.
-                    discarded_bytes += data.len();
-                    if discarded_bytes > max_bytes {
-                        break;
-                    }
-                    continue;
-                }
+        let mut buffer = RequestBuffer::default();
+        // The memory for the buffer, which grows by doubling.
+        let mut memory = call.reservation(Purpose::Requests);
+        let mut has_request = false;
+        let mut deadline = None;
+        let mut discarded_bytes = 0;
 
-                memory.grow(2 * data.len()).or_status()?;
-                buffer.extend(&data);
-                while let Some(request) = buffer.next_object(max_bytes)? {
-                    needs_request = false;
-    deadline = None;
-                    let framed = request.into_frame(method.clone(), &call, &mut memory).await?;
-                    if !method.is_client_streaming() {
-                        // Like etcd, ignore what follows the request.
-                        buffer = RequestBuffer::default();
-                    }
-                    // The gateway reserves the memory for the frame.
-                    memory.shrink_to(2 * buffer.data.len());
-                    yield framed;
+        while let Some(data) = next_data(&mut body, deadline).await? {
+            // Unread data resets the stream, so discard the rest of the body, up to a limit.
+            if is_unary && has_request {
+                discarded_bytes += data.len();
+                if discarded_bytes > max_bytes {
+                    break;
                 }
-                memory.shrink_to(2 * buffer.data.len());
-                // A stream may be idle, but a part of a large message must not occupy memory forever.
-                if buffer.data.len() > MAX_IDLE_BYTES {
-                    deadline.get_or_insert_with(|| Instant::now() + REQUEST_TIMEOUT);
-                }
+                continue;
             }
-            buffer.finish()?;
-            if needs_request {
-                yield frame(&[]);
+
+            memory.grow(2 * data.len()).or_status()?;
+            buffer.extend(&data);
+            while let Some(request) = buffer.next_object(max_bytes)? {
+                has_request = true;
+                deadline = None;
+                let message = request.into_frame(method.clone(), &call, &mut memory).await?;
+                if is_unary {
+                    // Like etcd, ignore what follows the request.
+                    buffer = RequestBuffer::default();
+                }
+                // The gateway reserves the memory for the frame.
+                memory.shrink_to(2 * buffer.data.len());
+                yield message;
+            }
+            memory.shrink_to(2 * buffer.data.len());
+
+            // A stream may be idle, but a part of a large message must not occupy memory forever.
+            if buffer.data.len() > MAX_IDLE_BYTES && deadline.is_none() {
+                deadline = Some(Instant::now() + REQUEST_TIMEOUT);
             }
         }
+
+        buffer.finish()?;
+        if is_unary && !has_request {
+            yield frame(&[]);
+        }
+    }
 }
 
+/// Returns the next part of the body, or `None` at its end. Trailers count as an empty part.
 async fn next_data(body: &mut Body, deadline: Option<Instant>) -> Result<Option<Bytes>, Status> {
     let late = |_| Status::deadline_exceeded("kvorum: the request has not arrived within a minute");
     let frame = match deadline {
         Some(deadline) => timeout_at(deadline, body.frame()).await.map_err(late)?,
         None => body.frame().await,
     };
-    Ok(frame
-        .transpose()?
-        .map(|frame| frame.into_data().unwrap_or_default()))
+    let Some(frame) = frame else { return Ok(None) };
+    Ok(Some(frame?.into_data().unwrap_or_default()))
 }
 
 /// A complete JSON object.
@@ -119,11 +126,8 @@ impl RawRequest {
         let held = memory.split_off(self.parsing_bytes);
         // The closure owns `held`, so the memory stays reserved until the parsing ends, even if the call is cancelled.
         let parse = move || {
-            (
-                self.into_protobuf(&method).map(|message| frame(&message)),
-                held,
-            )
-                .0
+            let _held = held;
+            self.into_protobuf(&method).map(|message| frame(&message))
         };
         run_work(call, size_bytes, parse).await.or_status()?
     }
@@ -154,13 +158,12 @@ impl RequestBuffer {
 
     /// Removes the next object, or returns `None` if it is not complete yet.
     pub fn next_object(&mut self, max_bytes: usize) -> Result<Option<RawRequest>, Status> {
+        // The limits also apply to an incomplete object.
         let complete = self.json.find_end(&self.data);
-        let JsonScan {
-            position,
-            structure_bytes,
-            ..
-        } = *complete.as_ref().unwrap_or(&self.json);
-        if position > max_bytes {
+        let scan = complete.as_ref().unwrap_or(&self.json);
+        let size_bytes = scan.position;
+        let structure_bytes = scan.structure_bytes;
+        if size_bytes > max_bytes {
             return Err(errors::too_large());
         }
 
@@ -171,15 +174,18 @@ impl RequestBuffer {
             MAX_JSON_STRUCTURE_BYTES,
             advice,
         )?;
-        let json = complete.map(|_| self.data.split_to(position).freeze());
-        if json.is_some() && self.data.len() <= MAX_IDLE_BYTES {
+        if complete.is_none() {
+            return Ok(None);
+        }
+
+        let json = self.data.split_to(size_bytes).freeze();
+        if self.data.len() <= MAX_IDLE_BYTES {
             // An idle stream must not keep the memory of its largest message.
             self.data = self.data[..].into();
         }
-
-        Ok(json.map(|json| RawRequest {
+        Ok(Some(RawRequest {
             json,
-            parsing_bytes: structure_bytes + 3 * position,
+            parsing_bytes: structure_bytes + 3 * size_bytes,
         }))
     }
 

@@ -64,10 +64,11 @@ async fn get(call: &EtcdCall, request: &RangeRequest) -> Result<RangeResponse, S
     }
 
     let (record, at) = match call.api.gets.get(key.clone()).await {
-        Some(found) => found,
+        Some(result) => result,
+        // The batch has failed, so read the key alone.
         None => {
-            let mut found = Box::pin(call.client.get_many([&key])).await.or_status()?;
-            (found.records.pop().flatten(), found.at_ts)
+            let mut reply = Box::pin(call.client.get_many([&key])).await.or_status()?;
+            (reply.records.pop().flatten(), reply.at_ts)
         }
     };
     let mut collector = RangeCollector::new(request);
@@ -75,9 +76,10 @@ async fn get(call: &EtcdCall, request: &RangeRequest) -> Result<RangeResponse, S
         collector.add(&call.prefix().key_value(&key, record), KeyValue::clone);
     } else if request.limit == 1 {
         // Kubernetes begins a consistent list of `KEY/` with this read, and then waits for its watcher to reach `at`.
+        let prefix = [&request.key[..], b"/"].concat();
         call.api
             .node
-            .announce_list([&request.key[..], b"/"].concat().into(), at.0.cast_signed());
+            .announce_list(prefix.into(), at.0.cast_signed());
     }
 
     call.reserve_response(collector.size_bytes())?;
@@ -118,7 +120,12 @@ pub fn range_stream(
     };
     Box::pin(async_stream::try_stream! {
         check_range(&request)?;
-        let times = if request.serializable { Some(Box::pin(readable_times(&call, &request)).await?) } else { None };
+        let mut times = None;
+        if request.serializable {
+            times = Some(Box::pin(readable_times(&call, &request)).await?);
+        }
+
+        // Keys that need no sorting are sent while the range is read.
         let mut reader = RangeReader::open(&call, &request, times).await?;
         let mut memory = call.memory.reservation(Purpose::Results);
         while reader.read_step().await? {
@@ -131,6 +138,8 @@ pub fn range_stream(
                 memory.shrink_to(0);
             }
         }
+
+        // Split the remaining keys into parts.
         let mut last = reader.finish().await?;
         let mut kvs = Vec::new();
         let mut size_bytes = 0;

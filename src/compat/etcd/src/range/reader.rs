@@ -25,11 +25,17 @@ pub async fn resolve(call: &EtcdCall, revision: i64) -> Result<RangeTimes, Statu
         let now = call.now().await?;
         return Ok((now, now));
     }
-    match call.api.node.record().await.or_status()? {
-        (_, now) if timestamp(revision) > now => Err(errors::future_revision()),
-        (record, _) if Some(revision) < record.compacted => Err(errors::compacted()),
-        (_, now) => Ok((timestamp(revision), now)),
+    let (record, now) = call.api.node.record().await.or_status()?;
+    if timestamp(revision) > now {
+        return Err(errors::future_revision());
     }
+    if record
+        .compacted
+        .is_some_and(|compacted| revision < compacted)
+    {
+        return Err(errors::compacted());
+    }
+    Ok((timestamp(revision), now))
 }
 
 /// Reads a range page by page, and keeps only the keys that may be in the response.
@@ -58,7 +64,12 @@ impl<'a> RangeReader<'a> {
             None => resolve(call, request.revision).await?,
         };
         let collector = RangeCollector::new(request);
-        let rest = Some(call.prefix().stored_range(&range)).filter(|rest| !rest.is_empty());
+        let stored = call.prefix().stored_range(&range);
+        let rest = if stored.is_empty() {
+            None
+        } else {
+            Some(stored)
+        };
         let rows = match &rest {
             Some(keys) if collector.needs_more() => Some(scan(call, keys.clone(), &collector, at)),
             _ => None,
@@ -130,13 +141,8 @@ pub async fn count(call: &EtcdCall, stored: KeyRange, at: Timestamp) -> Result<u
         return Ok(0);
     }
     if is_single(&stored) {
-        return Ok(call
-            .client
-            .get_at(stored.start, at)
-            .await
-            .or_status()?
-            .is_some()
-            .into());
+        let record = call.client.get_at(stored.start, at).await.or_status()?;
+        return Ok(u64::from(record.is_some()));
     }
     call.client
         .count(ScanOptions::within(stored).at(at))

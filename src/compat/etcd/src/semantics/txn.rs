@@ -56,28 +56,32 @@ pub struct RangeScan {
 pub type OmittedKeys = BTreeMap<usize, u64>;
 
 /// Returns the [selection](RangeScan::selection) for a read. Each earlier put may move a key out of the result.
-fn selection(read: &RangeRequest, puts: i64) -> RangeRequest {
+fn selection(read: &RangeRequest, earlier_puts: i64) -> RangeRequest {
     let collector = RangeCollector::new(read);
-    let all = RangeRequest {
+    let all_keys = RangeRequest {
         keys_only: !collector.needs_values(),
         count_only: read.count_only,
         ..RangeRequest::default()
     };
 
     // One more key shows whether the response has `more`.
-    let limit = read.limit.saturating_add(1 + puts);
-    match collector.max_needed() {
-        Some(_) => RangeRequest { limit, ..all },
-        // Other operations read keys without their values, which would be sorted wrongly.
-        None if read.limit <= 0 || read.sort_target() == SortTarget::Value => all,
-        None => RangeRequest {
-            limit,
-            ..read.clone()
-        },
+    let limit = read.limit.saturating_add(1 + earlier_puts);
+    let needs_only_first_keys = collector.max_needed().is_some();
+    if needs_only_first_keys {
+        return RangeRequest { limit, ..all_keys };
+    }
+
+    // Other operations read keys without their values, which would be sorted wrongly.
+    if read.limit <= 0 || read.sort_target() == SortTarget::Value {
+        return all_keys;
+    }
+    RangeRequest {
+        limit,
+        ..read.clone()
     }
 }
 
-/// The start of the range must not be after its end.
+/// Returns the keys in a range. The start of the range must not be after its end.
 fn within<'a>(
     kvs: &'a KeyValues,
     range: &KeyRange,
@@ -114,9 +118,12 @@ fn holds(compare: &Compare, kvs: &KeyValues, cost: &mut TxnCost) -> Result<bool,
         is_empty = false;
     }
 
+    if !is_empty {
+        return Ok(true);
+    }
+
     // As in etcd, a missing key has zero for all numbers, and fails every comparison of values.
-    Ok(!is_empty
-        || (compare.target() != CompareTarget::Value && holds_for(compare, &KeyValue::default())))
+    Ok(compare.target() != CompareTarget::Value && holds_for(compare, &KeyValue::default()))
 }
 
 fn holds_for(compare: &Compare, kv: &KeyValue) -> bool {
@@ -170,7 +177,10 @@ pub fn choose(
 ) -> Result<ChosenBranch, Status> {
     let mut succeeded = true;
     for compare in &txn.compare {
-        succeeded = succeeded && holds(compare, kvs, cost)?;
+        if !holds(compare, kvs, cost)? {
+            succeeded = false;
+            break;
+        }
     }
     ChosenBranch::new(txn, succeeded, kvs, cost)
 }
@@ -191,28 +201,30 @@ impl ChosenBranch {
         kvs: &KeyValues,
         cost: &mut TxnCost,
     ) -> Result<Self, Status> {
-        let chosen = |request: &Request| {
-            Ok(match request {
-                Request::RequestRange(range) => ChosenOperation::Range(range.clone()),
-                Request::RequestPut(put) => ChosenOperation::Put(put.clone()),
-                Request::RequestDeleteRange(delete) => ChosenOperation::Delete(delete.clone()),
-                Request::RequestTxn(nested) => ChosenOperation::Txn(choose(nested, kvs, cost)?),
-            })
-        };
         let branch = if succeeded {
             &txn.success
         } else {
             &txn.failure
         };
-        let requests = branch
-            .iter()
-            .filter_map(|operation| operation.request.as_ref());
+        let mut operations = Vec::with_capacity(branch.len());
+        for operation in branch {
+            let Some(request) = &operation.request else {
+                continue;
+            };
+            operations.push(match request {
+                Request::RequestRange(range) => ChosenOperation::Range(range.clone()),
+                Request::RequestPut(put) => ChosenOperation::Put(put.clone()),
+                Request::RequestDeleteRange(delete) => ChosenOperation::Delete(delete.clone()),
+                Request::RequestTxn(nested) => ChosenOperation::Txn(choose(nested, kvs, cost)?),
+            });
+        }
         Ok(Self {
             succeeded,
-            operations: requests.map(chosen).collect::<Result<_, Status>>()?,
+            operations,
         })
     }
 
+    /// Calls `visitor` for each operation in order, with the nested transactions flattened.
     fn visit<'a>(&'a self, visitor: &mut impl FnMut(&'a ChosenOperation)) {
         for operation in &self.operations {
             match operation {
@@ -229,66 +241,75 @@ impl ChosenBranch {
         let mut plain_puts = Vec::new();
         let mut scanned = RangeSet::default();
         self.visit(&mut |operation| {
-            let (range, with_values) = match operation {
-                ChosenOperation::Range(read) if read.revision <= 0 => (
-                    selected(&read.key, &read.range_end),
-                    RangeCollector::new(read).needs_values(),
-                ),
+            let needed = match operation {
+                ChosenOperation::Range(read) if read.revision <= 0 => NeededRange {
+                    range: selected(&read.key, &read.range_end),
+                    with_values: RangeCollector::new(read).needs_values(),
+                },
                 ChosenOperation::Put(put)
                     if put.prev_kv || put.ignore_value || put.ignore_lease =>
                 {
-                    (
-                        KeyRange::single(put.key.clone()),
-                        put.prev_kv || put.ignore_value,
-                    )
+                    NeededRange {
+                        range: KeyRange::single(put.key.clone()),
+                        with_values: put.prev_kv || put.ignore_value,
+                    }
                 }
-                ChosenOperation::Put(put) => return plain_puts.push(put.key.clone()),
-                ChosenOperation::Delete(delete) => {
-                    (selected(&delete.key, &delete.range_end), delete.prev_kv)
+                ChosenOperation::Put(put) => {
+                    plain_puts.push(put.key.clone());
+                    return;
                 }
+                ChosenOperation::Delete(delete) => NeededRange {
+                    range: selected(&delete.key, &delete.range_end),
+                    with_values: delete.prev_kv,
+                },
                 _ => return,
             };
-            if is_single(&range) {
-                keys.push(NeededRange { range, with_values });
+            if is_single(&needed.range) {
+                keys.push(needed);
             } else {
-                scanned.insert(range);
+                scanned.insert(needed.range);
             }
         });
 
         // A scan may return the new version of a key, which depends on the old one.
-        let returned = plain_puts.into_iter().filter(|key| scanned.contains(key));
-        keys.extend(returned.map(|key| NeededRange {
-            range: KeyRange::single(key),
-            with_values: false,
-        }));
+        for key in plain_puts {
+            if scanned.contains(&key) {
+                keys.push(NeededRange {
+                    range: KeyRange::single(key),
+                    with_values: false,
+                });
+            }
+        }
         keys
     }
 
     /// Returns the scans for the operations on more than one key.
     pub fn range_scans(&self, cost: &mut TxnCost) -> Result<Vec<RangeScan>, Status> {
         let mut operations = Vec::new();
+        self.visit(&mut |operation| operations.push(operation));
+
         let mut scans = Vec::new();
         let mut deleted = RangeSet::default();
         let mut puts = 0;
-        self.visit(&mut |operation| operations.push(operation));
-
-        for (operation, chosen) in operations.into_iter().enumerate() {
-            puts += i64::from(matches!(chosen, ChosenOperation::Put(_)));
-            let (whole, deletes, selection) = match chosen {
-                ChosenOperation::Range(read) if read.revision <= 0 => (
-                    selected(&read.key, &read.range_end),
-                    false,
-                    selection(read, puts),
-                ),
+        for (position, operation) in operations.into_iter().enumerate() {
+            let (whole, selection) = match operation {
+                ChosenOperation::Range(read) if read.revision <= 0 => {
+                    (selected(&read.key, &read.range_end), selection(read, puts))
+                }
                 ChosenOperation::Delete(delete) => {
-                    let all = RangeRequest {
+                    let all_keys = RangeRequest {
                         keys_only: !delete.prev_kv,
                         ..RangeRequest::default()
                     };
-                    (selected(&delete.key, &delete.range_end), true, all)
+                    (selected(&delete.key, &delete.range_end), all_keys)
+                }
+                ChosenOperation::Put(_) => {
+                    puts += 1;
+                    continue;
                 }
                 _ => continue,
             };
+            let deletes = matches!(operation, ChosenOperation::Delete(_));
 
             // Scan only the parts that no earlier operation has deleted. `needed_keys` covers the single keys.
             if !is_single(&whole) {
@@ -296,7 +317,7 @@ impl ChosenBranch {
                     cost.examine(SCAN_COST_KEYS, 0)?;
                     scans.push(RangeScan {
                         range,
-                        operation,
+                        operation: position,
                         deletes,
                         selection: selection.clone(),
                     });
@@ -332,13 +353,11 @@ impl ChosenBranch {
         revision: i64,
         cost: &mut TxnCost,
     ) -> Result<TxnEffects, Status> {
-        let kvs = kvs.clone();
-        let historical = historical.iter();
         let mut executor = TxnExecutor {
-            kvs,
+            kvs: kvs.clone(),
             omitted,
             operation: 0,
-            historical,
+            historical: historical.iter(),
             revision,
             writes: Vec::new(),
             cost,
@@ -357,12 +376,11 @@ impl ChosenBranch {
 }
 
 fn set_revisions(response: &mut pb::TxnResponse, revision: i64) {
-    for operation in response
-        .responses
-        .iter_mut()
-        .filter_map(|operation| operation.response.as_mut())
-    {
-        match operation {
+    for operation in &mut response.responses {
+        let Some(result) = &mut operation.response else {
+            continue;
+        };
+        match result {
             Response::ResponseRange(RangeResponse { header, .. })
             | Response::ResponsePut(pb::PutResponse { header, .. })
             | Response::ResponseDeleteRange(pb::DeleteRangeResponse { header, .. }) => {
@@ -424,7 +442,9 @@ impl TxnExecutor<'_> {
                 }
                 ChosenOperation::Txn(nested) => Response::ResponseTxn(self.run(nested)?),
             };
-            self.operation += usize::from(!matches!(operation, ChosenOperation::Txn(_)));
+            if !matches!(operation, ChosenOperation::Txn(_)) {
+                self.operation += 1;
+            }
             responses.push(pb::ResponseOp {
                 response: Some(response),
             });
@@ -453,10 +473,12 @@ impl TxnExecutor<'_> {
 
         let mut collector = RangeCollector::new(read);
         for kv in within(&self.kvs, &selected(&read.key, &read.range_end)) {
-            let compared_bytes = match read.sort_target() {
-                _ if collector.is_in_key_order() => 0,
-                SortTarget::Value => kv.key.len() + kv.value.len(),
-                _ => kv.key.len(),
+            let compared_bytes = if collector.is_in_key_order() {
+                0
+            } else if read.sort_target() == SortTarget::Value {
+                kv.key.len() + kv.value.len()
+            } else {
+                kv.key.len()
             };
             self.cost.examine(1, compared_bytes * SORT_COMPARISONS)?;
             collector.add(kv, KeyValue::clone);
@@ -464,10 +486,9 @@ impl TxnExecutor<'_> {
 
         let mut response = collector.finish(self.omitted());
         response.kvs.shrink_to_fit();
-        response
-            .kvs
-            .iter()
-            .try_for_each(|kv| self.cost.add_to_response(memory_bytes(kv)))?;
+        for kv in &response.kvs {
+            self.cost.add_to_response(memory_bytes(kv))?;
+        }
         Ok(RangeResponse {
             header: self.header(),
             ..response
@@ -512,10 +533,10 @@ impl TxnExecutor<'_> {
         &mut self,
         delete: &pb::DeleteRangeRequest,
     ) -> Result<pb::DeleteRangeResponse, Status> {
-        let found: Vec<KeyValue> = within(&self.kvs, &selected(&delete.key, &delete.range_end))
+        let existing: Vec<KeyValue> = within(&self.kvs, &selected(&delete.key, &delete.range_end))
             .cloned()
             .collect();
-        for kv in &found {
+        for kv in &existing {
             self.cost.examine(1, 0)?;
             self.cost
                 .add_to_response(if delete.prev_kv { memory_bytes(kv) } else { 0 })?;
@@ -523,8 +544,8 @@ impl TxnExecutor<'_> {
             self.writes.push((kv.key.clone(), None));
         }
 
-        let deleted = (found.len() as u64 + self.omitted()).cast_signed();
-        let prev_kvs = if delete.prev_kv { found } else { Vec::new() };
+        let deleted = (existing.len() as u64 + self.omitted()).cast_signed();
+        let prev_kvs = if delete.prev_kv { existing } else { Vec::new() };
         Ok(pb::DeleteRangeResponse {
             header: self.header(),
             deleted,

@@ -26,7 +26,7 @@ use crate::pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::pb::request_op::Request;
 use crate::pb::response_op::Response;
 use crate::pb::{self, Compare, RequestOp, TxnRequest, TxnResponse};
-use crate::semantics::{self, ChosenBranch, KeyValues, OmittedKeys, TxnCost};
+use crate::semantics::{self, ChosenBranch, KeyValues, OmittedKeys, ReadWriteSet, TxnCost};
 use attempts::is_plain;
 use kvorum_client::{Batch, CasResult, Expect, PutResult};
 use kvorum_protocol::validate;
@@ -62,10 +62,10 @@ pub async fn put(call: &EtcdCall, put: pb::PutRequest) -> Result<pb::PutResponse
         });
     }
 
-    match Box::pin(alone(call, Request::RequestPut(put))).await? {
-        (header, Some(Response::ResponsePut(response))) => {
-            Ok(pb::PutResponse { header, ..response })
-        }
+    let response = Box::pin(execute_one(call, Request::RequestPut(put))).await?;
+    let header = response.header;
+    match last_result(response) {
+        Some(Response::ResponsePut(result)) => Ok(pb::PutResponse { header, ..result }),
         _ => Err(Status::internal("a put has no response")),
     }
 }
@@ -79,48 +79,39 @@ pub async fn delete_range(
     let call = elevated.as_ref().unwrap_or(call);
     semantics::check_key(&delete.key)?;
     if delete.range_end.is_empty() && !delete.prev_kv {
-        let done = call
+        let deletion = call
             .client
             .delete(call.prefix().stored(&delete.key))
             .await
             .or_status()?;
-        let header = call.header(done.commit_ts);
-        let deleted = done.existed.into();
         return Ok(pb::DeleteRangeResponse {
-            header,
-            deleted,
+            header: call.header(deletion.commit_ts),
+            deleted: deletion.existed.into(),
             prev_kvs: Vec::new(),
         });
     }
 
-    match Box::pin(alone(call, Request::RequestDeleteRange(delete))).await? {
-        (header, Some(Response::ResponseDeleteRange(response))) => {
-            Ok(pb::DeleteRangeResponse { header, ..response })
+    let response = Box::pin(execute_one(call, Request::RequestDeleteRange(delete))).await?;
+    let header = response.header;
+    match last_result(response) {
+        Some(Response::ResponseDeleteRange(result)) => {
+            Ok(pb::DeleteRangeResponse { header, ..result })
         }
         _ => Err(Status::internal("a delete has no response")),
     }
 }
 
-/// Executes one operation as a transaction. Returns the header of the transaction, and the operation's response.
-async fn alone(
-    call: &EtcdCall,
-    request: Request,
-) -> Result<(Option<pb::ResponseHeader>, Option<Response>), Status> {
-    let mut response = execute(
-        call,
-        TxnRequest {
-            success: vec![request.into()],
-            ..TxnRequest::default()
-        },
-    )
-    .await?;
-    Ok((
-        response.header,
-        response
-            .responses
-            .pop()
-            .and_then(|operation| operation.response),
-    ))
+/// Executes one operation as a transaction.
+async fn execute_one(call: &EtcdCall, operation: Request) -> Result<TxnResponse, Status> {
+    let request = TxnRequest {
+        success: vec![operation.into()],
+        ..TxnRequest::default()
+    };
+    execute(call, request).await
+}
+
+fn last_result(mut response: TxnResponse) -> Option<Response> {
+    response.responses.pop()?.response
 }
 
 pub async fn txn(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, Status> {
@@ -135,11 +126,10 @@ async fn execute(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, St
         .visit(&mut |txn| operations += txn.compare.len() + txn.success.len() + txn.failure.len());
 
     // Check the request, and the permissions for the keys of all branches.
-    let checked = request.clone();
+    let shared_request = request.clone();
     let prefix = call.prefix().clone();
-    let [reads, writes] = call
-        .work(work_bytes(operations, 0), move || check(&prefix, &checked))
-        .await?;
+    let run_check = move || check(&prefix, &shared_request);
+    let ReadWriteSet { reads, writes } = call.work(work_bytes(operations, 0), run_check).await?;
     call.check_keys(&reads, &writes).await?;
     let mut accessed = reads;
     accessed.extend(writes);
@@ -151,14 +141,8 @@ async fn execute(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, St
         && is_in_one_shard(call, &accessed)
     {
         let outcome = Box::pin(call.client.batch(batch)).await.or_status()?;
-        respond(
-            call,
-            &request,
-            outcome.succeeded,
-            outcome.commit_ts,
-            KeyValues::new(),
-        )
-        .await?
+        let known = KeyValues::new();
+        respond(call, &request, outcome.succeeded, outcome.commit_ts, known).await?
     } else if is_serializable(&request) {
         Box::pin(attempts::run_serializable(
             call, &request, operations, &accessed,
@@ -175,27 +159,26 @@ async fn execute(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, St
 
 /// Whether a transaction has operations, and all of them are serializable reads of the newest revision.
 fn is_serializable(txn: &TxnRequest) -> bool {
-    let is_stale_read = |one: &Request| matches!(one, Request::RequestRange(read) if read.serializable && read.revision <= 0);
+    let is_stale_read = |operation: &Request| match operation {
+        Request::RequestRange(read) => read.serializable && read.revision <= 0,
+        _ => false,
+    };
     txn.operations().next().is_some() && txn.operations().all(is_stale_read)
 }
 
 /// Checks a transaction, and returns the stored keys that any of its branches may read and write.
-fn check(prefix: &KeyPrefix, request: &TxnRequest) -> Result<[Vec<KeyRange>; 2], Status> {
+fn check(prefix: &KeyPrefix, request: &TxnRequest) -> Result<ReadWriteSet, Status> {
     semantics::check_txn(request)?;
-    let semantics::ReadWriteSet {
-        mut reads,
-        mut writes,
-    } = semantics::accessed_keys(request);
-    for range in reads.iter_mut().chain(&mut writes) {
+    let mut keys = semantics::accessed_keys(request);
+    for range in keys.reads.iter_mut().chain(&mut keys.writes) {
         *range = prefix.stored_range(range);
         if is_single(range) {
-            validate::key(&range.start)
+            validate::key(&range.start).or_status()?;
         } else {
-            validate::non_empty_range(range)
+            validate::non_empty_range(range).or_status()?;
         }
-        .or_status()?;
     }
-    Ok([reads, writes])
+    Ok(keys)
 }
 
 /// Returns the conditions and writes of a transaction as a batch, if a batch can express them.
@@ -205,7 +188,9 @@ fn as_batch(prefix: &KeyPrefix, request: &TxnRequest) -> Option<Batch> {
     for compare in &request.compare {
         batch = batch.when(prefix.stored(&compare.key), expectation(compare)?);
     }
+
     for (operations, is_success) in [(&request.success, true), (&request.failure, false)] {
+        // The number of keys that the response to this branch needs.
         let mut reads = 0;
         for operation in operations {
             batch = match operation.request.as_ref()? {
@@ -214,17 +199,23 @@ fn as_batch(prefix: &KeyPrefix, request: &TxnRequest) -> Option<Batch> {
                     continue;
                 }
                 Request::RequestPut(put) if is_plain(put) => {
-                    reads += usize::from(put.prev_kv);
-                    match (prefix.stored(&put.key), put.value.clone()) {
-                        (key, value) if is_success => batch.then_put(key, value),
-                        (key, value) => batch.otherwise_put(key, value),
+                    if put.prev_kv {
+                        reads += 1;
+                    }
+                    let key = prefix.stored(&put.key);
+                    if is_success {
+                        batch.then_put(key, put.value.clone())
+                    } else {
+                        batch.otherwise_put(key, put.value.clone())
                     }
                 }
                 Request::RequestDeleteRange(delete) if delete.range_end.is_empty() => {
                     reads += 1;
-                    match prefix.stored(&delete.key) {
-                        key if is_success => batch.then_delete(key),
-                        key => batch.otherwise_delete(key),
+                    let key = prefix.stored(&delete.key);
+                    if is_success {
+                        batch.then_delete(key)
+                    } else {
+                        batch.otherwise_delete(key)
                     }
                 }
                 _ => return None,
@@ -236,35 +227,33 @@ fn as_batch(prefix: &KeyPrefix, request: &TxnRequest) -> Option<Batch> {
             return None;
         }
     }
-    has_writes.then_some(batch)
+    if has_writes { Some(batch) } else { None }
 }
 
 /// Returns the condition of kvorum that is equivalent to a comparison, if there is one.
 fn expectation(compare: &Compare) -> Option<Expect> {
     use CompareResult::{Equal, Greater, NotEqual};
     use CompareTarget::{Create, Mod, Value, Version};
-    Some(
-        match (
-            compare.target(),
-            compare.result(),
-            u64::try_from(compare.number()).ok()?,
-        ) {
-            _ if !compare.range_end.is_empty() => return None,
-            (Version | Create | Mod, Equal, 0) => Expect::Absent,
-            (Version | Create | Mod, Greater | NotEqual, 0) => Expect::Present,
-            (Version, Equal, version) => Expect::Version(version),
-            (Mod, Equal, revision) if revision <= Timestamp::MAX.0 => {
-                Expect::CommitTs(Timestamp(revision))
+
+    if !compare.range_end.is_empty() {
+        return None;
+    }
+    let number = u64::try_from(compare.number()).ok()?;
+    match (compare.target(), compare.result(), number) {
+        (Version | Create | Mod, Equal, 0) => Some(Expect::Absent),
+        (Version | Create | Mod, Greater | NotEqual, 0) => Some(Expect::Present),
+        (Version, Equal, version) => Some(Expect::Version(version)),
+        (Mod, Equal, revision) if revision <= Timestamp::MAX.0 => {
+            Some(Expect::CommitTs(Timestamp(revision)))
+        }
+        (Value, Equal, _) => match &compare.target_union {
+            Some(TargetUnion::Value(value)) if value.len() <= limits::MAX_VALUE_BYTES => {
+                Some(Expect::Value(value.clone()))
             }
-            (Value, Equal, _) => match &compare.target_union {
-                Some(TargetUnion::Value(value)) if value.len() <= limits::MAX_VALUE_BYTES => {
-                    Expect::Value(value.clone())
-                }
-                _ => return None,
-            },
-            _ => return None,
+            _ => None,
         },
-    )
+        _ => None,
+    }
 }
 
 /// Whether the ranges start in the same shard, according to the client's cached map.
@@ -272,13 +261,18 @@ fn is_in_one_shard(call: &EtcdCall, keys: &[KeyRange]) -> bool {
     let mut shards = keys
         .iter()
         .map(|key| call.client.connection().cached_shard(&key.start));
-    shards
-        .next()
-        .is_none_or(|first| shards.all(|shard| shard == first))
+    let Some(first) = shards.next() else {
+        return true;
+    };
+    shards.all(|shard| shard == first)
 }
 
-/// A key, its expected state, and its new value, which is `None` for a deletion.
-type CasOperation<'a> = (&'a Bytes, Expect, Option<Bytes>);
+struct CasOperation<'a> {
+    key: &'a Bytes,
+    expect: Expect,
+    /// The new value, or `None` for a deletion.
+    value: Option<Bytes>,
+}
 
 /// Returns a transaction as a compare-and-swap, if it compares and writes one key, and otherwise only reads.
 ///
@@ -297,20 +291,27 @@ fn as_swap(request: &TxnRequest) -> Option<CasOperation<'_>> {
         }
         _ => return None,
     };
-    let is_read =
-        |one: &RequestOp| matches!(&one.request, Some(Request::RequestRange(read)) if is_get(read));
-    let only_reads =
+
+    let is_read = |operation: &RequestOp| match &operation.request {
+        Some(Request::RequestRange(read)) => is_get(read),
+        _ => false,
+    };
+    let failure_only_reads =
         request.failure.len() <= MAX_BATCH_READS && request.failure.iter().all(is_read);
-    (*key == compare.key && only_reads).then_some((key, expectation(compare)?, value))
+    if *key != compare.key || !failure_only_reads {
+        return None;
+    }
+    let expect = expectation(compare)?;
+    Some(CasOperation { key, expect, value })
 }
 
 async fn run_swap(
     call: &EtcdCall,
     request: &TxnRequest,
-    (key, expect, value): CasOperation<'_>,
+    swap: CasOperation<'_>,
 ) -> Result<(TxnResponse, Timestamp), Status> {
+    let CasOperation { key, expect, value } = swap;
     let must_exist = expect != Expect::Absent;
-    let mut known = KeyValues::new();
     let result = call
         .client
         .compare_and_swap(call.prefix().stored(key), expect, value)
@@ -318,14 +319,13 @@ async fn run_swap(
         .or_status()?;
 
     // The response to the deletion only says that the key existed. So a placeholder for the key saves its read.
+    let mut known = KeyValues::new();
     if must_exist && matches!(result, CasResult::Deleted { .. }) {
-        known.insert(
-            key.clone(),
-            pb::KeyValue {
-                key: key.clone(),
-                ..pb::KeyValue::default()
-            },
-        );
+        let placeholder = pb::KeyValue {
+            key: key.clone(),
+            ..pb::KeyValue::default()
+        };
+        known.insert(key.clone(), placeholder);
     }
 
     let (CasResult::Written(PutResult { commit_ts, .. })
@@ -345,37 +345,47 @@ async fn respond(
     let respond = async {
         let mut cost = TxnCost::new(usize::MAX);
         let branch = ChosenBranch::new(request, succeeded, &kvs, &mut cost)?;
-        let mut needed = branch.needed_keys();
-        needed.retain(|one| !kvs.contains_key(&one.range.start));
-        let keys: Vec<Bytes> = needed
-            .iter()
-            .map(|one| call.prefix().stored(&one.range.start))
-            .collect();
-        if !keys.is_empty() {
-            let records = Box::pin(call.client.get_many_at(&keys, at.prev()))
-                .await
-                .or_status()?
-                .records;
-            for (key, record) in keys.iter().zip(records) {
-                // The command has not found a key that expires exactly at its timestamp.
-                let existing = record.filter(|record| !record.expiry.has_passed(at));
-                let found = existing.map(|record| call.prefix().key_value(key, record));
-                kvs.extend(found.map(|kv| (kv.key.clone(), kv)));
-            }
-        }
-        let response = branch
-            .execute(
-                &kvs,
-                &OmittedKeys::new(),
-                &[],
-                at.0.cast_signed(),
-                &mut cost,
-            )?
-            .response;
+        read_before_commit(call, &branch, at, &mut kvs).await?;
+
+        // Repeat the branch in memory, only for its response.
+        let revision = at.0.cast_signed();
+        let effects = branch.execute(&kvs, &OmittedKeys::new(), &[], revision, &mut cost)?;
         call.overdraw_response(cost.response_bytes)?;
-        Ok((response, at))
+        Ok((effects.response, at))
     };
     respond
         .await
         .map_err(|status| errors::after_commit(&status))
+}
+
+/// Adds the keys that a branch needs and `kvs` lacks, as the command with the timestamp `commit_ts` has seen them.
+async fn read_before_commit(
+    call: &EtcdCall,
+    branch: &ChosenBranch,
+    commit_ts: Timestamp,
+    kvs: &mut KeyValues,
+) -> Result<(), Status> {
+    let mut keys: Vec<Bytes> = Vec::new();
+    for needed in branch.needed_keys() {
+        if !kvs.contains_key(&needed.range.start) {
+            keys.push(call.prefix().stored(&needed.range.start));
+        }
+    }
+    if keys.is_empty() {
+        return Ok(());
+    }
+
+    let reply = Box::pin(call.client.get_many_at(&keys, commit_ts.prev()))
+        .await
+        .or_status()?;
+    for (key, record) in keys.iter().zip(reply.records) {
+        // The command has not found a key that expires exactly at its timestamp.
+        if let Some(record) = record
+            && !record.expiry.has_passed(commit_ts)
+        {
+            let kv = call.prefix().key_value(key, record);
+            kvs.insert(kv.key.clone(), kv);
+        }
+    }
+    Ok(())
 }

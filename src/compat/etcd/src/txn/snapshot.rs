@@ -43,6 +43,21 @@ struct SnapshotSavepoint {
     added_keys: Vec<Bytes>,
 }
 
+/// A range that was scanned for an operation.
+struct ScannedRange {
+    /// See [`RangeScan::operation`].
+    operation: usize,
+    range: KeyRange,
+    /// The number of keys in the range, if the scan has seen all of them.
+    count: Option<u64>,
+}
+
+/// A single key to read.
+struct NeededKey {
+    key: Bytes,
+    with_value: bool,
+}
+
 pub struct TxnSnapshot {
     pub kvs: KeyValues,
     pub cost: TxnCost,
@@ -52,8 +67,7 @@ pub struct TxnSnapshot {
     pub validated: Vec<KeyRange>,
     /// The ranges that the commit deletes as a whole.
     pub large_deletions: Vec<KeyRange>,
-    /// The operation and the range of each scan, and the number of its keys if it has seen all of them.
-    scanned: Vec<(usize, KeyRange, Option<u64>)>,
+    scanned: Vec<ScannedRange>,
     omitted: OmittedKeys,
     /// The number of comparisons and operations in the request, for estimates of the work.
     operations: usize,
@@ -99,7 +113,8 @@ impl TxnSnapshot {
     ) -> Result<(Self, T), Status> {
         let size_bytes = work_bytes(self.operations, self.held_bytes + self.historical_bytes);
         call.work(size_bytes, move || {
-            step(&mut self).map(|result| (self, result))
+            let result = step(&mut self)?;
+            Ok((self, result))
         })
         .await
     }
@@ -123,11 +138,9 @@ impl TxnSnapshot {
     }
 
     pub fn set_savepoint(&mut self) {
-        let cost = self.cost;
-        let held_bytes = self.held_bytes;
         self.savepoint = Some(SnapshotSavepoint {
-            cost,
-            held_bytes,
+            cost: self.cost,
+            held_bytes: self.held_bytes,
             added_keys: Vec::new(),
         });
     }
@@ -136,15 +149,10 @@ impl TxnSnapshot {
     pub fn roll_back_and_move(&mut self, at: Timestamp) {
         self.at = at;
         self.scanned = Vec::new();
-        if let Some(SnapshotSavepoint {
-            cost,
-            held_bytes,
-            added_keys,
-        }) = self.savepoint.take()
-        {
-            self.cost = cost;
-            self.held_bytes = held_bytes;
-            for key in &added_keys {
+        if let Some(savepoint) = self.savepoint.take() {
+            self.cost = savepoint.cost;
+            self.held_bytes = savepoint.held_bytes;
+            for key in &savepoint.added_keys {
                 self.kvs.remove(key);
             }
         }
@@ -161,9 +169,8 @@ impl TxnSnapshot {
             self.cost.max_response_bytes,
             advice,
         )?;
-        self.memory
-            .grow(size_bytes.saturating_sub(self.memory.size_bytes()))
-            .or_status()
+        let missing_bytes = size_bytes.saturating_sub(self.memory.size_bytes());
+        self.memory.grow(missing_bytes).or_status()
     }
 
     /// Adds a key that was read. Without `with_value`, its value is dropped.
@@ -191,36 +198,45 @@ impl TxnSnapshot {
 
     /// Reads keys in the transaction, so that its commit fails if they have changed.
     pub async fn read(&mut self, call: &EtcdCall, needed: Vec<NeededRange>) -> Result<(), Status> {
-        self.validated
-            .extend(needed.iter().map(|one| one.range.clone()));
-        let (single, mut ranges): (Vec<_>, Vec<_>) =
-            needed.into_iter().partition(|one| is_single(&one.range));
-
-        // Skip the single keys that were already read, unless their value is needed now.
-        let mut wanted = BTreeMap::new();
-        for NeededRange {
-            range, with_values, ..
-        } in single
-        {
-            *wanted.entry(range.start).or_default() |= with_values;
+        let mut keys = BTreeMap::new();
+        let mut ranges = Vec::new();
+        for part in needed {
+            self.validated.push(part.range.clone());
+            if is_single(&part.range) {
+                let with_value = keys.entry(part.range.start).or_insert(false);
+                *with_value |= part.with_values;
+            } else {
+                ranges.push(part);
+            }
         }
 
-        wanted.retain(|key, with_value| {
-            self.single_keys
-                .get(key)
-                .is_none_or(|had_value| *with_value && !had_value)
-        });
+        self.read_keys(call, keys, &mut ranges).await?;
+        self.read_ranges(call, &ranges).await
+    }
 
-        // Get the keys in chunks, or leave them to the scans: see `MAX_UNNEEDED_BYTES`.
+    /// Gets single keys in chunks. `keys` says for each whether its value is needed. The keys that are cheaper to scan
+    /// are added to `ranges` instead: see [`MAX_UNNEEDED_BYTES`].
+    async fn read_keys(
+        &mut self,
+        call: &EtcdCall,
+        keys: BTreeMap<Bytes, bool>,
+        ranges: &mut Vec<NeededRange>,
+    ) -> Result<(), Status> {
         let mut chunk = Vec::new();
-        for (key, with_value) in wanted {
+        for (key, with_value) in keys {
+            // Skip a key that was already read, unless its value was dropped and is needed now.
+            if let Some(&has_value) = self.single_keys.get(&key)
+                && (has_value || !with_value)
+            {
+                continue;
+            }
+
             self.single_keys.insert(key.clone(), with_value);
             if with_value || self.unneeded_bytes <= MAX_UNNEEDED_BYTES {
-                chunk.push((key, with_value));
+                chunk.push(NeededKey { key, with_value });
             } else {
-                let range = KeyRange::single(key);
                 ranges.push(NeededRange {
-                    range,
+                    range: KeyRange::single(key),
                     with_values: false,
                 });
             }
@@ -232,37 +248,45 @@ impl TxnSnapshot {
         if !chunk.is_empty() {
             self.get(call, chunk).await?;
         }
+        Ok(())
+    }
 
-        // Read each key at most twice: with its value, and without.
-        for keys_only in [false, true] {
-            let wanted = ranges.iter().filter(|one| one.with_values != keys_only);
-            for range in KeyRange::merge(wanted.map(|one| one.range.clone()).collect()) {
-                let selection = RangeRequest {
-                    keys_only,
-                    ..RangeRequest::default()
-                };
+    /// Scans ranges. Overlapping ones are merged, so each key is read at most twice: with its value, and without.
+    async fn read_ranges(&mut self, call: &EtcdCall, ranges: &[NeededRange]) -> Result<(), Status> {
+        for with_values in [true, false] {
+            let mut unmerged = Vec::new();
+            for needed in ranges {
+                if needed.with_values == with_values {
+                    unmerged.push(needed.range.clone());
+                }
+            }
+
+            let selection = RangeRequest {
+                keys_only: !with_values,
+                ..RangeRequest::default()
+            };
+            for range in KeyRange::merge(unmerged) {
                 self.scan(call, &range, &selection).await?;
             }
         }
         Ok(())
     }
 
-    /// Reads single keys, each with a flag that says whether its value is needed.
-    async fn get(&mut self, call: &EtcdCall, keys: Vec<(Bytes, bool)>) -> Result<(), Status> {
-        let stored: Vec<Bytes> = keys
+    /// Reads single keys with one request.
+    async fn get(&mut self, call: &EtcdCall, keys: Vec<NeededKey>) -> Result<(), Status> {
+        let stored_keys: Vec<Bytes> = keys
             .iter()
-            .map(|(key, _)| call.prefix().stored(key))
+            .map(|needed| call.prefix().stored(&needed.key))
             .collect();
-        let records = call
+        let reply = call
             .client
-            .get_many_at(&stored, self.at)
+            .get_many_at(&stored_keys, self.at)
             .await
-            .or_status()?
-            .records;
-        for ((key, record), (_, with_value)) in stored.iter().zip(records).zip(keys) {
+            .or_status()?;
+        for ((needed, key), record) in keys.iter().zip(&stored_keys).zip(reply.records) {
             let Some(record) = record else { continue };
             self.cost.examine(1, key.len() + record.value.len())?;
-            self.add(call.prefix().key_value(key, record), with_value)?;
+            self.add(call.prefix().key_value(key, record), needed.with_value)?;
         }
         Ok(())
     }
@@ -281,6 +305,8 @@ impl TxnSnapshot {
         let mut collector = RangeCollector::new(selection);
         let stored = call.prefix().stored_range(range);
         let mut rows = range::scan(call, stored, &collector, self.at);
+
+        // A key that waits to be sorted is copied, so that it doesn't keep its whole page in memory.
         let keep: fn(&KeyValue) -> KeyValue = if collector.is_in_key_order() {
             KeyValue::clone
         } else {
@@ -300,11 +326,14 @@ impl TxnSnapshot {
         }
 
         let is_complete = collector.needs_more();
-        let found = collector.finish(0);
-        for kv in found.kvs {
+        let response = collector.finish(0);
+        for kv in response.kvs {
             self.add(kv, true)?;
         }
-        Ok(is_complete.then_some(found.count.cast_unsigned()))
+        if !is_complete {
+            return Ok(None);
+        }
+        Ok(Some(response.count.cast_unsigned()))
     }
 
     /// Adds the keys that the response may contain, and decides how the ranges are deleted. At least one key of each
@@ -312,30 +341,24 @@ impl TxnSnapshot {
     pub async fn read_scans(&mut self, call: &EtcdCall, scans: &[RangeScan]) -> Result<(), Status> {
         // The number of keys that the transaction may still delete one by one.
         let mut listable_keys = MAX_LISTED_DELETIONS;
-        for RangeScan {
-            range,
-            operation,
-            deletes,
-            selection,
-        } in scans
-        {
+        for scan in scans {
             // A deletion that returns no previous values reads only as many keys as it could delete one by one.
-            let limit = if *deletes && selection.keys_only {
-                listable_keys.max(1).cast_signed()
-            } else {
-                selection.limit
-            };
-            let selection = RangeRequest {
-                limit,
-                ..selection.clone()
-            };
+            let mut selection = scan.selection.clone();
+            if scan.deletes && selection.keys_only {
+                selection.limit = listable_keys.max(1).cast_signed();
+            }
+            let range = &scan.range;
             let count = self.scan(call, range, &selection).await?;
 
             // The keys of a scan that has ended early are counted later.
             let count_cost = if count.is_none() { COUNT_COST_KEYS } else { 0 };
             self.cost.examine(count_cost, 0)?;
-            self.scanned.push((*operation, range.clone(), count));
-            if !deletes {
+            self.scanned.push(ScannedRange {
+                operation: scan.operation,
+                range: range.clone(),
+                count,
+            });
+            if !scan.deletes {
                 continue;
             }
 
@@ -353,8 +376,9 @@ impl TxnSnapshot {
 
     /// Counts the keys that the scans have not added.
     pub async fn count_omitted(&mut self, call: &EtcdCall) -> Result<(), Status> {
-        for (operation, range, known) in std::mem::take(&mut self.scanned) {
-            let count = match known {
+        for scanned in std::mem::take(&mut self.scanned) {
+            let range = scanned.range;
+            let count = match scanned.count {
                 Some(count) => count,
                 None => range::count(call, call.prefix().stored_range(&range), self.at).await?,
             };
@@ -363,7 +387,8 @@ impl TxnSnapshot {
                 .range::<Bytes, _>(&range.start..)
                 .take_while(|(key, _)| range.contains(key))
                 .count();
-            *self.omitted.entry(operation).or_default() += count.saturating_sub(added as u64);
+            let omitted = self.omitted.entry(scanned.operation).or_default();
+            *omitted += count.saturating_sub(added as u64);
             tokio::task::consume_budget().await;
         }
         Ok(())

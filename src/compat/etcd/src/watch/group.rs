@@ -46,17 +46,16 @@ impl Drop for WatcherGroup {
 
 impl WatcherGroup {
     pub fn new(feed: Arc<ShardFeed>, wake: Arc<Notify>) -> Self {
-        let (by_id, index, behind, attached_keys, notifications) = Default::default();
         let stream = feed.cache().join(wake);
         Self {
             stream,
             feed,
-            by_id,
-            index,
-            behind,
-            attached_keys,
+            by_id: HashMap::new(),
+            index: RangeIndex::default(),
+            behind: BTreeSet::new(),
+            attached_keys: RangeSet::default(),
             removed: 0,
-            notifications,
+            notifications: BTreeMap::new(),
         }
     }
 
@@ -107,7 +106,7 @@ impl WatcherGroup {
         self.behind
             .iter()
             .filter_map(|id| self.by_id.get(id))
-            .map(|one| one.after)
+            .map(|watcher| watcher.after)
             .min()
     }
 
@@ -158,8 +157,9 @@ impl WatcherGroup {
     fn notify_lists(&mut self) {
         let lists = self.feed.cache().take_lists(self.stream);
         for (prefix, revision) in lists {
-            let is_listed =
-                |one: &EtcdWatcher| one.request.progress_notify && one.range.start == prefix;
+            let is_listed = |watcher: &EtcdWatcher| {
+                watcher.request.progress_notify && watcher.range.start == prefix
+            };
             self.index.containing(&prefix, |id| {
                 if self.by_id.get(&id).is_some_and(is_listed) {
                     let target = self.notifications.entry(id).or_default();
@@ -172,7 +172,8 @@ impl WatcherGroup {
     /// Schedules notifications for the watchers that have received no events since the last call.
     pub fn notify_idle(&mut self) {
         for (id, watcher) in &mut self.by_id {
-            if !std::mem::take(&mut watcher.was_active) && watcher.request.progress_notify {
+            let was_active = std::mem::take(&mut watcher.was_active);
+            if !was_active && watcher.request.progress_notify {
                 self.notifications.entry(*id).or_default();
             }
         }
@@ -233,25 +234,28 @@ impl WatcherGroup {
         let mut due = BTreeSet::new();
         for revision in revisions {
             // The keys of an omitted revision are unknown, so it may concern any watcher.
-            let all: Vec<i64> = if revision.is_omitted {
-                self.by_id.keys().copied().collect()
-            } else {
-                Vec::new()
-            };
+            let mut candidates = Vec::new();
+            if revision.is_omitted {
+                candidates.extend(self.by_id.keys().copied());
+            }
 
             // A watcher is due at its first revision with an event that it has not received.
             let mut add = |id: i64| {
-                if of_step.map_or_else(|| !self.behind.contains(&id), |ids| ids.contains(&id))
-                    && let Some(watcher) = self
-                        .by_id
-                        .get_mut(&id)
-                        .filter(|one| one.after < revision.revision)
+                let is_recipient = match of_step {
+                    Some(ids) => ids.contains(&id),
+                    None => !self.behind.contains(&id),
+                };
+                if is_recipient
+                    && let Some(watcher) = self.by_id.get_mut(&id)
+                    && watcher.after < revision.revision
                     && due.insert(id)
                 {
                     watcher.after = revision.revision - 1;
                 }
             };
-            all.into_iter().for_each(&mut add);
+            for id in candidates {
+                add(id);
+            }
             self.index.search(&revision.events, event_key, add);
         }
         due

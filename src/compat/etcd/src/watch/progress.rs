@@ -44,12 +44,11 @@ impl RequestedProgress {
         if watchers.groups.len() <= 1 || Instant::now() < self.hold_until {
             return self;
         }
-        Self::new(
-            watchers
-                .feeds()
-                .map(|feed| feed.cache().position)
-                .fold(self.newest, i64::max),
-        )
+        let mut revision = self.newest;
+        for feed in watchers.feeds() {
+            revision = revision.max(feed.cache().position);
+        }
+        Self::new(revision)
     }
 
     /// Whether the stream may answer with `position`, up to which its attached watchers have all events.

@@ -122,21 +122,22 @@ impl UnsentEvents {
 
     /// Reads some of the previous values that the changelog has omitted, beginning with that of the event `first`.
     async fn read_previous(&mut self, call: &EtcdCall, first: usize) -> Result<(), Status> {
+        // One read has one timestamp, so it can only serve the events of one revision.
         let revision_of = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let revision = revision_of(&self.events[first]);
-        let events = self
+        let events: Vec<&mut Event> = self
             .events
             .range_mut(first..)
-            .take_while(|event| revision_of(event) == revision);
-        let events: Vec<_> = events
+            .take_while(|event| revision_of(event) == revision)
             .filter(|event| lacks_previous(event))
             .take(KEYS_PER_READ)
             .collect();
-        let stored = |event: &&mut Event| {
-            call.prefix()
-                .stored(&Bytes::copy_from_slice(event_key(event)))
-        };
-        let keys: Vec<Bytes> = events.iter().map(stored).collect();
+        let mut keys: Vec<Bytes> = Vec::with_capacity(events.len());
+        for event in &events {
+            let key = Bytes::copy_from_slice(event_key(event));
+            keys.push(call.prefix().stored(&key));
+        }
+
         let mark = call.memory.mark();
         let before = timestamp(revision - 1);
         let records = match read_replaced(&call.client, &keys, before).await {
@@ -146,17 +147,14 @@ impl UnsentEvents {
             // Clients resume after this error.
             Err(error) => return Err(errors::with_details(errors::timed_out(), &error.message)),
         };
-        let read_bytes = records
-            .iter()
-            .flatten()
-            .map(|record| record.value.len())
-            .sum::<usize>();
-        self.size_bytes += read_bytes
-            + keys
-                .iter()
-                .take(records.len())
-                .map(Bytes::len)
-                .sum::<usize>();
+
+        // The records now count as part of the events, and no longer as the result of a read.
+        for (key, record) in keys.iter().zip(&records) {
+            self.size_bytes += key.len();
+            if let Some(record) = record {
+                self.size_bytes += record.value.len();
+            }
+        }
         let missing_bytes = call
             .encoding_bytes(self.size_bytes)
             .saturating_sub(self.memory.size_bytes());
@@ -166,6 +164,7 @@ impl UnsentEvents {
             .await;
         self.memory.merge(more.or_status()?);
         call.memory.release_to(mark);
+
         for ((event, key), record) in events.into_iter().zip(&keys).zip(records) {
             event.prev_kv = record.map(|record| detached(&call.prefix().key_value(key, record)));
         }
@@ -173,7 +172,7 @@ impl UnsentEvents {
     }
 }
 
-/// Reads the first of some keys that were stored at the timestamp `at`, even if they had expired.
+/// Returns the records that one or more of the first `keys` had at the timestamp `at`, even if they had expired.
 async fn read_replaced(
     client: &Client,
     keys: &[Bytes],
@@ -184,6 +183,8 @@ async fn read_replaced(
         .get_first_at(keys, at, MAX_VALUE_BYTES - 1)
         .await?;
     let mut records: Vec<_> = records.into_iter().take_while(Option::is_some).collect();
+
+    // A get doesn't return an expired key, but a scan can.
     if records.is_empty()
         && let Some(expired) = keys.first()
     {

@@ -1,0 +1,273 @@
+//! Turns revisions into the responses of a stream's watchers, and sends progress notifications.
+//!
+//! An entry of the outbox is replaced with its next stage at the *front*, so each watcher's events stay in order.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::{Arc, Weak};
+
+use tonic::Status;
+
+use super::requests::denial;
+use super::{NO_WATCHER, PendingResponse, PendingRevisions, WatchStream};
+use crate::events::revision::{RevisionBatch, RevisionEvents, event_bytes, lacks_previous};
+use crate::events::watch_cache::WatchCacheRead;
+use crate::pb::WatchResponse;
+use crate::watch::group::WatcherGroup;
+use crate::watch::large;
+use crate::watch::progress::RequestedProgress;
+use crate::watch::watcher::{EtcdWatcher, FRAGMENT_BYTES, UnsentEvents};
+use kvorum_gateway::LIGHT_WORK_BYTES;
+
+impl WatchStream {
+    /// Fills the outbox with the next events up to `through`, and with the progress notifications that are due.
+    pub(super) fn take_from_feeds(&mut self, through: i64) {
+        let requested = self.requested_progress.map(|progress| progress.newest);
+        // The revision up to which all groups have delivered their events, or 0 if one of them has more.
+        let mut reached = i64::MAX;
+        let mut notifications = Vec::new();
+        for group in self.watchers.groups.values_mut() {
+            match group.take(requested, through) {
+                WatchCacheRead::UpToDate(position) => {
+                    for id in group.take_notifications(position) {
+                        notifications.push((id, position));
+                    }
+                    reached = reached.min(position);
+                    continue;
+                }
+                WatchCacheRead::Revisions(revisions) => {
+                    self.outbox.extend(distribute(group, &revisions, None))
+                }
+                WatchCacheRead::Behind(_) => {}
+            }
+
+            // This group has more events to deliver.
+            reached = 0;
+            self.watchers.wake.notify_one();
+        }
+
+        // Answer a progress request once all groups have reached its revision.
+        if let Some(progress) = self.requested_progress
+            && progress.is_reached(reached, &self.watchers)
+        {
+            let position = if self.watchers.groups.is_empty() {
+                progress.newest
+            } else {
+                reached
+            };
+
+            // A later request needs another answer if this one doesn't reach its revision.
+            self.requested_progress = if progress.newest > position {
+                Some(RequestedProgress::new(progress.newest))
+            } else {
+                None
+            };
+            notifications.push((NO_WATCHER, position));
+        }
+
+        for (id, position) in notifications {
+            self.respond(self.response(id, position));
+        }
+    }
+
+    /// Selects the events for the next response of a watcher, and puts them at the front of the outbox. If they have left
+    /// the hub's cache, the watcher falls behind.
+    pub(super) async fn select_events(
+        &mut self,
+        id: i64,
+        revisions: PendingRevisions,
+    ) -> Result<(), Status> {
+        let Some(watcher) = self.watchers.get(id) else {
+            return Ok(());
+        };
+        if let Some(cancel_reason) = denial(&self.call, &watcher.range).await? {
+            self.cancel_because(id, cancel_reason);
+            return Ok(());
+        }
+
+        // Decide how many of the revisions that the watcher lacks go into this response.
+        let seen = revisions.partition_point(|(revision, _)| *revision <= watcher.after);
+        let due = &revisions[seen..];
+        let ResponseSize {
+            revisions: count,
+            size_bytes,
+            examined_events,
+        } = measure(watcher, due);
+        if examined_events * size_of::<crate::pb::Event>() > LIGHT_WORK_BYTES {
+            tokio::task::yield_now().await;
+        }
+
+        // Get the memory for the response. A step of catching up may have reserved more than it needs.
+        if let Some(PendingResponse::EndOfStep { reserved, .. }) = self.outbox.back_mut() {
+            let reserved_bytes = reserved.memory.size_bytes();
+            let spare_bytes = reserved_bytes.saturating_sub(reserved.found.size_bytes);
+            self.call
+                .add_response_memory(reserved.memory.split_off(spare_bytes));
+        }
+
+        self.call.wait_for_response_memory(size_bytes).await?;
+        let memory = self.call.take_response_memory();
+
+        // The cache may have dropped the revisions during the wait.
+        let batch: Option<RevisionBatch> = due[..count]
+            .iter()
+            .map(|(_, events)| events.upgrade())
+            .collect();
+        let Some(batch) = batch else {
+            self.watchers.fall_behind(id);
+            return Ok(());
+        };
+
+        // An event can't express the restore of a key. So the client is told to list its keys again.
+        let restore = batch
+            .iter()
+            .rfind(|revision| revision.has_restored(&watcher.range));
+        if let Some(restore) = restore {
+            self.cancel_compacted(id, restore.revision + 1);
+            return Ok(());
+        }
+
+        let events: VecDeque<_> = batch
+            .iter()
+            .flat_map(|revision| watcher.events(revision))
+            .collect();
+        let through = batch.last().map_or(watcher.after, |last| last.revision);
+        let last_event_revision = events
+            .back()
+            .and_then(|event| event.kv.as_ref())
+            .map(|kv| kv.mod_revision);
+
+        // These are added at the front, so they are sent in the reverse order.
+        if count < due.len() {
+            self.outbox.push_front(PendingResponse::Events {
+                id,
+                revisions: revisions.clone(),
+            });
+        }
+        if batch.last().is_some_and(|last| last.is_omitted) {
+            self.send_large(id, through);
+        }
+
+        if let Some(revision) = last_event_revision {
+            let events = UnsentEvents::new(events, memory);
+            self.outbox.push_front(PendingResponse::Unsent {
+                id,
+                revision,
+                events,
+            });
+        }
+        self.watchers.advance(id, through);
+        Ok(())
+    }
+
+    /// Puts the next response with these events at the front of the outbox. If they exceed the budget for a response,
+    /// the revision is sent as a large one instead.
+    pub(super) async fn send(
+        &mut self,
+        id: i64,
+        revision: i64,
+        mut unsent: UnsentEvents,
+    ) -> Result<(), Status> {
+        let Some(watcher) = self.watchers.get_mut(id) else {
+            return Ok(());
+        };
+
+        watcher.was_active = true;
+        let allows_fragments = watcher.request.fragment;
+        let Some(events) = unsent.next_response(&self.call, allows_fragments).await? else {
+            self.send_large(id, revision);
+            return Ok(());
+        };
+
+        let response = WatchResponse {
+            events,
+            fragment: !unsent.is_empty(),
+            ..self.response(id, revision)
+        };
+        if response.fragment {
+            self.outbox.push_front(PendingResponse::Unsent {
+                id,
+                revision,
+                events: unsent,
+            });
+        }
+        self.outbox.push_front(PendingResponse::Response(response));
+        Ok(())
+    }
+
+    fn send_large(&mut self, id: i64, revision: i64) {
+        let Some(watcher) = self.watchers.get(id) else {
+            return;
+        };
+        let outputs = large::send(
+            self.call.clone(),
+            id,
+            watcher.clone(),
+            revision,
+            self.allows_pieces,
+        );
+        self.outbox
+            .push_front(PendingResponse::Large { id, outputs });
+    }
+}
+
+/// Distributes revisions to the attached watchers of a group, or to the watchers of a step.
+pub(super) fn distribute(
+    group: &mut WatcherGroup,
+    revisions: &RevisionBatch,
+    of_step: Option<&BTreeSet<i64>>,
+) -> Vec<PendingResponse> {
+    let due = group.due(revisions, of_step);
+    let revisions: PendingRevisions = revisions
+        .iter()
+        .map(|events| (events.revision, Arc::downgrade(events)))
+        .collect();
+    due.into_iter()
+        .map(|id| PendingResponse::Events {
+            id,
+            revisions: revisions.clone(),
+        })
+        .collect()
+}
+
+/// The extent of a watcher's next response.
+#[derive(Default)]
+struct ResponseSize {
+    /// The number of revisions in the response.
+    revisions: usize,
+    /// The size of the watcher's events in these revisions.
+    size_bytes: usize,
+    /// The number of events that were examined to find this out.
+    examined_events: usize,
+}
+
+/// Determines how many of the revisions go into a watcher's next response. A large revision, or one with previous values of
+/// unknown size, has its own response.
+fn measure(watcher: &EtcdWatcher, revisions: &[(i64, Weak<RevisionEvents>)]) -> ResponseSize {
+    let mut response = ResponseSize::default();
+    for (_, revision) in revisions {
+        // If the first revision has left the cache, include it, so that the caller notices.
+        let Some(revision) = revision.upgrade() else {
+            response.revisions = response.revisions.max(1);
+            break;
+        };
+
+        let mut revision_bytes = 0;
+        let mut is_alone = revision.is_omitted;
+        for event in watcher.events(&revision) {
+            revision_bytes += event_bytes(&event);
+            is_alone |= lacks_previous(&event);
+        }
+        response.examined_events += 1 + revision.within(&watcher.range).len();
+
+        // A revision that can't be combined waits for the next response, unless this one is still empty.
+        let can_combine = !is_alone && response.size_bytes + revision_bytes <= FRAGMENT_BYTES;
+        if can_combine || response.size_bytes == 0 {
+            response.revisions += 1;
+            response.size_bytes += revision_bytes;
+        }
+        if !can_combine {
+            break;
+        }
+    }
+    response
+}

@@ -1,0 +1,196 @@
+//! Handles the requests of a stream's client, and creates and cancels watchers.
+
+use bytes::Bytes;
+use tonic::{Code, Status};
+
+use super::{NO_WATCHER, WatchStream};
+use crate::call::EtcdCall;
+use crate::errors::OrStatus;
+use crate::keys::selected;
+use crate::pb::watch_request::RequestUnion;
+use crate::pb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use crate::watch::progress::RequestedProgress;
+use crate::watch::watcher::EtcdWatcher;
+use kvorum_memory::Purpose;
+use kvorum_types::KeyRange;
+
+/// The memory for a watcher and its pending responses, without its keys.
+const WATCHER_BYTES: usize = 1024;
+/// The maximum number of watchers in a stream. It limits the work that the stream does at a time.
+const MAX_WATCHERS: usize = 32 * 1024;
+
+impl WatchStream {
+    pub(super) async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => self.create(create).await?,
+            Some(RequestUnion::CancelRequest(cancel)) => {
+                let response = WatchResponse {
+                    header: self.call.recent_header(),
+                    ..WatchResponse::default()
+                };
+                self.cancel(cancel.watch_id, response);
+            }
+            Some(RequestUnion::ProgressRequest(_)) => {
+                let now = self.call.now().await?.0.cast_signed();
+                let progress = self
+                    .requested_progress
+                    .get_or_insert(RequestedProgress::new(now));
+                progress.newest = now;
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
+    async fn create(&mut self, mut request: WatchCreateRequest) -> Result<(), Status> {
+        // As in etcd, an empty key stands for the smallest key.
+        if request.key.is_empty() {
+            request.key = Bytes::from_static(&[0]);
+        }
+
+        // There are two kinds of filters. Drop duplicates and unknown values.
+        request.filters = (0..2)
+            .filter(|filter| request.filters.contains(filter))
+            .collect();
+
+        // Copy the keys, so that they don't keep the buffer of the request in memory.
+        let key = Bytes::copy_from_slice(&std::mem::take(&mut request.key));
+        let end = Bytes::copy_from_slice(&std::mem::take(&mut request.range_end));
+        let range = selected(&key, &end);
+
+        // Only a watcher with a start revision needs to know up to which revision etcd's clients have compacted.
+        let mut memory = self.call.memory.reservation(Purpose::Streams);
+        let (compacted, now) = if request.start_revision <= 0 {
+            (0, self.call.now().await?)
+        } else {
+            let (record, now) = self.call.api.node.record().await.or_status()?;
+            (record.compacted.unwrap_or_default(), now)
+        };
+        let now = now.0.cast_signed();
+
+        // A watcher that can't be created is reported as created and cancelled.
+        let mut created = self.response(NO_WATCHER, now);
+        created.created = true;
+        let refusal = match memory.grow(WATCHER_BYTES + 2 * key.len() + end.len()) {
+            Ok(()) => self.refusal(&request, &range).await?,
+            Err(error) => Some(format!("kvorum: {}", error.message)),
+        };
+        if let Some(cancel_reason) = refusal {
+            self.respond(WatchResponse {
+                canceled: true,
+                cancel_reason,
+                ..created
+            });
+            return Ok(());
+        }
+
+        let id = if request.watch_id == 0 {
+            self.new_id()
+        } else {
+            request.watch_id
+        };
+        self.respond(WatchResponse {
+            watch_id: id,
+            ..created
+        });
+
+        // Without a start revision, the watcher receives the events after the current one.
+        let after = if request.start_revision <= 0 {
+            now
+        } else {
+            request.start_revision - 1
+        };
+        let watcher = EtcdWatcher {
+            range,
+            after,
+            request,
+            compacted,
+            was_active: false,
+            _memory: memory.into(),
+        };
+        self.watchers.insert(id, watcher, now);
+        if after + 1 < compacted {
+            self.cancel_compacted(id, compacted);
+        }
+        Ok(())
+    }
+
+    /// Returns the reason why a watcher can't be created.
+    async fn refusal(
+        &mut self,
+        request: &WatchCreateRequest,
+        range: &KeyRange,
+    ) -> Result<Option<String>, Status> {
+        if range.is_empty() {
+            return Ok(Some("mvcc: watcher range is empty".into()));
+        }
+        if self.watchers.count() >= MAX_WATCHERS {
+            return Ok(Some(format!(
+                "kvorum: the stream has {MAX_WATCHERS} watchers, which is the limit. The watcher was not created: use \
+                 another stream"
+            )));
+        }
+        if request.watch_id != 0 && self.watchers.get(request.watch_id).is_some() {
+            return Ok(Some(
+                "mvcc: duplicate watch ID provided on the WatchStream".into(),
+            ));
+        }
+        match kvorum_protocol::validate::non_empty_range(&self.call.prefix().stored_range(range)) {
+            Ok(()) => denial(&self.call, range).await,
+            Err(error) => Ok(Some(format!("kvorum: {}", error.message))),
+        }
+    }
+
+    fn new_id(&mut self) -> i64 {
+        while self.watchers.get(self.next_watcher).is_some() {
+            self.next_watcher += 1;
+        }
+        let id = self.next_watcher;
+        self.next_watcher += 1;
+        id
+    }
+
+    pub(super) fn cancel(&mut self, id: i64, response: WatchResponse) {
+        if !self.watchers.remove(id) {
+            return;
+        }
+
+        // The client may use the id again before the step has finished.
+        if let Some(step) = &mut self.step {
+            step.watchers.remove(&id);
+        }
+        self.respond(WatchResponse {
+            watch_id: id,
+            canceled: true,
+            ..response
+        });
+    }
+
+    pub(super) fn cancel_compacted(&mut self, id: i64, compact_revision: i64) {
+        let response = WatchResponse {
+            compact_revision,
+            ..self.response(id, 0)
+        };
+        self.cancel(id, response);
+    }
+
+    pub(super) fn cancel_because(&mut self, id: i64, cancel_reason: String) {
+        let response = WatchResponse {
+            cancel_reason,
+            ..self.response(id, 0)
+        };
+        self.cancel(id, response);
+    }
+}
+
+/// Returns etcd's reason for cancelling a watcher, if the caller may not read the range.
+pub(super) async fn denial(call: &EtcdCall, range: &KeyRange) -> Result<Option<String>, Status> {
+    match call.check_read(range).await {
+        Ok(()) => Ok(None),
+        Err(status) if status.code() == Code::PermissionDenied => Ok(Some(format!(
+            "rpc error: code = PermissionDenied desc = {}",
+            status.message()
+        ))),
+        Err(status) => Err(status),
+    }
+}

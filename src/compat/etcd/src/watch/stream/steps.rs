@@ -1,0 +1,160 @@
+//! Lets the watchers catch up that are behind the cache of their feed. A stream runs one step at a time:
+//!
+//! ```text
+//! start_step ──▶ a task reads the changelog ──▶ finish_step ──▶ the events are sent ──▶ end_step
+//!                                                    └── the changelog is truncated ──▶ skip_truncated
+//! ```
+
+use std::collections::BTreeSet;
+
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+
+use super::delivery::distribute;
+use super::requests::denial;
+use super::{CatchUpStep, MAX_SILENCE, PendingResponse, WatchStream, interrupted};
+use crate::errors;
+use crate::events::feed::FeedId;
+use crate::events::revision::event_bytes;
+use crate::watch::catch_up::{self, ReservedRevisions};
+use crate::watch::unchanged::{self, UnchangedKey};
+use crate::watch::watcher::UnsentEvents;
+use kvorum_types::ErrorKind;
+
+impl WatchStream {
+    /// Lets the group catch up that is furthest behind, unless its shards are unavailable.
+    pub(super) fn start_step(&mut self) {
+        if self.step.is_some() {
+            return;
+        }
+
+        let groups = self.watchers.groups.values();
+        let furthest_behind = groups
+            .filter_map(|group| Some((group.backlog_start()?, group)))
+            .filter(|(_, group)| group.feed.is_live())
+            .min_by_key(|(after, _)| *after);
+        let Some((after, group)) = furthest_behind else {
+            return;
+        };
+
+        let step = catch_up::step(
+            self.call.clone(),
+            group.feed.clone(),
+            group.backlog_keys(),
+            after,
+            group.max_revisions(),
+        );
+        let task = AbortOnDropHandle::new(tokio::spawn(step));
+        self.step = Some(CatchUpStep {
+            feed: group.feed.id,
+            watchers: group.behind.clone(),
+            after,
+            task,
+        });
+    }
+
+    /// Puts the events that a step of catching up has found into the outbox, or handles its error.
+    pub(super) fn finish_step(
+        &mut self,
+        result: kvorum_types::Result<ReservedRevisions>,
+    ) -> Result<(), Status> {
+        let Some(mut step) = self.step.take() else {
+            return Ok(());
+        };
+        let Some(group) = self.watchers.groups.get_mut(&step.feed) else {
+            return Ok(());
+        };
+
+        // Ignore the watchers that no longer need the step. Only an outage keeps `failing_since` set.
+        step.watchers.retain(|id| group.behind.contains(id));
+        let failing_since = self.failing_since.take().unwrap_or_else(Instant::now);
+        match result {
+            Ok(reserved) => {
+                let entries = distribute(group, &reserved.found.revisions, Some(&step.watchers));
+                self.outbox.extend(entries);
+                self.outbox.push_back(PendingResponse::EndOfStep {
+                    feed: step.feed,
+                    watchers: step.watchers,
+                    reserved,
+                });
+            }
+            // The changelog has been truncated. The watchers that needed that part are checked one by one.
+            Err(error) if error.kind == ErrorKind::TooOld => {
+                let reported = error.oldest.map_or(0, |oldest| oldest.0.cast_signed());
+                let oldest = reported.max(step.after + 1);
+                for id in step.watchers {
+                    if let Some(watcher) = self.watchers.get(id)
+                        && watcher.after < oldest
+                    {
+                        self.outbox
+                            .push_back(PendingResponse::Truncated { id, oldest });
+                    }
+                }
+            }
+            Err(error) if error.overloaded => return Err(errors::to_status(error)),
+            // Retrying won't help, so cancel the watchers of the step.
+            Err(error) if error.kind != ErrorKind::Unavailable => {
+                let reason = format!(
+                    "kvorum: can't read the events after revision {}: {}",
+                    step.after, error.message
+                );
+                for id in step.watchers {
+                    self.cancel_because(id, reason.clone());
+                }
+            }
+            // The shards are unavailable. Further steps retry, until this has lasted too long.
+            Err(error) if failing_since.elapsed() >= MAX_SILENCE => {
+                return Err(interrupted(&error.message));
+            }
+            Err(_) => self.failing_since = Some(failing_since),
+        }
+        Ok(())
+    }
+
+    /// Records that the watchers of a step have their events up to `through`, and attaches those that have reached the
+    /// cache.
+    pub(super) fn end_step(&mut self, feed: FeedId, ids: &BTreeSet<i64>, through: i64) {
+        for id in ids {
+            self.watchers.advance(*id, through);
+        }
+        if let Some(group) = self.watchers.groups.get_mut(&feed) {
+            group.attach(ids);
+        }
+    }
+
+    /// Handles a watcher that begins before `oldest`, where the changelog starts. Lets it continue if its key is
+    /// unchanged, and otherwise cancels it as compacted.
+    pub(super) async fn skip_truncated(&mut self, id: i64, oldest: i64) -> Result<(), Status> {
+        let Some(watcher) = self.watchers.get(id) else {
+            return Ok(());
+        };
+        if let Some(cancel_reason) = denial(&self.call, &watcher.range).await? {
+            self.cancel_because(id, cancel_reason);
+            return Ok(());
+        }
+
+        let mark = self.call.memory.mark();
+        let lookup = unchanged::find(&self.call, watcher, oldest).await;
+        self.call.memory.release_to(mark);
+        let unchanged_key = lookup.map_err(|error| interrupted(&error.message))?;
+        let Some(UnchangedKey { events, through }) = unchanged_key else {
+            self.cancel_compacted(id, oldest + 1);
+            return Ok(());
+        };
+
+        if !events.is_empty() {
+            let revision = watcher.after + 1;
+            let size_bytes: usize = events.iter().map(event_bytes).sum();
+            self.call.wait_for_response_memory(size_bytes).await?;
+            let events = UnsentEvents::new(events.into(), self.call.take_response_memory());
+            self.outbox.push_front(PendingResponse::Unsent {
+                id,
+                revision,
+                events,
+            });
+        }
+        self.watchers.advance(id, through);
+        Ok(())
+    }
+}
