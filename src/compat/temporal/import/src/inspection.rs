@@ -18,11 +18,10 @@ const MAX_DESCRIPTION_BYTES: usize = 8 * 1024 * 1024;
     deprecated,
     reason = "finds the runs that use the deprecated kind of versioning"
 )]
-pub fn check_description(
-    SourceRun {
+pub fn check_description(run: &SourceRun) -> CopyResult<()> {
+    let SourceRun {
         info, description, ..
-    }: &SourceRun,
-) -> CopyResult<()> {
+    } = run;
     let has_build_id = !info.assigned_build_id.is_empty()
         || info
             .most_recent_worker_version_stamp
@@ -32,25 +31,23 @@ pub fn check_description(
         .workflow_extended_info
         .as_ref()
         .is_some_and(|extended| extended.time_skipping_info.is_some());
-    first_obstacle(&[
-        (
-            !description.pending_nexus_operations.is_empty(),
-            "it waits for a Nexus operation, whose result would go to Temporal",
-        ),
-        (
-            !description.callbacks.is_empty(),
-            "it has a completion callback, which only Temporal can deliver",
-        ),
-        (
-            has_build_id && info.versioning_info.is_none(),
-            "it uses versioning by build ids, which kvorum lacks",
-        ),
-        (skips_time, "it skips time, which kvorum doesn't support"),
-        (
-            description.encoded_len() > MAX_DESCRIPTION_BYTES,
-            "its description is larger than 8 MiB",
-        ),
-    ])?;
+
+    if !description.pending_nexus_operations.is_empty() {
+        return unmovable("it waits for a Nexus operation, whose result would go to Temporal");
+    }
+    if !description.callbacks.is_empty() {
+        return unmovable("it has a completion callback, which only Temporal can deliver");
+    }
+    if has_build_id && info.versioning_info.is_none() {
+        return unmovable("it uses versioning by build ids, which kvorum lacks");
+    }
+    if skips_time {
+        return unmovable("it skips time, which kvorum doesn't support");
+    }
+    if description.encoded_len() > MAX_DESCRIPTION_BYTES {
+        return unmovable("its description is larger than 8 MiB");
+    }
+
     if description
         .pending_workflow_task
         .as_ref()
@@ -65,12 +62,8 @@ pub fn check_description(
     Ok(())
 }
 
-/// Fails with the first reason whose condition is true.
-fn first_obstacle(obstacles: &[(bool, &str)]) -> CopyResult<()> {
-    let found = obstacles.iter().find(|(applies, _)| *applies);
-    found.map_or(Ok(()), |(_, reason)| {
-        Err(CopyError::Unmovable((*reason).to_owned()))
-    })
+fn unmovable<T>(reason: &str) -> CopyResult<T> {
+    Err(CopyError::Unmovable(reason.to_owned()))
 }
 
 /// What the events of an open run reveal.
@@ -120,21 +113,18 @@ impl HistoryInspection {
     }
 
     /// Returns the warnings about a run that can be moved.
-    pub fn finish(self, SourceRun { description, .. }: &SourceRun) -> CopyResult<Vec<String>> {
+    pub fn finish(self, run: &SourceRun) -> CopyResult<Vec<String>> {
+        let description = &run.description;
         let has_foreign_child = description
             .pending_children
             .iter()
             .any(|child| self.foreign_children.contains(&child.initiated_id));
-        first_obstacle(&[
-            (
-                self.has_foreign_parent,
-                "its parent is in another namespace, which kvorum doesn't support",
-            ),
-            (
-                has_foreign_child,
-                "it has a child in another namespace, which kvorum doesn't support",
-            ),
-        ])?;
+        if self.has_foreign_parent {
+            return unmovable("its parent is in another namespace, which kvorum doesn't support");
+        }
+        if has_foreign_child {
+            return unmovable("it has a child in another namespace, which kvorum doesn't support");
+        }
 
         // A pending task that no event explains may be a speculative one, which delivers an update.
         let mut warnings = Vec::new();

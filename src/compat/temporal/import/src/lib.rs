@@ -17,6 +17,7 @@ mod source;
 mod target;
 
 mod inspection;
+mod known;
 
 mod runs;
 mod skipped;

@@ -16,8 +16,9 @@ use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
 
 use crate::deployments::read_deployments;
+use crate::known::KnownWorkflow;
 use crate::report::{CopyResult, ImportedNamespace, StepProgress};
-use crate::runs::{KnownWorkflow, RunCopier};
+use crate::runs::RunCopier;
 use crate::schedules::{schedule_ids, visit_schedule, wall_time_ms};
 use crate::source::TemporalSource;
 use crate::target::TargetNamespace;
@@ -76,10 +77,8 @@ impl<'p> NamespaceImport<'p> {
             ..Default::default()
         };
         let original: rpc::DescribeNamespaceResponse = source.call(request).await?;
-        let phase_key = format!(
-            "{PHASE_PREFIX}{}",
-            original.namespace_info.as_ref().map_or("", |info| &info.id)
-        );
+        let original_id = original.namespace_info.as_ref().map_or("", |info| &info.id);
+        let phase_key = format!("{PHASE_PREFIX}{original_id}");
 
         // Compute the settings that the namespace will have.
         let mut skipped = ImportedNamespace {
@@ -92,28 +91,22 @@ impl<'p> NamespaceImport<'p> {
         let attributes = skipped
             .optional::<operator::ListSearchAttributesResponse>(source.call(request).await)?;
         let attributes = attributes.unwrap_or_default().custom_attributes;
-        let settings = merged_settings(
-            original,
-            &attributes,
-            target.settings().await?,
-            &mut skipped,
-        )
-        .map_err(|error| {
-            Error::invalid(format!(
-                "the namespace {name:?} can't be imported: {}",
-                error.message
-            ))
-        })?;
+        let existing = target.settings().await?;
+        let settings =
+            merged_settings(original, &attributes, existing, &mut skipped).map_err(|error| {
+                Error::invalid(format!(
+                    "the namespace {name:?} can't be imported: {}",
+                    error.message
+                ))
+            })?;
 
-        let mut others = settings
-            .data
-            .iter()
-            .filter(|(key, _)| key.starts_with(PHASE_PREFIX) && **key != phase_key);
-        if let Some((key, _)) = others.find(|(_, phase)| *phase != FINISHED) {
-            return Err(Error::invalid(format!(
-                "the namespace {name:?} has an unfinished import from another server ({key}): finish that import first"
-            ))
-            .into());
+        for (key, phase) in &settings.data {
+            if key.starts_with(PHASE_PREFIX) && *key != phase_key && phase != FINISHED {
+                return Err(Error::invalid(format!(
+                    "the namespace {name:?} has an unfinished import from another server ({key}): finish that import first"
+                ))
+                .into());
+            }
         }
 
         let earlier_phase = settings.data.get(&phase_key).cloned().unwrap_or_default();
@@ -124,16 +117,16 @@ impl<'p> NamespaceImport<'p> {
             began_ms: wall_time_ms(),
             is_trial: true,
         };
-        let (workflows, schedules, deployments) = Default::default();
+
         let mut import = Self {
             copier,
             progress,
             phase_key,
             earlier_phase,
             other_runs,
-            workflows,
-            schedules,
-            deployments,
+            workflows: BTreeMap::new(),
+            schedules: BTreeMap::new(),
+            deployments: Vec::new(),
             skipped,
         };
 
@@ -149,7 +142,7 @@ impl<'p> NamespaceImport<'p> {
     pub fn known_runs(&self) -> usize {
         self.workflows
             .values()
-            .map(|known| known.count_runs(false) + known.count_runs(true))
+            .map(|known| known.open_runs() + known.closed_runs())
             .sum()
     }
 
@@ -163,17 +156,15 @@ impl<'p> NamespaceImport<'p> {
         let source = &self.copier.source;
         self.skipped.add_work(source).await?;
         self.skipped.add_settings(source).await?;
-        let queues = BTreeSet::from_iter(
-            self.workflows
-                .values()
-                .flat_map(|workflow| &workflow.queues),
-        );
+
+        let queues: BTreeSet<&String> = self
+            .workflows
+            .values()
+            .flat_map(|workflow| &workflow.queues)
+            .collect();
+        let label = format!("{}: checking task queues", source.namespace);
         for (done, queue) in queues.iter().enumerate() {
-            (self.progress)(
-                &format!("{}: checking task queues", source.namespace),
-                done,
-                Some(queues.len()),
-            );
+            (self.progress)(&label, done, Some(queues.len()));
             self.skipped
                 .add_queue(source, queue, wall_time_ms())
                 .await?;
@@ -236,11 +227,8 @@ impl<'p> NamespaceImport<'p> {
                 .await?;
         }
 
-        target
-            .change(NamespaceChange::Update(Box::new(Proto(update_to(
-                settings,
-            )))))
-            .await?;
+        let update = Box::new(Proto(update_to(settings)));
+        target.change(NamespaceChange::Update(update)).await?;
         self.store_phase(COPYING).await
     }
 
@@ -273,7 +261,8 @@ impl<'p> NamespaceImport<'p> {
 
         // A list of only the open runs can miss a workflow that continues as new between two pages.
         let listing = copier.source.visit_runs("", |run| {
-            workflows.entry(run.execution.clone().unwrap_or_default().workflow_id).or_default().add(run);
+            let id = run.execution.clone().unwrap_or_default().workflow_id;
+            workflows.entry(id).or_default().add(run);
             listed += 1;
             progress(&label, listed, None);
             if other_runs + listed > MAX_RUNS {
@@ -290,7 +279,9 @@ impl<'p> NamespaceImport<'p> {
         let mut visits = Vec::new();
         for (id, known) in workflows.iter_mut() {
             known.shows_use = false;
-            visits.extend(known.needs_visit().then_some((id, known)));
+            if known.needs_visit() {
+                visits.push((id, known));
+            }
         }
 
         let visits = visits
@@ -330,16 +321,14 @@ impl<'p> NamespaceImport<'p> {
 
         // Each round covers one generation.
         while workflows.values().any(|known| !known.orphans.is_empty()) {
-            let ids = BTreeSet::from_iter(
-                workflows
-                    .values_mut()
-                    .flat_map(|known| std::mem::take(&mut known.orphans)),
-            );
-            let open = Vec::from_iter(
-                workflows
-                    .iter_mut()
-                    .filter(|(id, known)| ids.contains(*id) && known.needs_visit()),
-            );
+            let mut ids = BTreeSet::new();
+            for known in workflows.values_mut() {
+                ids.extend(std::mem::take(&mut known.orphans));
+            }
+            let open: Vec<_> = workflows
+                .iter_mut()
+                .filter(|(id, known)| ids.contains(*id) && known.needs_visit())
+                .collect();
             let visits = open
                 .into_iter()
                 .map(|(id, known)| copier.visit(id, known, until));
@@ -450,24 +439,24 @@ impl<'p> NamespaceImport<'p> {
             }
         }
 
-        let [open_runs, closed_runs] = [false, true].map(|is_closed| {
-            let movable = self
-                .workflows
-                .values()
-                .filter(|known| known.obstacle.is_none());
-            Some(
-                movable
-                    .map(|known| known.count_runs(is_closed))
-                    .sum::<usize>(),
-            )
-        });
-        let schedules = Some(self.schedules.values().flatten().count());
-        let worker_deployments = Some(self.deployments.len());
+        let mut open_runs = 0;
+        let mut closed_runs = 0;
+        for known in self.workflows.values() {
+            if known.obstacle.is_none() {
+                open_runs += known.open_runs();
+                closed_runs += known.closed_runs();
+            }
+        }
+        let schedules = self
+            .schedules
+            .values()
+            .filter(|outcome| outcome.is_ok())
+            .count();
         ImportedNamespace {
-            open_runs,
-            closed_runs,
-            schedules,
-            worker_deployments,
+            open_runs: Some(open_runs),
+            closed_runs: Some(closed_runs),
+            schedules: Some(schedules),
+            worker_deployments: Some(self.deployments.len()),
             ..report
         }
     }
@@ -508,8 +497,13 @@ fn keep_families_together(workflows: &mut BTreeMap<String, KnownWorkflow>) {
     }
 
     // Spread the obstacles. Removing an entry of `relatives` ensures that each workflow is handled once.
-    let mut staying = Vec::from_iter(relatives.keys().cloned());
-    staying.retain(|id| workflows.entry(id.clone()).or_default().obstacle.is_some());
+    let mut staying = Vec::new();
+    for id in relatives.keys() {
+        let known = workflows.entry(id.clone()).or_default();
+        if known.obstacle.is_some() {
+            staying.push(id.clone());
+        }
+    }
     while let Some(id) = staying.pop() {
         for (relative, role) in relatives.remove(&id).unwrap_or_default() {
             let known = workflows.entry(relative.clone()).or_default();
@@ -534,40 +528,33 @@ fn merged_settings(
         config.history_archival_state(),
         config.visibility_archival_state(),
     ];
-    let omissions = [
-        (
-            original.is_global_namespace,
-            "kvorum doesn't replicate it to other clusters",
-        ),
-        (
-            archival.contains(&ArchivalState::Enabled),
-            "kvorum has no archival, and archived runs are not copied",
-        ),
-        (
-            config
-                .bad_binaries
-                .is_some_and(|bad| !bad.binaries.is_empty()),
-            "its bad binaries are not copied",
-        ),
-        // These keys are settings, and one of them lets workflows write users' keys.
-        (
-            info.data
-                .extract_if(|key, _| key.starts_with("kvorum."))
-                .count()
-                > 0,
-            "its data with the prefix kvorum. is not copied",
-        ),
-    ];
-    for (_, reason) in omissions.into_iter().filter(|(applies, _)| *applies) {
-        skipped.warn("namespace", &info.name, reason);
+
+    let mut warn = |reason: &str| skipped.warn("namespace", &info.name, reason);
+    if original.is_global_namespace {
+        warn("kvorum doesn't replicate it to other clusters");
+    }
+    if archival.contains(&ArchivalState::Enabled) {
+        warn("kvorum has no archival, and archived runs are not copied");
+    }
+    if config
+        .bad_binaries
+        .is_some_and(|bad| !bad.binaries.is_empty())
+    {
+        warn("its bad binaries are not copied");
+    }
+
+    // These keys are settings, and one of them lets workflows write users' keys.
+    let all_entries = info.data.len();
+    info.data.retain(|key, _| !key.starts_with("kvorum."));
+    if info.data.len() < all_entries {
+        warn("its data with the prefix kvorum. is not copied");
     }
 
     // A shorter retention period would delete runs that the cluster already has.
-    let retention_ms = duration_ms(&config.workflow_execution_retention_ttl).max(
-        existing
-            .as_ref()
-            .map_or(0, |existing| existing.retention_ms),
-    );
+    let mut retention_ms = duration_ms(&config.workflow_execution_retention_ttl);
+    if let Some(existing) = &existing {
+        retention_ms = retention_ms.max(existing.retention_ms);
+    }
     let mut settings = Namespace::register(&rpc::RegisterNamespaceRequest {
         namespace: info.name,
         description: info.description,

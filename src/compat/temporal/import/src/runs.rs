@@ -4,13 +4,13 @@
 //! in *parts* of its history. The target *holds* an open run, which does nothing until it is released. A *trial*
 //! rebuilds the run in memory instead. A workflow is *unsettled* while the source is in the middle of changing it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use prost::Message;
 use tokio::time::Instant;
 
 use crate::inspection::{HistoryInspection, check_description, shows_use};
+use crate::known::{CopiedRun, KnownWorkflow};
 use crate::report::{CopyError, CopyResult};
 use crate::source::{SourcePages, SourceRun, TemporalSource};
 use crate::target::TargetNamespace;
@@ -20,7 +20,6 @@ use kvorum_temporal_workflow::api::enums::HistoryEventFilterType::AllEvent;
 use kvorum_temporal_workflow::api::enums::ParentClosePolicy::{Abandon, RequestCancel};
 use kvorum_temporal_workflow::api::history::history_event::Attributes as Event;
 use kvorum_temporal_workflow::api::is_open;
-use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
 use kvorum_temporal_workflow::machine::{ImportProgress, RunImport, Workflow};
 use kvorum_temporal_workflow::namespace::Namespace;
 use kvorum_temporal_workflow::time::unix_ms;
@@ -34,106 +33,6 @@ const PART_EVENTS: usize = 1_000;
 const CLOSE_MARGIN_MS: u64 = 60_000;
 /// Each workflow gets this time to finish a step, even if others have used up the retry timeout.
 const MIN_SETTLING_TIME: Duration = Duration::from_secs(2);
-
-/// What the import knows about a workflow id of the source.
-#[derive(Default)]
-pub struct KnownWorkflow {
-    /// By run id.
-    runs: BTreeMap<String, KnownRun>,
-    /// The open run that this command has copied, with its number of state transitions.
-    copied: Option<(String, i64)>,
-    /// The workflow ids of the pending children.
-    pub children: Vec<String>,
-    /// The workflow ids of the children to which a recently closed run has applied its close policy.
-    pub orphans: Vec<String>,
-    pub queues: BTreeSet<String>,
-    /// The reason why the workflow can't be moved.
-    pub obstacle: Option<String>,
-    pub warnings: Vec<String>,
-    /// The warnings about closed runs, which a later run doesn't replace.
-    pub closed_warnings: BTreeSet<String>,
-    /// Whether a copied event shows that a client or a worker uses the source.
-    pub shows_use: bool,
-}
-
-#[derive(Default)]
-struct KnownRun {
-    started_ms: u64,
-    is_closed: bool,
-    /// Whether the run is closed and needs no more work.
-    is_finished: bool,
-}
-
-/// The place of a run in the order of copying. Runs are compared field by field, and `false` comes first.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct CopyOrder {
-    /// The source's latest run comes last.
-    is_latest: bool,
-    /// The run that the target has begun comes first.
-    is_new_to_target: bool,
-    started_ms: u64,
-    run_id: String,
-}
-
-impl KnownWorkflow {
-    /// Adds a run that a list or a description has shown.
-    pub fn add(&mut self, info: &WorkflowExecutionInfo) {
-        let run = self
-            .runs
-            .entry(info.execution.clone().unwrap_or_default().run_id)
-            .or_default();
-        // Lists lag behind, and can show a closed run as open.
-        run.is_closed |= !is_open(info.status());
-        run.started_ms = unix_ms(&info.start_time);
-    }
-
-    pub fn count_runs(&self, is_closed: bool) -> usize {
-        self.runs
-            .values()
-            .filter(|run| run.is_closed == is_closed)
-            .count()
-    }
-
-    pub fn needs_visit(&self) -> bool {
-        self.obstacle.is_none()
-            && (self.runs.is_empty() || self.runs.values().any(|run| !run.is_finished))
-    }
-
-    /// Whether the target has a complete copy of an open run, which may be released.
-    pub fn is_releasable(&self) -> bool {
-        self.obstacle.is_none() && self.copied.is_some()
-    }
-
-    /// Records whether the copy of a run is closed. Only an open one needs more work.
-    fn record_copy(&mut self, run_id: &str, is_closed: bool) {
-        if let Some(run) = self.runs.get_mut(run_id) {
-            run.is_closed = is_closed;
-            run.is_finished = is_closed;
-        }
-    }
-
-    /// Remembers the children and the queues of the latest run, if it is open.
-    fn record_latest(&mut self, run: Option<&SourceRun>) {
-        self.children.clear();
-        self.queues.clear();
-        let Some(run) = run else { return };
-        if !is_open(run.info.status()) {
-            return;
-        }
-
-        for child in &run.description.pending_children {
-            self.children.push(child.workflow_id.clone());
-        }
-        for activity in &run.description.pending_activities {
-            if let Some(options) = &activity.activity_options
-                && let Some(queue) = &options.task_queue
-            {
-                self.queues.insert(queue.name.clone());
-            }
-        }
-        self.queues.insert(run.info.task_queue.clone());
-    }
-}
 
 pub struct RunCopier {
     pub source: TemporalSource,
@@ -163,10 +62,11 @@ impl RunCopier {
         }
     }
 
+    /// One attempt of [`visit`](Self::visit).
     async fn attempt(&self, id: &str, known: &mut KnownWorkflow) -> CopyResult<()> {
         checks::id("WorkflowId", id)?;
         // A trial only checks open runs, so it needs no description of a closed workflow.
-        let is_closed = !known.runs.is_empty() && known.count_runs(false) == 0;
+        let is_closed = !known.runs.is_empty() && known.open_runs() == 0;
         let latest = if self.is_trial && is_closed {
             None
         } else {
@@ -182,7 +82,9 @@ impl RunCopier {
             return self.copy_runs(id, latest, known, progress).await;
         }
 
-        if let Some(run) = latest.filter(|run| is_open(run.info.status())) {
+        if let Some(run) = latest
+            && is_open(run.info.status())
+        {
             self.copy_run(&run, known, &ImportProgress::default())
                 .await?;
         }
@@ -192,30 +94,36 @@ impl RunCopier {
     /// Adds a run, and those of its predecessors that no list has shown yet.
     async fn add_chain(&self, latest: &SourceRun, known: &mut KnownWorkflow) -> CopyResult<()> {
         // Follow the first event of each new run to its predecessor, until a run is known or missing.
-        let mut earlier = None;
-        loop {
-            let run: &SourceRun = earlier.as_ref().unwrap_or(latest);
-            let is_new = !known.runs.contains_key(&run.run_id);
-            let first = if is_new {
-                self.source.event(run, AllEvent).await?
-            } else {
-                None
+        let mut predecessor = self.add_run(latest, known).await?;
+        while let Some(run_id) = predecessor {
+            let Some(run) = self.source.describe(&latest.workflow_id, &run_id).await? else {
+                break;
             };
+            predecessor = self.add_run(&run, known).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds a run. If it was not known, returns the id of the run that it continues, if any.
+    async fn add_run(
+        &self,
+        run: &SourceRun,
+        known: &mut KnownWorkflow,
+    ) -> CopyResult<Option<String>> {
+        if known.runs.contains_key(&run.run_id) {
             known.add(&run.info);
-            earlier = match first.and_then(|event| event.attributes) {
-                Some(Event::WorkflowExecutionStartedEventAttributes(started))
-                    if !started.continued_execution_run_id.is_empty() =>
-                {
-                    let previous_id = &started.continued_execution_run_id;
-                    self.source
-                        .describe(&latest.workflow_id, previous_id)
-                        .await?
-                }
-                _ => None,
-            };
-            if earlier.is_none() {
-                return Ok(());
+            return Ok(None);
+        }
+
+        let first_event = self.source.event(run, AllEvent).await?;
+        known.add(&run.info);
+        match first_event.and_then(|event| event.attributes) {
+            Some(Event::WorkflowExecutionStartedEventAttributes(started))
+                if !started.continued_execution_run_id.is_empty() =>
+            {
+                Ok(Some(started.continued_execution_run_id))
             }
+            _ => Ok(None),
         }
     }
 
@@ -253,21 +161,11 @@ impl RunCopier {
             .as_ref()
             .map(|run| run.run_id.clone())
             .unwrap_or_default();
-        let mut order = BTreeSet::new();
-        for (run_id, run) in known.runs.iter().filter(|(_, run)| !run.is_finished) {
-            order.insert(CopyOrder {
-                is_latest: *run_id == latest_id,
-                is_new_to_target: *run_id != progress.run_id,
-                started_ms: run.started_ms,
-                run_id: run_id.clone(),
-            });
-        }
+        let run_ids = known.unfinished_runs(&latest_id, &progress.run_id);
+        let last_copy = known.copied.take();
+        for run_id in run_ids {
+            let is_latest = run_id == latest_id;
 
-        let copied = known.copied.take();
-        for CopyOrder {
-            is_latest, run_id, ..
-        } in order
-        {
             // An earlier command may have finished this run.
             let is_begun = run_id == progress.run_id && progress.is_held;
             if !is_begun && self.target.has_run(id, &run_id).await? {
@@ -285,25 +183,28 @@ impl RunCopier {
                 known.runs.remove(&run_id);
                 continue;
             };
-            let has_latest = !latest_id.is_empty() && progress.run_id == latest_id;
-            if !is_begun && (progress.is_held || has_latest) {
-                // The target's latest run has been deleted from the source, or must be copied again after this run.
-                self.target
-                    .workflow::<()>(id, WorkflowCall::Delete(progress.run_id.clone()))
-                    .await?;
-                known
-                    .runs
-                    .entry(progress.run_id)
-                    .and_modify(|run| run.is_finished = false);
+
+            // The target's latest run has been deleted from the source, or must be copied again after this run. Delete it, and
+            // start over.
+            let target_has_latest = !latest_id.is_empty() && progress.run_id == latest_id;
+            if !is_begun && (progress.is_held || target_has_latest) {
+                let delete = WorkflowCall::Delete(progress.run_id.clone());
+                self.target.workflow::<()>(id, delete).await?;
+                if let Some(deleted) = known.runs.get_mut(&progress.run_id) {
+                    deleted.is_finished = false;
+                }
                 return Box::pin(self.attempt(id, known)).await;
             }
 
             // An open run is copied again only if it has changed since its last copy.
-            let state = Some((run_id.clone(), run.info.state_transition_count));
-            if !is_begun || state != copied {
+            let state = CopiedRun {
+                run_id: run_id.clone(),
+                state_transitions: run.info.state_transition_count,
+            };
+            if !is_begun || last_copy.as_ref() != Some(&state) {
                 progress = self.copy_run(&run, known, &progress).await?;
             }
-            known.copied = if progress.is_held { state } else { None };
+            known.copied = if progress.is_held { Some(state) } else { None };
             if progress.is_held && !is_latest {
                 return Err(CopyError::Unsettled(
                     "its runs have changed during the copy".to_owned(),
@@ -357,20 +258,22 @@ impl RunCopier {
             }
         }
 
-        known.warnings = if is_open {
-            inspection.finish(run)?
-        } else {
-            Vec::new()
-        };
         if is_open {
+            known.warnings = inspection.finish(run)?;
             known.warnings.extend(self.lost_results(run).await?);
-        } else if has_pending_callback(run) {
-            let warning = "Temporal is still delivering a completion callback, and kvorum won't";
-            known.closed_warnings.insert(warning.to_owned());
+        } else {
+            known.warnings = Vec::new();
+            if has_pending_callback(run) {
+                let warning =
+                    "Temporal is still delivering a completion callback, and kvorum won't";
+                known.closed_warnings.insert(warning.to_owned());
+            }
         }
 
         // The target holds an open run until it is released. So its answer shows whether the history has ended as expected.
-        part.description = is_open.then(|| Box::new(Proto(run.description.clone())));
+        if is_open {
+            part.description = Some(Box::new(Proto(run.description.clone())));
+        }
         let progress = self.send(&mut trial, part).await?;
         if progress.is_held != is_open {
             return Err(CopyError::Unmovable(format!(
@@ -386,30 +289,24 @@ impl RunCopier {
         let extended = closed.description.workflow_extended_info.as_ref();
         let was_reset = extended.is_some_and(|extended| !extended.reset_run_id.is_empty());
         let mut outcome = Ok(());
-        for pending in closed
-            .description
-            .pending_children
-            .iter()
-            .filter(|child| child.parent_close_policy() != Abandon)
-        {
+        for pending in &closed.description.pending_children {
+            if pending.parent_close_policy() == Abandon {
+                continue;
+            }
             let id = &pending.workflow_id;
-            let Some(SourceRun {
-                info, description, ..
-            }) = self.source.describe(id, "").await?
-            else {
+            let Some(child) = self.source.describe(id, "").await? else {
                 continue;
             };
 
             // A later run of the child isn't affected, and neither is a child that a reset has passed on.
             let is_affected = !was_reset
-                && info.parent_execution == closed.info.execution
-                && info.first_run_id == pending.run_id
-                && unix_ms(&info.start_time) <= unix_ms(&closed.info.close_time);
+                && child.info.parent_execution == closed.info.execution
+                && child.info.first_run_id == pending.run_id
+                && unix_ms(&child.info.start_time) <= unix_ms(&closed.info.close_time);
+            let child_extended = child.description.workflow_extended_info.as_ref();
             let is_canceled = pending.parent_close_policy() == RequestCancel
-                && description
-                    .workflow_extended_info
-                    .is_none_or(|extended| extended.cancel_requested);
-            if is_affected && is_open(info.status()) && !is_canceled {
+                && child_extended.is_none_or(|extended| extended.cancel_requested);
+            if is_affected && is_open(child.info.status()) && !is_canceled {
                 // If the parent stays in Temporal, so does this child.
                 known.children.push(id.clone());
                 outcome = Err(CopyError::Unsettled(format!(

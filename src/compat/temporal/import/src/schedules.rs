@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::time::Instant;
 
+use crate::known::KnownWorkflow;
 use crate::report::{CopyError, CopyResult};
-use crate::runs::{KnownWorkflow, RunCopier};
+use crate::runs::RunCopier;
 use crate::source::{PAGE_ENTRIES, SourcePages, TemporalSource};
 use kvorum_temporal_scheduler::schedule::{ScheduleRecord, ScheduledRunProgress};
 use kvorum_temporal_server::ScheduleCall;
@@ -59,7 +60,9 @@ pub async fn visit_schedule(
     let quoted = id.replace('\\', "\\\\").replace('\'', "\\'");
     let query = format!("{SCHEDULED_BY_ID} = '{quoted}' AND StartTime > '{since}'");
     let listing = source.visit_runs(&query, |run| {
-        started.extend(run.execution.clone().map(|execution| execution.workflow_id));
+        if let Some(execution) = &run.execution {
+            started.insert(execution.workflow_id.clone());
+        }
         Ok(())
     });
     listing.await?;
@@ -87,27 +90,25 @@ pub async fn visit_schedule(
     }
 
     // Copy the workflows before the schedule. Only a running one is essential.
-    let recent = info
-        .recent_actions
-        .iter()
-        .filter_map(|action| action.start_workflow_result.as_ref());
-    started.extend(
-        recent
-            .chain(&info.running_workflows)
-            .map(|run| run.workflow_id.clone()),
-    );
+    for action in &info.recent_actions {
+        if let Some(run) = &action.start_workflow_result {
+            started.insert(run.workflow_id.clone());
+        }
+    }
+    for run in &info.running_workflows {
+        started.insert(run.workflow_id.clone());
+    }
     let until = Instant::now() + source.retry_timeout;
     for workflow_id in started {
         let known = workflows.entry(workflow_id.clone()).or_default();
         if known.needs_visit() {
             copier.visit(&workflow_id, known, until).await?;
         }
-        if known.obstacle.is_some()
-            && info
-                .running_workflows
-                .iter()
-                .any(|run| run.workflow_id == workflow_id)
-        {
+        let is_running = info
+            .running_workflows
+            .iter()
+            .any(|run| run.workflow_id == workflow_id);
+        if is_running && known.obstacle.is_some() {
             return Err(CopyError::Unmovable(format!(
                 "its running workflow {workflow_id:?} can't be moved"
             )));
@@ -134,17 +135,25 @@ async fn add_hidden_workflow(
         .as_ref()
         .and_then(|schedule| Some(schedule.policies.as_ref()?.overlap_policy()));
     let info = original.info.get_or_insert_default();
-    let last = info
-        .recent_actions
-        .last()
-        .filter(|action| action.start_workflow_status() == Status::Running);
-    if info.running_workflows.is_empty()
-        && policy != Some(ScheduleOverlapPolicy::AllowAll)
-        && let Some(started) = last.and_then(|action| action.start_workflow_result.clone())
-        && let Some(run) = copier.source.describe(&started.workflow_id, "").await?
-        && run.info.first_run_id == started.run_id
-        && (run.info.status() == Status::Paused || unix_ms(&run.info.close_time) >= copier.began_ms)
-    {
+    if !info.running_workflows.is_empty() || policy == Some(ScheduleOverlapPolicy::AllowAll) {
+        return Ok(());
+    }
+
+    // The schedule waits for the workflow of its last action, as long as it believes that one to be running.
+    let Some(action) = info.recent_actions.last() else {
+        return Ok(());
+    };
+    let started = match &action.start_workflow_result {
+        Some(started) if action.start_workflow_status() == Status::Running => started.clone(),
+        _ => return Ok(()),
+    };
+    let Some(run) = copier.source.describe(&started.workflow_id, "").await? else {
+        return Ok(());
+    };
+
+    let is_hidden =
+        run.info.status() == Status::Paused || unix_ms(&run.info.close_time) >= copier.began_ms;
+    if run.info.first_run_id == started.run_id && is_hidden {
         info.running_workflows.push(started);
     }
     Ok(())
@@ -166,6 +175,27 @@ async fn previous_closed_ms(
     Ok(run.and_then(|run| optional_unix_ms(&run.info.close_time)))
 }
 
+/// Returns the outcome of a run if it has completed or failed.
+async fn result_of(
+    source: &TemporalSource,
+    workflow_id: &str,
+    run_id: &str,
+) -> ApiResult<Option<ScheduledRunProgress>> {
+    let Some(run) = source.describe(workflow_id, run_id).await? else {
+        return Ok(None);
+    };
+    if is_open(run.info.status()) {
+        return Ok(None);
+    }
+
+    let close_event = source.event(&run, CloseEvent).await?;
+    let progress = close_event.and_then(ScheduledRunProgress::from_event);
+    match progress {
+        Some(ScheduledRunProgress::Completed(_) | ScheduledRunProgress::Failed(_)) => Ok(progress),
+        _ => Ok(None),
+    }
+}
+
 /// Adds the last result and the last failure, which the next workflow receives, and the latest run of the running workflow.
 async fn add_outcomes(
     copier: &RunCopier,
@@ -185,17 +215,7 @@ async fn add_outcomes(
 
         // The first run is preferred, because the latest one may come from a reset or from another start.
         for run_id in [started.run_id.as_str(), ""] {
-            if let Some(run) = copier.source.describe(&started.workflow_id, run_id).await?
-                && !is_open(run.info.status())
-                && let Some(
-                    progress @ (ScheduledRunProgress::Completed(_)
-                    | ScheduledRunProgress::Failed(_)),
-                ) = copier
-                    .source
-                    .event(&run, CloseEvent)
-                    .await?
-                    .and_then(ScheduledRunProgress::from_event)
-            {
+            if let Some(progress) = result_of(&copier.source, &started.workflow_id, run_id).await? {
                 record.import_progress(progress);
                 break;
             }

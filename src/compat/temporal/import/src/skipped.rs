@@ -56,8 +56,12 @@ impl ImportedNamespace {
             page_size,
             ..Default::default()
         };
-        for_each_listed!(self, source, request, rpc::ListActivityExecutionsResponse, it in executions => {
-            if unix_ms(&it.close_time) > 0 { closed += 1 } else { self.refuse("standalone activity", &it.activity_id, RUNNING) }
+        for_each_listed!(self, source, request, rpc::ListActivityExecutionsResponse, activity in executions => {
+            if unix_ms(&activity.close_time) > 0 {
+                closed += 1;
+            } else {
+                self.refuse("standalone activity", &activity.activity_id, RUNNING);
+            }
         });
 
         let request = rpc::ListNexusOperationExecutionsRequest {
@@ -65,8 +69,12 @@ impl ImportedNamespace {
             page_size,
             ..Default::default()
         };
-        for_each_listed!(self, source, request, rpc::ListNexusOperationExecutionsResponse, it in operations => {
-            if unix_ms(&it.close_time) > 0 { closed += 1 } else { self.refuse("Nexus operation", &it.operation_id, RUNNING) }
+        for_each_listed!(self, source, request, rpc::ListNexusOperationExecutionsResponse, operation in operations => {
+            if unix_ms(&operation.close_time) > 0 {
+                closed += 1;
+            } else {
+                self.refuse("Nexus operation", &operation.operation_id, RUNNING);
+            }
         });
 
         let request = rpc::ListBatchOperationsRequest {
@@ -74,8 +82,12 @@ impl ImportedNamespace {
             page_size,
             ..Default::default()
         };
-        for_each_listed!(self, source, request, rpc::ListBatchOperationsResponse, it in operation_info => {
-            if it.state() != BatchOperationState::Running { closed += 1 } else { self.refuse("batch operation", &it.job_id, RUNNING) }
+        for_each_listed!(self, source, request, rpc::ListBatchOperationsResponse, batch in operation_info => {
+            if batch.state() == BatchOperationState::Running {
+                self.refuse("batch operation", &batch.job_id, RUNNING);
+            } else {
+                closed += 1;
+            }
         });
 
         if closed > 0 {
@@ -115,8 +127,8 @@ impl ImportedNamespace {
             page_size,
             ..Default::default()
         };
-        for_each_listed!(self, source, request, rpc::ListWorkerDeploymentsResponse, it in worker_deployments => {
-            names.insert(it.name)
+        for_each_listed!(self, source, request, rpc::ListWorkerDeploymentsResponse, deployment in worker_deployments => {
+            names.insert(deployment.name)
         });
         Ok(names)
     }
@@ -129,15 +141,15 @@ impl ImportedNamespace {
             page_size,
             ..Default::default()
         };
-        for_each_listed!(self, source, request, operator::ListNexusEndpointsResponse, it in endpoints => {
-            self.warn("Nexus endpoint", &it.spec.unwrap_or_default().name, "it is not copied: create it again")
+        for_each_listed!(self, source, request, operator::ListNexusEndpointsResponse, endpoint in endpoints => {
+            self.warn("Nexus endpoint", &endpoint.spec.unwrap_or_default().name, "it is not copied: create it again")
         });
         let request = rpc::ListWorkflowRulesRequest {
             namespace: name.clone(),
             ..Default::default()
         };
-        for_each_listed!(self, source, request, rpc::ListWorkflowRulesResponse, it in rules => {
-            self.warn("workflow rule", &it.spec.unwrap_or_default().id, "kvorum has no workflow rules")
+        for_each_listed!(self, source, request, rpc::ListWorkflowRulesResponse, rule in rules => {
+            self.warn("workflow rule", &rule.spec.unwrap_or_default().id, "kvorum has no workflow rules")
         });
         Ok(())
     }

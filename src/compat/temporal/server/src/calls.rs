@@ -1,5 +1,8 @@
 //! The calls that any node sends to the engine of a shard. The API has validated them.
 //!
+//! [`ShardCall`] is the outermost type. It contains the calls for one kind of object, such as a [`WorkflowCall`]. The
+//! engine dispatches them in `engine::serve`.
+//!
 //! Nodes of different versions exchange these types. Add variants only at the end, and don't change their fields.
 
 use std::collections::{BTreeMap, HashMap};
@@ -36,6 +39,23 @@ kvorum_types::messages!(
     worker_token: WorkerToken,
 );
 
+// These aliases name the fields of the variants below.
+type NamespaceName = String;
+/// An empty id stands for the latest run.
+type RunId = String;
+type WorkerIdentity = String;
+/// The longest time for which a call waits.
+type WaitMs = u64;
+type StartDelayMs = u64;
+type FirstPartition = u8;
+type MaxEntries = usize;
+type PollId = u128;
+type QueryId = u128;
+/// Distinguishes a namespace from an earlier one with the same name.
+type RegistrationId = u128;
+/// A revision of a namespace's deployments.
+type Revision = u64;
+
 /// The comment on each variant names the type of the reply, unless it is `()` or the response to the request.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ShardCall {
@@ -45,32 +65,31 @@ pub enum ShardCall {
     /// Waits until the queue has tasks, and returns their number as `usize`.
     /// Also contains the partition at which the sender expects the next shard.
     Peek(TaskPoll, u16),
-    /// Ends the poll with this id, because its worker has disconnected.
-    CancelPoll(u128),
+    /// Ends a poll whose worker has disconnected.
+    CancelPoll(PollId),
     /// Records that the worker of a sticky queue has stopped.
     CloseQueue(QueueName),
     /// Returns a `QueueReport`. It has statistics only if the flag is set.
     DescribeQueue(QueueName, bool),
     /// Returns `Option<Namespace>`.
-    ReadNamespace(String),
-    ChangeNamespace(String, Box<NamespaceChange>),
-    /// Contains the name after which the page begins, and the size of the page. Returns a `ListPage`.
-    ListNamespaces(Bytes, usize),
-    /// Contains the first partition to read. Returns a `ListPage`, and the next partition to read as `Option<u8>`.
-    List(u8, Box<ListScan>),
-    /// Contains the first partition to read. Returns a `CountProgress`.
-    CountRuns(u8, Box<ListScan>, Timestamp),
+    ReadNamespace(NamespaceName),
+    ChangeNamespace(NamespaceName, Box<NamespaceChange>),
+    /// Returns a `ListPage` of the namespaces whose names follow these bytes.
+    ListNamespaces(Bytes, MaxEntries),
+    /// Returns a `ListPage`, and the next partition to read as `Option<u8>`.
+    List(FirstPartition, Box<ListScan>),
+    /// Returns a `CountProgress`.
+    CountRuns(FirstPartition, Box<ListScan>, Timestamp),
     Endpoints(EndpointCall),
     Schedule(ObjectName, Box<ScheduleCall>),
     Batch(ObjectName, Box<BatchOperationCall>),
-    /// Contains a namespace and a revision of its deployments. Returns whether the waiting tasks follow it, as `bool`.
-    Reroute(String, u64),
+    /// Moves the waiting tasks to their new versions. Returns whether they all follow the revision, as `bool`.
+    Reroute(NamespaceName, Revision),
     /// Makes the shard read the settings of a namespace again.
-    RefreshNamespace(String),
+    RefreshNamespace(NamespaceName),
     /// Returns the `Duration` until the permits may be used.
     ReservePermits(QueueRate),
-    /// Contains the name and the registration id of a namespace.
-    Heartbeats((String, u128), HeartbeatCall),
+    Heartbeats((NamespaceName, RegistrationId), HeartbeatCall),
 }
 
 impl ShardCall {
@@ -90,7 +109,7 @@ impl ShardCall {
     }
 }
 
-/// Calls that wait contain their time limit in milliseconds.
+/// A call about one workflow, standalone activity or standalone Nexus operation.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum WorkflowCall {
     /// Returns `Proto<StartWorkflowExecutionResponse>`.
@@ -104,19 +123,19 @@ pub enum WorkflowCall {
     Terminate(Proto<rpc::TerminateWorkflowExecutionRequest>),
     /// Returns the id of the new run.
     Reset(Proto<rpc::ResetWorkflowExecutionRequest>),
-    /// Terminates and deletes the run with this id. In all calls, an empty id stands for the latest run.
-    Delete(String),
-    /// Contains the run id, and returns `Proto<DescribeWorkflowExecutionResponse>`.
-    Describe(String),
-    History(Proto<rpc::GetWorkflowExecutionHistoryRequest>, u64),
+    /// Terminates and deletes a run.
+    Delete(RunId),
+    /// Returns `Proto<DescribeWorkflowExecutionResponse>`.
+    Describe(RunId),
+    History(Proto<rpc::GetWorkflowExecutionHistoryRequest>, WaitMs),
     ReverseHistory(Proto<rpc::GetWorkflowExecutionHistoryReverseRequest>),
-    Query(Proto<rpc::QueryWorkflowRequest>, u64),
+    Query(Proto<rpc::QueryWorkflowRequest>, WaitMs),
     /// Without `request.input`, only waits for an update that was sent earlier.
-    Update(Proto<rpc::UpdateWorkflowExecutionRequest>, u64),
+    Update(Proto<rpc::UpdateWorkflowExecutionRequest>, WaitMs),
     UpdateWithStart(
         Proto<rpc::StartWorkflowExecutionRequest>,
         Proto<rpc::UpdateWorkflowExecutionRequest>,
-        u64,
+        WaitMs,
     ),
     CompleteTask(
         WorkerToken,
@@ -124,18 +143,17 @@ pub enum WorkflowCall {
         Option<CommandRejection>,
     ),
     FailTask(WorkerToken, Proto<rpc::RespondWorkflowTaskFailedRequest>),
-    AnswerQuery(u128, Proto<rpc::RespondQueryTaskCompletedRequest>),
-    /// Contains the worker's identity, and returns an `ActivityStatus`.
-    ReportActivity(WorkerToken, String, ActivityReport),
+    AnswerQuery(QueryId, Proto<rpc::RespondQueryTaskCompletedRequest>),
+    /// Returns an `ActivityStatus`.
+    ReportActivity(WorkerToken, WorkerIdentity, ActivityReport),
     /// Makes a task ready again that didn't reach its worker.
     ReturnTask(WorkerToken),
-    /// Contains the run id.
-    ForgetStickyQueue(String),
+    ForgetStickyQueue(RunId),
     /// Returns the id of the run if the message starts a child.
     Receive(OutboxMessage),
     Nexus(NexusCall),
-    /// Contains the run id, and returns `Option<Proto<DescribeNexusOperationExecutionResponse>>`.
-    DescribeOperation(String, OperationWait, u64),
+    /// Returns `Option<Proto<DescribeNexusOperationExecutionResponse>>`.
+    DescribeOperation(RunId, OperationWait, WaitMs),
     /// Returns an `ImportProgress`.
     Import(RunImport),
     ImportProgress,
@@ -145,15 +163,15 @@ pub enum WorkflowCall {
     Prepare(TxnOperations),
     /// Returns `Proto<ActivityOptions>`.
     ControlActivities(ActivityControl),
-    /// Starts a standalone activity after a delay in milliseconds. Returns `Proto<StartActivityExecutionResponse>`.
+    /// Starts a standalone activity. Returns `Proto<StartActivityExecutionResponse>`.
     StartActivity(
         Proto<rpc::StartWorkflowExecutionRequest>,
         Box<Proto<ActivityTaskScheduledEventAttributes>>,
-        u64,
+        StartDelayMs,
     ),
-    DescribeActivity(Proto<rpc::DescribeActivityExecutionRequest>, u64),
-    /// Contains the run id, and returns `Proto<PollActivityExecutionResponse>`.
-    ActivityOutcome(String, u64),
+    DescribeActivity(Proto<rpc::DescribeActivityExecutionRequest>, WaitMs),
+    /// Returns `Proto<PollActivityExecutionResponse>`.
+    ActivityOutcome(RunId, WaitMs),
     /// Pauses the run if the flag is true, and otherwise unpauses it.
     SetPaused(bool, Proto<rpc::PauseWorkflowExecutionRequest>),
     UpdateOptions(Proto<rpc::UpdateWorkflowExecutionOptionsRequest>),
@@ -261,10 +279,10 @@ pub struct WorkerScan {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum NexusCall {
     /// Contains the namespace for which the worker is authorized.
-    Complete(WorkerToken, String, Box<Proto<nexus::Response>>),
+    Complete(WorkerToken, NamespaceName, Box<Proto<nexus::Response>>),
     Fail(WorkerToken, Box<Proto<rpc::RespondNexusTaskFailedRequest>>),
     /// Contains the namespace of the run that sends the outcome.
-    Callback(String, Box<CallbackReceiver>, NexusOutcome),
+    Callback(NamespaceName, Box<CallbackReceiver>, NexusOutcome),
     Start(Box<Proto<rpc::StartNexusOperationExecutionRequest>>),
     Cancel(Proto<rpc::RequestCancelNexusOperationExecutionRequest>),
     Terminate(Proto<rpc::TerminateNexusOperationExecutionRequest>),
@@ -330,7 +348,7 @@ pub enum NamespaceChange {
     Delete,
     Deployment(DeploymentRequest),
     /// All shards follow this revision of the deployments.
-    Propagated(u64),
+    Propagated(Revision),
     ConfigureQueue(Box<Proto<rpc::UpdateTaskQueueConfigRequest>>),
     /// Like `Deployment`, but atomically deletes this unused version if the request needs room for a new one.
     ReplaceVersion(WorkerVersion, DeploymentRequest),

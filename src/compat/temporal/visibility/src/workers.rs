@@ -28,9 +28,15 @@ impl ListQuery {
 
 impl Searchable for WorkerHeartbeat {
     fn values(&self, name: &str, _: IndexedValueType) -> Vec<AttributeValue> {
-        let text = |text: &str| (!text.is_empty()).then(|| AttributeValue::String(text.to_owned()));
+        let text = |text: &str| {
+            if text.is_empty() {
+                None
+            } else {
+                Some(AttributeValue::String(text.to_owned()))
+            }
+        };
         let time = |time: Timestamp| AttributeValue::nanoseconds(time.seconds, time.nanos);
-        Vec::from_iter(match name {
+        let value = match name {
             "WorkerInstanceKey" => text(&self.worker_instance_key),
             "WorkerIdentity" => text(&self.worker_identity),
             "HostName" => self
@@ -52,6 +58,10 @@ impl Searchable for WorkerHeartbeat {
             "StartTime" => self.start_time.map(time),
             "HeartbeatTime" => self.heartbeat_time.map(time),
             _ => None,
-        })
+        };
+        match value {
+            Some(value) => vec![value],
+            None => Vec::new(),
+        }
     }
 }

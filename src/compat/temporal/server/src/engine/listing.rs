@@ -3,9 +3,11 @@
 //! The *position* of a run or a schedule in its list is the part of its key after the namespace.
 //!
 //! This file also counts runs. Both kinds of call have a time budget: they may stop early, and return the partition or
-//! the position at which the next call continues.
+//! the position at which the next call continues. A *step* is one row, or one step of the index's scanner. A *slow*
+//! query is so long that even a single row may take long, so its rows are evaluated outside of the async runtime.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -46,26 +48,25 @@ const MAX_SLOW_CALL_TIME: Duration = Duration::from_secs(5);
 /// A list takes only the partitions whose first rows it can read in this time, and leaves the others to the next call.
 const MAX_PARTITIONS_TIME: Duration = Duration::from_millis(2_500);
 
-/// Calls `visit` for each row, until it returns false. Returns whether it has always returned true. If `is_slow` is
-/// true, even a single row may take long.
+/// Calls `visit` for each row, until it breaks. Returns whether it has.
 async fn visit_rows(
     evaluations: &ComputeLimiter,
     rows: ListRows,
     is_slow: bool,
-    mut visit: impl FnMut(Bytes, Bytes) -> Result<bool> + Send,
-) -> Result<bool> {
+    mut visit: impl FnMut(Bytes, Bytes) -> Result<ControlFlow<()>> + Send,
+) -> Result<ControlFlow<()>> {
     let began = Instant::now();
     for (key, row) in rows {
-        let continues = if is_slow || began.elapsed() > MAX_INLINE_TIME {
+        let flow = if is_slow || began.elapsed() > MAX_INLINE_TIME {
             evaluations.run(|| visit(key, row)).await?
         } else {
             visit(key, row)?
         };
-        if !continues {
-            return Ok(false);
+        if flow.is_break() {
+            return Ok(flow);
         }
     }
-    Ok(true)
+    Ok(ControlFlow::Continue(()))
 }
 
 fn is_slow(scan: &ListScan) -> bool {
@@ -107,7 +108,7 @@ impl RunListBudget {
     }
 
     /// Counts a step that the next call would not have to repeat, and returns whether the call must end.
-    fn is_spent(&mut self) -> bool {
+    fn ends_after_step(&mut self) -> bool {
         self.steps += 1;
         let until = if self.steps > self.min_steps {
             self.until
@@ -145,8 +146,10 @@ async fn add_runs(
 
     // Take steps until the page is full, or the time is up. Only a page that has advanced may end early.
     let mut budget = RunListBudget::new(began, is_slow(scan));
-    while let Some(position) = scanner.position().filter(|position| page.covers(position)) {
-        if position > scan.after && budget.is_spent() {
+    while let Some(position) = scanner.position()
+        && page.covers(&position)
+    {
+        if position > scan.after && budget.ends_after_step() {
             page.end_at(position);
             break;
         }
@@ -157,14 +160,19 @@ async fn add_runs(
             if is_covered && query.matches(&run) {
                 page.insert(position.clone(), run.encode_to_vec().into());
             }
-            let is_last = budget.is_spent();
-            if is_last {
+            if budget.ends_after_step() {
                 page.end_at(position);
+                return Ok(ControlFlow::Break(()));
             }
-            Ok(is_covered && !is_last)
+            if !is_covered {
+                return Ok(ControlFlow::Break(()));
+            }
+            Ok(ControlFlow::Continue(()))
         };
-        let found = scanner.step().await?;
-        visit_rows(evaluations, found.rows, is_slow(scan), visit).await?;
+
+        // After a break, the page doesn't cover the remaining rows.
+        let candidates = scanner.step().await?;
+        let _ = visit_rows(evaluations, candidates.rows, is_slow(scan), visit).await?;
     }
     Ok(partitions.next())
 }
@@ -179,7 +187,7 @@ impl WorkflowEngine {
         let _permit = self.limits.scans.acquire(&CallMemory::current()).await;
         let snapshot = self.list_snapshot("list", self.store.now().await?);
         let mut page = ListPage::new(scan.max_entries);
-        let mut partitions = self.partitions_from(first_partition);
+        let partitions = self.partitions_from(first_partition);
         let next = match scan.kind {
             ListKind::Runs | ListKind::Standalone(_) => {
                 let on_marked = |marked: BTreeSet<u8>| self.index_soon(marked);
@@ -198,20 +206,18 @@ impl WorkflowEngine {
                     .await?
             }
             ListKind::Batches => {
-                let began = Instant::now();
-                for partition in partitions.by_ref() {
-                    self.add_batches(&mut page, partition, scan, snapshot.at)
-                        .await?;
-                    if began.elapsed() > MAX_PARTITIONS_TIME {
-                        break;
-                    }
-                }
-                partitions.next()
+                self.add_batches(&mut page, partitions, scan, snapshot.at)
+                    .await?
             }
         };
 
-        // After this shard, the list continues in the next one. The last shard ends at 256, which becomes `None`.
-        Ok((page, next.or(u8::try_from(self.partitions.end).ok())))
+        // After this shard, the list continues in the next one.
+        Ok((page, next.or(self.next_shard_partition())))
+    }
+
+    /// Returns the first partition of the next shard, or `None` if this is the last shard, which ends at 256.
+    fn next_shard_partition(&self) -> Option<u8> {
+        u8::try_from(self.partitions.end).ok()
     }
 
     /// Stops reading a partition once further rows would fall beyond the end of the page. Returns the first partition that is
@@ -228,12 +234,9 @@ impl WorkflowEngine {
         let prefix_bytes = namespace_prefix(0, 0, namespace).len();
         let mut budget = RunListBudget::new(Instant::now(), true);
         for partition in partitions.by_ref() {
-            let mut rest = Some(listed_range(
-                partition,
-                WORKFLOW_SCHEDULE,
-                namespace,
-                &scan.after,
-            ));
+            let keys = listed_range(partition, WORKFLOW_SCHEDULE, namespace, &scan.after);
+            let mut rest = Some(keys);
+
             // Each partition gets the minimum number of steps, so that the page advances.
             budget.steps = 0;
             while let Some(range) = rest {
@@ -241,19 +244,20 @@ impl WorkflowEngine {
                 let visit = |key: Bytes, row: Bytes| {
                     let position = key.slice(prefix_bytes..);
                     if !page.covers(&position) {
-                        return Ok(false);
+                        return Ok(ControlFlow::Break(()));
                     }
-                    let entry = codec::decode::<ScheduleRecord>(&row, "a schedule")?
-                        .list_entry(self.clock.now_ms());
+                    let schedule: ScheduleRecord = codec::decode(&row, "a schedule")?;
+                    let entry = schedule.list_entry(self.clock.now_ms());
                     if query.matches(&entry) {
                         page.insert(position.clone(), entry.encode_to_vec().into());
                     }
-                    if budget.is_spent() {
+                    if budget.ends_after_step() {
                         page.end_at(position);
                     }
-                    Ok(true)
+                    Ok(ControlFlow::Continue(()))
                 };
-                if !visit_rows(&self.limits.evaluations, rows, true, visit).await? {
+                let flow = visit_rows(&self.limits.evaluations, rows, true, visit).await?;
+                if flow.is_break() {
                     break;
                 }
                 rest = next;
@@ -266,20 +270,35 @@ impl WorkflowEngine {
         Ok(partitions.next())
     }
 
-    /// Batch operations are listed from the newest to the oldest, so each page reads all of them.
+    /// Returns the first partition that is left to the next call.
     async fn add_batches(
+        &self,
+        page: &mut ListPage,
+        mut partitions: impl Iterator<Item = u8>,
+        scan: &ListScan,
+        at: Timestamp,
+    ) -> Result<Option<u8>> {
+        let began = Instant::now();
+        for partition in partitions.by_ref() {
+            self.add_partition_batches(page, partition, scan, at)
+                .await?;
+            if began.elapsed() > MAX_PARTITIONS_TIME {
+                break;
+            }
+        }
+        Ok(partitions.next())
+    }
+
+    /// Batch operations are listed from the newest to the oldest, so each page reads all of them.
+    async fn add_partition_batches(
         &self,
         page: &mut ListPage,
         partition: u8,
         scan: &ListScan,
         at: Timestamp,
     ) -> Result<()> {
-        let mut range = Some(listed_range(
-            partition,
-            WORKFLOW_BATCH,
-            &scan.namespace.name,
-            &[],
-        ));
+        let keys = listed_range(partition, WORKFLOW_BATCH, &scan.namespace.name, &[]);
+        let mut range = Some(keys);
         while let Some(rows) = self.store.next_page(&mut range, at, READ_ROWS).await? {
             for (_, row) in rows {
                 let batch: BatchOperationRecord = codec::decode(&row.value, "a batch operation")?;
@@ -310,10 +329,8 @@ impl WorkflowEngine {
         let mut budget = RunListBudget::new(Instant::now(), is_slow(scan));
         for partition in self.partitions_from(first_partition) {
             if partition != first_partition && Instant::now() > budget.until {
-                return Ok(CountProgress {
-                    counts,
-                    next: Some((partition, Bytes::new())),
-                });
+                let next = Some((partition, Bytes::new()));
+                return Ok(CountProgress { counts, next });
             }
 
             // All runs up to this position have been counted.
@@ -325,32 +342,34 @@ impl WorkflowEngine {
             counts.merge(scanner.open(partition, &last).await?);
             self.index_soon(std::mem::take(&mut scanner.marked));
             while let Some(position) = scanner.position() {
-                if position > last && budget.is_spent() {
-                    return Ok(CountProgress {
-                        counts,
-                        next: Some((partition, position)),
-                    });
+                if position > last && budget.ends_after_step() {
+                    let next = Some((partition, position));
+                    return Ok(CountProgress { counts, next });
                 }
 
-                let found = scanner.step().await?;
-                counts.merge(found.counted);
+                // A step returns runs that are known to match, and rows for which the query must be evaluated.
+                let candidates = scanner.step().await?;
+                counts.merge(candidates.counted);
                 let visit = |position: Bytes, row: Bytes| {
                     let run = decode_listing(&row)?;
                     counts.add(run.status, query.matches(&run).into());
                     last = position;
-                    Ok(!budget.is_spent())
+                    if budget.ends_after_step() {
+                        return Ok(ControlFlow::Break(()));
+                    }
+                    Ok(ControlFlow::Continue(()))
                 };
-                if !visit_rows(&self.limits.evaluations, found.rows, is_slow(scan), visit).await? {
-                    return Ok(CountProgress {
-                        counts,
-                        next: Some((partition, last)),
-                    });
+                let evaluations = &self.limits.evaluations;
+                let flow = visit_rows(evaluations, candidates.rows, is_slow(scan), visit).await?;
+                if flow.is_break() {
+                    let next = Some((partition, last));
+                    return Ok(CountProgress { counts, next });
                 }
             }
         }
 
-        let next = u8::try_from(self.partitions.end)
-            .ok()
+        let next = self
+            .next_shard_partition()
             .map(|partition| (partition, Bytes::new()));
         Ok(CountProgress { counts, next })
     }

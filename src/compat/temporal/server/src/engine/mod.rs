@@ -47,5 +47,5 @@ mod process;
 mod serve;
 
 pub use state::{EngineLimits, WorkflowEngine};
-pub use updates::multi_operation_error;
+pub use updates::{start_failed, update_failed};
 pub use workers::queue_labels;

@@ -1,4 +1,11 @@
 //! Serves the calls that the API of any node sends to this engine.
+//!
+//! ```text
+//! serve ── in a task of its own ──> serve_call ──> serve_workflow, serve_schedule, a list, a poll, ...
+//! ```
+//!
+//! A call has two time limits. At its `deadline`, the sender gives up. Its `limit` bounds the time for which it waits on
+//! purpose, such as a long poll, and is cancelled when the sender disconnects or the engine stops.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,12 +52,13 @@ pub(super) async fn until_abandoned<T>(
     deadline: Instant,
     step: impl Future<Output = T>,
 ) -> Result<T> {
-    let late =
-        |_| Error::unavailable("the workflow engine was busy until the deadline: retry later");
-    timeout_at(deadline, limit.cancelled.run_until_cancelled(step))
-        .await
-        .map_err(late)?
-        .ok_or_else(stopped)
+    match timeout_at(deadline, limit.cancelled.run_until_cancelled(step)).await {
+        Ok(Some(result)) => Ok(result),
+        Ok(None) => Err(stopped()),
+        Err(_) => Err(Error::unavailable(
+            "the workflow engine was busy until the deadline: retry later",
+        )),
+    }
 }
 
 /// Serves a call that only reads, and can therefore end when its caller has gone.
@@ -94,10 +102,10 @@ impl WorkflowEngine {
             let _ = sender.send(reply);
         }));
 
-        let reply = match reply
-            .await
-            .map_err(|_| Error::undetermined("the workflow engine has failed"))?
-        {
+        let Ok(reply) = reply.await else {
+            return Err(Error::undetermined("the workflow engine has failed"));
+        };
+        let reply = match reply {
             Err(error) if error.code == ApiCode::Unavailable => {
                 return Err(Error::unavailable(error.message));
             }
@@ -105,12 +113,10 @@ impl WorkflowEngine {
         };
 
         // The sender learns the shard's boundaries from each reply, and so follows splits and merges.
-        let first_partition = self.partitions.start.into();
-        let end_partition = self.partitions.end.into();
         Ok(v1::WorkflowReply {
             body: codec::encode_message(&reply).into(),
-            first_partition,
-            end_partition,
+            first_partition: self.partitions.start.into(),
+            end_partition: self.partitions.end.into(),
         })
     }
 
@@ -122,14 +128,12 @@ impl WorkflowEngine {
         cancelled: CancellationToken,
     ) -> ApiResult<Bytes> {
         // A split may have moved the partition to another shard.
-        if call
-            .partition()
-            .is_some_and(|partition| !self.partitions.contains(&partition.into()))
+        if let Some(partition) = call.partition()
+            && !self.partitions.contains(&partition.into())
         {
             return Err(stopped().into());
         }
 
-        // `limit` bounds the time for which a call waits on purpose, such as a long poll.
         let until = Instant::now() + Duration::from_millis(wait_ms(&call).min(MAX_WAIT_MS));
         let limit = WaitDeadline { until, cancelled };
         match call {
@@ -141,7 +145,9 @@ impl WorkflowEngine {
             ShardCall::Peek(_, end) if self.partitions.end < end => encode(Ok(0_usize)),
             ShardCall::Peek(poll, _) => encode(self.peek(&poll, &limit).await),
             ShardCall::CancelPoll(id) => {
-                self.polls.lock().get(&id).inspect(|poll| poll.cancel());
+                if let Some(poll) = self.polls.lock().get(&id) {
+                    poll.cancel();
+                }
                 encode(Ok(()))
             }
             ShardCall::CloseQueue(queue) => {
@@ -156,12 +162,8 @@ impl WorkflowEngine {
                 Box::pin(self.heartbeats.serve(namespace, call)).await
             }
             ShardCall::DescribeQueue(queue, has_stats) => {
-                read(
-                    &limit,
-                    deadline,
-                    Box::pin(self.describe_queue(&queue, has_stats)),
-                )
-                .await
+                let report = Box::pin(self.describe_queue(&queue, has_stats));
+                read(&limit, deadline, report).await
             }
             ShardCall::Reroute(name, revision) => {
                 encode(Box::pin(self.reroute(&name, revision)).await)
@@ -171,44 +173,30 @@ impl WorkflowEngine {
                 encode(self.change_namespace(&name, *change).await)
             }
             ShardCall::ListNamespaces(after, max_entries) => {
-                read(
-                    &limit,
-                    deadline,
-                    Box::pin(self.list_namespaces(&after, max_entries)),
-                )
-                .await
+                let page = Box::pin(self.list_namespaces(&after, max_entries));
+                read(&limit, deadline, page).await
             }
             ShardCall::List(partition, scan) => {
                 read(&limit, deadline, Box::pin(self.list(partition, &scan))).await
             }
             ShardCall::CountRuns(partition, scan, at) => {
-                read(
-                    &limit,
-                    deadline,
-                    Box::pin(self.count_runs(partition, &scan, at)),
-                )
-                .await
+                let count = Box::pin(self.count_runs(partition, &scan, at));
+                read(&limit, deadline, count).await
             }
             ShardCall::Endpoints(EndpointCall::List {
                 from_id,
                 max_entries,
             }) => {
-                read(
-                    &limit,
-                    deadline,
-                    Box::pin(self.list_endpoints(&from_id, max_entries).map_ok(Proto)),
-                )
-                .await
+                let page = Box::pin(self.list_endpoints(&from_id, max_entries).map_ok(Proto));
+                read(&limit, deadline, page).await
             }
             ShardCall::Endpoints(EndpointCall::Find { id, name }) => {
-                encode(Ok(Box::pin(self.find_endpoint(&id, &name))
-                    .await?
-                    .map(Proto)))
+                let endpoint = Box::pin(self.find_endpoint(&id, &name)).await?;
+                encode(Ok(endpoint.map(Proto)))
             }
             ShardCall::Endpoints(EndpointCall::Change(id, change)) => {
-                encode(Ok(Box::pin(self.change_endpoint(&id, *change))
-                    .await?
-                    .map(Proto)))
+                let endpoint = Box::pin(self.change_endpoint(&id, *change)).await?;
+                encode(Ok(endpoint.map(Proto)))
             }
             ShardCall::Schedule(name, call) => {
                 Box::pin(self.serve_schedule(&name, *call, &limit, deadline)).await
@@ -217,6 +205,7 @@ impl WorkflowEngine {
         }
     }
 
+    /// Dispatches a call about one workflow. An empty run id stands for its latest run.
     async fn serve_workflow(
         &self,
         name: &ObjectName,
@@ -227,30 +216,30 @@ impl WorkflowEngine {
             WorkflowCall::Start(request, signal) => {
                 encode_proto(self.start(name, &request, signal.as_deref()).await)
             }
-            WorkflowCall::Signal(request) => encode(
-                self.change_run(name, run_id_in(&request.workflow_execution), |run| {
-                    run.signal(&request)
-                        .map(|()| run.workflow().run().id.clone())
+            WorkflowCall::Signal(request) => {
+                let run_id = run_id_in(&request.workflow_execution);
+                self.serve_change(name, run_id, |run| {
+                    run.signal(&request)?;
+                    Ok(run.workflow().run().id.clone())
                 })
-                .await,
-            ),
+                .await
+            }
             WorkflowCall::Cancel(request) => {
+                let run_id = run_id_in(&request.workflow_execution);
                 match self
-                    .change_run(name, run_id_in(&request.workflow_execution), |run| {
-                        run.cancel(&request)
-                    })
+                    .change_run(name, run_id, |run| run.cancel(&request))
                     .await
                 {
+                    // Cancelling a run that has closed is not an error.
                     Err(error) if error == ApiError::completed() => encode(Ok(())),
-                    cancelled => encode(cancelled),
+                    result => encode(result),
                 }
             }
-            WorkflowCall::Terminate(request) => encode(
-                self.change_run(name, run_id_in(&request.workflow_execution), |run| {
-                    run.terminate(&request)
-                })
-                .await,
-            ),
+            WorkflowCall::Terminate(request) => {
+                let run_id = run_id_in(&request.workflow_execution);
+                self.serve_change(name, run_id, |run| run.terminate(&request))
+                    .await
+            }
             WorkflowCall::Reset(request) => encode(self.reset(name, &request).await),
             WorkflowCall::UpdateOptions(request) => {
                 encode_proto(Box::pin(self.update_options(name, &request)).await)
@@ -272,60 +261,73 @@ impl WorkflowEngine {
             WorkflowCall::UpdateWithStart(start, update, _) => {
                 encode_proto(self.update_with_start(name, start.0, update.0, limit).await)
             }
-            WorkflowCall::CompleteTask(token, request, rejection) => encode_proto(
-                self.complete_task(&token, &request, rejection.as_ref())
-                    .await,
-            ),
-            WorkflowCall::FailTask(token, it) => encode(
-                self.change_run(name, "", |run| run.report_task_failure(&token, &it))
-                    .await,
-            ),
+            WorkflowCall::CompleteTask(token, request, rejection) => {
+                let rejection = rejection.as_ref();
+                encode_proto(self.complete_task(&token, &request, rejection).await)
+            }
+            WorkflowCall::FailTask(token, request) => {
+                self.serve_change(name, "", |run| run.report_task_failure(&token, &request))
+                    .await
+            }
             WorkflowCall::AnswerQuery(id, answer) => encode(self.answer_query(id, answer.0)),
-            WorkflowCall::ReportActivity(token, identity, report) => encode(
-                self.change_run(name, &token.run_id, |run| {
+            WorkflowCall::ReportActivity(token, identity, report) => {
+                self.serve_change(name, &token.run_id, |run| {
                     run.report_activity(&token, &identity, report.clone())
                 })
-                .await,
-            ),
+                .await
+            }
             WorkflowCall::ReturnTask(token) => encode(self.return_task(&token).await),
-            WorkflowCall::ForgetStickyQueue(run_id) => encode(
-                self.change_run(name, &run_id, |run| run.forget_sticky_queue(&run_id))
-                    .await,
-            ),
+            WorkflowCall::ForgetStickyQueue(run_id) => {
+                self.serve_change(name, &run_id, |run| run.forget_sticky_queue(&run_id))
+                    .await
+            }
             WorkflowCall::Receive(message) => encode(self.receive(name, &message).await),
             WorkflowCall::Nexus(call) => Box::pin(self.serve_nexus(name, call)).await,
             WorkflowCall::DescribeOperation(run_id, wait, _) => {
                 encode(Box::pin(self.describe_operation(name, run_id, wait, limit)).await)
             }
             WorkflowCall::Import(part) => {
-                encode(self.change_run(name, "", |run| run.import(&part)).await)
+                self.serve_change(name, "", |run| run.import(&part)).await
             }
-            WorkflowCall::ImportProgress => encode(
-                self.change_run(name, "", |run| Ok(run.workflow().import_progress()))
-                    .await,
-            ),
-            WorkflowCall::Release => encode(self.change_run(name, "", |run| run.release()).await),
+            WorkflowCall::ImportProgress => {
+                self.serve_change(name, "", |run| Ok(run.workflow().import_progress()))
+                    .await
+            }
+            WorkflowCall::Release => self.serve_change(name, "", |run| run.release()).await,
             WorkflowCall::ControlActivities(control) => {
                 encode_proto(self.control_activities(name, &control).await)
             }
-            WorkflowCall::StartActivity(request, scheduled, delay_ms) => encode_proto(
-                self.change_run(name, "", |run| {
-                    run.start_standalone_activity(&request, &scheduled, delay_ms)
+            WorkflowCall::StartActivity(request, scheduled, delay_ms) => {
+                self.serve_change(name, "", |run| {
+                    let response = run.start_standalone_activity(&request, &scheduled, delay_ms)?;
+                    Ok(Proto(response))
                 })
-                .await,
-            ),
+                .await
+            }
             WorkflowCall::DescribeActivity(request, _) => {
                 encode_proto(self.describe_activity(name, &request, limit).await)
             }
             WorkflowCall::ActivityOutcome(run_id, _) => {
                 encode_proto(self.activity_outcome(name, &run_id, limit).await)
             }
-            WorkflowCall::SetPaused(is_paused, it) => encode(
-                self.change_run(name, &it.run_id, |run| run.set_paused(is_paused, &it))
-                    .await,
-            ),
+            WorkflowCall::SetPaused(is_paused, request) => {
+                self.serve_change(name, &request.run_id, |run| {
+                    run.set_paused(is_paused, &request)
+                })
+                .await
+            }
             WorkflowCall::Prepare(operations) => encode(self.prepare(name, operations).await),
         }
+    }
+
+    /// Like [`change_run`](Self::change_run), but encodes the result as a reply.
+    async fn serve_change<T: Serialize + Send>(
+        &self,
+        name: &ObjectName,
+        run_id: &str,
+        operation: impl FnMut(&mut WorkflowTransition<'_>) -> ApiResult<T> + Send,
+    ) -> ApiResult<Bytes> {
+        encode(self.change_run(name, run_id, operation).await)
     }
 
     /// Applies an operation that is meant for the run `run_id`.
@@ -374,7 +376,7 @@ impl WorkflowEngine {
 
         // The commit has started further tasks for this worker. If their events can't be read, they become ready again,
         // and the completion still succeeds.
-        let added = async {
+        let add_events = async {
             if let Some(task) = &mut response.workflow_task {
                 self.add_history(&run, task, true).await?;
             }
@@ -383,7 +385,7 @@ impl WorkflowEngine {
             }
             ApiResult::Ok(())
         };
-        if let Err(error) = added.await {
+        if let Err(error) = add_events.await {
             tracing::debug!(%error, workflow = run.name.id, "can't read the events for a task");
             if let Some(task) = response.workflow_task.take() {
                 self.driver

@@ -1,10 +1,15 @@
 //! Sends an update to a workflow, and waits until it has reached the stage that the caller wants.
+//!
+//! ```text
+//! admitted ── a worker accepts it ──> accepted ── its handler returns ──> completed
+//!     └────── a worker rejects it: the run forgets the update, and only a notification has the failure
+//! ```
 
 use super::history::RunSnapshot;
 use super::reads::is_run;
 use super::state::{ChangeNotification, WorkflowEngine, workflow_key};
 use kvorum_process_driver::WaitDeadline;
-use kvorum_temporal_workflow::api::common::WorkflowExecution;
+use kvorum_temporal_workflow::api::common::{Link, WorkflowExecution};
 use kvorum_temporal_workflow::api::details::{
     MultiOperationExecutionFailure, multi_operation_execution_failure::OperationStatus,
 };
@@ -65,13 +70,45 @@ fn rejection(notices: impl IntoIterator<Item = ChangeNotification>, id: &str) ->
     None
 }
 
-/// Returns the error of an update with start. `failed_index` is 0 for the start, and 1 for the update.
-pub fn multi_operation_error(failed_index: usize, error: ApiError) -> ApiError {
-    let code = error.code;
-    let aborted = ApiError::new(ApiCode::Aborted, "Operation was aborted.")
-        .with_detail(&MultiOperationExecutionAborted {});
-    let mut errors = [error, aborted];
-    errors.rotate_left(failed_index);
+/// Returns the link for the response to an update. `progress` is `None` if the run doesn't know the update.
+fn response_link(
+    name: &ObjectName,
+    run_id: &str,
+    request: &UpdateWorkflowExecutionRequest,
+    progress: Option<&UpdateProgress>,
+) -> Option<Link> {
+    let request_id = match &request.request {
+        Some(request) => request.request_id.as_str(),
+        None => "",
+    };
+    match progress {
+        None => Some(rejection_link(name, run_id)),
+        Some(UpdateProgress::Admitted { .. }) if request_id.is_empty() => None,
+        Some(_) => {
+            let kind = EventType::WorkflowExecutionUpdateAccepted;
+            Some(request_link(name, run_id, request_id, kind))
+        }
+    }
+}
+
+/// Returns the error of an update with start whose start has failed.
+pub fn start_failed(error: ApiError) -> ApiError {
+    multi_operation_error(error.code, [error, other_aborted()])
+}
+
+/// Returns the error of an update with start whose update has failed.
+pub fn update_failed(error: ApiError) -> ApiError {
+    multi_operation_error(error.code, [other_aborted(), error])
+}
+
+/// The error of the operation that hasn't failed itself.
+fn other_aborted() -> ApiError {
+    ApiError::new(ApiCode::Aborted, "Operation was aborted.")
+        .with_detail(&MultiOperationExecutionAborted {})
+}
+
+/// `errors` has the error of the start, and that of the update.
+fn multi_operation_error(code: ApiCode, errors: [ApiError; 2]) -> ApiError {
     let statuses = errors.map(|error| OperationStatus {
         code: error.code as i32,
         message: error.message,
@@ -112,37 +149,22 @@ impl WorkflowEngine {
             run_id = run.run.id.clone();
             must_send = false;
 
-            let request_id = request
-                .request
-                .as_ref()
-                .map_or("", |request| &request.request_id);
-            let link = match progress {
-                None => Some(rejection_link(name, &run_id)),
-                Some(UpdateProgress::Admitted { .. }) if request_id.is_empty() => None,
-                Some(_) => Some(request_link(
-                    name,
-                    &run_id,
-                    request_id,
-                    EventType::WorkflowExecutionUpdateAccepted,
-                )),
-            };
+            let link = response_link(name, &run_id, request, progress.as_ref());
 
             // An update that the run doesn't know was rejected, or has never arrived.
-            let (stage, outcome) = match progress {
-                Some(progress) => self.update_stage(&run, &progress).await?,
-                None => match rejection(notices.drain(..).chain(changes.take()), id) {
-                    Some(failure) => (Stage::Completed, failed(failure)),
-                    // The run has closed before it received the update. Try the run that continues it, if there is one.
-                    None if can_send
-                        && (run.run.is_running() || self.is_continued(&run, request).await?) =>
-                    {
-                        run_id = String::new();
-                        must_send = true;
-                        continue;
-                    }
-                    None if can_send => return Err(aborted_by_close()),
-                    None => return Err(ApiError::not_found(format!("update {id:?} not found"))),
-                },
+            let (stage, outcome) = if let Some(progress) = progress {
+                self.update_stage(&run, &progress).await?
+            } else if let Some(failure) = rejection(notices.drain(..).chain(changes.take()), id) {
+                (Stage::Completed, failed(failure))
+            } else if !can_send {
+                return Err(ApiError::not_found(format!("update {id:?} not found")));
+            } else if run.run.is_running() || self.is_continued(&run, request).await? {
+                // Send the update again, to the latest run.
+                run_id = String::new();
+                must_send = true;
+                continue;
+            } else {
+                return Err(aborted_by_close());
             };
 
             // At the time limit, there are no notices, and the caller gets the stage that has been reached.
@@ -192,10 +214,22 @@ impl WorkflowEngine {
             return Ok((progress, latest));
         }
 
-        // For earlier runs, only the history knows the updates.
         let (_, run) = self.earlier_run(name, run_id).await?;
+        let progress = self.progress_in_history(&run, id).await?;
+        if must_send && progress.is_none() {
+            return Err(ApiError::completed());
+        }
+        Ok((progress, run))
+    }
+
+    /// Returns the progress of an update in an earlier run, of which only the history knows the updates.
+    async fn progress_in_history(
+        &self,
+        run: &RunSnapshot,
+        id: &str,
+    ) -> ApiResult<Option<UpdateProgress>> {
         let mut progress = None;
-        self.visit_events(&run, &mut |event| {
+        self.visit_events(run, &mut |event| {
             match event.attributes {
                 Some(Attributes::WorkflowExecutionUpdateAcceptedEventAttributes(accepted))
                     if accepted.protocol_instance_id == id =>
@@ -215,11 +249,7 @@ impl WorkflowEngine {
             Ok(())
         })
         .await?;
-        if must_send && progress.is_none() {
-            Err(ApiError::completed())
-        } else {
-            Ok((progress, run))
-        }
+        Ok(progress)
     }
 
     /// Returns the stage that clients see, and the outcome of a completed update.
@@ -228,24 +258,21 @@ impl WorkflowEngine {
         run: &RunSnapshot,
         progress: &UpdateProgress,
     ) -> ApiResult<(Stage, Option<Outcome>)> {
-        Ok(match progress {
-            UpdateProgress::Admitted { .. } => (Stage::Admitted, None),
-            UpdateProgress::Accepted(_) if run.run.is_running() => (Stage::Accepted, None),
-            UpdateProgress::Accepted(_) => (Stage::Completed, failed(abandoned_update())),
+        match progress {
+            UpdateProgress::Admitted { .. } => Ok((Stage::Admitted, None)),
+            UpdateProgress::Accepted(_) if run.run.is_running() => Ok((Stage::Accepted, None)),
+            UpdateProgress::Accepted(_) => Ok((Stage::Completed, failed(abandoned_update()))),
             UpdateProgress::Completed(event_id) => {
-                match self.event(run, *event_id).await?.attributes {
-                    Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(
-                        completed,
-                    )) => (Stage::Completed, completed.outcome),
-                    _ => {
-                        return Err(Error::corrupt(format!(
-                            "event {event_id} doesn't complete an update"
-                        ))
-                        .into());
-                    }
-                }
+                let event = self.event(run, *event_id).await?;
+                let Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(completed)) =
+                    event.attributes
+                else {
+                    let message = format!("event {event_id} doesn't complete an update");
+                    return Err(Error::corrupt(message).into());
+                };
+                Ok((Stage::Completed, completed.outcome))
             }
-        })
+        }
     }
 
     /// Starts a run or finds the existing one, and sends the update to it in the same transition.
@@ -266,24 +293,19 @@ impl WorkflowEngine {
             let workflow = transition.workflow();
             let is_known = match workflow.update(update_id(&update)) {
                 Some(UpdateProgress::Completed(_)) => true,
-                other => other.is_some() && workflow.run().is_running(),
+                Some(_) => workflow.run().is_running(),
+                None => false,
             };
             let replaces_run = workflow.run().is_running()
                 && start.workflow_id_conflict_policy()
                     == WorkflowIdConflictPolicy::TerminateExisting;
             if is_known && !replaces_run {
                 // This only attaches the callbacks.
-                transition
-                    .admit_update(&update)
-                    .map_err(|error| multi_operation_error(1, error))?;
+                transition.admit_update(&update).map_err(update_failed)?;
                 return Ok(transition.start_response(false));
             }
-            let started = transition
-                .start(&start, None)
-                .map_err(|error| multi_operation_error(0, error))?;
-            transition
-                .admit_update(&update)
-                .map_err(|error| multi_operation_error(1, error))?;
+            let started = transition.start(&start, None).map_err(start_failed)?;
+            transition.admit_update(&update).map_err(update_failed)?;
             Ok(started)
         });
         let (started, _) = start_and_admit.await?;
@@ -297,7 +319,7 @@ impl WorkflowEngine {
             Err(error) if error.code == ApiCode::NotFound => {
                 // A worker has rejected the update before this wait began, or the run has closed.
                 let Some(failure) = rejection(changes.take(), update_id(&update)) else {
-                    return Err(multi_operation_error(1, aborted_by_close()));
+                    return Err(update_failed(aborted_by_close()));
                 };
                 let outcome = failed(failure);
                 let run = update.workflow_execution.take();
@@ -310,16 +332,13 @@ impl WorkflowEngine {
             updated => updated?,
         };
 
-        let responses = [
-            response::Response::StartWorkflow(started),
-            response::Response::UpdateWorkflow(updated),
+        let wrap = |response| Response {
+            response: Some(response),
+        };
+        let responses = vec![
+            wrap(response::Response::StartWorkflow(started)),
+            wrap(response::Response::UpdateWorkflow(updated)),
         ];
-        Ok(ExecuteMultiOperationResponse {
-            responses: responses
-                .map(|response| Response {
-                    response: Some(response),
-                })
-                .into(),
-        })
+        Ok(ExecuteMultiOperationResponse { responses })
     }
 }

@@ -77,7 +77,8 @@ async fn report(
         kind: kind.into(),
         name,
     };
-    call.router.describe_queue(queue, true).await
+    let has_stats = true;
+    call.router.describe_queue(queue, has_stats).await
 }
 
 /// Whether a worker polls any queue of the version.
@@ -89,7 +90,8 @@ async fn has_pollers(
     let Some(state) = namespace.deployments.version(version) else {
         return Ok(false);
     };
-    for (name, kind) in Vec::from_iter(state.queues()) {
+    let queues: Vec<_> = state.queues().collect();
+    for (name, kind) in queues {
         let queue = versioned_queue(name, Some(version));
         let report = report(call, &namespace.name, queue, kind).await?;
         if !report.workers.is_empty() {
@@ -106,13 +108,13 @@ async fn has_unrecorded_runs(
     namespace: &Namespace,
     version: &WorkerVersion,
 ) -> ApiResult<bool> {
-    if namespace
-        .deployments
-        .version(version)
-        .is_none_or(|state| state.is_in_use() || state.is_drained())
-    {
+    let Some(state) = namespace.deployments.version(version) else {
+        return Ok(false);
+    };
+    if state.is_in_use() || state.is_drained() {
         return Ok(false);
     }
+
     let query = pinned_runs_query(version);
     let count = call
         .router
@@ -126,21 +128,23 @@ async fn add_version(
     namespace: &Namespace,
     request: DeploymentRequest,
 ) -> ApiResult<Deployments> {
-    for old in namespace
+    let candidates = namespace
         .deployments
-        .replaceable_versions(&request.version())
-    {
-        if !has_pollers(call, namespace, &old).await?
-            && !has_unrecorded_runs(call, namespace, &old).await?
+        .replaceable_versions(&request.version());
+    for old in candidates {
+        if has_pollers(call, namespace, &old).await?
+            || has_unrecorded_runs(call, namespace, &old).await?
         {
-            check_request(&request)?;
-            let replacement = NamespaceChange::ReplaceVersion(old, request);
-            let changed = call
-                .router
-                .change_namespace(&namespace.name, replacement)
-                .await?;
-            return Ok(changed.deployments);
+            continue;
         }
+
+        check_request(&request)?;
+        let replacement = NamespaceChange::ReplaceVersion(old, request);
+        let changed = call
+            .router
+            .change_namespace(&namespace.name, replacement)
+            .await?;
+        return Ok(changed.deployments);
     }
     change(call, &namespace.name, request).await
 }
@@ -156,26 +160,37 @@ pub(super) async fn join_version(
         return Ok(());
     }
 
+    register_queue(call, queue, version, identity).await?;
+    queue.name = versioned_queue(&queue.name, Some(version));
+    Ok(())
+}
+
+/// Adds a queue to a version, unless it has the queue already.
+async fn register_queue(
+    call: &TemporalCall,
+    queue: &QueueName,
+    version: &WorkerVersion,
+    identity: &str,
+) -> ApiResult<()> {
     // The cached namespace usually shows that nothing has to be added.
     let kind = TaskQueueType::from(queue.kind);
-    let is_member =
-        |namespace: &Namespace| namespace.deployments.has_queue(version, &queue.name, kind);
-    if !is_member(&*call.namespace(&queue.namespace).await?) {
-        let namespace = call.current_namespace(&queue.namespace).await?;
-        if !is_member(&namespace) {
-            let addition = DeploymentChange::AddQueue {
-                name: queue.name.clone(),
-                kind: kind.into(),
-            };
-            add_version(
-                call,
-                &namespace,
-                DeploymentRequest::for_version(version, identity, addition),
-            )
-            .await?;
-        }
+    let cached = call.namespace(&queue.namespace).await?;
+    if cached.deployments.has_queue(version, &queue.name, kind) {
+        return Ok(());
     }
-    queue.name = versioned_queue(&queue.name, Some(version));
+    drop(cached);
+
+    let namespace = call.current_namespace(&queue.namespace).await?;
+    if namespace.deployments.has_queue(version, &queue.name, kind) {
+        return Ok(());
+    }
+
+    let addition = DeploymentChange::AddQueue {
+        name: queue.name.clone(),
+        kind: kind.into(),
+    };
+    let addition = DeploymentRequest::for_version(version, identity, addition);
+    add_version(call, &namespace, addition).await?;
     Ok(())
 }
 
@@ -190,14 +205,10 @@ pub async fn create(
     let creation = DeploymentChange::Create {
         request_id: request.request_id,
     };
-    let all = change(
-        call,
-        &request.namespace,
-        for_deployment(name, request.identity, creation),
-    )
-    .await?;
+    let creation = for_deployment(name, request.identity, creation);
+    let deployments = change(call, &request.namespace, creation).await?;
     Ok(rpc::CreateWorkerDeploymentResponse {
-        conflict_token: all.get(name)?.conflict_token(),
+        conflict_token: deployments.get(name)?.conflict_token(),
     })
 }
 
@@ -220,13 +231,9 @@ pub async fn create_version(
     let creation = DeploymentChange::CreateVersion {
         request_id: request.request_id,
     };
-    add_version(
-        call,
-        &namespace,
-        DeploymentRequest::for_version(&version, &request.identity, creation),
-    )
-    .await
-    .map(drop)
+    let creation = DeploymentRequest::for_version(&version, &request.identity, creation);
+    add_version(call, &namespace, creation).await?;
+    Ok(())
 }
 
 pub async fn describe(
@@ -255,13 +262,8 @@ pub async fn describe_version(
             ..Default::default()
         };
         if request.report_task_queue_stats {
-            let report = report(
-                call,
-                &namespace.name,
-                versioned_queue(&queue.name, Some(&version)),
-                queue.r#type(),
-            )
-            .await?;
+            let name = versioned_queue(&queue.name, Some(&version));
+            let report = report(call, &namespace.name, name, queue.r#type()).await?;
             entry.stats = Some(report.stats());
             entry.stats_by_priority_key = report.stats_by_priority();
         }
@@ -278,16 +280,15 @@ pub async fn list(
     call: &TemporalCall,
     request: rpc::ListWorkerDeploymentsRequest,
 ) -> ApiResult<rpc::ListWorkerDeploymentsResponse> {
-    let mut page = call
-        .current_namespace(&request.namespace)
-        .await?
-        .deployments
-        .list(&request.next_page_token);
+    let namespace = call.current_namespace(&request.namespace).await?;
+    let mut page = namespace.deployments.list(&request.next_page_token);
+    let max_entries = page_entries(request.page_size);
+    let has_more = page.len() > max_entries;
+    page.truncate(max_entries);
 
     // The token of the next page is the last name on this one.
-    let rest = page.split_off(page_entries(request.page_size).min(page.len()));
     let next_page_token = match page.last() {
-        Some(last) if !rest.is_empty() => last.name.clone().into_bytes(),
+        Some(last) if has_more => last.name.clone().into_bytes(),
         _ => Vec::new(),
     };
     Ok(rpc::ListWorkerDeploymentsResponse {
@@ -296,42 +297,32 @@ pub async fn list(
     })
 }
 
-/// Makes a version current, or ramping if `ramp_percent` is set. Returns the new conflict token, and the previous routing.
+/// The result of a change of the routing.
+struct RoutingOutcome {
+    conflict_token: Vec<u8>,
+    /// The routing before the change.
+    previous: RoutingConfig,
+}
+
+/// Makes a version current, or ramping if `ramp_percent` is set.
 async fn route(
     call: &TemporalCall,
     request: rpc::SetWorkerDeploymentCurrentVersionRequest,
     ramp_percent: Option<f32>,
-) -> ApiResult<(Vec<u8>, RoutingConfig)> {
+) -> ApiResult<RoutingOutcome> {
     let namespace = call.current_namespace(&request.namespace).await?;
     let name = &request.deployment_name;
     let is_valid = ramp_percent.is_none_or(|percent| (0.0..=100.0).contains(&percent));
     require!(is_valid, "Percentage must be between 0 and 100 (inclusive)")?;
 
-    // The build id takes precedence over the deprecated text form. `None` stands for workers without versioning.
-    let version = match (&*request.build_id, &*request.version) {
-        ("", "" | UNVERSIONED) => None,
-        ("", text) => Some(WorkerVersion::requested(None, text)?),
-        (build_id, _) => Some(WorkerVersion::new(name, build_id)?),
-    };
-    require!(
-        version
-            .as_ref()
-            .is_none_or(|version| version.deployment == *name),
-        "the version belongs to another deployment",
-    )?;
+    let version = requested_version(&request)?;
 
     // With `allow_no_pollers`, the request creates the version if no worker has registered it yet.
     let may_add_version = version.is_some() && request.allow_no_pollers;
     let build_id = version.map(|version| version.build_id).unwrap_or_default();
 
-    // The current version may have queues that the new one doesn't poll. That is only a problem if they are in use.
-    let mut lacks_queues = false;
-    if !request.ignore_missing_task_queues {
-        for (queue, kind) in namespace.deployments.missing_queues(name, &build_id) {
-            let stats = report(call, &namespace.name, queue, kind).await?.stats();
-            lacks_queues |= stats.approximate_backlog_count > 0 || stats.tasks_add_rate > 0.0;
-        }
-    }
+    let lacks_queues = !request.ignore_missing_task_queues
+        && lacks_active_queues(call, &namespace, name, &build_id).await?;
 
     let routing = RoutingChange {
         ramp_percent,
@@ -339,41 +330,76 @@ async fn route(
         allows_no_pollers: request.allow_no_pollers,
         lacks_queues,
     };
-    let routing = DeploymentChange::Route(routing);
     let routing = DeploymentRequest {
+        deployment: name.clone(),
         build_id,
-        ..for_deployment(name, request.identity, routing)
+        identity: request.identity,
+        change: DeploymentChange::Route(routing),
     };
-    let all = if may_add_version {
+    let deployments = if may_add_version {
         add_version(call, &namespace, routing).await?
     } else {
         change(call, &namespace.name, routing).await?
     };
 
     // Tell the shards now, so that the change usually applies when this call returns.
-    let sent = tokio::time::timeout(
-        PROPAGATION_TIMEOUT,
-        call.router.reroute(&namespace.name, all.revision),
-    )
-    .await;
+    let reroute = call.router.reroute(&namespace.name, deployments.revision);
+    let sent = tokio::time::timeout(PROPAGATION_TIMEOUT, reroute).await;
     if !matches!(sent, Ok(Ok(_))) {
         tracing::debug!(?sent, "not all shards have received a new routing yet");
     }
 
     // `namespace` was read before the change.
-    let previous = namespace
-        .deployments
-        .get(name)
-        .map(|deployment| deployment.routing_config())
-        .unwrap_or_default();
-    Ok((all.get(name)?.conflict_token(), previous))
+    let previous = match namespace.deployments.get(name) {
+        Ok(deployment) => deployment.routing_config(),
+        Err(_) => RoutingConfig::default(),
+    };
+    Ok(RoutingOutcome {
+        conflict_token: deployments.get(name)?.conflict_token(),
+        previous,
+    })
+}
+
+/// Returns the version to which a request routes tasks. `None` stands for workers without versioning.
+fn requested_version(
+    request: &rpc::SetWorkerDeploymentCurrentVersionRequest,
+) -> ApiResult<Option<WorkerVersion>> {
+    // The build id takes precedence over the deprecated text form.
+    let version = match (&*request.build_id, &*request.version) {
+        ("", "" | UNVERSIONED) => return Ok(None),
+        ("", text) => WorkerVersion::requested(None, text)?,
+        (build_id, _) => WorkerVersion::new(&request.deployment_name, build_id)?,
+    };
+    require!(
+        version.deployment == request.deployment_name,
+        "the version belongs to another deployment"
+    )?;
+    Ok(Some(version))
+}
+
+/// Whether the current version has queues with tasks that the version `build_id` doesn't poll.
+async fn lacks_active_queues(
+    call: &TemporalCall,
+    namespace: &Namespace,
+    deployment: &str,
+    build_id: &str,
+) -> ApiResult<bool> {
+    let mut lacks_queues = false;
+    for (queue, kind) in namespace.deployments.missing_queues(deployment, build_id) {
+        let stats = report(call, &namespace.name, queue, kind).await?.stats();
+        lacks_queues |= stats.approximate_backlog_count > 0 || stats.tasks_add_rate > 0.0;
+    }
+    Ok(lacks_queues)
 }
 
 pub async fn set_current(
     call: &TemporalCall,
     request: rpc::SetWorkerDeploymentCurrentVersionRequest,
 ) -> ApiResult<rpc::SetWorkerDeploymentCurrentVersionResponse> {
-    let (conflict_token, previous) = route(call, request, None).await?;
+    let RoutingOutcome {
+        conflict_token,
+        previous,
+    } = route(call, request, None).await?;
     Ok(rpc::SetWorkerDeploymentCurrentVersionResponse {
         conflict_token,
         previous_version: previous.current_version,
@@ -396,7 +422,10 @@ pub async fn set_ramping(
         ignore_missing_task_queues: request.ignore_missing_task_queues,
         allow_no_pollers: request.allow_no_pollers,
     };
-    let (conflict_token, previous) = route(call, common, Some(request.percentage)).await?;
+    let RoutingOutcome {
+        conflict_token,
+        previous,
+    } = route(call, common, Some(request.percentage)).await?;
     Ok(rpc::SetWorkerDeploymentRampingVersionResponse {
         conflict_token,
         previous_version: previous.ramping_version,
@@ -427,12 +456,8 @@ pub async fn set_manager(
         manager,
         conflict_token: request.conflict_token,
     };
-    let all = change(
-        call,
-        &namespace.name,
-        for_deployment(name, request.identity, update),
-    )
-    .await?;
+    let update = for_deployment(name, request.identity, update);
+    let deployments = change(call, &namespace.name, update).await?;
 
     // `namespace` was read before the change.
     let previous = namespace
@@ -440,7 +465,7 @@ pub async fn set_manager(
         .get(name)
         .map(|deployment| deployment.manager.clone());
     Ok(rpc::SetWorkerDeploymentManagerResponse {
-        conflict_token: all.get(name)?.conflict_token(),
+        conflict_token: deployments.get(name)?.conflict_token(),
         previous_manager_identity: previous.unwrap_or_default(),
     })
 }
@@ -459,14 +484,11 @@ pub async fn set_metadata(
         upserts,
         removals: request.remove_entries,
     };
-    let all = change(
-        call,
-        &request.namespace,
-        DeploymentRequest::for_version(&version, &request.identity, update),
-    )
-    .await?;
+    let update = DeploymentRequest::for_version(&version, &request.identity, update);
+    let deployments = change(call, &request.namespace, update).await?;
+    let info = deployments.describe_version(&version)?;
     Ok(rpc::UpdateWorkerDeploymentVersionMetadataResponse {
-        metadata: Some(all.describe_version(&version)?.metadata.unwrap_or_default()),
+        metadata: Some(info.metadata.unwrap_or_default()),
     })
 }
 
@@ -492,13 +514,9 @@ pub async fn delete_version(
         has_pollers,
         is_automatic: false,
     };
-    change(
-        call,
-        &namespace.name,
-        DeploymentRequest::for_version(&version, &request.identity, deletion),
-    )
-    .await
-    .map(drop)
+    let deletion = DeploymentRequest::for_version(&version, &request.identity, deletion);
+    change(call, &namespace.name, deletion).await?;
+    Ok(())
 }
 
 pub async fn delete(

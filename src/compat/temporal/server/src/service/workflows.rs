@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::call::{Encoded, TemporalCall, ensure_id};
 use crate::calls::WorkflowCall;
-use crate::engine::multi_operation_error;
+use crate::engine::{start_failed, update_failed};
 use kvorum_temporal_workflow::api::details::PermissionDeniedFailure;
 use kvorum_temporal_workflow::api::enums::{
     EventType, UpdateWorkflowExecutionLifecycleStage as Stage,
@@ -341,9 +341,7 @@ pub async fn update_with_start(
         )?;
         check_start(call, &mut start).await
     };
-    let name = checked
-        .await
-        .map_err(|error| multi_operation_error(0, error))?;
+    let name = checked.await.map_err(start_failed)?;
 
     let checked = require!(
         update.workflow_execution == execution(&name.id, ""),
@@ -354,7 +352,7 @@ pub async fn update_with_start(
         "FirstExecutionRunId is not allowed."
     ))
     .and(check_update(&mut update));
-    checked.map_err(|error| multi_operation_error(1, error))?;
+    checked.map_err(update_failed)?;
     call.send(
         &name,
         WorkflowCall::UpdateWithStart(Proto(start), Proto(update), update_wait_ms(call)),

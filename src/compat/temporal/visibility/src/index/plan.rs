@@ -180,18 +180,17 @@ impl<'q> ListPlan<'q> {
     pub(super) fn groups(&self, totals: &ListTotals) -> Option<Vec<u8>> {
         // Without a bound on the start, the postings only help if they can answer the query without listing rows.
         if self.began_ms == ANY_TIME {
-            return self.is_covered.then(|| vec![ALL_RUNS]);
+            return if self.is_covered {
+                Some(vec![ALL_RUNS])
+            } else {
+                None
+            };
         }
 
         // Each age group has its own maximum age, and so its own narrow spans.
-        Some(
-            totals
-                .0
-                .keys()
-                .copied()
-                .filter(|group| max_age_ms(*group).is_some())
-                .collect(),
-        )
+        let groups = totals.0.keys().copied();
+        let age_groups = groups.filter(|group| max_age_ms(*group).is_some());
+        Some(age_groups.collect())
     }
 
     /// Returns whether a run that is listed at `at` matches, or `None` if only its listing row can tell. The comparison
@@ -210,8 +209,12 @@ impl<'q> ListPlan<'q> {
         };
         let (is_closed, time_ms) = split_sort_key(at);
         self.query.filter.evaluate(&|test| {
+            if holds.is_some_and(|holds| std::ptr::eq(holds, test)) {
+                return Some(true);
+            }
+
+            // A posting has the times of a run as distances from its sort key.
             let age_ms = match test.name.as_str() {
-                _ if holds.is_some_and(|holds| std::ptr::eq(holds, test)) => return Some(true),
                 "StartTime" => run.ages_ms.0,
                 "ExecutionTime" => run.ages_ms.1,
                 "CloseTime" if is_closed => 0,
@@ -278,7 +281,10 @@ fn choose_terms(filter: &ListFilter) -> Option<TermChoice<'_>> {
             let ranges: Vec<_> = tests.filter(|test| is_range(test)).collect();
 
             // The combined range comes first, so that it is preferred to its halves.
-            let mut choices = Vec::from_iter(between(&ranges));
+            let mut choices = Vec::new();
+            if let Some(combined) = between(&ranges) {
+                choices.push(combined);
+            }
             choices.extend(parts.iter().filter_map(choose_terms));
             choices
                 .into_iter()
@@ -308,7 +314,10 @@ fn choose_terms(filter: &ListFilter) -> Option<TermChoice<'_>> {
         ListFilter::Test(test) if is_range(test) => between(&[test])?,
         ListFilter::Test(test) => equal_values(test)?,
     };
-    (choice.lookups.len() <= MAX_LOOKUPS).then_some(choice)
+    if choice.lookups.len() > MAX_LOOKUPS {
+        return None;
+    }
+    Some(choice)
 }
 
 fn is_range(test: &AttributePredicate) -> bool {
@@ -331,11 +340,11 @@ fn between<'q>(tests: &[&AttributePredicate]) -> Option<TermChoice<'q>> {
     }
 
     let term = |bound: Option<&AttributeValue>| {
-        [
-            attribute_prefix(name, *value_type),
-            bound.map(sortable).unwrap_or_default(),
-        ]
-        .concat()
+        let mut term = attribute_prefix(name, *value_type);
+        if let Some(value) = bound {
+            term.extend(sortable(value));
+        }
+        term
     };
     Some(TermChoice {
         selectivity: Selectivity::Range,
@@ -360,7 +369,7 @@ fn equal_values(test: &AttributePredicate) -> Option<TermChoice<'_>> {
     let lookups = test.operands.iter().flat_map(|value| {
         // Different id attributes share their terms, and so do large integers. Such a term doesn't prove a match.
         let is_exact = selectivity != Selectivity::Id && has_own_term(value);
-        let holds = is_exact.then_some(test);
+        let holds = if is_exact { Some(test) } else { None };
         value_terms(name, test.value_type, value)
             .into_iter()
             .map(move |term| TermLookup::One(term, holds))

@@ -54,12 +54,12 @@ pub fn split_sort_key(sort_key: SortKey) -> (bool, u64) {
 
 /// Reads the sort key that follows a prefix. Missing bytes count as zero.
 pub fn sort_key_in(key: &[u8], prefix_bytes: usize) -> SortKey {
-    let bytes = key
-        .iter()
-        .skip(prefix_bytes)
-        .chain(std::iter::repeat(&0))
-        .take(SORT_KEY_BYTES);
-    bytes.fold(0, |sort_key, byte| (sort_key << 8) | SortKey::from(*byte))
+    let mut sort_key: SortKey = 0;
+    for index in prefix_bytes..prefix_bytes + SORT_KEY_BYTES {
+        let byte = key.get(index).copied().unwrap_or(0);
+        sort_key = (sort_key << 8) | SortKey::from(byte);
+    }
+    sort_key
 }
 
 pub fn bucket_of(sort_key: SortKey) -> SortKey {
@@ -67,12 +67,9 @@ pub fn bucket_of(sort_key: SortKey) -> SortKey {
 }
 
 pub fn key_at(prefix: &[u8], sort_key: SortKey) -> Bytes {
-    [
-        prefix,
-        &sort_key.to_be_bytes()[size_of::<SortKey>() - SORT_KEY_BYTES..],
-    ]
-    .concat()
-    .into()
+    let bytes = sort_key.to_be_bytes();
+    let significant = &bytes[bytes.len() - SORT_KEY_BYTES..];
+    [prefix, significant].concat().into()
 }
 
 pub fn keys_in(prefix: &[u8], span: Range<SortKey>) -> KeyRange {
@@ -144,10 +141,10 @@ pub async fn read_or_default<T: codec::Stored + Default>(
     snapshot: &impl ListSnapshot,
     key: Bytes,
 ) -> Result<T> {
-    snapshot
-        .get(key)
-        .await?
-        .map_or_else(|| Ok(T::default()), |value| decode_index_row(&value))
+    match snapshot.get(key).await? {
+        Some(value) => decode_index_row(&value),
+        None => Ok(T::default()),
+    }
 }
 
 pub fn decode_listing(row: &[u8]) -> Result<WorkflowExecutionInfo> {
@@ -177,16 +174,18 @@ impl<'n> ListPartition<'n> {
             return None;
         };
         let (namespace, position) = split_namespace(rest)?;
+
+        // The sort key is followed by the length of the workflow id, the workflow id, and the run id.
         let (length, ids) = position.get(SORT_KEY_BYTES..)?.split_first_chunk()?;
-        let id = str::from_utf8(ids.get(..usize::from(u16::from_be_bytes(*length)))?).ok()?;
-        Some((
-            Self {
-                partition: *partition,
-                kind: ExecutionKind::split(id).0,
-                namespace,
-            },
-            sort_key_in(position, 0),
-        ))
+        let id_bytes = usize::from(u16::from_be_bytes(*length));
+        let id = str::from_utf8(ids.get(..id_bytes)?).ok()?;
+        let (kind, _) = ExecutionKind::split(id);
+        let part = Self {
+            partition: *partition,
+            kind,
+            namespace,
+        };
+        Some((part, sort_key_in(position, 0)))
     }
 
     /// Parses the key of a mark into its list and its bucket. Returns `None` for other keys, including the totals.
@@ -194,16 +193,17 @@ impl<'n> ListPartition<'n> {
         let [SAGA, partition, WORKFLOW_LIST_INDEX, HEADS, kind, rest @ ..] = key else {
             return None;
         };
-        let (namespace, bucket) = split_namespace(rest).filter(|(_, bucket)| !bucket.is_empty())?;
+        let (namespace, bucket) = split_namespace(rest)?;
+        if bucket.is_empty() {
+            return None;
+        }
         let kind = KINDS.into_iter().find(|known| *known as u8 == *kind)?;
-        Some((
-            Self {
-                partition: *partition,
-                kind,
-                namespace,
-            },
-            sort_key_in(bucket, 0),
-        ))
+        let part = Self {
+            partition: *partition,
+            kind,
+            namespace,
+        };
+        Some((part, sort_key_in(bucket, 0)))
     }
 
     fn prefix(&self, table: u8, rest: &[u8]) -> Bytes {

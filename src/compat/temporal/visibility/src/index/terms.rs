@@ -52,17 +52,16 @@ pub fn status_group(status: i32) -> u8 {
 
 /// Closed runs are sorted by close time. Within an age group, the start time is never far from it.
 pub fn age_group((first_ms, second_ms): (i64, i64)) -> u8 {
-    let bits = u64::BITS
-        - first_ms
-            .unsigned_abs()
-            .max(second_ms.unsigned_abs())
-            .leading_zeros();
+    let age_ms = first_ms.unsigned_abs().max(second_ms.unsigned_abs());
+    let bits = u64::BITS - age_ms.leading_zeros();
     FIRST_AGE + bits.saturating_sub(FIRST_AGE_BITS).div_ceil(2) as u8
 }
 
 /// Returns the upper bound of the ages in a group, or `None` if it is not an age group.
 pub fn max_age_ms(group: u8) -> Option<u64> {
-    Some(2_u64.saturating_pow(FIRST_AGE_BITS + 2 * u32::from(group.checked_sub(FIRST_AGE)?)))
+    let index = group.checked_sub(FIRST_AGE)?;
+    let bits = FIRST_AGE_BITS + 2 * u32::from(index);
+    Some(2_u64.saturating_pow(bits))
 }
 
 pub fn is_indexed(name: &str) -> bool {
@@ -78,11 +77,8 @@ pub fn attribute_prefix(name: &str, value_type: IndexedValueType) -> Vec<u8> {
         "RootRunId" | "ParentRunId" => "RunId",
         _ => name,
     };
-    [
-        &[1][..],
-        &xxh3_64_with_seed(shared.as_bytes(), value_type as u64).to_be_bytes(),
-    ]
-    .concat()
+    let hash = xxh3_64_with_seed(shared.as_bytes(), value_type as u64);
+    [&[1][..], &hash.to_be_bytes()].concat()
 }
 
 /// Encodes a value so that a larger value never sorts before it. Different values can have the same encoding.
@@ -112,7 +108,10 @@ pub fn sortable(value: &AttributeValue) -> Vec<u8> {
 
 /// Whether only equal values have the same term. Large integers are rounded.
 pub fn has_own_term(value: &AttributeValue) -> bool {
-    !matches!(value, AttributeValue::Integer(number) if number.unsigned_abs() >= 1 << f64::MANTISSA_DIGITS)
+    match value {
+        AttributeValue::Integer(number) => number.unsigned_abs() < 1 << f64::MANTISSA_DIGITS,
+        _ => true,
+    }
 }
 
 /// Returns the term of a value, or a term for each word of a text.
@@ -121,6 +120,8 @@ pub fn value_terms(name: &str, value_type: IndexedValueType, value: &AttributeVa
         let mut term = attribute_prefix(name, value_type);
         let sortable = sortable(value);
         term.extend(&sortable);
+
+        // A string ends with a terminator, and with a hash if it was cut.
         match value {
             AttributeValue::String(text) if text.len() == sortable.len() => term.extend([0, 0]),
             AttributeValue::String(text) => {
@@ -141,27 +142,21 @@ pub fn value_terms(name: &str, value_type: IndexedValueType, value: &AttributeVa
 
 /// Returns the terms of all attributes of a run, or `None` if there are too many.
 pub fn run_terms(run: &WorkflowExecutionInfo) -> Option<BTreeSet<Bytes>> {
-    let mut attributes = Vec::from_iter(
-        ID_FIELDS
-            .into_iter()
-            .chain(NAME_FIELDS)
-            .map(|name| (name, Keyword)),
-    );
-    for (name, payload) in run
+    let built_in = ID_FIELDS.into_iter().chain(NAME_FIELDS);
+    let mut attributes: Vec<_> = built_in.map(|name| (name, Keyword)).collect();
+    let custom = run
         .search_attributes
         .iter()
-        .flat_map(|stored| &stored.indexed_fields)
-    {
+        .flat_map(|stored| &stored.indexed_fields);
+    for (name, payload) in custom {
         attributes.extend(stored_types(payload).map(|value_type| (name.as_str(), value_type)));
     }
 
     let mut terms = BTreeSet::new();
     for (name, value_type) in attributes {
-        terms.extend(
-            run.values(name, value_type)
-                .iter()
-                .flat_map(|value| value_terms(name, value_type, value)),
-        );
+        for value in run.values(name, value_type) {
+            terms.extend(value_terms(name, value_type, &value));
+        }
         if terms.len() > MAX_RUN_TERMS {
             return None;
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::state::{Deployment, Deployments, Drainage, VersionState};
-use super::version::{WorkerVersion, dotted_or_unversioned};
+use super::version::WorkerVersion;
 use crate::error::{ApiCode, ApiError, ApiResult};
 use kvorum_types::codec;
 
@@ -74,15 +74,37 @@ pub struct RoutingChange {
     pub lacks_queues: bool,
 }
 
+impl DeploymentChange {
+    /// Whether the change can turn a draining version into one that is not in use.
+    fn ends_use(&self) -> bool {
+        match self {
+            Self::DeleteVersion { skips_drainage, .. } => *skips_drainage,
+            Self::RecordRuns { has_runs, .. } => !has_runs,
+            _ => false,
+        }
+    }
+
+    fn affects_routing(&self) -> bool {
+        matches!(
+            self,
+            Self::AddQueue { .. } | Self::Route(_) | Self::Import(_)
+        )
+    }
+
+    /// Whether the change can make a deployment larger even without adding a version.
+    fn adds_data(&self) -> bool {
+        matches!(
+            self,
+            Self::AddQueue { .. } | Self::SetMetadata { .. } | Self::Import(_)
+        )
+    }
+}
+
 impl DeploymentRequest {
     pub fn for_version(version: &WorkerVersion, identity: &str, change: DeploymentChange) -> Self {
-        let WorkerVersion {
-            deployment,
-            build_id,
-        } = version.clone();
         Self {
-            deployment,
-            build_id,
+            deployment: version.deployment.clone(),
+            build_id: version.build_id.clone(),
             identity: identity.to_owned(),
             change,
         }
@@ -150,22 +172,20 @@ impl Deployments {
         use DeploymentChange as Change;
         let name = &request.deployment;
         let old_bytes = codec::encode_message(&self).len();
-        let new = |request_id: &str| Deployment {
-            name: name.clone(),
-            request_id: request_id.to_owned(),
-            created_ms: now_ms,
-            conflict_token: now_ms,
-            modifier: request.identity.clone(),
-            ..Deployment::default()
-        };
 
         // Some changes create a missing deployment, and for others nothing remains to be done.
         let mut deployment = match self.get(name) {
             Ok(deployment) => deployment.clone(),
             Err(not_found) => match &request.change {
-                Change::Create { request_id } => new(request_id),
-                Change::AddQueue { .. } | Change::Import(_) => new(""),
-                Change::Route(routing) if routing.allows_no_pollers => new(""),
+                Change::Create { request_id } => {
+                    Deployment::created_by(request, request_id, now_ms)
+                }
+                Change::AddQueue { .. } | Change::Import(_) => {
+                    Deployment::created_by(request, "", now_ms)
+                }
+                Change::Route(routing) if routing.allows_no_pollers => {
+                    Deployment::created_by(request, "", now_ms)
+                }
                 Change::Delete | Change::DeleteVersion { .. } | Change::RecordRuns { .. } => {
                     return Ok(self);
                 }
@@ -174,64 +194,58 @@ impl Deployments {
         };
         deployment.apply(request, now_ms)?;
 
-        match request.change {
-            Change::Delete => {
-                self.by_name.remove(name);
-                return Ok(self);
-            }
-            _ if self.by_name.get(name) == Some(&deployment) => return Ok(self),
-            // The shards only look for misplaced tasks in the queues of versions that are in use. So a version must
-            // stay in use until all shards have applied the last routing.
-            Change::DeleteVersion {
-                skips_drainage: true,
-                ..
-            }
-            | Change::RecordRuns {
-                has_runs: false, ..
-            } if deployment.revision > self.propagated_revision => {
-                let message =
-                    "waiting tasks are still moving between versions. Nothing was changed: retry";
-                return Err(ApiError::new(ApiCode::Unavailable, message));
-            }
-            // These changes can affect the routing.
-            Change::AddQueue { .. } | Change::Route(_) | Change::Import(_) => {
-                self.revision += 1;
-                deployment.revision = self.revision;
-            }
-            _ => {}
+        if matches!(request.change, Change::Delete) {
+            self.by_name.remove(name);
+            return Ok(self);
+        }
+        if self.by_name.get(name) == Some(&deployment) {
+            return Ok(self);
         }
 
-        // Check the limits.
-        let adds_data = matches!(
-            request.change,
-            Change::AddQueue { .. } | Change::SetMetadata { .. } | Change::Import(_)
-        );
+        // The shards only look for misplaced tasks in the queues of versions that are in use. So a version must stay in use
+        // until all shards have applied the last routing.
+        if request.change.ends_use() && deployment.revision > self.propagated_revision {
+            let message =
+                "waiting tasks are still moving between versions. Nothing was changed: retry";
+            return Err(ApiError::new(ApiCode::Unavailable, message));
+        }
+
+        if request.change.affects_routing() {
+            self.revision += 1;
+            deployment.revision = self.revision;
+        }
+        self.insert_within_limits(deployment, request, old_bytes)?;
+        Ok(self)
+    }
+
+    /// Stores the deployment that a request has changed. `old_bytes` is the size of all deployments before the request.
+    fn insert_within_limits(
+        &mut self,
+        deployment: Deployment,
+        request: &DeploymentRequest,
+        old_bytes: usize,
+    ) -> ApiResult<()> {
+        let name = &request.deployment;
         let has_grown = match self.by_name.get(name) {
-            Some(old) => adds_data || old.versions.len() < deployment.versions.len(),
+            Some(old) => {
+                request.change.adds_data() || old.versions.len() < deployment.versions.len()
+            }
             None => true,
         };
-        check_limit(
-            "number of the deployment's versions",
-            deployment.versions.len(),
-            MAX_ENTRIES,
-        )?;
+
+        let versions = deployment.versions.len();
+        check_limit("number of the deployment's versions", versions, MAX_ENTRIES)?;
         self.by_name.insert(name.clone(), deployment);
-        check_limit(
-            "number of the namespace's deployments",
-            self.by_name.len(),
-            MAX_ENTRIES,
-        )?;
+        let what = "number of the namespace's deployments";
+        check_limit(what, self.by_name.len(), MAX_ENTRIES)?;
 
         // Only growth is limited, so that a rollback also works at the limit.
         if has_grown {
-            let size_bytes = codec::encode_message(&self).len();
-            check_limit(
-                "size of the namespace's versions in bytes",
-                size_bytes,
-                MAX_BYTES.max(old_bytes),
-            )?;
+            let what = "size of the namespace's versions in bytes";
+            let size_bytes = codec::encode_message(&*self).len();
+            check_limit(what, size_bytes, MAX_BYTES.max(old_bytes))?;
         }
-        Ok(self)
+        Ok(())
     }
 
     /// Like [`changed`](Self::changed), but first deletes `old` if it is still unused and the request's version needs room.
@@ -271,6 +285,18 @@ impl Deployments {
 }
 
 impl Deployment {
+    /// Returns an empty deployment. `request_id` is empty if the request creates it only as a side effect.
+    fn created_by(request: &DeploymentRequest, request_id: &str, now_ms: u64) -> Self {
+        Self {
+            name: request.deployment.clone(),
+            request_id: request_id.to_owned(),
+            created_ms: now_ms,
+            conflict_token: now_ms,
+            modifier: request.identity.clone(),
+            ..Self::default()
+        }
+    }
+
     fn apply(&mut self, request: &DeploymentRequest, now_ms: u64) -> ApiResult<()> {
         let DeploymentRequest {
             deployment,
@@ -302,9 +328,11 @@ impl Deployment {
             DeploymentChange::SetManager {
                 manager,
                 conflict_token,
-            } if *manager != self.manager => {
-                self.use_token(conflict_token, identity)?;
-                self.manager.clone_from(manager);
+            } => {
+                if *manager != self.manager {
+                    self.use_token(conflict_token, identity)?;
+                    self.manager.clone_from(manager);
+                }
             }
             DeploymentChange::SetMetadata { upserts, removals } => {
                 let version = self
@@ -333,12 +361,13 @@ impl Deployment {
                 }
                 self.delete_version(build_id, *skips_drainage, *has_pollers)?;
             }
-            DeploymentChange::Delete if !self.versions.is_empty() => {
-                return Err(ApiError::precondition(
-                    "deployment has versions, can't be deleted",
-                ));
+            DeploymentChange::Delete => {
+                if !self.versions.is_empty() {
+                    return Err(ApiError::precondition(
+                        "deployment has versions, can't be deleted",
+                    ));
+                }
             }
-            DeploymentChange::Delete | DeploymentChange::SetManager { .. } => {}
         }
         Ok(())
     }
@@ -373,7 +402,7 @@ impl Deployment {
     }
 
     /// Returns a version, after creating it if necessary.
-    fn add_version(
+    pub(super) fn add_version(
         &mut self,
         build_id: &str,
         request_id: &str,
@@ -388,7 +417,7 @@ impl Deployment {
     }
 
     /// Checks the conflict token of a request, if it has one, and invalidates it for later requests.
-    fn use_token(&mut self, token: &[u8], identity: &str) -> ApiResult<()> {
+    pub(super) fn use_token(&mut self, token: &[u8], identity: &str) -> ApiResult<()> {
         let is_current = token.is_empty() || token == self.conflict_token();
         require!(is_current, precondition, "conflict token mismatch")?;
         self.conflict_token += 1;
@@ -396,7 +425,7 @@ impl Deployment {
         Ok(())
     }
 
-    fn check_manager(&self, identity: &str) -> ApiResult<()> {
+    pub(super) fn check_manager(&self, identity: &str) -> ApiResult<()> {
         require!(
             self.manager.is_empty() || self.manager == identity,
             precondition,
@@ -404,118 +433,6 @@ impl Deployment {
              as the ManagerIdentity, remove the ManagerIdentity, or wait for the other client to do so",
             self.manager
         )
-    }
-
-    /// Makes a version current, or sets the ramp.
-    fn route(
-        &mut self,
-        request: &DeploymentRequest,
-        change: &RoutingChange,
-        now_ms: u64,
-    ) -> ApiResult<()> {
-        let build_id = &*request.build_id;
-        let identity = &*request.identity;
-        let old_current = self.current.clone();
-        let old_ramping = self.ramping.clone();
-
-        // Compute the new routing.
-        let mut current = old_current.as_str();
-        let mut ramping = old_ramping.as_deref();
-        let mut percent = self.ramp_percent;
-        match change.ramp_percent {
-            None => {
-                current = build_id;
-                // A ramp ends when its version becomes current.
-                if self.is_ramping(build_id) {
-                    ramping = None;
-                    percent = 0.0;
-                }
-            }
-            Some(new_percent) => {
-                let removes_ramp = build_id.is_empty() && new_percent <= 0.0;
-                ramping = if removes_ramp { None } else { Some(build_id) };
-                percent = new_percent;
-            }
-        }
-
-        // A repeated request succeeds, although its token is outdated.
-        let is_same_ramp = ramping == old_ramping.as_deref() && percent == self.ramp_percent;
-        if current == old_current && is_same_ramp {
-            return Ok(());
-        }
-
-        self.use_token(&change.conflict_token, identity)?;
-        let name = dotted_or_unversioned(&self.named(current));
-        let is_distinct = ramping != Some(current);
-        require!(
-            is_distinct,
-            precondition,
-            "requested ramping version {name} is already current"
-        )?;
-        self.check_manager(identity)?;
-        if !build_id.is_empty() {
-            self.activate(build_id, change, now_ms)?;
-        }
-
-        // The versions that have lost their role begin to drain.
-        for old in old_ramping.iter().chain([&old_current]) {
-            let is_routed = old == current || Some(old.as_str()) == ramping;
-            if !is_routed && let Some(version) = self.versions.get_mut(old) {
-                version.routed_ms = Some(now_ms);
-                version.deactivated_ms = Some(now_ms);
-                version.drainage = Some(Drainage {
-                    is_drained: false,
-                    changed_ms: now_ms,
-                    checked_ms: now_ms,
-                });
-            }
-        }
-
-        if current != old_current {
-            self.current = current.to_owned();
-            self.current_changed_ms = Some(now_ms);
-        }
-        if ramping != old_ramping.as_deref() {
-            self.ramping = ramping.map(str::to_owned);
-            self.ramping_changed_ms = Some(now_ms);
-        }
-        if !is_same_ramp {
-            self.ramp_percent = percent;
-            self.percent_changed_ms = Some(now_ms);
-        }
-        self.routing_changes += 1;
-        Ok(())
-    }
-
-    /// Checks that a version may become current or ramping, and ends its drainage.
-    fn activate(&mut self, build_id: &str, change: &RoutingChange, now_ms: u64) -> ApiResult<()> {
-        let name = &self.name;
-        let is_current = change.ramp_percent.is_none();
-        let is_usable = change.allows_no_pollers || self.versions.contains_key(build_id);
-        require!(
-            is_usable,
-            not_found,
-            "build ID '{build_id}' not found in Worker Deployment '{name}'"
-        )?;
-
-        // A version that is already ramping may change its percentage even if it lacks queues.
-        if change.lacks_queues && (is_current || !self.is_ramping(build_id)) {
-            let role = if is_current { "current" } else { "ramping" };
-            return Err(ApiError::precondition(format!(
-                "proposed {role} version '{name}:{build_id}' is missing active task queues from the current version; these \
-                 would become unversioned if it is set as the {role} version"
-            )));
-        }
-
-        let version = self.add_version(build_id, "", now_ms);
-        version.routed_ms = Some(now_ms);
-        version.deactivated_ms = None;
-        version.drainage = None;
-        version.activated_ms.get_or_insert(now_ms);
-        if is_current {
-            version.last_current_ms = Some(now_ms);
-        }
-        Ok(())
     }
 
     fn delete_version(

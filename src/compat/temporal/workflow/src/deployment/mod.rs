@@ -16,6 +16,7 @@ mod state;
 mod changes;
 mod describe;
 mod import;
+mod roles;
 mod run;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Activities: their attempts, their options, operators' changes, and activities without a workflow.
+//! Activities: their attempts, workers' reports, their options, operators' changes, and activities without a workflow.
 
 mod options;
 
@@ -7,8 +7,9 @@ mod standalone;
 mod attempts;
 
 mod control;
+mod reports;
 
-pub use attempts::{ActivityReport, ActivityStatus};
 pub use control::{ActivityAction, ActivityControl, ActivityRestart, ActivitySelector};
 pub use options::{OptionsUpdate, scheduled_event};
+pub use reports::{ActivityReport, ActivityStatus};
 pub use standalone::{add_to_description, listed_activity, no_activity};

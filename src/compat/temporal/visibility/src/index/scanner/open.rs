@@ -1,0 +1,240 @@
+//! Opens a partition for a scan: answers a count from the totals, or chooses the parts of the index to read.
+//!
+//! The parent module defines the terms.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use super::{
+    FIRST_MARKS, ListScanner, MAX_READ_ROWS, PartitionCursor, PostingCursor, ScanStep,
+    decode_postings,
+};
+use crate::filter::AttributePredicate;
+use crate::index::plan::TermLookup;
+use crate::index::rows::{
+    ALL_SORT_KEYS, BUCKET_MS, ListPartition, ListPosting, ListRows, ListSnapshot, ListTotals,
+    SortKey, bucket_of, decode_index_row, decode_listing, key_at, keys_in, read_or_default,
+    sort_key_in,
+};
+use crate::index::terms::{ALL_RUNS, UNINDEXED_RUNS, group_term, max_age_ms, status_group};
+use crate::query::RunCounts;
+use kvorum_types::{KeyRange, Result};
+
+/// A count from the totals can't be interrupted. It reads one page of each marked bucket, and at most this number of further
+/// pages.
+const MAX_FURTHER_PAGES: usize = 8;
+/// The postings of a range of values are not sorted by time, so all must be read at once. With more postings or runs in a
+/// partition, the range is not used.
+const MAX_RANGE_POSTINGS: usize = 64;
+const MAX_RANGE_RUNS: usize = 256;
+/// A status is preferred to the terms of attributes if fewer than one in this number of runs have it.
+const VERY_RARE: i64 = 256;
+
+impl<'q, S: ListSnapshot> ListScanner<'q, S> {
+    /// Queues the steps for the runs of a partition that follow the position `after`. If the totals can answer a count,
+    /// returns that count instead. Otherwise the result is empty.
+    pub async fn open(&mut self, partition: u8, after: &[u8]) -> Result<RunCounts> {
+        let plan = self.plan;
+        let part = self.part(partition);
+        if !plan.query.includes(partition) {
+            return Ok(RunCounts::default());
+        }
+
+        // One read returns the totals of the partition, and its first marks.
+        let (mut marks, further_marks) = self
+            .snapshot
+            .page(KeyRange::prefix(part.head()), FIRST_MARKS)
+            .await?;
+        let has_totals = marks.first().is_some_and(|(key, _)| *key == part.head());
+        let totals = if has_totals {
+            let (_, row) = marks.remove(0);
+            decode_index_row(&row)?
+        } else {
+            ListTotals::default()
+        };
+        if !marks.is_empty() {
+            self.marked.insert(partition);
+        }
+
+        // The totals can answer a count that depends only on the status, if all marks are known.
+        let counts_all_runs = self.is_count && after.is_empty();
+        let depends_only_on_status = plan.statuses.values().all(|matches| *matches);
+        if counts_all_runs
+            && depends_only_on_status
+            && further_marks.is_none()
+            && let Some(counts) = self.count_by_status(part, &totals, &marks).await?
+        {
+            return Ok(counts);
+        }
+
+        self.first = sort_key_in(after, 0);
+        // The zero byte makes this the first key after the position.
+        let next_key = [&part.listing()[..], after, &[0]].concat().into();
+        let cursor = PartitionCursor {
+            next_key,
+            visits: 0,
+        };
+        self.partitions.insert(partition, cursor);
+        self.add_index(part, &totals).await?;
+        self.add_marks(part, &marks, further_marks);
+        Ok(RunCounts::default())
+    }
+
+    /// Counts the runs of a partition from its totals. Returns `None` if the marked buckets have too many rows.
+    async fn count_by_status(
+        &self,
+        part: ListPartition<'_>,
+        totals: &ListTotals,
+        marks: &ListRows,
+    ) -> Result<Option<RunCounts>> {
+        let mut counts = RunCounts::default();
+        let mut further_pages = 0;
+        let mut add = |status: i32, count: i64| {
+            if self.plan.statuses.contains_key(&status) {
+                counts.add(status, count);
+            }
+        };
+        for status in self.plan.statuses.keys() {
+            add(*status, totals.of(status_group(*status)));
+        }
+
+        // The totals are outdated for the marked buckets. Replace their indexed runs with the listed ones.
+        let mut buckets = BTreeSet::new();
+        for (key, _) in marks {
+            buckets.insert(sort_key_in(key, part.head().len()));
+        }
+        for bucket in buckets {
+            let key = key_at(&part.postings(&group_term(ALL_RUNS)), bucket);
+            let posting: ListPosting = read_or_default(self.snapshot, key).await?;
+            for outdated in posting.0 {
+                add(outdated.status, -1);
+            }
+
+            let mut rest = Some(keys_in(&part.listing(), bucket..bucket + BUCKET_MS));
+            while let Some(range) = rest {
+                let (rows, next) = self.snapshot.page(range, MAX_READ_ROWS).await?;
+                for (_, row) in rows.iter().filter(|(key, _)| part.owns(key)) {
+                    add(decode_listing(row)?.status, 1);
+                }
+                if next.is_some() {
+                    further_pages += 1;
+                }
+                if further_pages > MAX_FURTHER_PAGES {
+                    return Ok(None);
+                }
+                rest = next;
+            }
+        }
+        Ok(Some(counts))
+    }
+
+    /// Adds the steps for the buckets without a mark. The open and the closed runs are each found through the first of
+    /// these that applies: the postings of rare statuses, of attributes, or of other groups, or else the listing rows.
+    async fn add_index(&mut self, part: ListPartition<'_>, totals: &ListTotals) -> Result<()> {
+        let ages_ms = totals.0.keys().filter_map(|group| max_age_ms(*group));
+        let oldest_ms = ages_ms.max().unwrap_or(0);
+
+        // `rest` is the part of the list that the rare statuses don't cover. A count prefers the terms of attributes,
+        // because it then needs no listing rows.
+        let rarity = if self.is_count { i64::MAX } else { VERY_RARE };
+        let (mut statuses, mut rest) = self.plan.rare_statuses(totals, rarity);
+        if self.uses_lookups && !rest.is_empty() {
+            let spans = self.spans(&rest, oldest_ms);
+            self.uses_lookups = self.add_lookups(part, &spans).await?;
+        }
+
+        // Choose the groups to read in `rest`, or `None` for its listing rows. The terms of attributes miss the runs
+        // whose attributes are not indexed. Without these terms, a less rare status is useful too.
+        let groups = if !self.uses_lookups {
+            (statuses, rest) = self.plan.rare_statuses(totals, self.plan.useful_rarity());
+            self.plan.groups(totals)
+        } else if totals.of(UNINDEXED_RUNS) > 0 {
+            Some(vec![UNINDEXED_RUNS])
+        } else {
+            Some(Vec::new())
+        };
+
+        self.add_groups(part, &statuses, &ALL_SORT_KEYS, oldest_ms);
+        match groups {
+            Some(groups) => self.add_groups(part, &groups, &rest, oldest_ms),
+            None => self.add_listing(part.partition, rest),
+        }
+        Ok(())
+    }
+
+    /// Adds the steps for the postings of groups. `oldest_ms` is the largest age of a run in the partition.
+    fn add_groups(
+        &mut self,
+        part: ListPartition<'_>,
+        groups: &[u8],
+        within: &Range<SortKey>,
+        oldest_ms: u64,
+    ) {
+        for &group in groups {
+            let spans = self.spans(within, max_age_ms(group).unwrap_or(oldest_ms));
+            self.add_term(part, &group_term(group), &spans, None);
+        }
+    }
+
+    /// Adds the steps for the terms of attributes. Returns false, and adds nothing, if the ranges of values have too
+    /// many postings or runs.
+    async fn add_lookups(
+        &mut self,
+        part: ListPartition<'_>,
+        spans: &[Range<SortKey>],
+    ) -> Result<bool> {
+        let plan = self.plan;
+
+        // Read the ranges first, so that nothing has been added if one is too large.
+        let mut postings = Vec::new();
+        for lookup in &plan.lookups {
+            let TermLookup::Between(first, last) = lookup else {
+                continue;
+            };
+            let end = KeyRange::prefix(part.postings(last)).end;
+            let keys = KeyRange::new(part.postings(first), end);
+            if keys.is_empty() {
+                continue;
+            }
+            let (rows, rest) = self.snapshot.page(keys, MAX_RANGE_POSTINGS).await?;
+            postings.extend(decode_postings(&rows)?);
+            let runs: usize = postings.iter().map(|(_, posting)| posting.0.len()).sum();
+            if rest.is_some() || runs > MAX_RANGE_RUNS {
+                return Ok(false);
+            }
+        }
+
+        for span in spans {
+            self.add_visits(part.partition, &postings, span, None);
+        }
+        for lookup in &plan.lookups {
+            if let TermLookup::One(term, holds) = lookup {
+                self.add_term(part, term, spans, *holds);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Adds the steps that read the postings of a term. The comparison `holds` is true for all runs with the term.
+    fn add_term(
+        &mut self,
+        part: ListPartition<'_>,
+        term: &[u8],
+        spans: &[Range<SortKey>],
+        holds: Option<&'q AttributePredicate>,
+    ) {
+        let prefix = part.postings(term);
+        let max_rows = self.first_read_rows();
+        for span in spans {
+            let keys = keys_in(&prefix, bucket_of(span.start)..span.end);
+            let cursor = PostingCursor {
+                keys,
+                prefix_bytes: prefix.len(),
+                span: span.clone(),
+                holds,
+                max_rows,
+            };
+            self.add(part.partition, span.start, ScanStep::Postings(cursor));
+        }
+    }
+}
