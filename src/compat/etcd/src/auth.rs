@@ -140,12 +140,8 @@ fn check_not_hashed(hashed_password: &str) -> Result<(), Status> {
 
 pub async fn user_add(call: &EtcdCall, request: pb::AuthUserAddRequest) -> Changed {
     check_not_hashed(&request.hashed_password)?;
-    if users_and_roles(call)
-        .await?
-        .users
-        .iter()
-        .any(|user| user.name == request.name)
-    {
+    let users = users_and_roles(call).await?.users;
+    if users.iter().any(|user| user.name == request.name) {
         return Err(errors::user_exists());
     }
 
@@ -220,23 +216,16 @@ pub async fn user_grant_role(call: &EtcdCall, request: pb::AuthUserGrantRoleRequ
 }
 
 pub async fn user_revoke_role(call: &EtcdCall, request: pb::AuthUserRevokeRoleRequest) -> Changed {
-    if !find_user(call, &request.name)
-        .await?
-        .roles
-        .contains(&request.role)
-    {
+    let user = find_user(call, &request.name).await?;
+    if !user.roles.contains(&request.role) {
         return Err(errors::role_not_granted());
     }
     change(call, &request.name, What::RemoveRole(request.role)).await
 }
 
 pub async fn role_add(call: &EtcdCall, request: pb::AuthRoleAddRequest) -> Changed {
-    if users_and_roles(call)
-        .await?
-        .roles
-        .iter()
-        .any(|role| role.name == request.name)
-    {
+    let roles = users_and_roles(call).await?.roles;
+    if roles.iter().any(|role| role.name == request.name) {
         return Err(errors::role_exists());
     }
 
@@ -325,11 +314,10 @@ fn parse(grant: &v1::Grant) -> Option<Grant> {
 /// Returns the stored keys of a permission, unless it has none.
 fn permitted_keys(call: &EtcdCall, key: &Bytes, range_end: &Bytes) -> Option<KeyRange> {
     let keys = selected(key, range_end).intersect(&all_keys())?;
-    Some(call.prefix().stored_range(&if keys == all_keys() {
-        KeyRange::all()
-    } else {
-        keys
-    }))
+    if keys == all_keys() {
+        return Some(call.prefix().stored_range(&KeyRange::all()));
+    }
+    Some(call.prefix().stored_range(&keys))
 }
 
 pub async fn role_grant_permission(
@@ -371,15 +359,9 @@ pub async fn role_revoke_permission(
     let is_meant = |grant: &v1::Grant| {
         keys.is_some() && parse(grant).is_some_and(|grant| grant.keys() == keys)
     };
-    let grant = find_role(call, &request.role)
-        .await?
-        .grants
-        .into_iter()
-        .find(is_meant);
-    change(
-        call,
-        &request.role,
-        What::Revoke(grant.ok_or_else(errors::permission_not_granted)?),
-    )
-    .await
+    let grants = find_role(call, &request.role).await?.grants;
+    let Some(grant) = grants.into_iter().find(is_meant) else {
+        return Err(errors::permission_not_granted());
+    };
+    change(call, &request.role, What::Revoke(grant)).await
 }

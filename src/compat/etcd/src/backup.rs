@@ -34,17 +34,23 @@ pub fn snapshot(call: EtcdCall, _: pb::SnapshotRequest) -> MessageStream<pb::Sna
         let responses = move |part: Vec<u8>, later_bytes: usize| {
             let mut rest = Bytes::from(part);
             std::iter::from_fn(move || {
-                let blob = Some(rest.split_to(rest.len().min(BLOB_BYTES))).filter(|blob| !blob.is_empty())?;
+                if rest.is_empty() {
+                    return None;
+                }
+                let blob = rest.split_to(rest.len().min(BLOB_BYTES));
                 let remaining_bytes = (rest.len() + later_bytes) as u64;
                 Some(pb::SnapshotResponse { header, remaining_bytes, blob, version: VERSION.into() })
             })
         };
-        let mut memory = call.memory.reservation(Purpose::Streams);
+
         // A snapshot that has begun never waits for this memory.
+        let mut memory = call.memory.reservation(Purpose::Streams);
         memory.grow(PAGE_MEMORY_BYTES).or_status()?;
         for response in responses(archive::header(manifest.ts), 1) {
             yield response;
         }
+
+        // Each page of rows becomes one file of the archive.
         let began = Instant::now();
         let owner = format!("backup/etcd-{}", manifest.ts);
         let mut protection = call.client.connection().protection(owner).with_ttl(PROTECTION_TTL);
@@ -60,6 +66,7 @@ pub fn snapshot(call: EtcdCall, _: pb::SnapshotRequest) -> MessageStream<pb::Sna
                 }
             }
         }
+
         if began.elapsed() >= PROTECT_AFTER {
             protection.release(manifest.ts).await.or_status()?;
         }

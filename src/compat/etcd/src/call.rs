@@ -170,12 +170,9 @@ impl EtcdCall {
     /// need space.
     pub async fn check_alarms(&self, needs_space: bool) -> Result<(), Status> {
         let alarms = self.api.alarms.get(&*self.api.node).await;
-        let status = match alarms
-            .iter()
-            .map(|(_, kind)| *kind)
-            .max()
-            .map(AlarmType::try_from)
-        {
+        // Corruption has the highest number of all alarms.
+        let worst = alarms.iter().map(|(_, kind)| *kind).max();
+        let status = match worst.map(AlarmType::try_from) {
             Some(Ok(AlarmType::Corrupt)) => errors::corrupt(),
             Some(_) if needs_space => errors::no_space(),
             _ => return Ok(()),
@@ -202,11 +199,11 @@ impl EtcdCall {
 
     /// Returns the memory for a response of this size, together with its encodings.
     pub fn encoding_bytes(&self, size_bytes: usize) -> usize {
-        match self.json {
-            _ if size_bytes < MIN_RESERVED_BYTES => 0,
-            None => 2 * size_bytes,
-            Some(_) => 3 * size_bytes,
+        if size_bytes < MIN_RESERVED_BYTES {
+            return 0;
         }
+        let copies = if self.is_json() { 3 } else { 2 };
+        copies * size_bytes
     }
 
     /// Makes sure that there is memory for a next response of this size. Doesn't wait.

@@ -55,9 +55,13 @@ impl LeaderMonitor {
         let mut missing_since = None::<Instant>;
         loop {
             timer.tick().await;
-            missing_since =
-                (!self.node.has_leader()).then(|| missing_since.unwrap_or_else(Instant::now));
-            self.set_lost(missing_since.is_some_and(|since| since.elapsed() >= LEADER_TIMEOUT));
+            if self.node.has_leader() {
+                missing_since = None;
+                self.set_lost(false);
+            } else {
+                let since = missing_since.get_or_insert_with(Instant::now);
+                self.set_lost(since.elapsed() >= LEADER_TIMEOUT);
+            }
         }
     }
 
@@ -111,10 +115,10 @@ fn until_lost(replies: GrpcReplies, mut is_lost: watch::Receiver<bool>) -> GrpcR
     };
 
     let ended = async move {
-        is_lost
-            .wait_for(|is_lost| *is_lost)
-            .await
-            .map_or_else(|_| errors::stopped(), |_| lost())
+        match is_lost.wait_for(|is_lost| *is_lost).await {
+            Ok(_) => lost(),
+            Err(_) => errors::stopped(),
+        }
     };
     let mut replies = replies.take_until(ended.boxed());
     GrpcReplies::Stream(Box::pin(async_stream::stream! {

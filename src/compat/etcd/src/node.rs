@@ -95,9 +95,15 @@ pub trait EtcdNode: Send + Sync + 'static {
 /// A node's copy of [`EtcdRecord::alarms`]. Only calls refresh it, so that an idle cluster can hibernate.
 #[derive(Default)]
 pub struct AlarmCache {
-    /// The alarms, and the time until which they may be used.
-    current: RwLock<(BTreeSet<MemberAlarm>, Option<Instant>)>,
+    current: RwLock<CachedAlarms>,
     refreshing: tokio::sync::Mutex<()>,
+}
+
+#[derive(Default)]
+struct CachedAlarms {
+    alarms: BTreeSet<MemberAlarm>,
+    /// `None` before the first refresh.
+    valid_until: Option<Instant>,
 }
 
 impl AlarmCache {
@@ -110,28 +116,38 @@ impl AlarmCache {
             // One call refreshes the copy early, so that the others don't have to wait.
             Box::pin(self.refresh(node, now + ALARM_DELAY / 2)).await;
         }
-        self.current.read().0.clone()
+        self.current.read().alarms.clone()
     }
 
     fn is_outdated(&self, at: Instant) -> bool {
-        self.current.read().1 < Some(at)
+        let valid_until = self.current.read().valid_until;
+        valid_until.is_none_or(|valid_until| valid_until < at)
     }
 
     async fn refresh(&self, node: &dyn EtcdNode, needed_at: Instant) {
         let _alone = self.refreshing.lock().await;
-        if self.is_outdated(needed_at) {
-            let began = Instant::now();
-            let read = timeout(ALARM_DELAY / 2, read_alarms(node)).await;
-            match read.unwrap_or_else(|_| {
-                Err(Error::unavailable(
-                    "the system shard has not replied in time",
-                ))
-            }) {
-                Ok(alarms) => *self.current.write() = (alarms, Some(began + ALARM_DELAY)),
-                Err(error) => {
-                    tracing::warn!(%error, "can't read etcd's alarms; using the last known ones");
-                    self.current.write().1 = Some(began + ALARM_DELAY);
+        // Another call may have refreshed the copy in the meantime.
+        if !self.is_outdated(needed_at) {
+            return;
+        }
+
+        let valid_until = Some(Instant::now() + ALARM_DELAY);
+        let result = match timeout(ALARM_DELAY / 2, read_alarms(node)).await {
+            Ok(result) => result,
+            Err(_) => Err(Error::unavailable(
+                "the system shard has not replied in time",
+            )),
+        };
+        match result {
+            Ok(alarms) => {
+                *self.current.write() = CachedAlarms {
+                    alarms,
+                    valid_until,
                 }
+            }
+            Err(error) => {
+                tracing::warn!(%error, "can't read etcd's alarms; using the last known ones");
+                self.current.write().valid_until = valid_until;
             }
         }
     }

@@ -95,6 +95,7 @@ pub async fn readiness(call: &EtcdCall) -> TextPage {
     verdict(&call.admitted.head.http.uri, checks)
 }
 
+/// Formats the results of named checks. A path such as `/readyz/NAME` selects one of them.
 fn verdict(uri: &Uri, mut checks: Vec<(&str, bool)>) -> TextPage {
     let only = uri.path().splitn(3, '/').nth(2);
     checks.retain(|(name, _)| only.is_none_or(|only| only == *name));
@@ -111,11 +112,13 @@ fn verdict(uri: &Uri, mut checks: Vec<(&str, bool)>) -> TextPage {
         }
     };
     let lines: String = checks.iter().map(line).collect();
-    match checks.iter().all(|(_, holds)| *holds) {
-        false => (StatusCode::SERVICE_UNAVAILABLE, lines),
-        true if parameter(uri, "verbose").is_empty() => (StatusCode::OK, "ok\n".into()),
-        true => (StatusCode::OK, lines + "ok\n"),
+    if !checks.iter().all(|(_, holds)| *holds) {
+        return (StatusCode::SERVICE_UNAVAILABLE, lines);
     }
+    if parameter(uri, "verbose").is_empty() {
+        return (StatusCode::OK, "ok\n".into());
+    }
+    (StatusCode::OK, lines + "ok\n")
 }
 
 /// Returns kvorum's metrics, and those of etcd that have an equivalent.

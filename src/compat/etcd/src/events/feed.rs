@@ -67,8 +67,13 @@ impl ShardFeed {
     /// Makes the feed reach `revision` as soon as possible, and wakes the stream when the feed advances next.
     pub fn request_progress(&self, stream: StreamId, revision: i64) {
         self.cache().waiting.insert(stream);
-        self.target
-            .send_if_modified(|target| std::mem::replace(target, revision.max(*target)) < revision);
+        self.target.send_if_modified(|target| {
+            let is_raised = revision > *target;
+            if is_raised {
+                *target = revision;
+            }
+            is_raised
+        });
     }
 
     /// Returns the time for which the feed has not advanced.

@@ -35,13 +35,14 @@ pub async fn respond(
         if !allows_pieces || size_bytes < CHUNK_BYTES {
             check_response(size_bytes, call.api.max_response_bytes)?;
             call.reserve_response(size_bytes)?;
-        } else if size_bytes > call.api.max_response_bytes / 4
-            || call.reserve_response(size_bytes).is_err()
-        {
-            // A few concurrent lists must not use up the memory of their user.
-            return measure(call, request, reader)
-                .await
-                .map(GrpcReplies::Pieces);
+            continue;
+        }
+
+        // A few concurrent lists must not use up the memory of their user.
+        let is_large = size_bytes > call.api.max_response_bytes / 4;
+        if is_large || call.reserve_response(size_bytes).is_err() {
+            let pieces = measure(call, request, reader).await?;
+            return Ok(GrpcReplies::Pieces(pieces));
         }
     }
 
@@ -63,15 +64,19 @@ async fn measure(
     request: &RangeRequest,
     mut reader: RangeReader<'_>,
 ) -> Result<MessageStream<Bytes>, Status> {
+    // The number and the encoded size of the keys in the response.
     let mut limit = 0;
     let mut keys_bytes = 0;
     let at = reader.at;
     let now = reader.now;
+
+    // The summary is the response without its keys.
     let summary = loop {
         let keys = take_keys(&mut reader);
         let more_keys = keys.kvs.len() as i64;
         let size_bytes = keys_bytes + keys.encoded_len();
         drop((keys, call.take_response_memory()));
+
         // The page fits into no message. A client that reads pages continues after the last key.
         if size_bytes > MAX_KEYS_BYTES && request.limit > 0 {
             let count = count(call, call.prefix().requested(request), at)
@@ -96,18 +101,21 @@ async fn measure(
             break reader.finish().await?;
         }
     };
+
+    let request = RangeRequest {
+        limit,
+        ..request.clone()
+    };
     Ok(pieces(
         call.clone(),
-        RangeRequest {
-            limit,
-            ..request.clone()
-        },
+        request,
         (at, now),
         summary,
         keys_bytes,
     ))
 }
 
+/// Sends the summary, and then reads the keys again. `keys_bytes` is their size from the first read.
 fn pieces(
     call: EtcdCall,
     request: RangeRequest,

@@ -41,6 +41,7 @@ pub async fn read_serializable<T, F: Future<Output = Result<T, Status>>>(
 /// Waits until this node must read the stored keys by itself, and has them at `revision`. Returns the newest timestamp
 /// at which it can do so. Never returns while the node is up to date.
 async fn when_cut_off(call: &EtcdCall, stored: &[KeyRange], revision: i64) -> Timestamp {
+    // Directly after a stale read, the first check doesn't wait.
     let mut is_due = call
         .api
         .cut_off_at
@@ -48,11 +49,8 @@ async fn when_cut_off(call: &EtcdCall, stored: &[KeyRange], revision: i64) -> Ti
         .is_some_and(|at| at.elapsed() < CUT_OFF_TIME);
     loop {
         if is_due
-            && let Some(at) = call
-                .api
-                .node
-                .stale_timestamp(stored)
-                .filter(|at| *at >= timestamp(revision))
+            && let Some(at) = call.api.node.stale_timestamp(stored)
+            && at >= timestamp(revision)
         {
             *call.api.cut_off_at.lock() = Some(Instant::now());
             return at;

@@ -85,11 +85,9 @@ pub struct ReadWriteSet {
 pub fn accessed_keys(txn: &TxnRequest) -> ReadWriteSet {
     let mut keys = ReadWriteSet::default();
     txn.visit(&mut |txn| {
-        keys.reads.extend(
-            txn.compare
-                .iter()
-                .map(|one| selected(&one.key, &one.range_end)),
-        )
+        for compare in &txn.compare {
+            keys.reads.push(selected(&compare.key, &compare.range_end));
+        }
     });
     txn.visit_operations(|operation| match operation {
         Request::RequestRange(read) => keys.reads.push(selected(&read.key, &read.range_end)),
@@ -123,6 +121,7 @@ impl PossibleWrites {
         }
     }
 
+    /// Whether one of the sets puts a key that the other one puts or deletes.
     fn overlaps(&self, smaller: &Self) -> bool {
         let has_put = |range: KeyRange| {
             self.puts
@@ -139,10 +138,9 @@ impl PossibleWrites {
 
     fn add(&mut self, smaller: Self) {
         self.puts.extend(smaller.puts);
-        smaller
-            .deletes
-            .ranges()
-            .for_each(|range| self.deletes.insert(range));
+        for range in smaller.deletes.ranges() {
+            self.deletes.insert(range);
+        }
     }
 }
 

@@ -43,11 +43,28 @@ impl<'a> RangeCollector<'a> {
     }
 
     fn has_filter(&self) -> bool {
-        (self.request.min_mod_revision, self.request.max_mod_revision) != (0, 0)
-            || (
-                self.request.min_create_revision,
-                self.request.max_create_revision,
-            ) != (0, 0)
+        let request = self.request;
+        request.min_mod_revision != 0
+            || request.max_mod_revision != 0
+            || request.min_create_revision != 0
+            || request.max_create_revision != 0
+    }
+
+    fn passes_filters(&self, kv: &KeyValue) -> bool {
+        // The bound 0 stands for none.
+        let within = |revision: i64, min: i64, max: i64| {
+            (min == 0 || revision >= min) && (max == 0 || revision <= max)
+        };
+        let request = self.request;
+        within(
+            kv.mod_revision,
+            request.min_mod_revision,
+            request.max_mod_revision,
+        ) && within(
+            kv.create_revision,
+            request.min_create_revision,
+            request.max_create_revision,
+        )
     }
 
     pub fn is_in_key_order(&self) -> bool {
@@ -90,20 +107,7 @@ impl<'a> RangeCollector<'a> {
         let is_needed = self.needs_more();
         self.seen += 1;
 
-        let within =
-            |revision, min, max| (min == 0 || revision >= min) && (max == 0 || revision <= max);
-        if !is_needed
-            || !within(
-                kv.mod_revision,
-                self.request.min_mod_revision,
-                self.request.max_mod_revision,
-            )
-            || !within(
-                kv.create_revision,
-                self.request.min_create_revision,
-                self.request.max_create_revision,
-            )
-        {
+        if !is_needed || !self.passes_filters(kv) {
             return;
         }
 
@@ -139,10 +143,9 @@ impl<'a> RangeCollector<'a> {
             if self.sorted.last().is_some_and(|last| *last < new) {
                 return;
             }
-            self.size_bytes -= self
-                .sorted
-                .pop_last()
-                .map_or(0, |last| memory_bytes(&last.kv));
+            if let Some(last) = self.sorted.pop_last() {
+                self.size_bytes -= memory_bytes(&last.kv);
+            }
         }
 
         self.size_bytes += memory_bytes(&new.kv);

@@ -176,22 +176,20 @@ async fn evaluate(
     snapshot.read_scans(call, &scans).await?;
 
     // Execute the branch to find its writes, and the size of its response.
-    let chosen = branch.clone();
+    let shared_branch = branch.clone();
     let own_call = call.clone();
     let execute = move |snapshot: &mut TxnSnapshot| {
-        let (effects, response_bytes) = snapshot.execute(&chosen, snapshot.at.plus(1))?;
+        let (effects, response_bytes) = snapshot.execute(&shared_branch, snapshot.at.plus(1))?;
         own_call.reserve_response(response_bytes)?;
         commit_request(own_call.prefix(), snapshot, effects.writes)
     };
     let (snapshot, commit) = snapshot.work(call, execute).await?;
-    Ok((
-        EvaluatedEtcdTxn {
-            branch,
-            snapshot,
-            scans,
-        },
-        commit,
-    ))
+    let evaluated = EvaluatedEtcdTxn {
+        branch,
+        snapshot,
+        scans,
+    };
+    Ok((evaluated, commit))
 }
 
 impl EvaluatedEtcdTxn {

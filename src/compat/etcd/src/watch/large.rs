@@ -55,7 +55,9 @@ impl<'a> EventChunks<'a> {
         loop {
             if let Some(mut unsent) = self.unsent.take().filter(|unsent| !unsent.is_empty()) {
                 let events = unsent.next_response(self.call, true).await?;
-                self.unsent = (!unsent.is_empty()).then_some(unsent);
+                if !unsent.is_empty() {
+                    self.unsent = Some(unsent);
+                }
                 return events.ok_or_else(errors::too_many_requests);
             }
             let Some(range) = self.rest.take() else {
@@ -73,13 +75,9 @@ impl<'a> EventChunks<'a> {
             let call = self.call.clone();
             let range = range.clone();
             let revision = self.revision;
-            let read =
-                tokio::spawn(
-                    async move { call.api.hub.read_part(&call.memory, range, revision).await },
-                );
-            let read = AbortOnDropHandle::new(read)
-                .await
-                .map_err(|_| errors::stopped())?;
+            let read = async move { call.api.hub.read_part(&call.memory, range, revision).await };
+            let task = AbortOnDropHandle::new(tokio::spawn(read));
+            let read = task.await.map_err(|_| errors::stopped())?;
 
             // Clients resume after this error, and then also learn of a compaction.
             let (part, rest, permit) =

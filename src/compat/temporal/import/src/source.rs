@@ -48,7 +48,10 @@ impl SourcePages {
     /// Returns the token for the next request, or `None` after the last page.
     pub fn advance(&mut self) -> Option<Vec<u8>> {
         let is_first = !std::mem::replace(&mut self.has_begun, true);
-        Some(std::mem::take(&mut self.token)).filter(|token| is_first || !token.is_empty())
+        if !is_first && self.token.is_empty() {
+            return None;
+        }
+        Some(std::mem::take(&mut self.token))
     }
 }
 
@@ -134,11 +137,8 @@ impl TemporalSource {
         }
 
         // Proxies route by this header.
-        if let Some(namespace) = self
-            .namespace
-            .parse::<AsciiMetadataValue>()
-            .ok()
-            .filter(|value| !value.is_empty())
+        if let Ok(namespace) = self.namespace.parse::<AsciiMetadataValue>()
+            && !namespace.is_empty()
         {
             request
                 .metadata_mut()
@@ -259,12 +259,9 @@ impl TemporalSource {
         run: &SourceRun,
         filter: HistoryEventFilterType,
     ) -> ApiResult<Option<HistoryEvent>> {
-        Ok(self
-            .events(run, filter, &mut SourcePages::default())
-            .await?
-            .into_iter()
-            .flatten()
-            .next())
+        let mut pages = SourcePages::default();
+        let first_page = self.events(run, filter, &mut pages).await?;
+        Ok(first_page.unwrap_or_default().into_iter().next())
     }
 }
 

@@ -109,11 +109,9 @@ impl TargetNamespace {
 
     pub async fn has_run(&self, id: &str, run_id: &str) -> ApiResult<bool> {
         let call = WorkflowCall::Describe(run_id.to_owned());
-        Ok(ignore_not_found(
-            self.workflow::<Proto<DescribeWorkflowExecutionResponse>>(id, call)
-                .await,
-        )?
-        .is_some())
+        let description: ApiResult<Proto<DescribeWorkflowExecutionResponse>> =
+            self.workflow(id, call).await;
+        Ok(ignore_not_found(description)?.is_some())
     }
 
     /// Deletes the latest run of a workflow id if it is held.

@@ -75,11 +75,14 @@ fn unknown_method(path: &str) -> Status {
         return to_status(ApiError::older_versioning());
     }
 
-    let feature = match () {
-        () if name.ends_with("ComputeConfig") => ", because it doesn't start workers",
-        () if name.contains("Deployment") => ", which worker deployments have replaced",
-        () if name.contains("Archived") => ", because it has no archival",
-        () => "",
+    let feature = if name.ends_with("ComputeConfig") {
+        ", because it doesn't start workers"
+    } else if name.contains("Deployment") {
+        ", which worker deployments have replaced"
+    } else if name.contains("Archived") {
+        ", because it has no archival"
+    } else {
+        ""
     };
     to_status(ApiError::unimplemented(&format!(
         "the call {name}{feature}"
@@ -114,14 +117,13 @@ fn check_field_count(mut request: &[u8]) -> Result<()> {
     )))
 }
 
-fn to_status(
-    ApiError {
+fn to_status(error: ApiError) -> Status {
+    const MAX_DETAIL_BYTES: usize = 8 * 1024;
+    let ApiError {
         code,
         message,
         detail,
-    }: ApiError,
-) -> Status {
-    const MAX_DETAIL_BYTES: usize = 8 * 1024;
+    } = error;
     let grpc_code = Code::from(code as i32);
     // Clients reject large headers. The text of a failed query comes from a worker, and can have any length.
     let message: String = message.chars().take(2_000).collect();

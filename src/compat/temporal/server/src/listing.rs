@@ -79,21 +79,9 @@ impl EngineRouter {
         check_page_token(&scan.after)?;
         let began = Instant::now();
         let mut page = ListPage::new(scan.max_entries);
+        // The shards may return fewer entries than fit, so ask them again until the page is full.
         loop {
-            let mut part = ListPage::new(scan.max_entries);
-            let mut next = Some(0);
-            while let Some(partition) = next {
-                let (found, rest): (ListPage, Option<u8>) = self
-                    .call(
-                        partition,
-                        &ShardCall::List(partition, Box::new(scan.clone())),
-                    )
-                    .await?;
-                part.merge(found);
-                next = rest;
-            }
-
-            page.append(part);
+            page.append(self.list_all_shards(&scan).await?);
             scan = scan.page(page.next_token(), page.remaining());
             if scan.after.is_empty() || scan.max_entries == 0 || began.elapsed() > MAX_SEARCH_TIME {
                 break;
@@ -107,6 +95,19 @@ impl EngineRouter {
         let entries = entries
             .map_err(|error| Error::corrupt(format!("an entry of a list is damaged: {error}")))?;
         Ok((entries, page.next_token()))
+    }
+
+    /// Asks each shard once, and merges their pages.
+    async fn list_all_shards(&self, scan: &ListScan) -> ApiResult<ListPage> {
+        let mut merged = ListPage::new(scan.max_entries);
+        let mut next = Some(0);
+        while let Some(partition) = next {
+            let call = ShardCall::List(partition, Box::new(scan.clone()));
+            let (page, rest): (ListPage, Option<u8>) = self.call(partition, &call).await?;
+            merged.merge(page);
+            next = rest;
+        }
+        Ok(merged)
     }
 
     pub async fn count(

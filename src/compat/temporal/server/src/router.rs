@@ -97,15 +97,16 @@ impl EngineRouter {
     /// Returns the cached settings of a namespace. They don't expire while the first partition is unavailable, so that the
     /// workflows of other shards continue.
     pub(crate) async fn namespace(&self, name: &str) -> ApiResult<Arc<Namespace>> {
-        match self.namespaces.get(name) {
-            None => self.current_namespace(name).await,
-            // The flag says whether the entry should be refreshed.
-            Some((namespace, false)) => Ok(namespace),
-            Some((old, true)) => match timeout(MAX_AGE / 4, self.current_namespace(name)).await {
-                Ok(Err(error)) if !error.is_temporary() => Err(error),
-                Ok(Ok(namespace)) => Ok(namespace),
-                _ => Ok(old),
-            },
+        let Some((cached, needs_refresh)) = self.namespaces.get(name) else {
+            return self.current_namespace(name).await;
+        };
+        if !needs_refresh {
+            return Ok(cached);
+        }
+        match timeout(MAX_AGE / 4, self.current_namespace(name)).await {
+            Ok(Ok(current)) => Ok(current),
+            Ok(Err(error)) if !error.is_temporary() => Err(error),
+            _ => Ok(cached),
         }
     }
 
@@ -114,10 +115,10 @@ impl EngineRouter {
         require!(!name.is_empty(), "Namespace is empty.")?;
         check_namespace_name(name).map_err(|_| namespace_not_found(name))?;
         let requested_at = Instant::now();
-        let found: Option<Namespace> = self
+        let stored: Option<Namespace> = self
             .call(0, &ShardCall::ReadNamespace(name.to_owned()))
             .await?;
-        let Some(namespace) = found.map(Arc::new) else {
+        let Some(namespace) = stored.map(Arc::new) else {
             self.namespaces.forget(name);
             return Err(namespace_not_found(name));
         };
@@ -161,28 +162,17 @@ impl EngineRouter {
     ) -> ApiResult<rpc::SignalWithStartWorkflowExecutionResponse> {
         let name = ObjectName::new(&start.namespace, &start.workflow_id);
         let request_id = start.request_id.clone();
-        let Proto(rpc::StartWorkflowExecutionResponse {
-            run_id,
-            first_execution_run_id,
-            started,
-            ..
-        }) = self
-            .workflow(
-                &name,
-                WorkflowCall::Start(Proto(start), Some(Proto(signal))),
-            )
-            .await?;
-        let signal_link = Some(request_link(
-            &name,
-            &run_id,
-            &request_id,
-            EventType::WorkflowExecutionSignaled,
-        ));
+        let call = WorkflowCall::Start(Proto(start), Some(Proto(signal)));
+        let Proto(response): Proto<rpc::StartWorkflowExecutionResponse> =
+            self.workflow(&name, call).await?;
+
+        let kind = EventType::WorkflowExecutionSignaled;
+        let signal_link = request_link(&name, &response.run_id, &request_id, kind);
         Ok(rpc::SignalWithStartWorkflowExecutionResponse {
-            run_id,
-            first_execution_run_id,
-            started,
-            signal_link,
+            run_id: response.run_id,
+            first_execution_run_id: response.first_execution_run_id,
+            started: response.started,
+            signal_link: Some(signal_link),
         })
     }
 
@@ -252,13 +242,16 @@ impl EngineRouter {
         let partitions = reply.first_partition as u16..reply.end_partition as u16;
         let mut starts = self.starts.lock();
         starts.retain(|start| !partitions.contains(&u16::from(*start)));
-        starts.extend(
-            [partitions.start, partitions.end]
-                .into_iter()
-                .flat_map(u8::try_from),
-        );
+        for boundary in [partitions.start, partitions.end] {
+            // No shard starts at the end of the last one.
+            if let Ok(start) = u8::try_from(boundary) {
+                starts.insert(start);
+            }
+        }
         drop(starts);
-        Ok((decode_reply::<ApiResult<Bytes>>(&reply.body)??, partitions))
+
+        let result: ApiResult<Bytes> = decode_reply(&reply.body)?;
+        Ok((result?, partitions))
     }
 }
 

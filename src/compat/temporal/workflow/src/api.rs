@@ -25,9 +25,11 @@ pub fn pack<T: prost::Name>(message: &T) -> Any {
 
 /// Returns the wrapped message, or `None` if it has another type or is malformed.
 pub fn unpack<T: prost::Name + Default>(any: &Any) -> Option<T> {
-    (any.type_url.rsplit('/').next() == Some(&T::full_name()))
-        .then(|| T::decode(&any.value[..]).ok())
-        .flatten()
+    let type_name = any.type_url.rsplit('/').next()?;
+    if type_name != T::full_name() {
+        return None;
+    }
+    T::decode(&any.value[..]).ok()
 }
 
 /// Returns the message that identifies a run.

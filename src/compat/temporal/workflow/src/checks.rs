@@ -161,7 +161,9 @@ pub fn start(request: &mut StartWorkflowExecutionRequest) -> ApiResult<()> {
     not_negative("WorkflowRunTimeoutSeconds", &request.workflow_run_timeout)?;
     not_negative("WorkflowTaskTimeoutSeconds", &request.workflow_task_timeout)?;
     not_negative("WorkflowStartDelaySeconds", &request.workflow_start_delay)?;
-    request.retry_policy.iter_mut().try_for_each(retry_policy)?;
+    if let Some(policy) = &mut request.retry_policy {
+        retry_policy(policy)?;
+    }
     priority(&request.priority)?;
     payloads(&request.input)?;
     require!(

@@ -119,11 +119,14 @@ impl WorkflowLimits {
                     Self::KEYS.join(", ")
                 ))
             })?;
-            *limit = text.parse().ok().filter(|value| (1..=max).contains(value)).ok_or_else(|| {
-                invalid(format!(
-                    "{key} must be a number from 1 to {max}, or empty for the default, but is {text:.100}"
-                ))
-            })?;
+            match text.parse::<usize>() {
+                Ok(value) if (1..=max).contains(&value) => *limit = value,
+                _ => {
+                    return Err(invalid(format!(
+                        "{key} must be a number from 1 to {max}, or empty for the default, but is {text:.100}"
+                    )));
+                }
+            }
         }
         Ok(limits)
     }

@@ -121,7 +121,8 @@ impl Namespace {
             retention_ms: checked_retention_ms(&request.workflow_execution_retention_period)?,
             ..Self::default_namespace()
         };
-        namespace.check_data().map(|()| namespace)
+        namespace.check_data()?;
+        Ok(namespace)
     }
 
     /// Returns the changed settings. Empty fields of the request change nothing.
@@ -159,7 +160,8 @@ impl Namespace {
             self.owner = info.owner_email;
         }
         self.data.extend(info.data);
-        self.check_data().map(|()| self)
+        self.check_data()?;
+        Ok(self)
     }
 
     pub fn limits(&self) -> WorkflowLimits {
@@ -381,8 +383,12 @@ fn built_in_type(name: &str) -> Option<IndexedValueType> {
 }
 
 fn checked_retention_ms(retention: &Option<Duration>) -> ApiResult<u64> {
-    let retention_ms = Some(duration_ms(retention)).filter(|ms| *ms >= MIN_RETENTION_MS);
-    retention_ms.ok_or_else(|| ApiError::invalid("A valid retention period is not set on request."))
+    let retention_ms = duration_ms(retention);
+    require!(
+        retention_ms >= MIN_RETENTION_MS,
+        "A valid retention period is not set on request."
+    )?;
+    Ok(retention_ms)
 }
 
 /// Rejects the features that kvorum lacks. `archival` has the states for histories and for visibility.

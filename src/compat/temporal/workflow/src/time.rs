@@ -50,6 +50,14 @@ pub fn optional_ms(duration: &Option<Duration>) -> Option<u64> {
     Some(duration_ms(duration)).filter(|ms| *ms > 0)
 }
 
+/// Returns the earlier of two times. `None` stands for never.
+pub(crate) fn earlier(first_ms: Option<u64>, second_ms: Option<u64>) -> Option<u64> {
+    match (first_ms, second_ms) {
+        (Some(first_ms), Some(second_ms)) => Some(first_ms.min(second_ms)),
+        _ => first_ms.or(second_ms),
+    }
+}
+
 pub fn is_negative(duration: &Option<Duration>) -> bool {
     duration.is_some_and(|duration| duration.seconds < 0 || duration.nanos < 0)
 }

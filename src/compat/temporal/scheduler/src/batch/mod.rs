@@ -90,17 +90,15 @@ pub fn find_reset_event(
 }
 
 fn reset_target(reset: &BatchOperationReset) -> ApiResult<Target> {
-    match (
-        reset
-            .options
-            .as_ref()
-            .and_then(|options| options.target.clone()),
-        reset.reset_type(),
-    ) {
-        (Some(target), _) => Ok(target),
-        (None, ResetType::FirstWorkflowTask) => Ok(Target::FirstWorkflowTask(())),
-        (None, ResetType::LastWorkflowTask) => Ok(Target::LastWorkflowTask(())),
-        (None, ResetType::Unspecified) => Err(ApiError::invalid("batch reset missing target")),
+    if let Some(options) = &reset.options
+        && let Some(target) = &options.target
+    {
+        return Ok(target.clone());
+    }
+    match reset.reset_type() {
+        ResetType::FirstWorkflowTask => Ok(Target::FirstWorkflowTask(())),
+        ResetType::LastWorkflowTask => Ok(Target::LastWorkflowTask(())),
+        ResetType::Unspecified => Err(ApiError::invalid("batch reset missing target")),
     }
 }
 
@@ -157,7 +155,11 @@ impl BatchOperationRecord {
             started_ms: now_ms,
             call_id,
             resume_ms: now_ms,
-            total: (listed > 0).then_some(listed as u64),
+            total: if listed > 0 {
+                Some(listed as u64)
+            } else {
+                None
+            },
             ..Self::default()
         };
         let query = &record.request.visibility_query;
@@ -213,7 +215,11 @@ impl BatchOperationRecord {
     /// Returns the query that selects the workflows, or `None` if the request lists them.
     pub fn query(&self) -> Option<String> {
         use BatchOperationType::{DeleteActivity, DeleteWorkflow, ResetWorkflow};
-        let query = Some(&self.request.visibility_query).filter(|query| !query.is_empty())?;
+        let query = &self.request.visibility_query;
+        if query.is_empty() {
+            return None;
+        }
+
         // Only deletions and resets apply to closed runs.
         Some(match self.kind().0 {
             DeleteWorkflow | DeleteActivity | ResetWorkflow => query.clone(),
@@ -226,11 +232,13 @@ impl BatchOperationRecord {
     /// The list changes while the operation works through it. A reset adds a run, and moves the terminated
     /// run to a later page. Neither of them must be reset again.
     pub fn includes(&self, run: &WorkflowExecutionInfo) -> bool {
-        let may_be_reset = matches!(self.request.operation, Some(Operation::ResetOperation(_)))
-            && (unix_ms(&run.start_time) > self.started_ms
-                || run.status() == WorkflowExecutionStatus::Terminated
-                    && unix_ms(&run.close_time) >= self.started_ms);
-        !may_be_reset
+        if !matches!(self.request.operation, Some(Operation::ResetOperation(_))) {
+            return true;
+        }
+        let is_newer = unix_ms(&run.start_time) > self.started_ms;
+        let was_terminated_since = run.status() == WorkflowExecutionStatus::Terminated
+            && unix_ms(&run.close_time) >= self.started_ms;
+        !is_newer && !was_terminated_since
     }
 
     /// Returns the next page of the workflows that the request lists.
@@ -249,17 +257,20 @@ impl BatchOperationRecord {
 
     /// Returns the number of workflows per page. With a limited rate, a page takes about a second.
     pub fn page_size(&self) -> usize {
-        self.rate_per_s().map_or(MAX_PAGE_TARGETS, |rate| {
-            (rate as usize).clamp(1, MAX_PAGE_TARGETS)
-        })
+        match self.rate_per_s() {
+            Some(rate) => (rate as usize).clamp(1, MAX_PAGE_TARGETS),
+            None => MAX_PAGE_TARGETS,
+        }
     }
 
     /// Returns the minimum time per page that stays within the requested rate.
     fn min_page_duration_ms(&self) -> u64 {
         const MAX_PAUSE_MS: u64 = 3_600_000;
-        self.rate_per_s().map_or(0, |rate| {
-            ((self.page_size() as f32 * 1000.0 / rate) as u64).min(MAX_PAUSE_MS)
-        })
+        let Some(rate) = self.rate_per_s() else {
+            return 0;
+        };
+        let duration_ms = self.page_size() as f32 * 1000.0 / rate;
+        (duration_ms as u64).min(MAX_PAUSE_MS)
     }
 
     fn rate_per_s(&self) -> Option<f32> {
@@ -357,10 +368,13 @@ impl BatchOperationRecord {
             _ => Default::default(),
         };
         let is_requested = |point: &ResetPointInfo| {
-            matches!(&options.target, Some(Target::BuildId(id)) if *id == point.build_id)
-                && point.resettable
-                // Only the points of predecessors expire.
-                && (point.expire_time.is_none() || (!options.current_run_only && unix_ms(&point.expire_time) > now_ms))
+            let has_build_id =
+                matches!(&options.target, Some(Target::BuildId(id)) if *id == point.build_id);
+            // Only the points of predecessors expire.
+            let is_in_current_run = point.expire_time.is_none();
+            let is_usable = is_in_current_run
+                || (!options.current_run_only && unix_ms(&point.expire_time) > now_ms);
+            has_build_id && point.resettable && is_usable
         };
         let point = run
             .auto_reset_points

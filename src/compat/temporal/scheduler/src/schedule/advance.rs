@@ -68,15 +68,18 @@ impl ScheduleRecord {
 
     /// Returns the time at which the driver must next process the schedule.
     pub fn due_ms(&self, now_ms: u64) -> Option<u64> {
-        let effect_ms = self.next_effect().map(|_| now_ms);
-        let poll_ms = self
-            .running
-            .as_ref()
-            .map(|_| now_ms + self.poll_delay_ms(now_ms));
-        [effect_ms, poll_ms, self.wake_ms(), self.expires_ms()]
-            .into_iter()
-            .flatten()
-            .min()
+        let effect_ms = if self.next_effect().is_some() {
+            Some(now_ms)
+        } else {
+            None
+        };
+        let poll_ms = if self.running.is_some() {
+            Some(now_ms + self.poll_delay_ms(now_ms))
+        } else {
+            None
+        };
+        let times_ms = [effect_ms, poll_ms, self.wake_ms(), self.expires_ms()];
+        times_ms.into_iter().flatten().min()
     }
 
     /// Returns the time until the running workflow is polled again. It grows with the workflow's age.
@@ -145,8 +148,10 @@ impl ScheduleRecord {
                 self.counters.missed += 1;
             } else {
                 self.enqueue(WaitingAction {
+                    nominal_ms: time.nominal_ms,
+                    due_ms: time.due_ms,
+                    overlap_policy: 0,
                     is_manual: false,
-                    ..WaitingAction::manual(time, 0)
                 });
                 enqueued += 1;
             }
@@ -235,15 +240,10 @@ impl ScheduleRecord {
             self.revision += 1;
         }
         self.planned_count += 1;
-        let Self {
-            name,
-            created_ms,
-            planned_count,
-            ..
-        } = &*self;
+
         let request_id = derived_uuid(&format!(
-            "schedule {} {created_ms} {planned_count}",
-            name.id
+            "schedule {} {} {}",
+            self.name.id, self.created_ms, self.planned_count
         ));
         let workflow_id = format!(
             "{}-{}",

@@ -82,7 +82,8 @@ impl ScheduleRecord {
             return Some(ScheduleEffect::Start(Box::new(self.start_request(start))));
         }
 
-        let (running, policy) = self.running.as_ref().zip(self.stopping_policy())?;
+        let running = self.running.as_ref()?;
+        let policy = self.stopping_policy()?;
         let namespace = self.name.namespace.clone();
         let identity = self.identity();
 
@@ -113,17 +114,20 @@ impl ScheduleRecord {
 
     /// Returns the policy for which the running workflow must be stopped, unless that has been done.
     fn stopping_policy(&self) -> Option<ScheduleOverlapPolicy> {
-        let is_wanted = |policy: &_| {
+        let is_wanted = |policy: ScheduleOverlapPolicy| {
             self.eligible_actions()
-                .any(|action| self.overlap_policy(action) == *policy)
+                .any(|action| self.overlap_policy(action) == policy)
         };
-        let policy = [
-            ScheduleOverlapPolicy::TerminateOther,
-            ScheduleOverlapPolicy::CancelOther,
-        ]
-        .into_iter()
-        .find(is_wanted)?;
-        (self.running.as_ref()?.stopped_for != Some(policy.into())).then_some(policy)
+        let policy = if is_wanted(ScheduleOverlapPolicy::TerminateOther) {
+            ScheduleOverlapPolicy::TerminateOther
+        } else if is_wanted(ScheduleOverlapPolicy::CancelOther) {
+            ScheduleOverlapPolicy::CancelOther
+        } else {
+            return None;
+        };
+
+        let is_done = self.running.as_ref()?.stopped_for == Some(policy.into());
+        if is_done { None } else { Some(policy) }
     }
 
     fn identity(&self) -> String {
@@ -188,9 +192,11 @@ impl ScheduleRecord {
 
     /// Records the result of [`ScheduleEffect::Start`]. `run_id` is `None` if the start was rejected for good.
     pub fn finish_start(&mut self, run_id: Option<&str>, now_ms: u64) {
-        let Some((start, run_id)) = self.starting.pop_front().zip(run_id) else {
+        let Some(start) = self.starting.pop_front() else {
             return;
         };
+        let Some(run_id) = run_id else { return };
+
         self.counters.started += 1;
         if self.recent_actions.len() == MAX_RECENT_ACTIONS {
             self.recent_actions.pop_front();
@@ -208,8 +214,9 @@ impl ScheduleRecord {
 
     /// Records that the running workflow has received the request to cancel or terminate it.
     pub fn finish_stop(&mut self) {
-        let policy = self.stopping_policy();
-        if let Some((running, policy)) = self.running.as_mut().zip(policy) {
+        if let Some(policy) = self.stopping_policy()
+            && let Some(running) = &mut self.running
+        {
             running.stopped_for = Some(policy.into());
         }
     }

@@ -109,11 +109,12 @@ impl ScheduleRecord {
         if has_new_times {
             self.skip_past_times(now_ms);
         }
-        self.memo = request.memo.map(Proto).or(self.memo.take());
-        self.search_attributes = request
-            .search_attributes
-            .map(Proto)
-            .or(self.search_attributes.take());
+        if let Some(memo) = request.memo {
+            self.memo = Some(Proto(memo));
+        }
+        if let Some(attributes) = request.search_attributes {
+            self.search_attributes = Some(Proto(attributes));
+        }
         self.updated_ms = Some(now_ms);
         self.revision += 1;
         self.remember(&request.request_id);
@@ -167,17 +168,14 @@ impl ScheduleRecord {
             self.enqueue(WaitingAction::manual(time, trigger.overlap_policy));
         }
 
-        self.backfills.extend(
-            patch
-                .backfill_request
-                .iter()
-                .map(|backfill| PendingBackfill {
-                    // Both ends of the range are included.
-                    handled_until_ms: unix_ms(&backfill.start_time).saturating_sub(1),
-                    end_ms: unix_ms(&backfill.end_time),
-                    overlap_policy: backfill.overlap_policy,
-                }),
-        );
+        for backfill in &patch.backfill_request {
+            self.backfills.push_back(PendingBackfill {
+                // Both ends of the range are included.
+                handled_until_ms: unix_ms(&backfill.start_time).saturating_sub(1),
+                end_ms: unix_ms(&backfill.end_time),
+                overlap_policy: backfill.overlap_policy,
+            });
+        }
 
         // A patch asks for a pause or an unpause by setting the notes for it.
         for (paused, notes) in [(true, patch.pause), (false, patch.unpause)] {
@@ -278,10 +276,9 @@ fn check_workflow(workflow: &mut NewWorkflowExecutionInfo) -> ApiResult<()> {
     )?;
     checks::workflow_type(&workflow.workflow_type)?;
     checks::queue(&workflow.task_queue)?;
-    workflow
-        .task_queue
-        .iter_mut()
-        .for_each(|queue| queue.set_kind(TaskQueueKind::Normal));
+    if let Some(queue) = &mut workflow.task_queue {
+        queue.set_kind(TaskQueueKind::Normal);
+    }
     checks::not_negative(
         "WorkflowExecutionTimeoutSeconds",
         &workflow.workflow_execution_timeout,
@@ -304,12 +301,11 @@ fn check_workflow(workflow: &mut NewWorkflowExecutionInfo) -> ApiResult<()> {
         has_default_policy,
         "Scheduled workflow must not contain WorkflowIDReusePolicy"
     )?;
-    workflow
-        .versioning_override
-        .iter_mut()
-        .try_for_each(check_override)?;
-    workflow
-        .retry_policy
-        .iter_mut()
-        .try_for_each(checks::retry_policy)
+    if let Some(overriding) = &mut workflow.versioning_override {
+        check_override(overriding)?;
+    }
+    if let Some(policy) = &mut workflow.retry_policy {
+        checks::retry_policy(policy)?;
+    }
+    Ok(())
 }

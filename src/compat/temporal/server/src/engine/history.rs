@@ -45,17 +45,15 @@ impl HistoryCursor {
         // Decoded events can be a thousand times larger than their encoding.
         const MAX_TOKEN_BYTES: usize = 8 * 1024;
         require!(token.len() <= MAX_TOKEN_BYTES, "Invalid NextPageToken.")?;
-        let is_valid =
-            |cursor: &Self| cursor.next_id >= 1 && checks::run_id(&cursor.run_id).is_ok();
         if token.is_empty() {
             return Ok(None);
         }
-        let cursor = codec::decode_message(token, "the page token")
-            .ok()
-            .filter(is_valid);
-        cursor
-            .map(Some)
-            .ok_or_else(|| ApiError::invalid("Invalid NextPageToken."))
+        match codec::decode_message::<Self>(token, "the page token") {
+            Ok(cursor) if cursor.next_id >= 1 && checks::run_id(&cursor.run_id).is_ok() => {
+                Ok(Some(cursor))
+            }
+            _ => Err(ApiError::invalid("Invalid NextPageToken.")),
+        }
     }
 }
 
@@ -88,12 +86,9 @@ impl WorkflowEngine {
 
         let range = run.name.history_range(&run.run.id, from);
         let mut events = Vec::new();
-        for (_, row) in self
-            .store
-            .page(range, run.at, (to - from + 1) as usize)
-            .await?
-            .0
-        {
+        let max_rows = (to - from + 1) as usize;
+        let (rows, _) = self.store.page(range, run.at, max_rows).await?;
+        for (_, row) in rows {
             let row = History::decode(&row.value[..])
                 .map_err(|error| Error::corrupt(format!("a history is damaged: {error}")))?;
             events.extend(row.events.into_iter().filter(is_wanted));
@@ -161,22 +156,19 @@ impl WorkflowEngine {
         task: &mut PollWorkflowTaskQueueResponse,
         is_sticky: bool,
     ) -> ApiResult<()> {
+        let next_id = if is_sticky {
+            task.previous_started_event_id + 1
+        } else {
+            1
+        };
+
+        // So far, the task has only the events that are not in the history.
+        let unrecorded = task.history.take().unwrap_or_default().events;
         let cursor = HistoryCursor {
             run_id: run.run.id.clone(),
-            next_id: if is_sticky {
-                task.previous_started_event_id + 1
-            } else {
-                1
-            },
+            next_id,
             last_id: Some(run.run.last_event_id),
-            unrecorded: task
-                .history
-                .take()
-                .unwrap_or_default()
-                .events
-                .into_iter()
-                .map(Proto)
-                .collect(),
+            unrecorded: unrecorded.into_iter().map(Proto).collect(),
         };
         let (history, token) = self.history_page(run, cursor, MAX_PAGE_EVENTS).await?;
         task.history = Some(history);
@@ -191,16 +183,14 @@ impl WorkflowEngine {
         task: &mut PollActivityTaskQueueResponse,
     ) -> ApiResult<()> {
         let id = task.scheduled_event_id;
-        match self.event(run, id).await?.attributes {
-            Some(Attributes::ActivityTaskScheduledEventAttributes(it)) => {
-                task.input = it.input;
-                task.header = it.header;
-            }
-            _ => Err(Error::corrupt(format!(
-                "event {id} of run {} is not an activity",
-                run.run.id
-            )))?,
-        }
+        let event = self.event(run, id).await?;
+        let Some(Attributes::ActivityTaskScheduledEventAttributes(scheduled)) = event.attributes
+        else {
+            let message = format!("event {id} of run {} is not an activity", run.run.id);
+            return Err(Error::corrupt(message).into());
+        };
+        task.input = scheduled.input;
+        task.header = scheduled.header;
         Ok(())
     }
 }

@@ -39,22 +39,14 @@ impl ListSnapshot for CountedSnapshot<'_> {
             .await?
             .unwrap_or_default();
         self.rows_read.increment(rows.len().max(1) as u64);
-        Ok((
-            rows.into_iter()
-                .map(|(key, row)| (key, row.value))
-                .collect(),
-            rest,
-        ))
+        let rows = rows.into_iter().map(|(key, row)| (key, row.value));
+        Ok((rows.collect(), rest))
     }
 
     async fn get(&self, key: Bytes) -> Result<Option<Bytes>> {
         self.rows_read.increment(1);
-        Ok(self
-            .store
-            .find(&[key], ReadAt::Snapshot(self.at))
-            .await?
-            .1
-            .map(|row| row.value))
+        let (_, row) = self.store.find(&[key], ReadAt::Snapshot(self.at)).await?;
+        Ok(row.map(|row| row.value))
     }
 }
 
@@ -122,10 +114,9 @@ impl WorkflowEngine {
             });
             let marks: Vec<Bytes> = rows.into_iter().map(|(key, _)| key).collect();
             let update = update_index(&snapshot, &marks).await?;
-            rest = update
-                .next_mark
-                .map(|mark| KeyRange::new(mark, marks_range(partition).end))
-                .or(rest);
+            if let Some(mark) = update.next_mark {
+                rest = Some(KeyRange::new(mark, marks_range(partition).end));
+            }
 
             // After a conflict, the buckets keep their marks.
             if !update.writes.is_empty()

@@ -39,6 +39,8 @@ impl WorkflowEngine {
         memory.add(
             REQUEST_COPIES * codec::encode_message(batch).len() + DELIVERY_BYTES * batch.len(),
         )?;
+
+        // Different receivers get their messages concurrently. Messages are identified by their index in the batch.
         let mut by_receiver: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
         for (index, (_, message)) in batch.iter().enumerate() {
             by_receiver.entry(&message.to).or_default().push(index);
@@ -49,18 +51,23 @@ impl WorkflowEngine {
             .map(|indexes| self.deliver_in_order(name, batch, indexes));
         let mut receipts: Vec<_> = join_all(deliveries).await.into_iter().flatten().collect();
         receipts.sort_by_key(|(index, _)| *index);
-        let failure = receipts
-            .extract_if(.., |(_, receipt)| {
-                receipt.as_ref().is_err_and(ApiError::is_temporary)
-            })
+
+        // A message with a temporary error stays in the outbox.
+        let is_temporary =
+            |receipt: &MessageReceipt| receipt.as_ref().is_err_and(ApiError::is_temporary);
+        let last_failure = receipts
+            .extract_if(.., |(_, receipt)| is_temporary(receipt))
             .last();
-        if let (Some((_, Err(error))), true) = (failure, receipts.is_empty()) {
+        if receipts.is_empty()
+            && let Some((_, Err(error))) = last_failure
+        {
             return Err(error);
         }
 
         let confirmed = self.advance(name, |transition| {
             for (index, receipt) in &receipts {
-                transition.confirm(batch[*index].0, &batch[*index].1, receipt);
+                let (key, message) = &batch[*index];
+                transition.confirm(*key, message, receipt);
             }
         });
         confirmed.await

@@ -78,10 +78,12 @@ impl ProcessEngine for WorkflowEngine {
     }
 
     fn cache_policy(cached: &CachedWorkflow, _now_ms: u64) -> CachePolicy {
-        match cached.workflow.run().last_event_id {
-            _ if !cached.workflow.is_open() => CachePolicy::Evict,
-            ..=MANY_EVENTS => CachePolicy::KeepUnlessFull,
-            _ => CachePolicy::Keep,
+        if !cached.workflow.is_open() {
+            CachePolicy::Evict
+        } else if cached.workflow.run().last_event_id <= MANY_EVENTS {
+            CachePolicy::KeepUnlessFull
+        } else {
+            CachePolicy::Keep
         }
     }
 
@@ -125,10 +127,10 @@ impl ProcessEngine for WorkflowEngine {
         Box::pin(async move {
             let workflow = &mut cached.workflow;
             // The remaining workflows of a deleted namespace must still be able to close.
-            let found = ignore_not_found(self.routed_namespace(&workflow.name.namespace).await);
-            if let Some(namespace) = found
-                .map_err(for_driver)?
-                .filter(|namespace| !Arc::ptr_eq(namespace, &workflow.settings))
+            let result = self.routed_namespace(&workflow.name.namespace).await;
+            let namespace = ignore_not_found(result).map_err(for_driver)?;
+            if let Some(namespace) = namespace
+                && !Arc::ptr_eq(&namespace, &workflow.settings)
             {
                 workflow.limits = namespace.limits();
                 workflow.settings = namespace;
@@ -201,7 +203,10 @@ impl ProcessEngine for WorkflowEngine {
         self: Arc<Self>,
         cached: &CachedWorkflow,
     ) -> Option<BoxFuture<'static, Result<()>>> {
-        let batch = Some(next_batch(&cached.workflow)).filter(|batch| !batch.is_empty())?;
+        let batch = next_batch(&cached.workflow);
+        if batch.is_empty() {
+            return None;
+        }
         let name = cached.workflow.name.clone();
         Some(Box::pin(async move {
             self.deliver_batch(&name, batch).await.map_err(for_driver)
@@ -222,6 +227,7 @@ impl ProcessEngine for WorkflowEngine {
 
     fn delete_expired(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
+            // An error in one partition doesn't stop the others. The first one is returned.
             let mut result = Ok(());
             for partition in self.partitions_from(0) {
                 result = result.and(self.expire_partition(partition).await);

@@ -136,7 +136,8 @@ impl WorkflowEngine {
         limit: &WaitDeadline,
     ) -> ApiResult<RunSnapshot> {
         // Events that have arrived during a workflow task are processed by the following one.
-        let needed = run.run.completed_tasks + 1 + u64::from(run.run.has_buffered_events());
+        let remaining_tasks = if run.run.has_buffered_events() { 2 } else { 1 };
+        let needed_tasks = run.run.completed_tasks + remaining_tasks;
         let mut changes = None;
         loop {
             let delay =
@@ -157,7 +158,7 @@ impl WorkflowEngine {
                 ));
             }
             let has_started = run.run.previous_started_id > 0;
-            let has_caught_up = !run.run.has_task() || run.run.completed_tasks >= needed;
+            let has_caught_up = !run.run.has_task() || run.run.completed_tasks >= needed_tasks;
             if has_started && has_caught_up {
                 return Ok(run);
             }
@@ -262,7 +263,13 @@ impl WorkflowEngine {
         answer: RespondQueryTaskCompletedRequest,
     ) -> ApiResult<()> {
         let pending = self.queries.lock().remove(&id);
-        let sent = pending.and_then(|pending| pending.answer.send(answer).ok());
-        sent.ok_or_else(|| ApiError::not_found("query task not found, or already expired"))
+        if let Some(pending) = pending
+            && pending.answer.send(answer).is_ok()
+        {
+            return Ok(());
+        }
+        Err(ApiError::not_found(
+            "query task not found, or already expired",
+        ))
     }
 }

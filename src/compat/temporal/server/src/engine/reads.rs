@@ -54,7 +54,8 @@ impl WorkflowEngine {
             .store
             .find(&[name.run_key(run_id)], ReadAt::Latest)
             .await?;
-        let closed = ClosedRun::decode(&row.ok_or_else(|| ApiError::no_run(name, run_id))?.value)?;
+        let row = row.ok_or_else(|| ApiError::no_run(name, run_id))?;
+        let closed = ClosedRun::decode(&row.value)?;
         let run = RunSnapshot {
             name: name.clone(),
             run: closed.run.clone(),
@@ -64,10 +65,16 @@ impl WorkflowEngine {
         Ok((closed, run))
     }
 
+    /// Returns the latest run. Its id is empty if the workflow has none.
+    pub(super) async fn latest_run(&self, name: &ObjectName) -> ApiResult<RunSnapshot> {
+        // A transition without changes is a linearizable read.
+        let ((), latest) = self.change(name, |_| Ok(())).await?;
+        Ok(latest)
+    }
+
     /// Returns the run with this id, or the latest run if the id is empty.
     pub(super) async fn find_run(&self, name: &ObjectName, run_id: &str) -> ApiResult<RunSnapshot> {
-        // A transition without changes reads the latest run.
-        let ((), latest) = self.change(name, |_| Ok(())).await?;
+        let latest = self.latest_run(name).await?;
         if is_run(&latest.run, run_id) {
             return Ok(latest);
         }
@@ -98,7 +105,10 @@ impl WorkflowEngine {
     ) -> ApiResult<DescribeWorkflowExecutionResponse> {
         let describe_latest = self.change(name, |transition| {
             let workflow = transition.workflow();
-            Ok(is_run(workflow.run(), run_id).then(|| workflow.describe()))
+            if !is_run(workflow.run(), run_id) {
+                return Ok(None);
+            }
+            Ok(Some(workflow.describe()))
         });
         if let (Some(description), _) = describe_latest.await? {
             return Ok(description);
@@ -118,7 +128,10 @@ impl WorkflowEngine {
         // Subscribe before the first read, so that no change is missed.
         let wants_close = request.history_event_filter_type() == HistoryEventFilterType::CloseEvent;
         let may_wait = wants_close || request.wait_new_event;
-        let mut changes = may_wait.then(|| self.waiters.subscribe(workflow_key(name), wants_close));
+        let mut changes = None;
+        if may_wait {
+            changes = Some(self.waiters.subscribe(workflow_key(name), wants_close));
+        }
 
         let cursor = HistoryCursor::decode(&request.next_page_token)?;
         let run_id = match &cursor {

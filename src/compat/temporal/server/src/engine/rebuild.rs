@@ -9,7 +9,7 @@ use kvorum_temporal_workflow::machine::{
     MessageReceipt, OutboxMessage, ResetSource, reset_run_id, run_id_in,
 };
 use kvorum_temporal_workflow::time::unix_ms;
-use kvorum_temporal_workflow::{ApiResult, ObjectName, ignore_not_found, require};
+use kvorum_temporal_workflow::{ApiCode, ApiResult, ObjectName, ignore_not_found, require};
 
 impl WorkflowEngine {
     pub(super) async fn reset(
@@ -19,7 +19,9 @@ impl WorkflowEngine {
     ) -> ApiResult<String> {
         let new_run_id = reset_run_id(name, request);
         loop {
-            let latest_id = self.change(name, |_| Ok(())).await?.1.run.id;
+            let latest_id = self.latest_run(name).await?.run.id;
+
+            // A repeated request finds the run that it has created.
             if ignore_not_found(self.find_run(name, &new_run_id).await)?.is_some() {
                 return Ok(new_run_id);
             }
@@ -65,33 +67,37 @@ impl WorkflowEngine {
         Ok(source)
     }
 
+    /// Applies a message from another workflow, or answers a parent that asks for the result of its child.
     pub(super) async fn receive(
         &self,
         name: &ObjectName,
         message: &OutboxMessage,
     ) -> MessageReceipt {
         let Some((first_run_id, since_ms)) = message.asked_child() else {
-            return Ok(self
+            let (run_id, _) = self
                 .change(name, |transition| transition.receive(message))
-                .await?
-                .0);
+                .await?;
+            return Ok(run_id);
         };
 
-        // The parent learns of a deleted child as if it had been terminated.
-        let deleted = || Some((first_run_id.to_owned(), HistoryEvent::default()));
-        let end =
-            ignore_not_found(self.end_of_chain(name, first_run_id).await)?.unwrap_or_else(deleted);
-        let end = end.filter(|(_, event)| unix_ms(&event.event_time) >= since_ms);
-        let Some((run_id, event)) = end else {
-            return Ok(String::new());
+        let (run_id, event) = match self.end_of_chain(name, first_run_id).await {
+            Ok(Some(end)) => end,
+            // The child is still open, and reports its result when it closes.
+            Ok(None) => return Ok(String::new()),
+            // The parent learns of a deleted child as if it had been terminated.
+            Err(error) if error.code == ApiCode::NotFound => {
+                (first_run_id.to_owned(), HistoryEvent::default())
+            }
+            Err(error) => return Err(error),
         };
+        if unix_ms(&event.event_time) < since_ms {
+            return Ok(String::new());
+        }
 
         let answer = message.child_result(first_run_id, run_id, event);
+        let parent = ObjectName::new(&name.namespace, &answer.to);
         self.router
-            .workflow(
-                &ObjectName::new(&name.namespace, &answer.to),
-                WorkflowCall::Receive(answer),
-            )
+            .workflow(&parent, WorkflowCall::Receive(answer))
             .await
     }
 
@@ -101,7 +107,7 @@ impl WorkflowEngine {
         name: &ObjectName,
         first_run_id: &str,
     ) -> ApiResult<Option<(String, HistoryEvent)>> {
-        let mut run = self.change(name, |_| Ok(())).await?.1;
+        let mut run = self.latest_run(name).await?;
         if run.run.first_id != first_run_id {
             run = self.find_run(name, first_run_id).await?;
         }

@@ -39,22 +39,20 @@ impl WorkflowEngine {
             })
     }
 
+    /// Deletes the history of a closed run, and then the rows that describe it.
     async fn delete_closed(&self, name: &ObjectName, run_id: &str) -> ApiResult<()> {
-        self.store
-            .delete(
-                &[name.history_range(run_id, 1)],
-                Vec::new(),
-                self.store.now().await?,
-                &[],
-            )
-            .await?;
-        if self
+        let history = [name.history_range(run_id, 1)];
+        let now = self.store.now().await?;
+        self.store.delete(&history, Vec::new(), now, &[]).await?;
+
+        // The latest run is part of the workflow's head. An earlier one has rows of its own.
+        let (was_latest, _) = self
             .change(name, |transition| Ok(transition.delete_run(run_id)))
-            .await?
-            .0
-        {
+            .await?;
+        if was_latest {
             return Ok(());
         }
+
         let Some((closed, earlier)) = ignore_not_found(self.earlier_run(name, run_id).await)?
         else {
             return Ok(());

@@ -29,6 +29,7 @@ impl WorkflowEngine {
             let namespace = namespace_in(key)?;
             let end =
                 KeyRange::prefix(namespace_prefix(partition, WORKFLOW_LISTING, namespace)).end;
+            // The next read skips the other rows of this namespace.
             rest = end
                 .clone()
                 .map(|start| KeyRange::new(start, all.end.clone()));
@@ -39,18 +40,11 @@ impl WorkflowEngine {
             };
 
             let retention_ms = settings.retention_ms;
-            let newest_expired = listing_start(
-                partition,
-                namespace,
-                true,
-                now_ms.saturating_sub(retention_ms),
-            );
-            self.expire_runs(
-                namespace,
-                retention_ms,
-                KeyRange::new(newest_expired.freeze(), end),
-            )
-            .await?;
+            // Closed runs are listed from the newest to the oldest, so the expired ones are at the end.
+            let expired_ms = now_ms.saturating_sub(retention_ms);
+            let start = listing_start(partition, namespace, true, expired_ms).freeze();
+            self.expire_runs(namespace, retention_ms, KeyRange::new(start, end))
+                .await?;
         }
         Ok(())
     }
@@ -80,11 +74,8 @@ impl WorkflowEngine {
             let deletions = rows
                 .into_iter()
                 .map(|(_, row)| self.expire_run(namespace, row.value));
-            for error in join_all(deletions)
-                .await
-                .into_iter()
-                .filter_map(Result::err)
-            {
+            for result in join_all(deletions).await {
+                let Err(error) = result else { continue };
                 match error.code {
                     // A client has deleted the run in the meantime.
                     ApiCode::NotFound => {}
@@ -108,10 +99,12 @@ impl WorkflowEngine {
 }
 
 fn namespace_in(listing_key: &[u8]) -> ApiResult<&str> {
-    let name = listing_key
-        .get(3..)
-        .and_then(|rest| rest.split(|byte| *byte == 0).next());
-    let name = name.and_then(|name| str::from_utf8(name).ok());
-    Ok(name
-        .ok_or_else(|| Error::corrupt(format!("the key {listing_key:?} contains no namespace")))?)
+    // The name follows the keyspace, the partition and the kind of row, and ends with a zero byte.
+    if let Some(rest) = listing_key.get(3..)
+        && let Some(name) = rest.split(|byte| *byte == 0).next()
+        && let Ok(name) = str::from_utf8(name)
+    {
+        return Ok(name);
+    }
+    Err(Error::corrupt(format!("the key {listing_key:?} contains no namespace")).into())
 }

@@ -67,7 +67,9 @@ impl WorkflowEngine {
         }
 
         transition.check_hold()?;
-        transition.enforce_limits().map_or(Ok(()), Err)?;
+        if let Some(error) = transition.enforce_limits() {
+            return Err(error);
+        }
 
         // Also write the head if the operations changed nothing, because the commit is sent to the shard of a written key.
         let mut writes = transition.finish_with_head().writes;

@@ -233,9 +233,9 @@ impl WorkflowEngine {
         effects.error = transition.enforce_limits();
         transition.route_tasks();
         for task in transition.changed_tasks() {
-            effects
-                .sync_matches
-                .extend(self.place(&mut transition, task));
+            if let Some(sync_match) = self.place(&mut transition, task) {
+                effects.sync_matches.push(sync_match);
+            }
         }
 
         let mut change = transition.finish();
@@ -253,15 +253,15 @@ impl WorkflowEngine {
         }
 
         let tasks = Some(change.tasks.iter().copied().map(task_number).collect());
-        effects.change = (!writes.is_empty()).then_some(change);
-        (
-            ProcessChange {
-                writes,
-                tasks,
-                may_be_stale: false,
-            },
-            effects,
-        )
+        if !writes.is_empty() {
+            effects.change = Some(change);
+        }
+        let commit = ProcessChange {
+            writes,
+            tasks,
+            may_be_stale: false,
+        };
+        (commit, effects)
     }
 
     /// Hands a ready task to a waiting worker, which saves a commit and the rows of its queue. If there is none, a task

@@ -79,18 +79,19 @@ impl JsonRoute {
     }
 
     pub fn method(&self) -> Result<MethodDescriptor, Status> {
-        let found = self.grpc_path[1..]
-            .split_once('/')
-            .and_then(|(service, name)| {
-                POOL.as_ref()?
-                    .get_service_by_name(service)?
-                    .methods()
-                    .find(|method| method.name() == name)
-            });
-        found.ok_or_else(|| {
+        method_at(self.grpc_path).ok_or_else(|| {
             Status::internal(format!("{} has no descriptor: report this", self.grpc_path))
         })
     }
+}
+
+/// Finds the method for a path of the form `/SERVICE/NAME`.
+fn method_at(grpc_path: &str) -> Option<MethodDescriptor> {
+    let (service, name) = grpc_path[1..].split_once('/')?;
+    POOL.as_ref()?
+        .get_service_by_name(service)?
+        .methods()
+        .find(|method| method.name() == name)
 }
 
 pub fn message_type(full_name: &str) -> Option<MessageDescriptor> {

@@ -38,16 +38,15 @@ impl QueueReport {
 
     /// As in Temporal, the default priority is always listed.
     pub fn stats_by_priority(&self) -> HashMap<i32, TaskQueueStats> {
-        let used = self
-            .stats
-            .0
-            .iter()
-            .map(|(priority, stats)| (u8::MAX - priority, *stats));
-        let all = [(DEFAULT_PRIORITY_KEY, TaskStats::default())]
-            .into_iter()
-            .chain(used);
-        all.map(|(key, stats)| (i32::from(key), self.stats_of(stats)))
-            .collect()
+        let mut by_priority = HashMap::new();
+        let empty = self.stats_of(TaskStats::default());
+        by_priority.insert(i32::from(DEFAULT_PRIORITY_KEY), empty);
+
+        // The engine's priority is the inverse of Temporal's key.
+        for (priority, stats) in &self.stats.0 {
+            by_priority.insert(i32::from(u8::MAX - priority), self.stats_of(*stats));
+        }
+        by_priority
     }
 }
 

@@ -17,7 +17,7 @@ use kvorum_temporal_workflow::api::common::WorkflowExecution;
 use kvorum_temporal_workflow::machine::no_activity;
 use kvorum_temporal_workflow::namespace::Namespace;
 use kvorum_temporal_workflow::token::WorkerToken;
-use kvorum_temporal_workflow::{ApiCode, ApiResult, ExecutionKind, ObjectName, checks, require};
+use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ExecutionKind, ObjectName, checks};
 use kvorum_types::Error;
 
 /// A call that waits ends this long before the client's deadline, so that the client still receives the response.
@@ -135,13 +135,13 @@ impl TemporalCall {
         execution: &Option<WorkflowExecution>,
     ) -> ApiResult<ObjectName> {
         self.namespace(namespace).await?;
-        require!(execution.is_some(), "Execution is not set on request.")?;
-        let (id, run_id) = execution.as_ref().map_or(("", ""), |execution| {
-            (&execution.workflow_id, &execution.run_id)
-        });
-        checks::id("WorkflowId", id)?;
-        checks::run_id(run_id)?;
-        Ok(ObjectName::new(namespace, id))
+
+        let Some(execution) = execution else {
+            return Err(ApiError::invalid("Execution is not set on request."));
+        };
+        checks::id("WorkflowId", &execution.workflow_id)?;
+        checks::run_id(&execution.run_id)?;
+        Ok(ObjectName::new(namespace, &execution.workflow_id))
     }
 
     /// Like [`workflow`](Self::workflow), for a call that refers to an activity. It is standalone if it has no workflow id.
@@ -161,7 +161,8 @@ impl TemporalCall {
                 &ExecutionKind::Activity.stored_id(activity_id),
             ));
         }
-        checks::id("WorkflowId", workflow_id).map(|()| ObjectName::new(namespace, workflow_id))
+        checks::id("WorkflowId", workflow_id)?;
+        Ok(ObjectName::new(namespace, workflow_id))
     }
 
     /// Like [`namespace`](Self::namespace), for a call with a task token. `namespace` may be empty.

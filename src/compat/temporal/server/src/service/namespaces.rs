@@ -163,22 +163,13 @@ pub async fn update(
         .as_ref()
         .and_then(|info| info.data.get(CHANGELOG_PREFIX));
     check_changelog_prefix(call, &name, prefix).await?;
-    let rpc::DescribeNamespaceResponse {
-        namespace_info,
-        config,
-        replication_config,
-        ..
-    } = change(
-        call,
-        &name,
-        NamespaceChange::Update(Box::new(Proto(request))),
-    )
-    .await?
-    .describe();
+
+    let update = NamespaceChange::Update(Box::new(Proto(request)));
+    let description = change(call, &name, update).await?.describe();
     Ok(rpc::UpdateNamespaceResponse {
-        namespace_info,
-        config,
-        replication_config,
+        namespace_info: description.namespace_info,
+        config: description.config,
+        replication_config: description.replication_config,
         ..Default::default()
     })
 }

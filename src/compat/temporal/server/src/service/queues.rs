@@ -105,12 +105,14 @@ pub async fn describe(
         requests_per_second: rate as f32,
         rate_limit_source: source.into(),
     });
-    response.task_queue_status = request.include_task_queue_status.then(|| TaskQueueStatus {
-        backlog_count_hint: total.stats().approximate_backlog_count,
-        rate_per_second: rate,
-        task_id_block: Some(Default::default()),
-        ..Default::default()
-    });
+    if request.include_task_queue_status {
+        response.task_queue_status = Some(TaskQueueStatus {
+            backlog_count_hint: total.stats().approximate_backlog_count,
+            rate_per_second: rate,
+            task_id_block: Some(Default::default()),
+            ..Default::default()
+        });
+    }
     if request.report_stats {
         response.stats = Some(total.stats());
         response.stats_by_priority_key = total.stats_by_priority();
@@ -149,21 +151,19 @@ async fn describe_by_version(
                     || selection.build_ids.contains(&id)
                     || (id.is_empty() && (selection.unversioned || selection.build_ids.is_empty()))
             });
-            if is_selected {
-                let stats = request.report_stats.then(|| report.stats());
-                let pollers = if request.report_pollers {
-                    pollers(version.as_ref(), &report)
-                } else {
-                    Vec::new()
-                };
-                let info = TaskQueueTypeInfo { pollers, stats };
-                response
-                    .versions_info
-                    .entry(id)
-                    .or_default()
-                    .types_info
-                    .insert(kind.into(), info);
+            if !is_selected {
+                continue;
             }
+
+            let mut info = TaskQueueTypeInfo::default();
+            if request.report_stats {
+                info.stats = Some(report.stats());
+            }
+            if request.report_pollers {
+                info.pollers = pollers(version.as_ref(), &report);
+            }
+            let version_info = response.versions_info.entry(id).or_default();
+            version_info.types_info.insert(kind.into(), info);
         }
     }
     Ok(response)

@@ -286,21 +286,15 @@ pub async fn poll_update(
         request: Some(update),
         ..Default::default()
     };
-    let Proto(rpc::UpdateWorkflowExecutionResponse {
-        update_ref,
-        outcome,
-        stage,
-        ..
-    }) = call
-        .send(
-            &name,
-            WorkflowCall::Update(Proto(poll), update_wait_ms(call)),
-        )
-        .await?;
+
+    // An update without an input only waits.
+    let wait = WorkflowCall::Update(Proto(poll), update_wait_ms(call));
+    let Proto(response): Proto<rpc::UpdateWorkflowExecutionResponse> =
+        call.send(&name, wait).await?;
     Ok(rpc::PollWorkflowExecutionUpdateResponse {
-        update_ref,
-        outcome,
-        stage,
+        update_ref: response.update_ref,
+        outcome: response.outcome,
+        stage: response.stage,
         ..Default::default()
     })
 }
@@ -310,52 +304,68 @@ pub async fn update_with_start(
     request: rpc::ExecuteMultiOperationRequest,
 ) -> ApiResult<Encoded> {
     call.namespace(&request.namespace).await?;
-    let operations =
-        <[_; 2]>::try_from(request.operations).map(|both| both.map(|entry| entry.operation));
-    let Ok(
-        [
-            Some(Operation::StartWorkflow(mut start)),
-            Some(Operation::UpdateWorkflow(mut update)),
-        ],
-    ) = operations
-    else {
-        return Err(ApiError::invalid(
-            "Operations have to be exactly [Start, Update].",
-        ));
-    };
+    let (mut start, mut update) = start_and_update(request.operations)
+        .ok_or_else(|| ApiError::invalid("Operations have to be exactly [Start, Update]."))?;
 
-    // An error names the operation that has caused it: 0 is the start, and 1 is the update.
+    // An error names the operation that has caused it.
     start.namespace = request.namespace;
-    let checked = async {
-        require!(
-            start.cron_schedule.is_empty(),
-            "CronSchedule is not allowed."
-        )?;
-        require!(
-            !start.request_eager_execution,
-            "RequestEagerExecution is not supported."
-        )?;
-        require!(
-            duration_ms(&start.workflow_start_delay) == 0,
-            "WorkflowStartDelay is not supported."
-        )?;
-        check_start(call, &mut start).await
-    };
-    let name = checked.await.map_err(start_failed)?;
+    let name = check_start_with_update(call, &mut start)
+        .await
+        .map_err(start_failed)?;
+    check_update_with_start(&name, &mut update).map_err(update_failed)?;
 
-    let checked = require!(
+    let both = WorkflowCall::UpdateWithStart(Proto(start), Proto(update), update_wait_ms(call));
+    call.send(&name, both).await
+}
+
+/// Returns `None` unless the operations are a start and an update, in this order.
+fn start_and_update(
+    operations: Vec<rpc::execute_multi_operation_request::Operation>,
+) -> Option<(
+    rpc::StartWorkflowExecutionRequest,
+    rpc::UpdateWorkflowExecutionRequest,
+)> {
+    let [first, second] = <[_; 2]>::try_from(operations).ok()?;
+    match (first.operation?, second.operation?) {
+        (Operation::StartWorkflow(start), Operation::UpdateWorkflow(update)) => {
+            Some((start, update))
+        }
+        _ => None,
+    }
+}
+
+/// Like [`check_start`], for the start of an update with start.
+async fn check_start_with_update(
+    call: &TemporalCall,
+    start: &mut rpc::StartWorkflowExecutionRequest,
+) -> ApiResult<ObjectName> {
+    require!(
+        start.cron_schedule.is_empty(),
+        "CronSchedule is not allowed."
+    )?;
+    require!(
+        !start.request_eager_execution,
+        "RequestEagerExecution is not supported."
+    )?;
+    require!(
+        duration_ms(&start.workflow_start_delay) == 0,
+        "WorkflowStartDelay is not supported."
+    )?;
+    check_start(call, start).await
+}
+
+/// Like [`check_update`], for an update that is sent together with the start of the workflow `name`.
+fn check_update_with_start(
+    name: &ObjectName,
+    update: &mut rpc::UpdateWorkflowExecutionRequest,
+) -> ApiResult<()> {
+    require!(
         update.workflow_execution == execution(&name.id, ""),
-        "WorkflowId is not consistent with previous operation(s).",
-    )
-    .and(require!(
+        "WorkflowId is not consistent with previous operation(s)."
+    )?;
+    require!(
         update.first_execution_run_id.is_empty(),
         "FirstExecutionRunId is not allowed."
-    ))
-    .and(check_update(&mut update));
-    checked.map_err(update_failed)?;
-    call.send(
-        &name,
-        WorkflowCall::UpdateWithStart(Proto(start), Proto(update), update_wait_ms(call)),
-    )
-    .await
+    )?;
+    check_update(update)
 }

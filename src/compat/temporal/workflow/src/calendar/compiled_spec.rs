@@ -118,7 +118,10 @@ pub struct ActionTimes<'t> {
 impl ActionTimes<'_> {
     /// If the iterator has reached its limit of work, returns the time after which the search must continue.
     pub fn interrupted_at_ms(&self) -> Option<u64> {
-        (self.steps >= MAX_SEARCH_STEPS).then(|| (self.from_s - 1).cast_unsigned() * 1000)
+        if self.steps < MAX_SEARCH_STEPS {
+            return None;
+        }
+        Some((self.from_s - 1).cast_unsigned() * 1000)
     }
 
     /// Returns the next time of any source, even if it is excluded.
@@ -160,14 +163,19 @@ impl Iterator for ActionTimes<'_> {
 
     fn next(&mut self) -> Option<ActionTime> {
         while self.steps < MAX_SEARCH_STEPS {
-            let at_s = self
-                .next_candidate_s()
-                .filter(|at_s| *at_s <= self.compiled_spec.last_s)?;
-            self.steps += self.compiled_spec.sources.len() + self.compiled_spec.exclusions.len();
-            let excluded_until_s = self.compiled_spec.excluded_until(at_s);
-            self.from_s = excluded_until_s.unwrap_or(at_s + 1);
-            if excluded_until_s.is_none() {
-                return Some(self.with_jitter(at_s));
+            let spec = self.compiled_spec;
+            let at_s = self.next_candidate_s()?;
+            if at_s > spec.last_s {
+                return None;
+            }
+
+            self.steps += spec.sources.len() + spec.exclusions.len();
+            match spec.excluded_until(at_s) {
+                Some(until_s) => self.from_s = until_s,
+                None => {
+                    self.from_s = at_s + 1;
+                    return Some(self.with_jitter(at_s));
+                }
             }
         }
         None

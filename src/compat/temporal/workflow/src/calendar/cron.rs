@@ -37,15 +37,14 @@ impl WorkflowCron {
             .try_into()
             .ok()?;
         let is_restricted = |field: &str| !field.split(',').any(|item| matches!(item, "*" | "*/1"));
-        let days = if is_restricted(fields[2]) && is_restricted(fields[4]) {
+        let [_, _, day_of_month, _, day_of_week] = fields;
+        let days = if is_restricted(day_of_month) && is_restricted(day_of_week) {
             Either
         } else {
             Both
         };
-        Some(Self::Calendar(
-            Box::new(compile(&cron_calendar(&fields).ok()?, days)),
-            zone,
-        ))
+        let spec = cron_calendar(&fields).ok()?;
+        Some(Self::Calendar(Box::new(compile(&spec, days)), zone))
     }
 
     fn next_ms(&self, after_ms: u64) -> Option<u64> {

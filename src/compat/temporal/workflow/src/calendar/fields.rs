@@ -73,7 +73,8 @@ impl CalendarField {
             let mut range = self.parse_range(item)?;
             // Structured calendars only know Sunday as 0.
             if self.name == DAY_OF_WEEK.name && range.end == 7 {
-                if (7 - range.start) % range.step == 0 && range.start > 0 {
+                let reaches_sunday = (7 - range.start) % range.step == 0;
+                if reaches_sunday && range.start > 0 {
                     ranges.push(Range {
                         start: 0,
                         end: 0,
@@ -97,10 +98,10 @@ impl CalendarField {
             Some((_, step)) if step.contains('/') => {
                 return Err(format!("{name} has too many slashes"));
             }
-            Some((bounds, step)) => {
-                let step = step.parse().ok().filter(|step| *step > 0);
-                (bounds, Some(step.ok_or_else(|| self.invalid_step())?))
-            }
+            Some((bounds, step)) => match step.parse::<i32>() {
+                Ok(step) if step > 0 => (bounds, Some(step)),
+                _ => return Err(self.invalid_step()),
+            },
         };
         let (start, end) = match bounds.split_once('-') {
             None if bounds == "*" => (min, max),
@@ -115,12 +116,10 @@ impl CalendarField {
             }
             Some((start, end)) => {
                 let start = self.value(start).ok_or_else(|| self.invalid_start(max))?;
-                (
-                    start,
-                    self.value(end)
-                        .filter(|end| *end >= start)
-                        .ok_or_else(|| self.invalid_end(max))?,
-                )
+                match self.value(end) {
+                    Some(end) if end >= start => (start, end),
+                    _ => return Err(self.invalid_end(max)),
+                }
             }
         };
         Ok(Range {
@@ -135,11 +134,15 @@ impl CalendarField {
         let text = text.to_ascii_lowercase();
         let abbreviates =
             |name: &str| text.len() >= self.min_abbreviation_bytes && name.starts_with(&text);
-        let named = (self.min..)
-            .zip(self.value_names)
-            .find(|(_, name)| abbreviates(name));
-        let value = named.map(|(value, _)| value).or_else(|| text.parse().ok());
-        value.filter(|value| (self.min..=self.max).contains(value))
+        let value = match self.value_names.iter().position(|name| abbreviates(name)) {
+            Some(index) => self.min + index as i32,
+            None => text.parse().ok()?,
+        };
+        if (self.min..=self.max).contains(&value) {
+            Some(value)
+        } else {
+            None
+        }
     }
 
     /// Fills in the default end and step of each range. Appends a message to `errors` for each invalid part.

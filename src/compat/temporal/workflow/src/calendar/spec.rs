@@ -15,10 +15,10 @@ const MAX_SPEC_ENTRIES: usize = 500;
 
 /// Returns an equivalent specification that consists only of structured calendars and intervals.
 pub fn canonical_spec(mut spec: ScheduleSpec) -> ApiResult<ScheduleSpec> {
-    let result = convert_texts(&mut spec).and_then(|()| check(&mut spec));
-    result
-        .map(|()| spec)
-        .map_err(|reason| ApiError::invalid(format!("Invalid schedule spec: {reason}")))
+    let invalid = |reason: String| ApiError::invalid(format!("Invalid schedule spec: {reason}"));
+    convert_texts(&mut spec).map_err(invalid)?;
+    check(&mut spec).map_err(invalid)?;
+    Ok(spec)
 }
 
 #[expect(deprecated, reason = "old clients still send `exclude_calendar`")]
@@ -45,9 +45,12 @@ fn convert_texts(spec: &mut ScheduleSpec) -> Result<(), String> {
     let mut common_zone = None;
     for text in &cron_strings {
         let (zone, text) = split_time_zone(text)?;
+
+        // All cron strings must name the same zone, or none. It must also agree with that of the specification.
+        let first_zone = *common_zone.get_or_insert(zone);
         let differs_from_spec =
-            !zone.is_empty() && !["", zone].contains(&spec.timezone_name.as_str());
-        if *common_zone.get_or_insert(zone) != zone || differs_from_spec {
+            !zone.is_empty() && !spec.timezone_name.is_empty() && spec.timezone_name != zone;
+        if zone != first_zone || differs_from_spec {
             return Err("conflicting timezone names".to_owned());
         }
         if !zone.is_empty() {

@@ -87,13 +87,14 @@ impl Deployment {
             None if state.queues.is_empty() => (Status::Created, 0),
             None => (Status::Inactive, 0),
         };
-        let since = |role, changed_ms: Option<u64>| {
-            if status == role {
-                timestamp(changed_ms?)
-            } else {
-                None
-            }
-        };
+        let mut current_since_time = None;
+        let mut ramping_since_time = None;
+        match status {
+            Status::Current => current_since_time = self.current_changed_ms.and_then(timestamp),
+            Status::Ramping => ramping_since_time = self.ramping_changed_ms.and_then(timestamp),
+            _ => {}
+        }
+
         WorkerDeploymentVersionSummary {
             version: version.dotted(),
             deployment_version: Some(version.message()),
@@ -105,8 +106,8 @@ impl Deployment {
                 last_changed_time: timestamp(drainage.changed_ms),
                 last_checked_time: timestamp(drainage.checked_ms),
             }),
-            current_since_time: since(Status::Current, self.current_changed_ms),
-            ramping_since_time: since(Status::Ramping, self.ramping_changed_ms),
+            current_since_time,
+            ramping_since_time,
             routing_update_time: state.routed_ms.and_then(timestamp),
             first_activation_time: state.activated_ms.and_then(timestamp),
             last_current_time: state.last_current_ms.and_then(timestamp),
@@ -197,12 +198,18 @@ impl Deployments {
             routing_changed_time: summary.routing_update_time,
             current_since_time: summary.current_since_time,
             ramping_since_time: summary.ramping_since_time,
-            ramp_percentage: summary
-                .ramping_since_time
-                .map_or(0.0, |_| deployment.ramp_percent),
+            ramp_percentage: if summary.ramping_since_time.is_some() {
+                deployment.ramp_percent
+            } else {
+                0.0
+            },
             task_queue_infos: queues.collect(),
             drainage_info: summary.drainage_info,
-            metadata: (!state.metadata.is_empty()).then_some(metadata),
+            metadata: if state.metadata.is_empty() {
+                None
+            } else {
+                Some(metadata)
+            },
             last_modifier_identity: state.modifier.clone(),
             ..Default::default()
         })

@@ -43,7 +43,7 @@ impl Deployment {
             name: original.name.clone(),
             created_ms: unix_ms(&original.create_time),
             current,
-            ramping: has_ramp.then_some(ramping),
+            ramping: if has_ramp { Some(ramping) } else { None },
             ramp_percent: routing.ramping_version_percentage,
             current_changed_ms: optional_unix_ms(&routing.current_version_changed_time),
             ramping_changed_ms: optional_unix_ms(&routing.ramping_version_changed_time),

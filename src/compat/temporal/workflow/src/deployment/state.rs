@@ -162,7 +162,10 @@ impl VersionState {
 impl Deployment {
     /// Returns `None` for the empty build id.
     pub(super) fn named(&self, build_id: &str) -> Option<WorkerVersion> {
-        (!build_id.is_empty()).then(|| WorkerVersion {
+        if build_id.is_empty() {
+            return None;
+        }
+        Some(WorkerVersion {
             deployment: self.name.clone(),
             build_id: build_id.to_owned(),
         })

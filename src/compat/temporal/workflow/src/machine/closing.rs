@@ -142,7 +142,12 @@ impl WorkflowTransition<'_> {
             .details
             .get(&())
             .and_then(|details| unwrapped(&details.metadata));
-        self.close_callbacks(successor.is_none().then_some(&event));
+        let end_of_chain = if successor.is_none() {
+            Some(&event)
+        } else {
+            None
+        };
+        self.close_callbacks(end_of_chain);
         self.observe(WorkflowTaskId::Workflow, MetricEvent::RunClosed(status));
         self.end_run(status, event, &[]);
         let Some(successor) = successor else { return };
@@ -187,11 +192,12 @@ impl WorkflowTransition<'_> {
         let workflow = &mut *self.workflow;
 
         // The messages to the children get the positions after the last event.
-        let children = workflow
-            .children
-            .iter()
-            .filter(|(_, child)| !kept_runs.contains(&&*child.run_id));
-        let children = Vec::from_iter(children.map(|(id, child)| (*id, child.clone())));
+        let mut children = Vec::new();
+        for (initiated_id, child) in workflow.children.iter() {
+            if !kept_runs.contains(&child.run_id.as_str()) {
+                children.push((*initiated_id, child.clone()));
+            }
+        }
         for (position, (initiated_id, child)) in (close_id + 1..).zip(children) {
             if child.close_policy != ParentClosePolicy::Abandon as i32 {
                 let terminates = child.close_policy != ParentClosePolicy::RequestCancel as i32;

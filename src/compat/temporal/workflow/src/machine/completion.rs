@@ -52,9 +52,10 @@ impl WorkflowTransition<'_> {
         rejection: Option<&CommandRejection>,
     ) -> ApiResult<TaskCompletion> {
         let (task, start) = self.task_of(token)?;
-        let is_early_close =
+        let is_closing =
             |command: &command::Command| command.attributes.as_ref().is_some_and(closes_run);
-        let is_ordered = !request.commands.iter().rev().skip(1).any(is_early_close);
+        let mut all_but_last = request.commands.iter().rev().skip(1);
+        let is_ordered = !all_but_last.any(is_closing);
         require!(
             is_ordered,
             "invalid command sequence: a command that closes the workflow must be the last command.",
@@ -147,9 +148,9 @@ impl WorkflowTransition<'_> {
         eager_ids.truncate(MAX_EAGER_ACTIVITIES);
         eager_ids.retain(|id| self.workflow.may_run_eagerly(*id));
         for id in eager_ids {
-            response
-                .activity_tasks
-                .extend(self.start_activity(id, &request.identity));
+            if let Some(task) = self.start_activity(id, &request.identity) {
+                response.activity_tasks.push(task);
+            }
         }
 
         if request.return_new_workflow_task
@@ -212,10 +213,26 @@ impl WorkflowTransition<'_> {
         self.record_task();
         let version = WorkerVersion::of_worker(&request.deployment_options).unwrap_or_default();
         let options = request.deployment_options.as_ref();
+        let versioning_behavior: i32 = if version.is_some() {
+            request.versioning_behavior().into()
+        } else {
+            0
+        };
+
+        // Without a stamp in the request, the build id comes from the deployment options.
+        let mut worker_version = request.worker_version_stamp.clone();
+        if worker_version.is_none()
+            && let Some(options) = options
+            && !options.build_id.is_empty()
+        {
+            worker_version = Some(WorkerVersionStamp {
+                build_id: options.build_id.clone(),
+                use_versioning: version.is_some(),
+            });
+        }
+
         let id = self.record(WorkflowTaskCompletedEventAttributes {
-            versioning_behavior: version
-                .as_ref()
-                .map_or(0, |_| request.versioning_behavior().into()),
+            versioning_behavior,
             deployment_version: version.as_ref().map(WorkerVersion::message),
             worker_deployment_name: options
                 .map(|options| options.deployment_name.clone())
@@ -224,13 +241,7 @@ impl WorkflowTransition<'_> {
             started_event_id: start.event_id,
             identity: request.identity.clone(),
             binary_checksum: request.binary_checksum.clone(),
-            worker_version: request.worker_version_stamp.clone().or_else(|| {
-                let build_id = options?.build_id.clone();
-                (!build_id.is_empty()).then_some(WorkerVersionStamp {
-                    build_id,
-                    use_versioning: version.is_some(),
-                })
-            }),
+            worker_version,
             sdk_metadata: request.sdk_metadata.clone(),
             metering_metadata: request.metering_metadata,
             ..Default::default()

@@ -44,23 +44,27 @@ kvorum_types::stored!(ActivityExtras);
 impl RunExtras {
     /// Counts the external payloads among the inputs and results of an event.
     pub fn count_external_payloads(&mut self, event: &Event) {
-        let marker_details = match event {
-            Event::MarkerRecordedEventAttributes(it) => Some(it.details.values()),
-            _ => None,
-        };
-        let lists = data_of(event)
-            .into_iter()
-            .chain(marker_details.into_iter().flatten());
-        for external in lists
-            .flat_map(|list| &list.payloads)
-            .flat_map(|payload| &payload.external_payloads)
-        {
-            self.external_payloads += 1;
-            self.external_bytes = self.external_bytes.saturating_add(external.size_bytes);
+        if let Some(data) = data_of(event) {
+            self.count_list(data);
+        }
+        if let Event::MarkerRecordedEventAttributes(marker) = event {
+            for details in marker.details.values() {
+                self.count_list(details);
+            }
+        }
+    }
+
+    fn count_list(&mut self, list: &Payloads) {
+        for payload in &list.payloads {
+            for external in &payload.external_payloads {
+                self.external_payloads += 1;
+                self.external_bytes = self.external_bytes.saturating_add(external.size_bytes);
+            }
         }
     }
 }
 
+/// Returns the input or the result in an event.
 fn data_of(event: &Event) -> Option<&Payloads> {
     fn arguments(request: &Option<Request>) -> Option<&Payloads> {
         request.as_ref()?.input.as_ref()?.args.as_ref()

@@ -11,6 +11,7 @@
 //!
 //! [transactional outbox]: https://microservices.io/patterns/data/transactional-outbox.html
 
+use super::requests::ChildOrigin;
 use super::state::{MessageBody, MessageKey, OutboxMessage, ParentRun};
 use super::tasks::SERVER_IDENTITY;
 use super::transition::WorkflowTransition;
@@ -64,26 +65,20 @@ impl OutboxMessage {
 
     /// Returns the answer to this message for a child whose last run `run_id` has closed with `event`.
     pub fn child_result(&self, first_run_id: &str, run_id: String, event: HistoryEvent) -> Self {
-        let ParentRun {
-            workflow_id: to,
-            run_id: parent_run_id,
-            initiated_id,
-        } = self.from.clone();
-        let first_run_id = first_run_id.to_owned();
-        let event = Box::new(Proto(event));
         let from = ParentRun {
             workflow_id: self.to.clone(),
             run_id,
-            initiated_id,
+            initiated_id: self.from.initiated_id,
+        };
+        let body = MessageBody::ChildClosed {
+            parent_run_id: self.from.run_id.clone(),
+            first_run_id: first_run_id.to_owned(),
+            event: Box::new(Proto(event)),
         };
         Self {
-            to,
+            to: self.from.workflow_id.clone(),
             from,
-            body: MessageBody::ChildClosed {
-                parent_run_id,
-                first_run_id,
-                event,
-            },
+            body,
         }
     }
 }
@@ -100,7 +95,12 @@ impl WorkflowTransition<'_> {
                     _ => None,
                 };
                 if !self.is_repeated_start(request) {
-                    self.begin_chain(request, Some((from, root, versions)))?;
+                    let parent = ChildOrigin {
+                        run: from,
+                        root: &root.0,
+                        versions,
+                    };
+                    self.begin_chain(request, Some(parent))?;
                     self.schedule_task();
                 }
                 return Ok(self.run().first_id.clone());
@@ -181,13 +181,9 @@ impl WorkflowTransition<'_> {
         run_id: &str,
         header: Option<Header>,
     ) {
-        let Some(child) = self
-            .workflow
-            .children
-            .get(&initiated_event_id)
-            .filter(|child| child.run_id.is_empty())
-        else {
-            return;
+        let child = match self.workflow.children.get(&initiated_event_id) {
+            Some(child) if child.run_id.is_empty() => child,
+            _ => return,
         };
 
         let namespace = self.workflow.name.namespace.clone();
@@ -300,11 +296,11 @@ impl WorkflowTransition<'_> {
         if starts_child && let Ok(run_id) = receipt {
             self.record_child_start(message.from.initiated_id, run_id, message.child_header());
             self.schedule_task();
-        } else if let Some(outcome) = outcome(
-            &self.workflow.name.namespace,
-            message,
-            receipt.as_ref().err(),
-        ) {
+            return;
+        }
+
+        let error = receipt.as_ref().err();
+        if let Some(outcome) = outcome(&self.workflow.name.namespace, message, error) {
             self.notify(self.event(outcome));
         }
     }

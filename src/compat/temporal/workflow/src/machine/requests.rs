@@ -24,6 +24,15 @@ use crate::keys::ExecutionKind;
 use crate::nexus::links::request_link;
 use crate::time::{duration, duration_ms, timestamp};
 
+/// What a child workflow receives from its parent.
+#[derive(Clone, Copy)]
+pub(super) struct ChildOrigin<'a> {
+    pub run: &'a ParentRun,
+    /// The root of the tree of workflows.
+    pub root: &'a WorkflowExecution,
+    pub versions: Option<&'a InheritedVersions>,
+}
+
 impl WorkflowTransition<'_> {
     /// Starts a run, or finds the existing one, as the request's policies say. If `signal` is given, the run receives it
     /// before its first workflow task.
@@ -56,18 +65,17 @@ impl WorkflowTransition<'_> {
         }
 
         self.begin_chain(request, None)?;
-        signal
-            .into_iter()
-            .try_for_each(|signal| self.signal(signal))?;
-        self.schedule_task();
-        let is_eager = self.workflow.accepts_eager_start(request);
-        if is_eager {
-            self.route_workflow_task();
+        if let Some(signal) = signal {
+            self.signal(signal)?;
         }
+        self.schedule_task();
 
-        let eager_workflow_task = is_eager
-            .then(|| self.start_task(&request.identity, false))
-            .flatten();
+        // An eager start gives the first workflow task to the client's own worker.
+        let mut eager_workflow_task = None;
+        if self.workflow.accepts_eager_start(request) {
+            self.route_workflow_task();
+            eager_workflow_task = self.start_task(&request.identity, false);
+        }
         Ok(StartWorkflowExecutionResponse {
             eager_workflow_task,
             ..self.start_response(true)
@@ -137,21 +145,19 @@ impl WorkflowTransition<'_> {
         Ok(response)
     }
 
-    /// Applies the policies for an id that is in use, and records the first event of a new chain of runs. `parent` also
-    /// contains the root of the tree of workflows, and the parent's versions.
+    /// Applies the policies for an id that is in use, and records the first event of a new chain of runs.
     pub(super) fn begin_chain(
         &mut self,
         request: &StartWorkflowExecutionRequest,
-        parent: Option<(&ParentRun, &WorkflowExecution, Option<&InheritedVersions>)>,
+        parent: Option<ChildOrigin<'_>>,
     ) -> ApiResult<()> {
         self.free_id(request)?;
         let is_eager = self.workflow.accepts_eager_start(request);
         let run_id = self.new_uuid();
         let mut request = request.clone();
-        request
-            .versioning_override
-            .iter_mut()
-            .try_for_each(check_override)?;
+        if let Some(overriding) = &mut request.versioning_override {
+            check_override(overriding)?;
+        }
         let queue = request.task_queue.unwrap_or_default().name;
         self.check_overriding_version(&request.versioning_override, &queue)?;
 
@@ -197,7 +203,7 @@ impl WorkflowTransition<'_> {
             priority: request.priority,
             versioning_override: request.versioning_override,
             eager_execution_accepted: is_eager && delay_ms == 0,
-            root_workflow_execution: parent.map(|(_, root, _)| root.clone()),
+            root_workflow_execution: parent.map(|parent| parent.root.clone()),
             ..Default::default()
         };
         if has_run_timeout {
@@ -208,8 +214,8 @@ impl WorkflowTransition<'_> {
                 timestamp(self.now_ms + delay_ms + execution_ms);
         }
 
-        self.set_parent(&mut started, parent.map(|(parent, ..)| parent));
-        if let Some((_, _, Some(versions))) = parent {
+        self.set_parent(&mut started, parent.map(|parent| parent.run));
+        if let Some(versions) = parent.and_then(|parent| parent.versions) {
             versions.add_to(&mut started);
         }
 

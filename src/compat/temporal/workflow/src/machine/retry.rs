@@ -19,7 +19,9 @@ pub fn delay_ms(
 ) -> Result<u64, RetryState> {
     let policy = policy.ok_or(RetryState::RetryPolicyNotSet)?;
     let info = failure.and_then(|failure| failure.failure_info.as_ref());
-    if !info.is_none_or(|info| is_retryable(info, &policy.non_retryable_error_types)) {
+    if let Some(info) = info
+        && !is_retryable(info, &policy.non_retryable_error_types)
+    {
         return Err(RetryState::NonRetryableFailure);
     }
     if policy.maximum_attempts > 0 && attempt >= policy.maximum_attempts {
@@ -41,8 +43,8 @@ pub fn backoff_ms(policy: &RetryPolicy, attempt: i32, failure: Option<&Failure>)
         }
         _ => {
             let factor = policy.backoff_coefficient.powi(attempt.saturating_sub(1));
-            ((duration_ms(&policy.initial_interval) as f64 * factor) as u64)
-                .min(duration_ms(&policy.maximum_interval))
+            let delay_ms = duration_ms(&policy.initial_interval) as f64 * factor;
+            (delay_ms as u64).min(duration_ms(&policy.maximum_interval))
         }
     }
 }

@@ -94,20 +94,23 @@ impl Workflow {
         let unknown =
             || Error::corrupt(format!("the key {key:?} belongs to no part of a workflow"));
         let rest = key.get(self.name.prefix(WORKFLOW_PART).len()..);
-        let (map, key) = rest.and_then(<[u8]>::split_first).ok_or_else(unknown)?;
-        self.maps()
-            .into_iter()
-            .nth(usize::from(*map))
-            .ok_or_else(unknown)?
-            .load(key, value)
+
+        // The first byte after the prefix is the number of the map.
+        let Some([number, map_key @ ..]) = rest else {
+            return Err(unknown());
+        };
+        let map = self.maps().into_iter().nth(usize::from(*number));
+        map.ok_or_else(unknown)?.load(map_key, value)
     }
 
     /// Returns the key under which the head belongs, or `None` if nothing has to be stored.
     pub(super) fn head_key(&self) -> Option<Bytes> {
         if self.is_open() {
             Some(self.name.key(WORKFLOW_OPEN))
+        } else if self.run().id.is_empty() {
+            None
         } else {
-            (!self.run().id.is_empty()).then(|| self.name.key(WORKFLOW_CLOSED))
+            Some(self.name.key(WORKFLOW_CLOSED))
         }
     }
 

@@ -30,6 +30,7 @@ use crate::limits::WorkflowLimits;
 use crate::namespace::Namespace;
 use crate::nexus::operation::{AttachedCallback, NexusMessage, NexusPhase, PendingOperation};
 use crate::proto::Proto;
+use crate::time::earlier;
 
 pub const DEFAULT_PRIORITY_KEY: u8 = 3;
 
@@ -404,11 +405,11 @@ impl WorkflowRun {
 
     /// Returns when the run times out: by its own timeout or by that of its chain, whichever is earlier.
     pub(super) fn run_expires_ms(&self) -> Option<u64> {
-        let own_ms = self
-            .run_timeout_ms
-            .filter(|ms| *ms > 0)
-            .map(|ms| self.execution_ms + ms);
-        own_ms.into_iter().chain(self.expires_ms).min()
+        let own_ms = match self.run_timeout_ms {
+            None | Some(0) => None,
+            Some(timeout_ms) => Some(self.execution_ms + timeout_ms),
+        };
+        earlier(own_ms, self.expires_ms)
     }
 
     /// Returns the timeout of a workflow task. It grows from the fourth attempt on. SDKs let a task time out if it
@@ -435,6 +436,25 @@ impl WorkflowRun {
     }
 }
 
+/// One of the timeouts of an activity.
+#[derive(Clone, Copy)]
+struct ActivityTimeout {
+    kind: TimeoutType,
+    from_ms: u64,
+    /// 0 if the activity doesn't have this timeout.
+    length_ms: u64,
+}
+
+impl ActivityTimeout {
+    /// Returns the timeout that expires first.
+    fn first_of(timeouts: &[Self]) -> Option<Self> {
+        let active = timeouts.iter().filter(|timeout| timeout.length_ms > 0);
+        active
+            .min_by_key(|timeout| timeout.from_ms + timeout.length_ms)
+            .copied()
+    }
+}
+
 impl PendingActivity {
     /// Returns when the running attempt has started, if there is one.
     pub fn started_ms(&self) -> Option<u64> {
@@ -446,7 +466,10 @@ impl PendingActivity {
     }
 
     pub fn expires_ms(&self) -> Option<u64> {
-        (self.schedule_to_close_ms > 0).then_some(self.scheduled_ms + self.schedule_to_close_ms)
+        if self.schedule_to_close_ms == 0 {
+            return None;
+        }
+        Some(self.scheduled_ms + self.schedule_to_close_ms)
     }
 
     /// Returns when the earliest timeout of the current attempt expires, and its type. Within one millisecond, the
@@ -454,55 +477,47 @@ impl PendingActivity {
     pub fn timeout(&self) -> Option<(u64, TimeoutType)> {
         // Temporal needs about a second to notice a shorter timeout. Activities that succeed there must not fail here.
         const MIN_TIMEOUT_MS: u64 = 1_000;
-        let after = |from_ms: u64, timeout_ms: u64, kind| {
-            (timeout_ms > 0).then_some((from_ms, timeout_ms, kind))
+        let total = ActivityTimeout {
+            kind: TimeoutType::ScheduleToClose,
+            from_ms: self.scheduled_ms,
+            length_ms: self.schedule_to_close_ms,
         };
-        let total = after(
-            self.scheduled_ms,
-            self.schedule_to_close_ms,
-            TimeoutType::ScheduleToClose,
-        );
-        let waiting = after(
-            self.ready_ms,
-            self.schedule_to_start_ms,
-            TimeoutType::ScheduleToStart,
-        );
+        let waiting = ActivityTimeout {
+            kind: TimeoutType::ScheduleToStart,
+            from_ms: self.ready_ms,
+            length_ms: self.schedule_to_start_ms,
+        };
 
-        // Of equal timeouts, the first in the array wins.
-        let timeouts = match self.phase {
-            ActivityPhase::Running(started_ms) => [
-                total,
-                after(
-                    started_ms,
-                    self.start_to_close_ms,
-                    TimeoutType::StartToClose,
-                ),
-                after(
-                    started_ms.max(self.heartbeat_ms),
-                    self.heartbeat_timeout_ms,
-                    TimeoutType::Heartbeat,
-                ),
-            ],
-            _ if self.is_paused => [total, None, None],
-            _ if self.attempt == 1 => [waiting, total, None],
-            _ => [total, waiting, None],
+        // Of equal timeouts, the first in the list wins.
+        let first = match self.phase {
+            ActivityPhase::Running(started_ms) => {
+                let attempt = ActivityTimeout {
+                    kind: TimeoutType::StartToClose,
+                    from_ms: started_ms,
+                    length_ms: self.start_to_close_ms,
+                };
+                let heartbeat = ActivityTimeout {
+                    kind: TimeoutType::Heartbeat,
+                    from_ms: started_ms.max(self.heartbeat_ms),
+                    length_ms: self.heartbeat_timeout_ms,
+                };
+                ActivityTimeout::first_of(&[total, attempt, heartbeat])?
+            }
+            _ if self.is_paused => ActivityTimeout::first_of(&[total])?,
+            _ if self.attempt == 1 => ActivityTimeout::first_of(&[waiting, total])?,
+            _ => ActivityTimeout::first_of(&[total, waiting])?,
         };
-        let (from_ms, timeout_ms, kind) = timeouts
-            .into_iter()
-            .flatten()
-            .min_by_key(|(from_ms, timeout_ms, _)| from_ms + timeout_ms)?;
-        Some((from_ms + timeout_ms.max(MIN_TIMEOUT_MS), kind))
+        let due_ms = first.from_ms + first.length_ms.max(MIN_TIMEOUT_MS);
+        Some((due_ms, first.kind))
     }
 
     /// Returns when the activity times out or its backoff ends, whichever is earlier.
     pub fn due_ms(&self) -> Option<u64> {
-        let retry_ms =
-            (self.phase == ActivityPhase::BackingOff && !self.is_paused).then_some(self.ready_ms);
-        self.timeout()
-            .map(|(due_ms, _)| due_ms)
-            .into_iter()
-            .chain(retry_ms)
-            .min()
+        let timeout_ms = self.timeout().map(|(due_ms, _)| due_ms);
+        if self.phase == ActivityPhase::BackingOff && !self.is_paused {
+            return earlier(timeout_ms, Some(self.ready_ms));
+        }
+        timeout_ms
     }
 }
 
@@ -566,19 +581,18 @@ impl Workflow {
 
     /// Whether a worker has a task of the workflow, or should take one.
     pub fn is_busy(&self) -> bool {
+        let is_requested = |operation: &PendingOperation| {
+            matches!(operation.phase, NexusPhase::Ready | NexusPhase::Running)
+        };
+        let needs_worker = |activity: &PendingActivity| match activity.phase {
+            ActivityPhase::Ready => !self.run().is_paused(),
+            ActivityPhase::Running(_) => true,
+            ActivityPhase::BackingOff => false,
+        };
         self.run().has_task()
             || !self.outbox.is_empty()
-            || self
-                .operations
-                .values()
-                .any(|operation| matches!(operation.phase, NexusPhase::Ready | NexusPhase::Running))
-            || self
-                .activities
-                .values()
-                .any(|activity| match activity.phase {
-                    ActivityPhase::Ready => !self.run().is_paused(),
-                    phase => phase != ActivityPhase::BackingOff,
-                })
+            || self.operations.values().any(is_requested)
+            || self.activities.values().any(needs_worker)
     }
 
     /// Whether a worker is running a task of the workflow.
@@ -686,26 +700,19 @@ impl Workflow {
             return None;
         }
 
-        let of_run = [
-            run.run_expires_ms(),
-            run.task_due_ms(),
-            (run.is_delayed && !run.is_paused()).then_some(run.execution_ms),
-        ];
-        let operations = self
-            .operations
-            .values()
-            .filter_map(PendingOperation::due_ms);
-        let timers = self
-            .timers
-            .values()
-            .map(|timer| timer.due_ms)
-            .chain(operations);
-        let activities = self.activities.values().filter_map(PendingActivity::due_ms);
-        of_run
-            .into_iter()
-            .flatten()
-            .chain(timers)
-            .chain(activities)
-            .min()
+        let mut due_ms = earlier(run.run_expires_ms(), run.task_due_ms());
+        if run.is_delayed && !run.is_paused() {
+            due_ms = earlier(due_ms, Some(run.execution_ms));
+        }
+        for timer in self.timers.values() {
+            due_ms = earlier(due_ms, Some(timer.due_ms));
+        }
+        for operation in self.operations.values() {
+            due_ms = earlier(due_ms, operation.due_ms());
+        }
+        for activity in self.activities.values() {
+            due_ms = earlier(due_ms, activity.due_ms());
+        }
+        due_ms
     }
 }

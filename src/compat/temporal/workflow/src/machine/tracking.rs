@@ -35,11 +35,8 @@ impl Workflow {
         // Remove whatever the event ends.
         if let Some(scheduled_id) = closed_activity(attributes) {
             self.activity_extras.remove(&scheduled_id);
-            if self
-                .activities
-                .remove(&scheduled_id)
-                .is_some_and(|activity| activity.is_paused)
-            {
+            let activity = self.activities.remove(&scheduled_id);
+            if activity.is_some_and(|activity| activity.is_paused) {
                 self.update_pause_attribute();
             }
         }
@@ -125,18 +122,14 @@ impl Workflow {
         run.first_id.clone_from(&started.first_execution_run_id);
         run.type_name = started.workflow_type.clone().unwrap_or_default().name;
         run.queue = started.task_queue.clone().unwrap_or_default().name;
-        run.parent = started.parent_workflow_execution.clone().map(
-            |WorkflowExecution {
-                 workflow_id,
-                 run_id,
-             }| {
-                ParentRun {
-                    workflow_id,
-                    run_id,
-                    initiated_id: started.parent_initiated_event_id,
-                }
-            },
-        );
+        run.parent = started
+            .parent_workflow_execution
+            .as_ref()
+            .map(|parent| ParentRun {
+                workflow_id: parent.workflow_id.clone(),
+                run_id: parent.run_id.clone(),
+                initiated_id: started.parent_initiated_event_id,
+            });
         run.root = started.root_workflow_execution.clone().map(Proto);
         run.priority = started.priority.clone().map(Proto);
 
@@ -200,20 +193,19 @@ impl Workflow {
         let mut entries = Vec::new();
         if let Some(pause) = &self.run().extras.pause {
             entries.push(format!("Workflow:{}", self.name.id));
-            entries.extend((!pause.reason.is_empty()).then(|| format!("Reason:{}", pause.reason)));
+            if !pause.reason.is_empty() {
+                entries.push(format!("Reason:{}", pause.reason));
+            }
         }
-        let types = BTreeSet::from_iter(
-            self.activities
-                .values()
-                .filter(|activity| activity.is_paused)
-                .map(|activity| &activity.type_name),
-        );
-        entries.extend(
-            types
-                .into_iter()
-                .take(MAX_TYPES)
-                .map(|name| format!("property:activityType={name}")),
-        );
+
+        let paused = self
+            .activities
+            .values()
+            .filter(|activity| activity.is_paused);
+        let types: BTreeSet<&String> = paused.map(|activity| &activity.type_name).collect();
+        for name in types.into_iter().take(MAX_TYPES) {
+            entries.push(format!("property:activityType={name}"));
+        }
         self.set_keywords("TemporalPauseInfo", entries);
     }
 
@@ -245,11 +237,12 @@ impl Workflow {
 
     /// Sets a keyword list that the server maintains. An empty list removes the search attribute.
     pub(super) fn set_keywords(&mut self, name: &str, values: Vec<String>) {
-        self.set_attribute(
-            name,
-            IndexedValueType::KeywordList,
-            (!values.is_empty()).then(|| values.into()),
-        );
+        let value = if values.is_empty() {
+            None
+        } else {
+            Some(Value::from(values))
+        };
+        self.set_attribute(name, IndexedValueType::KeywordList, value);
     }
 
     /// Sets or removes a search attribute that the server maintains. Writes nothing unless the value changes, because
@@ -261,15 +254,17 @@ impl Workflow {
         value: Option<Value>,
     ) {
         let value = value.map(|value| attribute_payload(kind, value));
-        if self.attribute(name) != value.as_ref() {
-            self.details.change((), |details| {
-                details.search_attributes.indexed_fields.remove(name);
-                details
-                    .search_attributes
-                    .indexed_fields
-                    .extend(value.map(|value| (name.to_owned(), value)));
-            });
+        if self.attribute(name) == value.as_ref() {
+            return;
         }
+
+        self.details.change((), |details| {
+            let fields = &mut details.search_attributes.indexed_fields;
+            match value {
+                Some(value) => fields.insert(name.to_owned(), value),
+                None => fields.remove(name),
+            };
+        });
     }
 
     /// Handles the events about children and other workflows. An event that initiates something sends a message.
@@ -290,45 +285,28 @@ impl Workflow {
                 }
             }
             Event::SignalExternalWorkflowExecutionInitiatedEventAttributes(initiated) => {
-                let WorkflowExecution {
-                    workflow_id,
-                    run_id,
-                } = initiated.workflow_execution.clone().unwrap_or_default();
+                let target = initiated.workflow_execution.clone().unwrap_or_default();
                 let signal = Box::new(Proto(history::WorkflowExecutionSignaledEventAttributes {
                     signal_name: initiated.signal_name.clone(),
                     input: initiated.input.clone(),
                     header: initiated.header.clone(),
                     ..Default::default()
                 }));
-                let child_only = initiated.child_workflow_only;
-                self.send(
-                    id,
-                    workflow_id,
-                    id,
-                    MessageBody::Signal {
-                        run_id,
-                        child_only,
-                        signal,
-                    },
-                );
+                let body = MessageBody::Signal {
+                    run_id: target.run_id,
+                    child_only: initiated.child_workflow_only,
+                    signal,
+                };
+                self.send(id, target.workflow_id, id, body);
             }
             Event::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes(initiated) => {
-                let WorkflowExecution {
-                    workflow_id,
-                    run_id,
-                } = initiated.workflow_execution.clone().unwrap_or_default();
-                let child_only = initiated.child_workflow_only;
-                let reason = initiated.reason.clone();
-                self.send(
-                    id,
-                    workflow_id,
-                    id,
-                    MessageBody::Cancel {
-                        run_id,
-                        child_only,
-                        reason,
-                    },
-                );
+                let target = initiated.workflow_execution.clone().unwrap_or_default();
+                let body = MessageBody::Cancel {
+                    run_id: target.run_id,
+                    child_only: initiated.child_workflow_only,
+                    reason: initiated.reason.clone(),
+                };
+                self.send(id, target.workflow_id, id, body);
             }
             _ => {}
         }
@@ -409,31 +387,29 @@ impl Workflow {
     }
 
     fn track_updates(&mut self, event_id: i64, attributes: &Event) {
-        let (id, progress) = match attributes {
+        match attributes {
             Event::WorkflowExecutionUpdateAdmittedEventAttributes(admitted) => {
                 let meta = admitted
                     .request
                     .as_ref()
                     .and_then(|request| request.meta.clone());
-                (
-                    meta.unwrap_or_default().update_id,
-                    UpdateProgress::Admitted {
-                        order: 0,
-                        request: None,
-                    },
-                )
+                let id = meta.unwrap_or_default().update_id;
+                let progress = UpdateProgress::Admitted {
+                    order: 0,
+                    request: None,
+                };
+                self.updates.insert(id, progress);
             }
-            Event::WorkflowExecutionUpdateAcceptedEventAttributes(accepted) => (
-                accepted.protocol_instance_id.clone(),
-                UpdateProgress::Accepted(event_id),
-            ),
-            Event::WorkflowExecutionUpdateCompletedEventAttributes(completed) => (
-                completed.meta.clone().unwrap_or_default().update_id,
-                UpdateProgress::Completed(event_id),
-            ),
-            _ => return,
-        };
-        self.updates.insert(id, progress);
+            Event::WorkflowExecutionUpdateAcceptedEventAttributes(accepted) => {
+                let id = accepted.protocol_instance_id.clone();
+                self.updates.insert(id, UpdateProgress::Accepted(event_id));
+            }
+            Event::WorkflowExecutionUpdateCompletedEventAttributes(completed) => {
+                let id = completed.meta.clone().unwrap_or_default().update_id;
+                self.updates.insert(id, UpdateProgress::Completed(event_id));
+            }
+            _ => {}
+        }
     }
 }
 

@@ -95,11 +95,11 @@ impl WorkflowTransition<'_> {
     /// Returns to the state at the beginning of the transition.
     pub(super) fn undo(&mut self) {
         self.workflow.head.clone_from(&self.stored_head);
-        self.workflow
-            .maps()
-            .into_iter()
-            .for_each(|map| map.roll_back());
-        (self.rows, self.change) = Default::default();
+        for map in self.workflow.maps() {
+            map.roll_back();
+        }
+        self.rows = RowChanges::new();
+        self.change = WorkflowChange::default();
     }
 
     pub(super) fn has_changes(&mut self) -> bool {
@@ -186,7 +186,11 @@ impl WorkflowTransition<'_> {
                 .as_mut()
                 .and_then(start_reference)
                 .is_some();
-            if is_result { &mut results } else { &mut events }.push(event);
+            if is_result {
+                results.push(event);
+            } else {
+                events.push(event);
+            }
         }
 
         self.workflow.buffered.clear();
@@ -224,10 +228,9 @@ impl WorkflowTransition<'_> {
         for event in self.run().unrecorded_events() {
             self.push(event);
         }
-        self.run_mut()
-            .task
-            .iter_mut()
-            .for_each(|task| task.kind = WorkflowTaskKind::Recorded);
+        if let Some(task) = &mut self.run_mut().task {
+            task.kind = WorkflowTaskKind::Recorded;
+        }
     }
 
     /// Returns the token with which a worker reports the result of a task.
@@ -263,29 +266,22 @@ impl WorkflowTransition<'_> {
 
     /// Returns the tasks that may have become ready, or may no longer be ready.
     pub fn changed_tasks(&self) -> Vec<WorkflowTaskId> {
-        let Workflow {
-            activities,
-            routes,
-            operations,
-            ..
-        } = &*self.workflow;
-        let only_rerouted = routes
-            .changed_keys()
-            .filter(|id| !activities.has_changed(id));
-        let activities = activities
-            .changed_keys()
-            .chain(only_rerouted)
-            .copied()
-            .map(WorkflowTaskId::Activity);
-        let operations = operations
-            .changed_keys()
-            .copied()
-            .map(WorkflowTaskId::Nexus);
-        [WorkflowTaskId::Workflow]
-            .into_iter()
-            .chain(activities)
-            .chain(operations)
-            .collect()
+        let workflow = &*self.workflow;
+        let mut tasks = vec![WorkflowTaskId::Workflow];
+        for id in workflow.activities.changed_keys() {
+            tasks.push(WorkflowTaskId::Activity(*id));
+        }
+
+        // An unchanged activity moves to another queue if its route has changed.
+        for id in workflow.routes.changed_keys() {
+            if !workflow.activities.has_changed(id) {
+                tasks.push(WorkflowTaskId::Activity(*id));
+            }
+        }
+        for id in workflow.operations.changed_keys() {
+            tasks.push(WorkflowTaskId::Nexus(*id));
+        }
+        tasks
     }
 
     /// Stores the finish tag that its queue has assigned to one of the [`changed_tasks`](Self::changed_tasks).
@@ -295,13 +291,13 @@ impl WorkflowTransition<'_> {
 
     /// Reports something about a task. Observations about the run itself have the labels of its workflow tasks.
     pub(super) fn observe(&mut self, task: WorkflowTaskId, observation: MetricEvent) {
-        if task != WorkflowTaskId::Workflow || self.workflow.name.kind() == ExecutionKind::Workflow
+        // A standalone activity or operation has no workflow tasks.
+        if task == WorkflowTaskId::Workflow && self.workflow.name.kind() != ExecutionKind::Workflow
         {
-            self.change.observations.extend(
-                self.workflow
-                    .labels(task)
-                    .map(|labels| (labels, observation)),
-            );
+            return;
+        }
+        if let Some(labels) = self.workflow.labels(task) {
+            self.change.observations.push((labels, observation));
         }
     }
 
@@ -358,17 +354,20 @@ impl WorkflowTransition<'_> {
 
     fn store_head(&mut self, writes: &mut Vec<TxnWrite>) {
         let workflow = &mut *self.workflow;
-        workflow.head.run.transitions +=
-            u64::from(workflow.run().is_running() || self.change.has_closed_run);
-        let key = workflow.head_key();
-        if let Some(old) = self
-            .stored_head_key
-            .take()
-            .filter(|old| Some(old) != key.as_ref())
-        {
-            writes.push(TxnWrite::Delete { key: old });
+        if workflow.run().is_running() || self.change.has_closed_run {
+            workflow.head.run.transitions += 1;
         }
-        writes.extend(key.map(|key| TxnWrite::put(key, codec::encode(&workflow.head).into())));
+
+        // The head moves to another key when the workflow opens or closes.
+        let key = workflow.head_key();
+        if let Some(old_key) = self.stored_head_key.take()
+            && key.as_ref() != Some(&old_key)
+        {
+            writes.push(TxnWrite::Delete { key: old_key });
+        }
+        if let Some(key) = key {
+            writes.push(TxnWrite::put(key, codec::encode(&workflow.head).into()));
+        }
         self.stored_head.clone_from(&workflow.head);
     }
 }
@@ -387,7 +386,9 @@ impl ApiError {
 }
 
 pub fn event_at(event_id: i64, at_ms: u64, mut attributes: Event) -> HistoryEvent {
-    failure_in(&mut attributes).into_iter().for_each(cut_causes);
+    if let Some(failure) = failure_in(&mut attributes) {
+        cut_causes(failure);
+    }
     let event_type = attributes.event_type().into();
     HistoryEvent {
         event_id,
@@ -401,23 +402,21 @@ pub fn event_at(event_id: i64, at_ms: u64, mut attributes: Event) -> HistoryEven
 impl WorkflowRun {
     /// Returns the events of a transient or speculative workflow task. Workers see them after the history.
     pub fn unrecorded_events(&self) -> Vec<HistoryEvent> {
-        let task = self
-            .task
-            .as_ref()
-            .filter(|task| task.kind != WorkflowTaskKind::Recorded);
+        let task = match &self.task {
+            Some(task) if task.kind != WorkflowTaskKind::Recorded => task,
+            _ => return Vec::new(),
+        };
 
         // Events may have arrived since a transient task was scheduled. The task then gets new ids when it starts.
-        let Some(task) = task.filter(|task| task.scheduled_id == self.last_event_id + 1) else {
+        if task.scheduled_id != self.last_event_id + 1 {
             return Vec::new();
-        };
-        let started = task
-            .started
-            .as_ref()
-            .map(|started| started_event(self, task.scheduled_id, started));
-        [self.scheduled_event(task)]
-            .into_iter()
-            .chain(started)
-            .collect()
+        }
+
+        let scheduled = self.scheduled_event(task);
+        match &task.started {
+            Some(started) => vec![scheduled, started_event(self, task.scheduled_id, started)],
+            None => vec![scheduled],
+        }
     }
 
     fn scheduled_event(&self, task: &PendingWorkflowTask) -> HistoryEvent {

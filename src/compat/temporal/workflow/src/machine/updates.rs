@@ -54,18 +54,16 @@ impl WorkflowTransition<'_> {
     /// Stores an update until a worker accepts or rejects it. A known update only gets the callbacks.
     pub fn admit_update(&mut self, request: &UpdateWorkflowExecutionRequest) -> ApiResult<()> {
         let id = update_id(request);
-        let updates = &self.workflow.updates;
-
-        // A known update is not an error even if its run has closed, so that the caller can get its outcome.
-        match self.check_running(
-            run_id_in(&request.workflow_execution),
-            &request.first_execution_run_id,
-        ) {
-            Err(error) if error != ApiError::completed() => return Err(error),
-            _ if updates.contains_key(id) => {
-                return self.attach_to_update(id, request.request.as_ref());
-            }
-            checked => checked?,
+        let run_id = run_id_in(&request.workflow_execution);
+        let is_known = self.workflow.updates.contains_key(id);
+        match self.check_running(run_id, &request.first_execution_run_id) {
+            Ok(()) => {}
+            // A known update is not an error even if its run has closed, so that the caller can get its outcome.
+            Err(error) if is_known && error == ApiError::completed() => {}
+            Err(error) => return Err(error),
+        }
+        if is_known {
+            return self.attach_to_update(id, request.request.as_ref());
         }
 
         require!(
@@ -80,6 +78,21 @@ impl WorkflowTransition<'_> {
             return Err(error.with_detail(&WorkflowNotReadyFailure {}));
         }
 
+        self.check_update_limits(request)?;
+
+        let admitted = UpdateProgress::Admitted {
+            order: self.run().transitions,
+            request: request.request.clone().map(Proto).map(Box::new),
+        };
+        self.workflow.updates.insert(id.to_owned(), admitted);
+        self.attach_to_update(id, request.request.as_ref())?;
+        self.schedule_task_of_kind(WorkflowTaskKind::Speculative);
+        Ok(())
+    }
+
+    /// Checks that the run has room for another update.
+    fn check_update_limits(&self, request: &UpdateWorkflowExecutionRequest) -> ApiResult<()> {
+        let updates = &self.workflow.updates;
         let WorkflowLimits {
             updates: max_updates,
             pending_updates,
@@ -115,13 +128,6 @@ impl WorkflowTransition<'_> {
                 .with_detail(&ResourceExhaustedFailure { cause, scope }));
         }
 
-        let admitted = UpdateProgress::Admitted {
-            order: self.run().transitions,
-            request: request.request.clone().map(Proto).map(Box::new),
-        };
-        self.workflow.updates.insert(id.to_owned(), admitted);
-        self.attach_to_update(id, request.request.as_ref())?;
-        self.schedule_task_of_kind(WorkflowTaskKind::Speculative);
         Ok(())
     }
 

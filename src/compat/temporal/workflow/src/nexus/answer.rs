@@ -138,15 +138,7 @@ impl NexusAnswer {
     #[expect(deprecated, reason = "older SDKs send `error`")]
     pub fn of_failure(request: RespondNexusTaskFailedRequest) -> ApiResult<Self> {
         let failure = match (request.failure, request.error) {
-            (
-                Some(
-                    it @ Failure {
-                        failure_info: Some(FailureInfo::NexusHandlerFailureInfo(_)),
-                        ..
-                    },
-                ),
-                _,
-            ) => it,
+            (Some(failure), _) if is_handler_failure(&failure) => failure,
             (None, Some(error)) => {
                 let info = NexusHandlerFailureInfo {
                     r#type: error.error_type,
@@ -165,12 +157,10 @@ impl NexusAnswer {
                 ));
             }
         };
-        let fits = failure.encoded_len() <= MAX_PAYLOAD_BYTES;
-        Ok(if fits {
-            Self::HandlerFailed(Box::new(failure))
-        } else {
-            Self::oversized()
-        })
+        if failure.encoded_len() > MAX_PAYLOAD_BYTES {
+            return Ok(Self::oversized());
+        }
+        Ok(Self::HandlerFailed(Box::new(failure)))
     }
 
     fn oversized() -> Self {
@@ -178,6 +168,13 @@ impl NexusAnswer {
             format!("the handler's response exceeds the size limit of {MAX_PAYLOAD_BYTES} bytes");
         Self::handler_failed("BAD_REQUEST", &message)
     }
+}
+
+fn is_handler_failure(failure: &Failure) -> bool {
+    matches!(
+        failure.failure_info,
+        Some(FailureInfo::NexusHandlerFailureInfo(_))
+    )
 }
 
 fn operation_error(error: nexus::UnsuccessfulOperationError) -> Failure {

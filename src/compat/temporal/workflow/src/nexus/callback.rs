@@ -96,15 +96,14 @@ pub fn check_callbacks(callbacks: &mut [Callback], links: &[Link]) -> ApiResult<
         count <= MAX_LINKS,
         "cannot attach more than {MAX_LINKS} links per request, got {count}"
     )?;
-    links
-        .iter()
-        .map(Message::encoded_len)
-        .try_for_each(|bytes| {
-            require!(
-                bytes <= MAX_LINK_BYTES,
-                "link exceeds allowed size of {MAX_LINK_BYTES}, got {bytes}"
-            )
-        })
+    for link in links {
+        let bytes = link.encoded_len();
+        require!(
+            bytes <= MAX_LINK_BYTES,
+            "link exceeds allowed size of {MAX_LINK_BYTES}, got {bytes}"
+        )?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

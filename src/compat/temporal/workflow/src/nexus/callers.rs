@@ -23,17 +23,13 @@ pub fn refusing_list<'d>(
     endpoint: &str,
     caller: &str,
 ) -> Option<&'d str> {
-    let lists = [
-        data.get_key_value(&format!("{CALLERS_KEY}.{endpoint}")),
-        data.get_key_value(CALLERS_KEY),
-    ];
-    let (key, list) = lists
-        .into_iter()
-        .flatten()
-        .find(|(_, list)| !list.is_empty())?;
-    names(list)
-        .all(|name| name != "*" && name != caller)
-        .then_some(key.as_str())
+    // The endpoint's own list takes precedence over the general one.
+    let (key, list) = match data.get_key_value(&format!("{CALLERS_KEY}.{endpoint}")) {
+        Some((key, list)) if !list.is_empty() => (key, list),
+        _ => data.get_key_value(CALLERS_KEY)?,
+    };
+    let is_allowed = list.is_empty() || names(list).any(|name| name == "*" || name == caller);
+    if is_allowed { None } else { Some(key.as_str()) }
 }
 
 /// Checks the lists in a namespace's data. A misspelled key is an error, because it would leave its endpoints open.

@@ -88,8 +88,9 @@ pub fn check_spec(spec: &EndpointSpec) -> ApiResult<&Worker> {
         Some(Variant::External(_)) => {
             Err(ApiError::unimplemented("Nexus endpoints with a target URL"))
         }
-        Some(Variant::Worker(it)) => {
-            require!(!it.namespace.is_empty(), "target namespace not set").map(|()| it)
+        Some(Variant::Worker(worker)) => {
+            require!(!worker.namespace.is_empty(), "target namespace not set")?;
+            Ok(worker)
         }
     }
 }

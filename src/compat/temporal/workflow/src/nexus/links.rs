@@ -181,7 +181,9 @@ fn parse_reference(query: &str) -> Option<Reference> {
     let name = parameter(query, "eventType");
     let mut long_name = "EVENT_TYPE".to_owned();
     for letter in name.chars() {
-        long_name.extend(letter.is_ascii_uppercase().then_some('_'));
+        if letter.is_ascii_uppercase() {
+            long_name.push('_');
+        }
         long_name.push(letter.to_ascii_uppercase());
     }
 

@@ -20,7 +20,7 @@ use crate::api::workflow::{
     CallbackInfo, NexusOperationCancellationInfo, PendingNexusOperationInfo,
 };
 use crate::proto::{Proto, unwrapped};
-use crate::time::{optional_ms, timestamp};
+use crate::time::{earlier, optional_ms, timestamp};
 
 /// The header in which the API passes the id of a command's endpoint to the state machine. It is never recorded.
 pub const ENDPOINT_ID_HEADER: &str = "kvorum-endpoint-id";
@@ -182,10 +182,7 @@ impl PendingOperation {
 
     pub fn due_ms(&self) -> Option<u64> {
         let timeout_ms = self.timeout().map(|(due_ms, _)| due_ms);
-        [timeout_ms, self.phase_due_ms()]
-            .into_iter()
-            .flatten()
-            .min()
+        earlier(timeout_ms, self.phase_due_ms())
     }
 
     fn retry_ms(&self) -> Option<u64> {

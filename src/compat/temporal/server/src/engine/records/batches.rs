@@ -199,24 +199,20 @@ impl WorkflowEngine {
         };
         let mut event_id = None;
         loop {
-            let Proto(rpc::GetWorkflowExecutionHistoryResponse {
-                history,
-                next_page_token,
-                ..
-            }) = self
-                .router
-                .workflow(name, WorkflowCall::History(Proto(request.clone()), 0))
-                .await?;
-            event_id = find_reset_event(&point, event_id, &history.unwrap_or_default().events);
+            let call = WorkflowCall::History(Proto(request.clone()), 0);
+            let Proto(page): Proto<rpc::GetWorkflowExecutionHistoryResponse> =
+                self.router.workflow(name, call).await?;
+            let events = page.history.unwrap_or_default().events;
+            event_id = find_reset_event(&point, event_id, &events);
 
             // The last task is only known at the end of the history.
             let is_found = event_id.is_some() && point != Target::LastWorkflowTask(());
-            if is_found || next_page_token.is_empty() {
+            if is_found || page.next_page_token.is_empty() {
                 return event_id.ok_or_else(|| {
                     ApiError::precondition("the run has not completed a workflow task")
                 });
             }
-            request.next_page_token = next_page_token;
+            request.next_page_token = page.next_page_token;
         }
     }
 }

@@ -24,29 +24,37 @@ impl WorkflowEngine {
     /// Takes one step. Each write of the namespace causes another call.
     pub(in crate::engine) async fn tick_deployments(&self, namespace: &Namespace) -> ApiResult<()> {
         let name = &namespace.name;
-        let all = &namespace.deployments;
+        let deployments = &namespace.deployments;
         let now_ms = self.clock.now_ms();
-        if all.propagated_revision < all.revision {
-            if self.router.reroute(name, all.revision).await? {
-                self.change_namespace(name, NamespaceChange::Propagated(all.revision))
-                    .await?;
+
+        // First, all shards must follow the latest routing.
+        if deployments.propagated_revision < deployments.revision {
+            if self.router.reroute(name, deployments.revision).await? {
+                let confirmation = NamespaceChange::Propagated(deployments.revision);
+                self.change_namespace(name, confirmation).await?;
             } else {
                 self.driver
                     .wake_record(&namespace_key(name), now_ms + PROPAGATION_PAUSE_MS);
             }
-        } else if let Some((due_ms, version)) = all.next_drainage_check() {
-            if due_ms <= now_ms {
-                let query = pinned_runs_query(&version);
-                let runs = self
-                    .router
-                    .count(ExecutionKind::Workflow, namespace, &query)
-                    .await?;
-                self.change_namespace(name, record_runs(&version, runs.total() > 0, now_ms))
-                    .await?;
-            } else {
-                self.driver.wake_record(&namespace_key(name), due_ms);
-            }
+            return Ok(());
         }
+
+        // Then count the open runs that are pinned to a draining version, if that is due.
+        let Some((due_ms, version)) = deployments.next_drainage_check() else {
+            return Ok(());
+        };
+        if due_ms > now_ms {
+            self.driver.wake_record(&namespace_key(name), due_ms);
+            return Ok(());
+        }
+
+        let query = pinned_runs_query(&version);
+        let runs = self
+            .router
+            .count(ExecutionKind::Workflow, namespace, &query)
+            .await?;
+        let result = record_runs(&version, runs.total() > 0, now_ms);
+        self.change_namespace(name, result).await?;
         Ok(())
     }
 
@@ -56,13 +64,11 @@ impl WorkflowEngine {
         request: &rpc::UpdateWorkflowExecutionOptionsRequest,
     ) -> ApiResult<rpc::UpdateWorkflowExecutionOptionsResponse> {
         // The check converts the fields of older SDKs. The transition reports invalid overrides.
-        if let Some(mut it) = request
-            .workflow_execution_options
-            .as_ref()
-            .and_then(|options| options.versioning_override.clone())
-            && check_override(&mut it).is_ok()
+        if let Some(options) = &request.workflow_execution_options
+            && let Some(mut overriding) = options.versioning_override.clone()
+            && check_override(&mut overriding).is_ok()
         {
-            self.prepare_override(&name.namespace, &it).await?;
+            self.prepare_override(&name.namespace, &overriding).await?;
         }
 
         let options = self

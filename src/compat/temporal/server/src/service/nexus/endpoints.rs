@@ -29,7 +29,7 @@ async fn authorize(call: &TemporalCall, endpoint: &str) -> ApiResult<()> {
 }
 
 /// Authorizes the call, and checks the new settings of an endpoint.
-async fn checked(
+async fn authorize_and_check(
     call: &TemporalCall,
     spec: Option<EndpointSpec>,
 ) -> ApiResult<Proto<EndpointSpec>> {
@@ -44,7 +44,7 @@ async fn checked(
                 error.message
             )));
         }
-        found => found?,
+        result => result?,
     };
 
     checks::queue(&normal_queue(&target.task_queue)).map_err(|error| {
@@ -60,18 +60,15 @@ async fn change(
 ) -> ApiResult<Option<Endpoint>> {
     check_id(&id)?;
     let change = ShardCall::Endpoints(EndpointCall::Change(id, Box::new(change)));
-    Ok(call
-        .router
-        .call::<Option<Proto<Endpoint>>>(0, &change)
-        .await?
-        .map(|endpoint| endpoint.0))
+    let endpoint: Option<Proto<Endpoint>> = call.router.call(0, &change).await?;
+    Ok(endpoint.map(|endpoint| endpoint.0))
 }
 
 pub async fn create(
     call: &TemporalCall,
     request: rpc::CreateNexusEndpointRequest,
 ) -> ApiResult<rpc::CreateNexusEndpointResponse> {
-    let create = EndpointChange::Create(checked(call, request.spec).await?);
+    let create = EndpointChange::Create(authorize_and_check(call, request.spec).await?);
     let id = derived_uuid(&rand::random::<u128>().to_string());
     Ok(rpc::CreateNexusEndpointResponse {
         endpoint: change(call, id, create).await?,
@@ -82,7 +79,10 @@ pub async fn update(
     call: &TemporalCall,
     request: rpc::UpdateNexusEndpointRequest,
 ) -> ApiResult<rpc::UpdateNexusEndpointResponse> {
-    let update = EndpointChange::Update(request.version, checked(call, request.spec).await?);
+    let update = EndpointChange::Update(
+        request.version,
+        authorize_and_check(call, request.spec).await?,
+    );
     Ok(rpc::UpdateNexusEndpointResponse {
         endpoint: change(call, request.id, update).await?,
     })
@@ -105,18 +105,15 @@ pub async fn get(
     request: rpc::GetNexusEndpointRequest,
 ) -> ApiResult<rpc::GetNexusEndpointResponse> {
     check_id(&request.id)?;
-    match call
-        .router
-        .find_endpoint(&request.id, "")
-        .await?
-        .filter(|endpoint| is_visible(call, endpoint))
+    if let Some(endpoint) = call.router.find_endpoint(&request.id, "").await?
+        && is_visible(call, &endpoint)
     {
-        None => Err(ApiError::not_found(format!(
-            "Nexus endpoint with ID `{}` not found",
-            request.id
-        ))),
-        endpoint => Ok(rpc::GetNexusEndpointResponse { endpoint }),
+        return Ok(rpc::GetNexusEndpointResponse {
+            endpoint: Some(endpoint),
+        });
     }
+    let message = format!("Nexus endpoint with ID `{}` not found", request.id);
+    Err(ApiError::not_found(message))
 }
 
 pub async fn list(

@@ -132,23 +132,23 @@ pub async fn describe(
     };
     let describe =
         WorkflowCall::DescribeOperation(request.run_id, OperationWait::Change(seen), wait_ms);
-    let Proto(mut found) = send::<DescribedOperation>(call, &name, describe)
+    let Proto(mut description) = send::<DescribedOperation>(call, &name, describe)
         .await?
         .unwrap_or_default();
 
     if !request.include_input {
-        found.input = None;
+        description.input = None;
     }
     if !request.include_outcome {
-        found.outcome = None;
+        description.outcome = None;
     }
-    let token = found
+    let token = description
         .info
         .as_ref()
         .map(|info| info.state_transition_count.to_be_bytes().to_vec());
     Ok(rpc::DescribeNexusOperationExecutionResponse {
         long_poll_token: token.unwrap_or_default(),
-        ..found
+        ..description
     })
 }
 
@@ -169,20 +169,20 @@ pub async fn poll(
         OperationWait::Close
     };
     let describe = WorkflowCall::DescribeOperation(request.run_id, wait, call.wait_ms(LONG_POLL));
-    let Some(Proto(found)) = send::<DescribedOperation>(call, &name, describe).await? else {
+    let Some(Proto(description)) = send::<DescribedOperation>(call, &name, describe).await? else {
         return Ok(Default::default());
     };
 
     Ok(rpc::PollNexusOperationExecutionResponse {
-        run_id: found.run_id,
-        wait_stage: if found.outcome.is_some() {
+        run_id: description.run_id,
+        wait_stage: if description.outcome.is_some() {
             Stage::Closed
         } else {
             Stage::Started
         }
         .into(),
-        operation_token: found.info.unwrap_or_default().operation_token,
-        outcome: found.outcome.map(|outcome| match outcome {
+        operation_token: description.info.unwrap_or_default().operation_token,
+        outcome: description.outcome.map(|outcome| match outcome {
             Outcome::Result(result) => PolledOutcome::Result(result),
             Outcome::Failure(failure) => PolledOutcome::Failure(failure),
         }),

@@ -16,21 +16,29 @@ use kvorum_temporal_workflow::{ApiResult, Proto};
 pub async fn resolve_endpoints(call: &TemporalCall, commands: &mut [Command]) -> ApiResult<()> {
     let mut ids: HashMap<String, String> = HashMap::new();
     for command in commands {
-        let Some(Attributes::ScheduleNexusOperationCommandAttributes(it)) = &mut command.attributes
+        let Some(Attributes::ScheduleNexusOperationCommandAttributes(operation)) =
+            &mut command.attributes
         else {
             continue;
         };
-        it.nexus_header.remove(ENDPOINT_ID_HEADER);
-        let id = match ids.get(&it.endpoint).cloned() {
-            _ if it.endpoint == SYSTEM_ENDPOINT => continue,
-            Some(id) => id,
-            None => match call.router.find_endpoint("", &it.endpoint).await? {
+        operation.nexus_header.remove(ENDPOINT_ID_HEADER);
+        let name = &operation.endpoint;
+        if name == SYSTEM_ENDPOINT {
+            continue;
+        }
+
+        // Each endpoint is looked up once. After an unknown one, the later commands don't matter.
+        let id = match ids.get(name) {
+            Some(id) => id.clone(),
+            None => match call.router.find_endpoint("", name).await? {
                 Some(endpoint) => endpoint.id,
                 None => break,
             },
         };
-        ids.insert(it.endpoint.clone(), id.clone());
-        it.nexus_header.insert(ENDPOINT_ID_HEADER.to_owned(), id);
+        ids.insert(name.clone(), id.clone());
+        operation
+            .nexus_header
+            .insert(ENDPOINT_ID_HEADER.to_owned(), id);
     }
     Ok(())
 }

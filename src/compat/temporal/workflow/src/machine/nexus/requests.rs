@@ -12,6 +12,8 @@
 //! An `Idle` operation has started, and waits for the callback with its outcome. Here, `id` is the id of the event that
 //! has scheduled the operation.
 
+use std::collections::HashMap;
+
 use crate::api::common::Link;
 use crate::api::enums::WorkflowExecutionStatus as Status;
 use crate::api::failure::{Failure, NexusOperationFailureInfo, failure::FailureInfo};
@@ -33,7 +35,7 @@ use crate::nexus::operation::{
 };
 use crate::observation::MetricEvent;
 use crate::proto::Proto;
-use crate::time::{optional_ms, timestamp};
+use crate::time::{earlier, optional_ms, timestamp};
 use crate::token::{TokenTask, WorkerToken};
 
 /// A handler must give up this long before its request times out, so that its answer still arrives.
@@ -94,37 +96,14 @@ impl WorkflowTransition<'_> {
         operation.phase_ms = self.now_ms;
         operation.dispatches += 1;
         let operation = self.workflow.operations.get(&scheduled_id)?;
-        let scheduled = &operation.scheduled;
-
-        // The headers tell the handler how much time this request has left, and how much the whole operation has.
-        let mut header = operation.scheduled.nexus_header.clone();
-        let left_ms = |due_ms: u64| due_ms.saturating_sub(self.now_ms).max(1);
-        let request_ms = operation
-            .timeout()
-            .map_or(u64::MAX, |(due_ms, _)| left_ms(due_ms));
-        let request_ms = request_ms.min(REQUEST_TIMEOUT_MS - ANSWER_MARGIN_MS);
-        header.insert("request-timeout".to_owned(), format!("{request_ms}ms"));
-        let total_ms = optional_ms(&scheduled.schedule_to_close_timeout)
-            .map(|ms| left_ms(operation.scheduled_ms + ms));
-        let operation_ms = total_ms
-            .into_iter()
-            .chain(optional_ms(&scheduled.start_to_close_timeout))
-            .min();
-        if operation.started_ms.is_none()
-            && let Some(ms) = operation_ms
-        {
-            header
-                .entry("operation-timeout".to_owned())
-                .or_insert_with(|| format!("{ms}ms"));
-        }
 
         let request = nexus::Request {
-            header,
+            header: self.request_header(operation),
             scheduled_time,
             capabilities: Some(request::Capabilities {
                 temporal_failure_responses: true,
             }),
-            endpoint: scheduled.endpoint.clone(),
+            endpoint: operation.scheduled.endpoint.clone(),
             variant: Some(self.request_of(scheduled_id, operation)),
         };
         let task_token = self.token(TokenTask::Nexus {
@@ -136,6 +115,32 @@ impl WorkflowTransition<'_> {
             request: Some(request),
             ..Default::default()
         })
+    }
+
+    /// Returns the headers of a request. They tell the handler how much time this request has left, and how much the whole
+    /// operation has.
+    fn request_header(&self, operation: &PendingOperation) -> HashMap<String, String> {
+        let scheduled = &operation.scheduled;
+        let mut header = scheduled.nexus_header.clone();
+        let left_ms = |due_ms: u64| due_ms.saturating_sub(self.now_ms).max(1);
+
+        let mut request_ms = REQUEST_TIMEOUT_MS - ANSWER_MARGIN_MS;
+        if let Some((due_ms, _)) = operation.timeout() {
+            request_ms = request_ms.min(left_ms(due_ms));
+        }
+        header.insert("request-timeout".to_owned(), format!("{request_ms}ms"));
+
+        let total_ms = optional_ms(&scheduled.schedule_to_close_timeout);
+        let total_left_ms = total_ms.map(|ms| left_ms(operation.scheduled_ms + ms));
+        let after_start_ms = optional_ms(&scheduled.start_to_close_timeout);
+        if operation.started_ms.is_none()
+            && let Some(ms) = earlier(total_left_ms, after_start_ms)
+        {
+            header
+                .entry("operation-timeout".to_owned())
+                .or_insert_with(|| format!("{ms}ms"));
+        }
+        header
     }
 
     /// Returns the request that starts an operation, or cancels it if it has started.
@@ -255,14 +260,10 @@ impl WorkflowTransition<'_> {
 
     /// Counts a finished attempt of the current request, and remembers its failure.
     fn end_nexus_attempt(&mut self, id: i64, failure: Option<&Failure>) {
-        let Some(attempts) = self
-            .workflow
-            .operations
-            .get_mut(&id)
-            .map(PendingOperation::attempts_mut)
-        else {
+        let Some(operation) = self.workflow.operations.get_mut(&id) else {
             return;
         };
+        let attempts = operation.attempts_mut();
         attempts.count = attempts.count.saturating_add(1);
         attempts.last_ms = Some(self.now_ms);
         attempts.last_failure =
@@ -296,13 +297,9 @@ impl WorkflowTransition<'_> {
     /// Records the start of an operation, unless it is known already.
     #[expect(deprecated, reason = "older SDKs read `operation_id`")]
     fn record_operation_start(&mut self, id: i64, token: String, links: Vec<Link>) {
-        let Some(operation) = self
-            .workflow
-            .operations
-            .get(&id)
-            .filter(|operation| operation.started_ms.is_none())
-        else {
-            return;
+        let operation = match self.workflow.operations.get(&id) {
+            Some(operation) if operation.started_ms.is_none() => operation,
+            _ => return,
         };
         let started = self.event(history::NexusOperationStartedEventAttributes {
             scheduled_event_id: id,
@@ -322,42 +319,29 @@ impl WorkflowTransition<'_> {
         outcome: NexusOutcome,
     ) -> ApiResult<()> {
         let request_id = receiver.address.as_ref().map(|address| &address.request_id);
-        let found = self
-            .workflow
-            .operations
-            .iter()
-            .find(|(_, operation)| Some(&operation.scheduled.request_id) == request_id);
+        let not_found = || ApiError::not_found("operation not found");
+        let mut operations = self.workflow.operations.iter();
+        let (&id, operation) = operations
+            .find(|(_, operation)| Some(&operation.scheduled.request_id) == request_id)
+            .ok_or_else(not_found)?;
+
         // Only a namespace in which the operation may be handled can complete it.
-        match found {
-            Some((&id, operation))
-                if operation
-                    .handler_namespaces
-                    .iter()
-                    .any(|allowed| allowed == namespace) =>
-            {
-                // The callback can arrive before the answer to the request that started the operation.
-                self.record_operation_start(
-                    id,
-                    receiver.token.clone(),
-                    vec![receiver.link.0.clone()],
-                );
-                self.close_operation(id, outcome, Vec::new());
-                Ok(())
-            }
+        let handlers = &operation.handler_namespaces;
+        if !handlers.iter().any(|allowed| allowed == namespace) {
             // Directly after a reset, the namespace of the handler may still be unknown.
-            Some((&id, _))
-                if self
-                    .workflow
-                    .outbox
-                    .contains_key(&(self.workflow.head.runs, id)) =>
-            {
-                Err(ApiError::new(
-                    ApiCode::Unavailable,
-                    "the operation is looking up its endpoint: retry",
-                ))
+            let lookup_key = (self.workflow.head.runs, id);
+            if self.workflow.outbox.contains_key(&lookup_key) {
+                let message = "the operation is looking up its endpoint: retry";
+                return Err(ApiError::new(ApiCode::Unavailable, message));
             }
-            _ => Err(ApiError::not_found("operation not found")),
+            return Err(not_found());
         }
+
+        // The callback can arrive before the answer to the request that started the operation.
+        let links = vec![receiver.link.0.clone()];
+        self.record_operation_start(id, receiver.token.clone(), links);
+        self.close_operation(id, outcome, Vec::new());
+        Ok(())
     }
 
     fn close_operation(&mut self, id: i64, outcome: NexusOutcome, links: Vec<Link>) {

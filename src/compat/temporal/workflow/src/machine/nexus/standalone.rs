@@ -93,25 +93,27 @@ impl WorkflowTransition<'_> {
             return Ok(false);
         }
         self.check_running(run_id, "")?;
-        self.record_request(request_id).map(|()| true)
+        self.record_request(request_id)?;
+        Ok(true)
     }
 
     pub fn cancel_standalone_operation(
         &mut self,
         request: &rpc::RequestCancelNexusOperationExecutionRequest,
     ) -> ApiResult<()> {
-        if self
-            .admit_operation_request(&request.run_id, &format!("cancel {}", request.request_id))?
-        {
-            let cancel = (self.cancel_operation(SCHEDULED_ID, 0))
-                .map_err(|_| ApiError::precondition("cancellation already requested"))?;
-            let cause = request.reason.clone();
-            self.record(history::WorkflowExecutionCancelRequestedEventAttributes {
-                cause,
-                ..Default::default()
-            });
-            self.record(cancel);
+        let request_id = format!("cancel {}", request.request_id);
+        if !self.admit_operation_request(&request.run_id, &request_id)? {
+            return Ok(());
         }
+
+        let Ok(cancel) = self.cancel_operation(SCHEDULED_ID, 0) else {
+            return Err(ApiError::precondition("cancellation already requested"));
+        };
+        self.record(history::WorkflowExecutionCancelRequestedEventAttributes {
+            cause: request.reason.clone(),
+            ..Default::default()
+        });
+        self.record(cancel);
         Ok(())
     }
 
@@ -119,10 +121,8 @@ impl WorkflowTransition<'_> {
         &mut self,
         request: &rpc::TerminateNexusOperationExecutionRequest,
     ) -> ApiResult<()> {
-        if self.admit_operation_request(
-            &request.run_id,
-            &format!("terminate {}", request.request_id),
-        )? {
+        let request_id = format!("terminate {}", request.request_id);
+        if self.admit_operation_request(&request.run_id, &request_id)? {
             let terminated = self.terminated_event(&request.reason, &request.identity);
             self.close_standalone_operation(Status::Terminated, terminated);
         }
@@ -130,13 +130,10 @@ impl WorkflowTransition<'_> {
     }
 
     pub(super) fn close_standalone_operation(&mut self, status: Status, event: HistoryEvent) {
-        let mut last = self
-            .workflow
-            .operations
-            .iter()
-            .next()
-            .map(|(id, it)| it.info(*id))
-            .unwrap_or_default();
+        let mut last = match self.workflow.operations.first_key_value() {
+            Some((id, operation)) => operation.info(*id),
+            None => PendingNexusOperationInfo::default(),
+        };
         last.state = 0;
         last.next_attempt_schedule_time = None;
         self.close_standalone(status, event, last.encode_to_vec());
@@ -234,9 +231,10 @@ pub fn describe_operation(
     }
 
     let mut listed = listed_operation(run.workflow_execution_info.unwrap_or_default());
-    listed.execution_duration = listed.execution_duration.or(duration(
-        now_ms.saturating_sub(unix_ms(&listed.schedule_time)),
-    ));
+    if listed.execution_duration.is_none() {
+        let elapsed_ms = now_ms.saturating_sub(unix_ms(&listed.schedule_time));
+        listed.execution_duration = duration(elapsed_ms);
+    }
     let run_id = listed.run_id.clone();
     let info = Some(complete(info, listed, pending.unwrap_or_default(), reason));
     rpc::DescribeNexusOperationExecutionResponse {

@@ -181,15 +181,11 @@ impl Workflow {
 
     fn track_callbacks(&mut self, time: Option<Timestamp>, attributes: &Event) {
         match attributes {
-            Event::WorkflowExecutionStartedEventAttributes(it)
-                if !it.completion_callbacks.is_empty() =>
+            Event::WorkflowExecutionStartedEventAttributes(started)
+                if !started.completion_callbacks.is_empty() =>
             {
-                self.add_callbacks(
-                    &it.completion_callbacks,
-                    "",
-                    &self.run().link(&self.name),
-                    time,
-                );
+                let link = self.run().link(&self.name);
+                self.add_callbacks(&started.completion_callbacks, "", &link, time);
             }
             Event::WorkflowExecutionOptionsUpdatedEventAttributes(attributes) => {
                 let kind = EventType::WorkflowExecutionOptionsUpdated;
@@ -230,17 +226,15 @@ impl Workflow {
         request: Option<&update::Request>,
         time: Option<Timestamp>,
     ) {
-        if let Some(
-            request @ update::Request {
-                meta: Some(meta), ..
-            },
-        ) = request
-            && !request.completion_callbacks.is_empty()
-        {
-            let kind = EventType::WorkflowExecutionUpdateAccepted;
-            let link = request_link(&self.name, &self.run().id, &request.request_id, kind);
-            self.add_callbacks(&request.completion_callbacks, &meta.update_id, &link, time);
+        let Some(request) = request else { return };
+        let Some(meta) = &request.meta else { return };
+        if request.completion_callbacks.is_empty() {
+            return;
         }
+
+        let kind = EventType::WorkflowExecutionUpdateAccepted;
+        let link = request_link(&self.name, &self.run().id, &request.request_id, kind);
+        self.add_callbacks(&request.completion_callbacks, &meta.update_id, &link, time);
     }
 
     pub(super) fn has_callback(&self, callback: Option<&Callback>, update_id: &str) -> bool {
@@ -296,12 +290,11 @@ impl Workflow {
     /// event receives its id.
     pub(crate) fn track_request_id(&mut self, event: &HistoryEvent) {
         let request_id = match &event.attributes {
-            Some(Event::WorkflowExecutionOptionsUpdatedEventAttributes(it)) => {
-                let of_update = it
-                    .workflow_update_options
-                    .first()
-                    .map(|update| &update.attached_request_id);
-                of_update.or(Some(&it.attached_request_id))
+            Some(Event::WorkflowExecutionOptionsUpdatedEventAttributes(options)) => {
+                match options.workflow_update_options.first() {
+                    Some(update) => Some(&update.attached_request_id),
+                    None => Some(&options.attached_request_id),
+                }
             }
             _ if event.links.is_empty() => None,
             Some(Event::WorkflowExecutionSignaledEventAttributes(it)) => Some(&it.request_id),

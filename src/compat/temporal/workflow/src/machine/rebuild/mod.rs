@@ -57,12 +57,12 @@ impl WorkflowTransition<'_> {
     /// Asks each started child to repeat its result if it has closed at `since_ms` or later. The first message may have
     /// gone to a closed run, or to the parent's original on another server.
     fn ask_children(&mut self, since_ms: u64) {
-        let started = self
-            .workflow
-            .children
-            .iter()
-            .filter(|(_, child)| !child.run_id.is_empty());
-        for (id, child) in Vec::from_iter(started.map(|(id, child)| (*id, child.clone()))) {
+        let children = self.workflow.children.iter();
+        let started: Vec<_> = children
+            .filter(|(_, child)| !child.run_id.is_empty())
+            .map(|(id, child)| (*id, child.clone()))
+            .collect();
+        for (id, child) in started {
             let question = MessageBody::AskChild {
                 first_run_id: child.run_id,
                 since_ms,

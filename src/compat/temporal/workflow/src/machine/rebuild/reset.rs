@@ -252,11 +252,9 @@ impl WorkflowTransition<'_> {
     fn awaited_answer(&self, event: &HistoryEvent) -> Option<Event> {
         let mut answer = event.attributes.clone()?;
         if let Some(id) = delivered_message(&answer) {
-            return self
-                .workflow
-                .outbox
-                .contains_key(&(self.workflow.head.runs, id))
-                .then_some(answer);
+            let message_key = (self.workflow.head.runs, id);
+            let is_awaited = self.workflow.outbox.contains_key(&message_key);
+            return if is_awaited { Some(answer) } else { None };
         }
         let (initiated_id, started_id) = start_reference(&mut answer)?;
         let child = self.workflow.children.get(&initiated_id)?;
@@ -287,12 +285,15 @@ impl WorkflowTransition<'_> {
         run.started_ms = now_ms;
         run.execution_ms = now_ms;
         run.is_delayed = false;
-        run.expires_ms = run
-            .expires_ms
-            .map(|_| now_ms + run.execution_timeout_ms.unwrap_or(0));
-        for id in Vec::from_iter(self.workflow.activities.keys().copied()) {
+        if run.expires_ms.is_some() {
+            run.expires_ms = Some(now_ms + run.execution_timeout_ms.unwrap_or(0));
+        }
+
+        let ids: Vec<i64> = self.workflow.activities.keys().copied().collect();
+        for id in ids {
             self.change_activity(id, |activity| {
-                (activity.scheduled_ms, activity.ready_ms) = (now_ms, now_ms)
+                activity.scheduled_ms = now_ms;
+                activity.ready_ms = now_ms;
             });
         }
     }

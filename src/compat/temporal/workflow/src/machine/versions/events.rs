@@ -151,7 +151,11 @@ impl Workflow {
             Behavior::Unspecified => None,
             behavior => Some(Value::from(format!("{behavior:?}"))),
         };
-        let all_used = (!all_used.is_empty()).then(|| Value::from(all_used));
+        let all_used = if all_used.is_empty() {
+            None
+        } else {
+            Some(Value::from(all_used))
+        };
         let build_ids = versions
             .pinned()
             .map(|version| Value::from(vec![format!("pinned:{version}")]));

@@ -102,10 +102,8 @@ impl WorkflowTransition<'_> {
         let mut new = merged(old.clone(), request)?;
 
         // A pinned override without a version means the version to which the run is already pinned.
-        if let Some(VersioningOverride {
-            r#override: Some(Override::Pinned(pinned)),
-            ..
-        }) = &mut new.versioning_override
+        if let Some(overriding) = &mut new.versioning_override
+            && let Some(Override::Pinned(pinned)) = &mut overriding.r#override
             && pinned.version.is_none()
         {
             let unpinned = || {
@@ -116,9 +114,9 @@ impl WorkflowTransition<'_> {
             pinned.version = Some(run.versions.pinned().ok_or_else(unpinned)?.message());
         }
 
-        new.versioning_override
-            .iter_mut()
-            .try_for_each(check_override)?;
+        if let Some(overriding) = &mut new.versioning_override {
+            check_override(overriding)?;
+        }
         if new.versioning_override != old.versioning_override {
             self.check_overriding_version(&new.versioning_override, &run.queue)?;
         }

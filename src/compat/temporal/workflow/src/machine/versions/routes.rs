@@ -49,7 +49,8 @@ impl Workflow {
     ) -> Option<WorkerVersion> {
         let pinned = self.pinned_version()?;
         let is_new = before != Some(&pinned);
-        (is_new && self.settings.deployments.may_miss_pin(&pinned, now_ms)).then_some(pinned)
+        let must_record = is_new && self.settings.deployments.may_miss_pin(&pinned, now_ms);
+        if must_record { Some(pinned) } else { None }
     }
 
     fn target_version(&self) -> Option<WorkerVersion> {
