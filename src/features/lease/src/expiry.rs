@@ -30,6 +30,15 @@ const SWEEP_PAUSE_FACTOR: u32 = 50;
 const MAX_CONCURRENT_EXPIRIES: usize = 64;
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The circumstances of the last search for leases without a timer.
+#[derive(Clone, Copy)]
+struct LastSearch {
+    epoch: Option<u128>,
+    /// The version of the system shard.
+    version: Timestamp,
+    finished_at: Instant,
+}
+
 impl LeaseFeature {
     /// Never returns.
     pub async fn run_tasks(&self) {
@@ -47,10 +56,8 @@ impl LeaseFeature {
 
     /// Returns a value that changes with each write to the system shard, or `None` if this node doesn't lead it.
     fn led_version(&self) -> Option<Timestamp> {
-        let system = self
-            .system()
-            .ok()
-            .filter(|system| system.group().leadership().token().is_some())?;
+        let system = self.system().ok()?;
+        let _leadership = system.group().leadership().token()?;
         Some(system.group().state().closed)
     }
 
@@ -59,25 +66,26 @@ impl LeaseFeature {
     }
 
     async fn is_restoring(&self) -> Result<bool> {
-        Ok(!self
-            .local_rows(KeyRange::single(keyspace::RESTORE_PROGRESS.into()), 1)
-            .await?
-            .is_empty())
+        let progress_key = KeyRange::single(keyspace::RESTORE_PROGRESS.into());
+        let rows = self.local_rows(progress_key, 1).await?;
+        Ok(!rows.is_empty())
     }
 
     /// No lease expires during a restore, because its client can't renew it yet.
     async fn may_expire(&self) -> bool {
-        let is_restoring = self.is_restoring().await;
-        is_restoring
-            .inspect_err(|error| tracing::debug!(%error, "can't check for a restore; retrying"))
-            == Ok(false)
+        match self.is_restoring().await {
+            Ok(is_restoring) => !is_restoring,
+            Err(error) => {
+                tracing::debug!(%error, "can't check for a restore; retrying");
+                false
+            }
+        }
     }
 
     /// Starts the missing timers after a change of the lessor, and from time to time if the system shard has changed.
     async fn search(&self) {
         let mut timer = AlignedTimer::new(TICK);
-        // The lessor's epoch, the version of the system shard, and the time of the last search.
-        let mut last: Option<(Option<u128>, Timestamp, Instant)> = None;
+        let mut last: Option<LastSearch> = None;
         loop {
             timer.tick().await;
             let epoch = self.current_term().map(|term| term.epoch);
@@ -85,12 +93,19 @@ impl LeaseFeature {
                 last = None;
                 continue;
             };
-            let is_due = last.is_none_or(|(last_epoch, last_version, at)| {
-                last_epoch != epoch || (last_version != version && at.elapsed() >= SEARCH_INTERVAL)
+            let is_due = last.is_none_or(|last| {
+                last.epoch != epoch
+                    || (last.version != version && last.finished_at.elapsed() >= SEARCH_INTERVAL)
             });
             if is_due {
                 match self.start_timers().await {
-                    Ok(()) => last = Some((epoch, version, Instant::now())),
+                    Ok(()) => {
+                        last = Some(LastSearch {
+                            epoch,
+                            version,
+                            finished_at: Instant::now(),
+                        })
+                    }
                     Err(error) => {
                         tracing::debug!(%error, "can't start the timers of the leases; retrying")
                     }
@@ -130,7 +145,8 @@ impl LeaseFeature {
             let term = self.current_term();
             let count = term.as_ref().map_or(0, |term| term.timers.lock().count()) as f64;
             // Only the leader of the system shard knows the number.
-            metrics::gauge!("kvorum_leases").set(self.led_version().map_or(f64::NAN, |_| count));
+            let is_leader = self.led_version().is_some();
+            metrics::gauge!("kvorum_leases").set(if is_leader { count } else { f64::NAN });
 
             let Some(term) = term else { continue };
             let has_due = term.timers.lock().has_due(term.now_ms());
@@ -149,16 +165,11 @@ impl LeaseFeature {
     async fn delete_expired(&self, term: Arc<LessorTerm>, (id, grant): LeaseInstance) {
         let delete = async {
             let client = self.node.client.get().await?;
-            let ended = self
-                .rows(&client)
-                .end(
-                    id,
-                    DeletionReason::Expired {
-                        grant,
-                        epoch: term.epoch,
-                    },
-                )
-                .await;
+            let reason = DeletionReason::Expired {
+                grant,
+                epoch: term.epoch,
+            };
+            let ended = self.rows(&client).end(id, reason).await;
 
             // If another node has become the lessor, this term's timers are outdated.
             if ended.is_err()

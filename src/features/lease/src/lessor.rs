@@ -9,7 +9,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::rows::{DeletionReason, LeaseLimits, LeaseRows, LeaseSnapshot, decode, not_lessor};
+use crate::rows::{
+    Attachment, DeletionReason, LeaseLimits, LeaseRows, LeaseSnapshot, decode, not_lessor,
+};
 use crate::timers::{LeaseRecord, LeaseRenewal, LeaseTimers};
 use kvorum_member::FeatureContext;
 use kvorum_multiraft::LeaderToken;
@@ -150,21 +152,15 @@ impl LeaseFeature {
             What::Revoke(_) => call().await?.revoke(&request).await,
             What::GetWithKeys(with_keys) => call().await?.get(with_keys).await,
             What::List(_) => call().await?.list().await,
-            What::ExistsAtTs(at) => {
-                let lease = rows
-                    .read(
-                        id,
-                        ReadAt::Snapshot(validate::timestamp("exists_at_ts", at)?),
-                    )
-                    .await?;
-                let found = lease.record.filter(|record| !record.is_ending);
-                Ok(reply(
-                    found.map(|_| v1::Lease {
-                        id,
-                        ..v1::Lease::default()
-                    }),
-                    lease.changed_at.unwrap_or(lease.at),
-                ))
+            What::ExistsAtTs(ts) => {
+                let ts = validate::timestamp("exists_at_ts", ts)?;
+                let snapshot = rows.read(id, ReadAt::Snapshot(ts)).await?;
+                let exists = snapshot.record.is_some_and(|record| !record.is_ending);
+                let lease = exists.then(|| v1::Lease {
+                    id,
+                    ..v1::Lease::default()
+                });
+                Ok(reply(lease, snapshot.changed_at.unwrap_or(snapshot.at)))
             }
         }
     }
@@ -310,17 +306,11 @@ impl LessorCall<'_> {
         let Some(record) = record else {
             return Ok(reply(None, at));
         };
-        match self
-            .rows
-            .end(
-                self.id,
-                DeletionReason::Revoked {
-                    grant: record.grant,
-                    protected,
-                },
-            )
-            .await
-        {
+        let reason = DeletionReason::Revoked {
+            grant: record.grant,
+            protected,
+        };
+        match self.rows.end(self.id, reason).await {
             Ok(ended) => {
                 self.term.timers.lock().forget((self.id, record.grant));
                 Ok(reply(Some(describe(self.id, &record, 0)), ended))
@@ -340,29 +330,31 @@ impl LessorCall<'_> {
             return Ok(reply(None, at));
         };
 
-        let mut rest = with_keys.then(|| KeyRange::prefix(keyspace::attachment(self.id, b"")));
+        if with_keys {
+            lease.keys = self.attached_keys(at).await?;
+        }
+        Ok(reply(Some(lease), at))
+    }
+
+    /// Returns the keys that have this lease at the timestamp `at`.
+    async fn attached_keys(&self, at: Timestamp) -> Result<Vec<Bytes>> {
+        let mut keys: Vec<Bytes> = Vec::new();
+        let mut rest = Some(KeyRange::prefix(keyspace::attachment(self.id, b"")));
         let mut permit = None;
         while let Some(range) = rest {
             let (attachments, next) = self.rows.attachments(&range, at, &mut permit).await?;
-            kvorum_memory::charge(
-                attachments
-                    .iter()
-                    .map(|one| 2 * one.key.len() + size_of::<Bytes>())
-                    .sum(),
-            )?;
-            lease.keys.extend(
-                attachments
-                    .into_iter()
-                    .filter(|one| one.is_current)
-                    .map(|one| one.key),
-            );
-            if lease
-                .keys
-                .iter()
-                .map(|key: &Bytes| key.len() + 3)
-                .sum::<usize>()
-                > limits::MAX_GET_BYTES
-            {
+            let memory_bytes =
+                |attachment: &Attachment| 2 * attachment.key.len() + size_of::<Bytes>();
+            kvorum_memory::charge(attachments.iter().map(memory_bytes).sum())?;
+            for attachment in attachments {
+                if attachment.is_current {
+                    keys.push(attachment.key);
+                }
+            }
+
+            // In the reply, each key also has a tag and a length.
+            let encoded_bytes: usize = keys.iter().map(|key| key.len() + 3).sum();
+            if encoded_bytes > limits::MAX_GET_BYTES {
                 return Err(Error::invalid(format!(
                     "the keys of lease {} can't be listed, because their total size exceeds {} bytes",
                     self.id,
@@ -371,7 +363,7 @@ impl LessorCall<'_> {
             }
             rest = next.map(|next| KeyRange::new(next, range.end));
         }
-        Ok(reply(Some(lease), at))
+        Ok(keys)
     }
 
     async fn list(&self) -> Result<v1::LeaseReply> {

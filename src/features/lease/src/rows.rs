@@ -2,6 +2,14 @@
 //!
 //! An *attachment* is a row that says that a key was written with a lease. It is *current* if the key still has this
 //! lease. A `grant` tells apart leases that had the same id, and an `epoch` identifies the term of a lessor.
+//!
+//! A lease with many keys is deleted in several transactions:
+//!
+//! ```text
+//! transaction 1    deletes the first keys, and marks the record as ending, so that no key can be attached any more
+//! transaction 2    deletes the next keys
+//! transaction 3    deletes the last keys and the record
+//! ```
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
@@ -20,7 +28,8 @@ const MAX_KEYS: usize = limits::MAX_TXN_KEYS;
 const MAX_KEY_BYTES: usize = 4 * 1024 * 1024;
 /// The number of keys whose leases are requested at once. With large values, the reply contains fewer.
 const CHECKED_KEYS: usize = 256;
-/// Work on this many attachments, or on longer ones, needs a permit for large leases, and keeps it for as long as it has their keys.
+/// A request that reads this many attachments, or more bytes than this, needs a permit for large leases. It keeps the
+/// permit for as long as it holds their keys.
 const FEW_KEYS: usize = 16;
 const FEW_KEY_BYTES: usize = 2 * 1024;
 
@@ -91,24 +100,30 @@ impl LeaseRows<'_> {
             keyspace::lease_record(id),
             Bytes::from_static(keyspace::LESSOR_EPOCH),
         ];
-        let (at, mut records) = self.rows.read(&keys, at, self.deadline).await?;
-        let epoch = records
-            .pop()
-            .flatten()
-            .map(|epoch| codec::decode(&epoch.value, "the lessor"));
-        let stored = records.pop().flatten();
-        let changed_at = stored.as_ref().map(|record| record.commit_ts);
-        let record = stored.map(|record| decode(&record.value));
-        Ok(LeaseSnapshot {
+        let (at, mut rows) = self.rows.read(&keys, at, self.deadline).await?;
+        let epoch_row = rows.pop().flatten();
+        let record_row = rows.pop().flatten();
+
+        let mut snapshot = LeaseSnapshot {
             at,
-            changed_at,
-            record: record.transpose()?,
-            epoch: epoch.transpose()?,
-        })
+            record: None,
+            changed_at: None,
+            epoch: None,
+        };
+        if let Some(row) = record_row {
+            snapshot.record = Some(decode(&row.value)?);
+            snapshot.changed_at = Some(row.commit_ts);
+        }
+        if let Some(row) = epoch_row {
+            snapshot.epoch = Some(codec::decode(&row.value, "the lessor")?);
+        }
+        Ok(snapshot)
     }
 
     async fn wait_for_permit(&self, semaphore: &FairSemaphore) -> Result<FairPermit> {
-        timeout_at(self.deadline, semaphore.acquire(&CallMemory::current())).await.map_err(|_| {
+        let call = CallMemory::current();
+        let acquired = timeout_at(self.deadline, semaphore.acquire(&call)).await;
+        acquired.map_err(|_| {
             Error::overloaded(
                 "the node was busy with the keys of other leases until the deadline: retry later",
             )
@@ -123,13 +138,43 @@ impl LeaseRows<'_> {
         at: Timestamp,
         permit: &mut Option<FairPermit>,
     ) -> Result<(Vec<Attachment>, Option<Bytes>)> {
-        let mut found = Vec::new();
+        let (mut attachments, next) = self.read_attachment_rows(range, at, permit).await?;
+
+        // Find out which attachments are current. This reads their keys, which takes long if the values are large. So
+        // stop early if necessary, to leave half of the time for the caller's transaction.
+        let stop_at = Instant::now() + self.deadline.saturating_duration_since(Instant::now()) / 2;
+        let mut checked_count = 0;
+        while checked_count < attachments.len() {
+            checked_count += self
+                .check_first(&mut attachments[checked_count..], at)
+                .await?;
+            if Instant::now() >= stop_at {
+                break;
+            }
+        }
+
+        let next = match attachments.get(checked_count) {
+            Some(unchecked) => Some(keyspace::attachment(unchecked.lease, &unchecked.key)),
+            None => next,
+        };
+        attachments.truncate(checked_count);
+        Ok((attachments, next))
+    }
+
+    /// Like [`attachments`](Self::attachments), but leaves `is_current` false.
+    async fn read_attachment_rows(
+        &self,
+        range: &KeyRange,
+        at: Timestamp,
+        permit: &mut Option<FairPermit>,
+    ) -> Result<(Vec<Attachment>, Option<Bytes>)> {
+        let mut attachments = Vec::new();
         let mut size_bytes = 0;
         let mut next = Some(range.start.clone());
-        while found.len() < MAX_KEYS && size_bytes < MAX_KEY_BYTES {
+        while attachments.len() < MAX_KEYS && size_bytes < MAX_KEY_BYTES {
             let Some(start) = next.take() else { break };
             let max_keys = if permit.is_some() { MAX_KEYS } else { FEW_KEYS };
-            let max_rows = max_keys - found.len();
+            let max_rows = max_keys - attachments.len();
             let rest = KeyRange::new(start, range.end.clone());
             let page = self
                 .rows
@@ -146,37 +191,25 @@ impl LeaseRows<'_> {
                     Error::corrupt("an attachment of a lease has a malformed key")
                 })?;
                 size_bytes += row.len();
-                found.push(Attachment {
+                attachments.push(Attachment {
                     lease,
                     key,
                     is_current: false,
                 });
             }
             next = page.next;
-            if permit.is_none() && (found.len() >= FEW_KEYS || size_bytes > FEW_KEY_BYTES) {
-                // Thousands of requests may wait here, so they keep nothing, and start over.
+
+            let is_large = attachments.len() >= FEW_KEYS || size_bytes > FEW_KEY_BYTES;
+            if is_large && permit.is_none() {
+                // Thousands of requests may wait for a permit, so free what was read, and start over afterwards.
                 drop(page.rows);
-                found = Vec::new();
+                attachments = Vec::new();
                 size_bytes = 0;
                 next = Some(range.start.clone());
                 *permit = Some(self.wait_for_permit(&self.limits.large_leases).await?);
             }
         }
-
-        // Large values take long to read. Leave half of the time for the caller's transaction.
-        let until = Instant::now() + self.deadline.saturating_duration_since(Instant::now()) / 2;
-        let mut checked = 0;
-        while checked < found.len() {
-            checked += self.check_first(&mut found[checked..], at).await?;
-            if Instant::now() >= until {
-                break;
-            }
-        }
-        let unchecked = found
-            .get(checked)
-            .map(|first| keyspace::attachment(first.lease, &first.key));
-        found.truncate(checked);
-        Ok((found, unchecked.or(next)))
+        Ok((attachments, next))
     }
 
     /// Finds out whether the first attachments are current. Returns how many were checked.
@@ -184,7 +217,7 @@ impl LeaseRows<'_> {
         let keys: Vec<Bytes> = attachments
             .iter()
             .take(CHECKED_KEYS)
-            .map(|first| first.key.clone())
+            .map(|attachment| attachment.key.clone())
             .collect();
         let _permit = self.wait_for_permit(&self.limits.key_reads).await?;
         let records = self
@@ -204,54 +237,28 @@ impl LeaseRows<'_> {
     ///
     /// Usually, this takes one transaction. If there are too many keys, or if the transaction conflicts with writes
     /// that attach more keys, the lease is first marked as ending. No key can be attached after that.
-    pub async fn end(&self, id: u64, cause: DeletionReason<'_>) -> Result<Timestamp> {
+    pub async fn end(&self, id: u64, reason: DeletionReason<'_>) -> Result<Timestamp> {
         let mut had_conflict = false;
         let mut permit = None;
         loop {
             let lease = self.read(id, ReadAt::Latest).await?;
-            let mut part = TxnPart {
-                reads: vec![keyspace::lease_record(id)],
-                ..TxnPart::default()
+            let Some(mut part) = self.begin_deletion(id, &lease, reason, &mut permit).await? else {
+                return Ok(lease.at);
             };
 
-            // Check that the reason applies to the stored lease. Otherwise, there is nothing left to do.
-            match (cause, &lease.record) {
-                (DeletionReason::Orphaned, None) => {}
-                (DeletionReason::Revoked { grant, .. }, Some(record))
-                    if record.grant == grant && record.is_ending => {}
-                (DeletionReason::Revoked { grant, protected }, Some(record))
-                    if record.grant == grant =>
-                {
-                    self.check_unused(protected, lease.at, &mut permit).await?;
-                    // The commit fails if a protected key is attached in the meantime.
-                    part.ranges = if protected.len() < limits::MAX_TXN_RANGES {
-                        protected.to_vec()
-                    } else {
-                        vec![KeyRange::prefix(keyspace::attachment(id, b""))]
-                    };
-                }
-                (DeletionReason::Expired { grant, epoch }, Some(record))
-                    if record.grant == grant =>
-                {
-                    if lease.epoch != Some(epoch) {
-                        return Err(not_lessor());
-                    }
-                    part.reads.push(Bytes::from_static(keyspace::LESSOR_EPOCH));
-                }
-                _ => return Ok(lease.at),
-            }
-
             // After a conflict, only mark the lease as ending, so that new keys can't cause further conflicts.
-            let only_marks = had_conflict
-                && lease
-                    .record
-                    .as_ref()
-                    .is_some_and(|record| !record.is_ending);
-            let is_last = !only_marks
-                && self
-                    .delete_keys(id, lease.at, &mut part, &mut permit)
-                    .await?;
+            let accepts_keys = lease
+                .record
+                .as_ref()
+                .is_some_and(|record| !record.is_ending);
+            let is_last = if had_conflict && accepts_keys {
+                false
+            } else {
+                self.delete_keys(id, lease.at, &mut part, &mut permit)
+                    .await?
+            };
 
+            // The record stays until the last transaction.
             let key = keyspace::lease_record(id);
             if !is_last && let Some(mut record) = lease.record {
                 record.is_ending = true;
@@ -274,6 +281,45 @@ impl LeaseRows<'_> {
         }
     }
 
+    /// Returns a transaction without writes, whose reads ensure that `reason` still applies when it commits. Returns
+    /// `None` if the reason doesn't apply to the stored lease, so that there is nothing to delete.
+    async fn begin_deletion(
+        &self,
+        id: u64,
+        lease: &LeaseSnapshot,
+        reason: DeletionReason<'_>,
+        permit: &mut Option<FairPermit>,
+    ) -> Result<Option<TxnPart>> {
+        let mut part = TxnPart {
+            reads: vec![keyspace::lease_record(id)],
+            ..TxnPart::default()
+        };
+        match (reason, &lease.record) {
+            (DeletionReason::Orphaned, None) => {}
+            (DeletionReason::Revoked { grant, protected }, Some(record))
+                if record.grant == grant =>
+            {
+                if !record.is_ending {
+                    self.check_unused(protected, lease.at, permit).await?;
+                    // The commit fails if a protected key is attached in the meantime.
+                    part.ranges = if protected.len() < limits::MAX_TXN_RANGES {
+                        protected.to_vec()
+                    } else {
+                        vec![KeyRange::prefix(keyspace::attachment(id, b""))]
+                    };
+                }
+            }
+            (DeletionReason::Expired { grant, epoch }, Some(record)) if record.grant == grant => {
+                if lease.epoch != Some(epoch) {
+                    return Err(not_lessor());
+                }
+                part.reads.push(Bytes::from_static(keyspace::LESSOR_EPOCH));
+            }
+            _ => return Ok(None),
+        }
+        Ok(Some(part))
+    }
+
     /// Fails with `Denied` if one of the attachments in these ranges is current.
     async fn check_unused(
         &self,
@@ -284,13 +330,16 @@ impl LeaseRows<'_> {
         let mut unchecked = protected.to_vec();
         while let Some(range) = unchecked.pop() {
             let (attachments, next) = self.attachments(&range, at, permit).await?;
-            if let Some(Attachment { lease, .. }) = attachments.iter().find(|one| one.is_current) {
+            let current = attachments.iter().find(|attachment| attachment.is_current);
+            if let Some(Attachment { lease, .. }) = current {
                 return Err(Error::denied(format!(
                     "lease {lease} has a key that the caller may not delete. Nothing was done: let the lease expire, \
                      or run `kvorum lease revoke` as an administrator"
                 )));
             }
-            unchecked.extend(next.map(|next| KeyRange::new(next, range.end)));
+            if let Some(next) = next {
+                unchecked.push(KeyRange::new(next, range.end));
+            }
         }
         Ok(())
     }

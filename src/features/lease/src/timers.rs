@@ -78,7 +78,10 @@ impl LeaseTimers {
             _ if record.is_ending => self.set(lease, now_ms, true),
             _ => self.set(lease, now_ms + record.ttl_ms, false),
         };
-        (!timer.has_expired).then(|| timer.deadline_ms.saturating_sub(now_ms))
+        if timer.has_expired {
+            return None;
+        }
+        Some(timer.deadline_ms.saturating_sub(now_ms))
     }
 
     /// Restarts the timer of a lease.

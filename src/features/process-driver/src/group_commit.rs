@@ -46,11 +46,15 @@ impl CommitGroups {
         if self.in_progress >= BUSY_COMMITS {
             self.busy_until = Some(now + BUSY_PERIOD);
         }
-        self.busy_until.filter(|until| now < *until)?;
-        self.group_at = self
-            .group_at
-            .filter(|at| now < *at)
-            .or(Some(now + self.delay));
+        let is_busy = self.busy_until.is_some_and(|until| now < until);
+        if !is_busy {
+            return None;
+        }
+
+        let has_open_group = self.group_at.is_some_and(|group_at| now < group_at);
+        if !has_open_group {
+            self.group_at = Some(now + self.delay);
+        }
         self.group_at
     }
 }

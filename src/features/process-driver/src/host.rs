@@ -156,31 +156,39 @@ impl<E: ProcessEngine> EngineHost<E> {
                     self.clock.observe(now);
                     self.client.get_or_init(|| client);
                 }
-                let mut led = self.node.rows.replicas().overlapping(&saga_range());
-                led.retain(|replica| self.engine_on(replica).is_ok());
-                let led: Vec<_> = led.iter().map(|replica| engine_key(replica)).collect();
-                self.running.retain(|key| led.contains(key));
-                let counts: Vec<_> = self
-                    .drivers()
-                    .iter()
-                    .map(|driver| driver.counts())
-                    .collect();
-                for (index, name) in gauges.into_iter().enumerate() {
-                    metrics::gauge!(name)
-                        .set(counts.iter().map(|counts| counts[index]).sum::<usize>() as f64);
-                }
+                self.follow_leadership();
+                self.update_gauges(gauges);
             }
         };
         stopping.run_until_cancelled(follow).await;
         self.running.close();
     }
 
+    /// Starts the engines of the shards that this node leads, and stops all others.
+    fn follow_leadership(&self) {
+        let mut replicas = self.node.rows.replicas().overlapping(&saga_range());
+        // `engine_on` starts the engine, and fails if this node is not the leader.
+        replicas.retain(|replica| self.engine_on(replica).is_ok());
+        let led_shards: Vec<_> = replicas.iter().map(|replica| engine_key(replica)).collect();
+        self.running.retain(|key| led_shards.contains(key));
+    }
+
+    fn update_gauges(&self, gauges: [&'static str; 3]) {
+        let counts: Vec<_> = self
+            .drivers()
+            .iter()
+            .map(|driver| driver.counts())
+            .collect();
+        for (index, name) in gauges.into_iter().enumerate() {
+            let total: usize = counts.iter().map(|counts| counts[index]).sum();
+            metrics::gauge!(name).set(total as f64);
+        }
+    }
+
     /// Prepares for a transaction with rows from a backup. `writes` must be sorted.
     pub fn before_restore(&self, writes: &[TxnWrite]) -> Result<()> {
-        if let Some(key) = writes
-            .first()
-            .map(TxnWrite::key)
-            .filter(|key| saga_range().contains(key))
+        if let Some(key) = writes.first().map(TxnWrite::key)
+            && saga_range().contains(key)
         {
             // The engine must not see incomplete processes. Its successor waits until the restore has finished.
             let shard = self.node.rows.containing(key)?.group().id();

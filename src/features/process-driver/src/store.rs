@@ -127,12 +127,14 @@ impl EngineShard {
             .collect()
     }
 
+    /// Returns the partitions of processes that this shard holds.
     pub fn partitions(&self) -> Range<u16> {
         let mut own =
             (0..=u8::MAX).filter(|partition| self.keys.contains(&saga_prefix(*partition, 0)));
-        let first = own.next().map(u16::from);
-        first.map_or(0..0, |first| {
-            first..own.next_back().map_or(first, u16::from) + 1
-        })
+        let Some(first) = own.next() else {
+            return 0..0;
+        };
+        let last = own.next_back().unwrap_or(first);
+        u16::from(first)..u16::from(last) + 1
     }
 }

@@ -93,21 +93,19 @@ impl ReadyTask {
     }
 
     pub(crate) fn position(&self, process: &[u8], number: u64) -> Bytes {
-        let keyed = self.finish_tag.map(|finish_tag| {
-            [finish_tag.number, self.ready_ms, finish_tag.key_hash].map(u64::to_be_bytes)
-        });
-        let unkeyed = self.ready_ms.to_be_bytes();
-        let order = keyed
-            .as_ref()
-            .map_or(&unkeyed[..], |fields| fields.as_flattened());
-        [
-            &[!self.priority][..],
-            order,
-            name(process),
-            &number.to_be_bytes(),
-        ]
-        .concat()
-        .into()
+        let encode = |order: &[u8]| -> Bytes {
+            let priority = [!self.priority];
+            [&priority[..], order, name(process), &number.to_be_bytes()]
+                .concat()
+                .into()
+        };
+        match self.finish_tag {
+            Some(tag) => {
+                let order = [tag.number, self.ready_ms, tag.key_hash].map(u64::to_be_bytes);
+                encode(order.as_flattened())
+            }
+            None => encode(&self.ready_ms.to_be_bytes()),
+        }
     }
 }
 
@@ -133,16 +131,15 @@ impl Subqueue {
 
     pub fn parse(self, position: &[u8]) -> Option<TaskPosition<'_>> {
         let (priority, mut rest) = position.split_first()?;
-        let mut field = || rest.try_get_u64().ok();
-        let (ready_ms, finish_tag) = match (self, field()?) {
-            (Self::Unkeyed, ready_ms) => (ready_ms, None),
-            (Self::Keyed, number) => (
-                field()?,
-                Some(FinishTag {
-                    number,
-                    key_hash: field()?,
-                }),
-            ),
+        let mut next_field = || rest.try_get_u64().ok();
+        let (ready_ms, finish_tag) = match self {
+            Self::Unkeyed => (next_field()?, None),
+            Self::Keyed => {
+                let number = next_field()?;
+                let ready_ms = next_field()?;
+                let key_hash = next_field()?;
+                (ready_ms, Some(FinishTag { key_hash, number }))
+            }
         };
         let (name, number) = rest.split_last_chunk()?;
         Some(TaskPosition {
@@ -235,12 +232,10 @@ impl ProcessRows {
 
     pub(crate) fn queue_list(self, queue: &str, subqueue: Subqueue) -> Vec<u8> {
         // Requests with names of more than 1,000 bytes are rejected.
-        let length = queue.len() as u16
-            | if subqueue == Subqueue::Keyed {
-                KEYED_FLAG
-            } else {
-                0
-            };
+        let mut length = queue.len() as u16;
+        if subqueue == Subqueue::Keyed {
+            length |= KEYED_FLAG;
+        }
         [&[self.task][..], &length.to_be_bytes(), queue.as_bytes()].concat()
     }
 
@@ -252,18 +247,17 @@ impl ProcessRows {
         new: &IndexEntries,
         writes: &mut Vec<TxnWrite>,
     ) {
-        // Keep only the rows that differ. A row that is merely overwritten needs no deletion.
-        let [old, new] =
-            [(old, new), (new, old)].map(|(own, other)| self.differing_rows(process, own, other));
-        writes.extend(
-            old.into_keys()
-                .filter(|key| !new.contains_key(key))
-                .map(|key| TxnWrite::Delete { key }),
-        );
-        writes.extend(
-            new.into_iter()
-                .map(|(key, value)| TxnWrite::put(key, value)),
-        );
+        let old_rows = self.differing_rows(process, old, new);
+        let new_rows = self.differing_rows(process, new, old);
+        for key in old_rows.into_keys() {
+            // A row that is overwritten needs no deletion.
+            if !new_rows.contains_key(&key) {
+                writes.push(TxnWrite::Delete { key });
+            }
+        }
+        for (key, value) in new_rows {
+            writes.push(TxnWrite::put(key, value));
+        }
     }
 
     /// Returns the rows for the entries of `own` that `other` doesn't have.
@@ -279,11 +273,10 @@ impl ProcessRows {
         {
             rows.insert(self.timer_key(process, at_ms), Bytes::new());
         }
-        for (number, task) in own
-            .tasks
-            .iter()
-            .filter(|(number, task)| other.tasks.get(number) != Some(task))
-        {
+        for (number, task) in &own.tasks {
+            if other.tasks.get(number) == Some(task) {
+                continue;
+            }
             let key = row_key(
                 partition(process),
                 &self.queue_list(&task.queue, task.subqueue()),

@@ -128,7 +128,10 @@ impl Timers {
 
     /// Returns a time before which nothing is due, or `None` if there are no timers.
     pub(crate) fn first_ms(&self) -> Option<u64> {
-        Some(self.inner.lock().first_ms()).filter(|first_ms| *first_ms < u64::MAX)
+        match self.inner.lock().first_ms() {
+            u64::MAX => None,
+            first_ms => Some(first_ms),
+        }
     }
 
     /// Removes a due timer from memory, and returns the key of its process. Only one task may call this.
@@ -151,12 +154,10 @@ impl Timers {
                 } else {
                     now_ms
                 };
-                if let Some((_, key)) = inner
-                    .transient
-                    .first()
-                    .filter(|(at_ms, _)| *at_ms <= until_ms)
-                    .cloned()
+                if let Some((at_ms, key)) = inner.transient.first()
+                    && *at_ms <= until_ms
                 {
+                    let key = key.clone();
                     inner.set(&key, None);
                     return Ok(Some(key));
                 }
@@ -170,9 +171,14 @@ impl Timers {
                     .stored
                     .begin_read(|cursor| parse_timer(cursor).0 <= now_ms)
             };
-            // A clock that skips would jump to the end of a limited read.
-            let first_end = (!clock.skips())
-                .then(|| Bytes::copy_from_slice(&(now_ms + FIRST_READ_MS).to_be_bytes()));
+
+            // Limit the first read, unless the clock skips: it would jump to the end of the read.
+            let first_end = if clock.skips() {
+                None
+            } else {
+                let end_ms = now_ms + FIRST_READ_MS;
+                Some(Bytes::copy_from_slice(&end_ms.to_be_bytes()))
+            };
             let pages = read_pages(store, &[self.timer_kind], cursors, first_end.as_ref()).await?;
             self.change(|inner| inner.stored.finish_read(pages));
         }
@@ -190,11 +196,8 @@ impl Timers {
             match self.first_ms() {
                 Some(_) if clock.skips() => tokio::time::sleep(TICK).await,
                 Some(first_ms) => {
-                    _ = timeout(
-                        clock.until(first_ms).clamp(TICK, MAX_SLEEP),
-                        self.earlier.notified(),
-                    )
-                    .await
+                    let wait = clock.until(first_ms).clamp(TICK, MAX_SLEEP);
+                    _ = timeout(wait, self.earlier.notified()).await;
                 }
                 None => self.earlier.notified().await,
             }

@@ -112,25 +112,25 @@ impl PrefetchWindow {
     }
 
     pub fn remove(&mut self, position: &[u8]) {
-        self.size_bytes -= self
-            .entries
-            .remove(position)
-            .map_or(0, |entry| entry_bytes(position, entry));
+        if let Some(entry) = self.entries.remove(position) {
+            self.size_bytes -= entry_bytes(position, entry);
+        }
     }
 
     /// Returns the first entry of the list. `None` if the list is empty, or must be read.
     pub fn first(&self) -> Option<(&Bytes, WindowEntry)> {
         let (position, entry) = self.entries.first_key_value()?;
-        self.first_cursor
-            .as_ref()
-            .is_none_or(|cursor| position < cursor)
-            .then_some((position, *entry))
+        if let Some(cursor) = &self.first_cursor
+            && position >= cursor
+        {
+            return None;
+        }
+        Some((position, *entry))
     }
 
     pub fn pop(&mut self) -> Option<(Bytes, WindowEntry)> {
-        let (position, entry) = self
-            .first()
-            .map(|(position, entry)| (position.clone(), entry))?;
+        let (position, entry) = self.first()?;
+        let position = position.clone();
         self.remove(&position);
         Some((position, entry))
     }
@@ -169,23 +169,20 @@ impl PrefetchWindow {
 
     /// Drops the later half of the entries from memory.
     pub fn halve(&mut self) {
-        let later = self
-            .entries
-            .iter()
-            .skip(self.entries.len() / 2)
-            .filter(|(_, entry)| entry.is_stored);
-        let later: Vec<_> = later
-            .map(|(position, entry)| (position.clone(), entry.partition))
-            .collect();
+        let mut later = Vec::new();
+        for (position, entry) in self.entries.iter().skip(self.entries.len() / 2) {
+            if entry.is_stored {
+                later.push((position.clone(), entry.partition));
+            }
+        }
+
         for (position, partition) in later {
             self.remove(&position);
             lower(&mut self.dropped, partition, &position);
-            // This check saves a copy of the initial cursors.
-            if self
-                .cursors
-                .get(&partition)
-                .is_none_or(|cursor| position < cursor)
-            {
+
+            // The row must be read again, so move the cursor back to it. Checking first saves a copy of shared cursors.
+            let cursor = self.cursors.get(&partition);
+            if cursor.is_none_or(|cursor| position < cursor) {
                 self.change_cursors(|_| {});
             }
         }
@@ -227,8 +224,10 @@ impl PrefetchWindow {
                 }
             }
             self.change_cursors(|cursors| {
-                cursors.remove(&partition);
-                cursors.extend(next.map(|next| (partition, next)));
+                match next {
+                    Some(next) => cursors.insert(partition, next),
+                    None => cursors.remove(&partition),
+                };
             });
         }
     }
@@ -247,25 +246,21 @@ pub async fn read_pages(
         // A copy doesn't keep the whole page in memory.
         let position = |key: &[u8]| Bytes::copy_from_slice(&key[all.start.len()..]);
         let end = if cursor.is_empty() { first_end } else { None };
-        let end_key = end
-            .map(|end| row_key(partition, list, end))
-            .or(all.end.clone());
-        let (rows, next) = store
-            .page(
-                KeyRange::new(row_key(partition, list, &cursor), end_key),
-                at,
-                PAGE_ROWS,
-            )
-            .await?;
+        let end_key = match end {
+            Some(end) => Some(row_key(partition, list, end)),
+            None => all.end.clone(),
+        };
+        let range = KeyRange::new(row_key(partition, list, &cursor), end_key);
+        let (rows, next) = store.page(range, at, PAGE_ROWS).await?;
         let size_bytes = |value: &[u8]| value.try_into().map_or(0, u64::from_be_bytes);
         let entries = rows
             .iter()
             .map(|(key, row)| (position(key), size_bytes(&row.value)))
             .collect();
-        let next = next
-            .filter(|next| all.contains(next))
-            .map(|next| position(&next))
-            .or(end.cloned());
+        let next = match next {
+            Some(next) if all.contains(&next) => Some(position(&next)),
+            _ => end.cloned(),
+        };
         Ok(WindowPage {
             partition,
             entries,

@@ -35,31 +35,26 @@ pub struct IndexKeywords {
 impl IndexKeywords {
     /// Fails with `ValueError` if a string is not the name of a variant of its enum.
     pub fn into_spec(self) -> PyResult<IndexSpec> {
-        let mut spec = IndexSpec::new(
-            self.name,
-            variant(&self.kind, &IndexKind::ALL, IndexKind::name)?,
-        );
-        (spec.on, spec.measure, spec.covering) = (self.on, self.measure, self.covering);
+        let kind = variant(&self.kind, &IndexKind::ALL, IndexKind::name)?;
+        let mut spec = IndexSpec::new(self.name, kind);
+        spec.prefix = self.prefix.into();
+        spec.prefix_is_tuple = self.prefix_is_tuple;
+        spec.on = self.on;
+        spec.measure = self.measure;
+        spec.covering = self.covering;
 
-        spec.stemming = self
-            .stemming
-            .map(|name| variant(&name, &Language::ALL, Language::name))
-            .transpose()?;
+        if let Some(name) = &self.stemming {
+            spec.stemming = Some(variant(name, &Language::ALL, Language::name)?);
+        }
         spec.missing = variant(
             &self.missing,
             &MissingFieldPolicy::ALL,
             MissingFieldPolicy::name,
         )?;
-        if let Some(policy) = self.on_error {
-            spec = spec.on_error(variant(
-                &policy,
-                &RowErrorPolicy::ALL,
-                RowErrorPolicy::name,
-            )?);
+        if let Some(name) = &self.on_error {
+            let policy = variant(name, &RowErrorPolicy::ALL, RowErrorPolicy::name)?;
+            spec = spec.on_error(policy);
         }
-
-        spec.prefix = self.prefix.into();
-        spec.prefix_is_tuple = self.prefix_is_tuple;
         Ok(spec.filter(self.filter))
     }
 }
@@ -113,45 +108,73 @@ impl QueryKeywords {
         if self.with_rows {
             query = query.with_rows();
         }
-        let aggregates = self
-            .aggregates
-            .iter()
-            .map(|name| variant(name, &Aggregate::ALL, Aggregate::name));
-        query = query.aggregates(aggregates.collect::<PyResult<Vec<_>>>()?);
+
+        let mut aggregates = Vec::new();
+        for name in &self.aggregates {
+            aggregates.push(variant(name, &Aggregate::ALL, Aggregate::name)?);
+        }
+        let freshness = variant(&self.freshness, &Freshness::ALL, Freshness::name)?;
 
         Ok(query
+            .aggregates(aggregates)
             .filter(Filter::bind(self.filter, parameters))
-            .freshness(variant(&self.freshness, &Freshness::ALL, Freshness::name)?)
+            .freshness(freshness)
             .at_least(Timestamp(self.at_least))
             .limit(self.page_size))
     }
 }
 
-/// Returns the key of a result's row, the row's value, and the result's fields as JSON text. A group has no key, and
-/// the value needs `with_rows`.
-fn item(item: QueryItem) -> (Option<Bytes>, Option<Bytes>, String) {
-    (
-        item.key,
-        item.value,
-        JsonValue::Object(item.json).to_string(),
-    )
+/// One result of a query. Python receives a tuple.
+#[derive(IntoPyObject)]
+struct ResultTuple(
+    /// The key of the row; `None` for a group.
+    Option<Bytes>,
+    /// The value of the row, if the query has `with_rows`.
+    Option<Bytes>,
+    /// The fields, as JSON text.
+    String,
+);
+
+impl ResultTuple {
+    fn new(item: QueryItem) -> Self {
+        let json = JsonValue::Object(item.json).to_string();
+        Self(item.key, item.value, json)
+    }
 }
+
+/// One page of results. Python receives a tuple.
+#[derive(IntoPyObject)]
+struct PageTuple(
+    Vec<ResultTuple>,
+    /// The watermark of the index.
+    u64,
+    /// The token of the next page.
+    Option<Bytes>,
+    /// Why the index has halted, if it has.
+    Option<String>,
+    /// The number of dead letters.
+    u64,
+    /// The total hits of a search.
+    Option<u64>,
+);
 
 /// An element of a query's stream. Python receives a string for a warning, and a tuple for a result.
 #[derive(IntoPyObject)]
 enum StreamedResult {
     Warning(String),
-    Item((Option<Bytes>, Option<Bytes>, String)),
+    Item(ResultTuple),
 }
 
 /// Returns the stream's elements for one page: its warning, if any, followed by its results.
 fn streamed(warning: Option<String>, items: Vec<QueryItem>) -> Vec<StreamedResult> {
-    let items = items.into_iter().map(item).map(StreamedResult::Item);
-    warning
-        .map(StreamedResult::Warning)
-        .into_iter()
-        .chain(items)
-        .collect()
+    let mut elements = Vec::with_capacity(items.len() + 1);
+    if let Some(warning) = warning {
+        elements.push(StreamedResult::Warning(warning));
+    }
+    for item in items {
+        elements.push(StreamedResult::Item(ResultTuple::new(item)));
+    }
+    elements
 }
 
 #[pyclass(frozen, name = "Query", module = "kvorum._native")]
@@ -165,9 +188,7 @@ impl NativeQuery {
             .with(|query| Ok(NativeStream::new(query.stream_with(streamed))))
     }
 
-    /// Reads the first page, or the one that `token` refers to. The call returns the results, the index's watermark,
-    /// the token of the next page, why the index has halted (if it has), its number of dead letters, and the total hits
-    /// of a search.
+    /// Reads the first page, or the one that `token` refers to. The call returns a [`PageTuple`].
     fn page(&self, token: Option<&[u8]>) -> PyResult<NativeCall> {
         let token = token.map(Bytes::copy_from_slice);
         self.0.spawn(|mut query| async move {
@@ -177,8 +198,8 @@ impl NativeQuery {
             }
 
             let page = query.page().await?;
-            let items: Vec<_> = page.items.into_iter().map(item).collect();
-            Ok((
+            let items: Vec<_> = page.items.into_iter().map(ResultTuple::new).collect();
+            Ok(PageTuple(
                 items,
                 page.watermark.0,
                 page.next,

@@ -7,8 +7,9 @@
 //! | `total > 150` | The open rows above 150. The query says nothing about `state`, so the view decides. |
 //! | `total > 50` | An error: the query asks for a total of 60, which the index leaves out. |
 //!
-//! So a query must imply each condition of the index on whose fields it has a condition itself. To decide this, the module
-//! searches for a row that matches the query but not the index's condition. In doubt, it assumes that there is one.
+//! So if a query and a condition of the index share a field, the query must imply this condition. To decide that, the
+//! module searches for a counterexample: a row that matches the query, but not the condition. In doubt, it assumes that
+//! there is one.
 
 use bytes::BytesMut;
 
@@ -29,13 +30,12 @@ pub(super) fn check<'d>(
     find: &dyn Fn(&str) -> Result<&'d Field>,
 ) -> Result<()> {
     let index = definition.name();
-    let asked = query
-        .conditions()
-        .iter()
-        .map(|one| find(&one.field))
-        .collect::<Result<Vec<_>>>()?;
-    let is_asked = |field: &Field| {
-        asked
+    let mut queried_fields: Vec<&Field> = Vec::new();
+    for condition in query.conditions() {
+        queried_fields.push(find(&condition.field)?);
+    }
+    let is_queried = |field: &Field| {
+        queried_fields
             .iter()
             .any(|other| other.source.is_same(&field.source))
     };
@@ -51,11 +51,12 @@ pub(super) fn check<'d>(
             .conditions()
             .iter()
             .filter_map(|one| partial.field(&one.field))
-            .any(is_asked);
+            .any(is_queried);
         if !concerns_query || query.conjuncts().contains(required) {
             continue;
         }
-        if search.may_match(vec![query, &required.clone().negated()], Vec::new())? {
+        let violation = required.clone().negated();
+        if search.may_match(vec![query, &violation], Vec::new())? {
             return Err(Error::invalid(format!(
                 "index {index} only contains rows with {required}, but the query may match others too: add this \
                  condition to the query, or create an index without it"
@@ -64,7 +65,7 @@ pub(super) fn check<'d>(
     }
 
     // The query must not match a row that is left out because it lacks a field.
-    for field in required_fields(definition).filter(|field| is_asked(field)) {
+    for field in required_fields(definition).filter(|field| is_queried(field)) {
         // A missing field counts as null, so all conditions on it are known.
         let without_field = |one: &FilterCondition| match find(&one.field) {
             Ok(other) if other.source.is_same(&field.source) => one.matches(&Datum::Null),
@@ -101,8 +102,10 @@ fn has_same_value(one: &Field, other: &Field) -> bool {
 /// Returns the fields that a row must have to be in the index.
 fn required_fields(definition: &IndexDefinition) -> impl Iterator<Item = &Field> {
     let spec = definition.spec();
-    let skips = spec.missing == MissingFieldPolicy::Skip && spec.kind != IndexKind::Text;
-    spec.on.iter().filter(move |_| skips).chain(&spec.measure)
+    let skips_incomplete_rows =
+        spec.missing == MissingFieldPolicy::Skip && spec.kind != IndexKind::Text;
+    let key_fields: &[Field] = if skips_incomplete_rows { &spec.on } else { &[] };
+    key_fields.iter().chain(&spec.measure)
 }
 
 /// A backtracking search for a row that matches several filters.
@@ -138,6 +141,7 @@ impl RowSearch<'_, '_> {
             return Ok(false);
         }
 
+        // Try each alternative of one `or`, together with the remaining ones.
         let Some(FilterExpr::Any(alternatives)) = choices.pop() else {
             return Ok(true);
         };

@@ -1,5 +1,8 @@
 //! Computes how an index changes when user rows change.
 //!
+//! A user row's *contribution* is what the index stores for it: entries, a text document, or its share of a group's count
+//! and sum. A [`Delta`] is the contribution before and after one change.
+//!
 //! A [`CombinedDeltas`] keeps only the first and the last state of each user row, so the states in between are never written:
 //!
 //! ```text
@@ -184,20 +187,22 @@ impl CombinedDeltas {
 
     /// Adds the result of [`delta`](Self::delta) for the user key `key`.
     pub fn add(&mut self, key: &[u8], Delta { mut change, .. }: Delta) {
-        let earlier_key = self.rows.remove_entry(key).map(|(key, earlier)| {
+        // If the row has changed before in this batch, the new change starts where the earlier one started.
+        let mut owned_key = None;
+        if let Some((earlier_key, earlier)) = self.rows.remove_entry(key) {
             self.repeats += 1;
-            self.user_key_bytes -= key.len();
+            self.user_key_bytes -= earlier_key.len();
             self.size_bytes -= earlier.size_bytes();
             self.max_writes -= earlier.max_writes();
             change.before = earlier.before;
-            key
-        });
+            owned_key = Some(earlier_key);
+        }
         if change.before != change.after {
             self.user_key_bytes += key.len();
             self.size_bytes += change.size_bytes();
             self.max_writes += change.max_writes();
             self.rows
-                .insert(earlier_key.unwrap_or_else(|| key.into()), change);
+                .insert(owned_key.unwrap_or_else(|| key.into()), change);
         }
     }
 
@@ -212,37 +217,13 @@ impl CombinedDeltas {
     ///
     /// `Invalid` if the change of a sum overflows, which takes more than 10^10 rows.
     pub fn groups(&self) -> Result<BTreeMap<Bytes, GroupChange>> {
-        let overflow = || Error::invalid("the combined changes of an index group overflow");
-        let mut groups = HashMap::with_hasher(RandomState::default());
-
         // Each row leaves the groups of its old state, and joins those of its new state.
-        let sides = self
-            .rows
-            .values()
-            .flat_map(|row| [(&row.before, -1), (&row.after, 1)]);
-        for (row, count) in
-            sides.flat_map(|(row, count)| row.parts().iter().map(move |part| (part, count)))
-        {
-            let RowContribution::Group { key, summand } = row else {
-                continue;
-            };
-            let zero = GroupChange {
-                count: 0,
-                sum: summand.map(|_| FixedDecimal::ZERO),
-            };
-            let total = groups.entry(key).or_insert(zero);
-            total.count += count;
-            if let (Some(sum), Some(summand)) = (&mut total.sum, *summand) {
-                let signed = if count < 0 {
-                    summand.checked_neg()
-                } else {
-                    Some(summand)
-                };
-                *sum = signed
-                    .and_then(|signed| sum.checked_add(signed))
-                    .ok_or_else(overflow)?;
-            }
+        let mut groups = GroupChanges::default();
+        for row in self.rows.values() {
+            count_in_groups(&mut groups, &row.before, -1)?;
+            count_in_groups(&mut groups, &row.after, 1)?;
         }
+
         groups.retain(|_, change| !change.is_zero());
         Ok(groups
             .into_iter()
@@ -281,16 +262,54 @@ impl CombinedDeltas {
                 entries.extend(changed_entries(&before, &after));
                 continue;
             }
-            let new = after.into_entry();
-            let removed = before
-                .into_entry()
-                .filter(|(old, _)| new.as_ref().is_none_or(|(key, _)| key != old));
-            entries.extend(removed.map(|(key, _)| (key, None)));
-            entries.extend(new.map(|(key, value)| (key, Some(value))));
+
+            // The old entry needs no deletion if the new one overwrites it.
+            let new_entry = after.into_entry();
+            if let Some((old_key, _)) = before.into_entry()
+                && new_entry
+                    .as_ref()
+                    .is_none_or(|(new_key, _)| *new_key != old_key)
+            {
+                entries.push((old_key, None));
+            }
+            if let Some((key, value)) = new_entry {
+                entries.push((key, Some(value)));
+            }
         }
         entries.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         entries
     }
+}
+
+type GroupChanges<'r> = HashMap<&'r Bytes, GroupChange, RandomState>;
+
+/// Adds a row to the changes of its groups if `sign` is 1, and subtracts it if `sign` is -1.
+fn count_in_groups<'r>(
+    groups: &mut GroupChanges<'r>,
+    row: &'r RowContribution,
+    sign: i64,
+) -> Result<()> {
+    let overflow = || Error::invalid("the combined changes of an index group overflow");
+    for part in row.parts() {
+        let RowContribution::Group { key, summand } = part else {
+            continue;
+        };
+        let zero = GroupChange {
+            count: 0,
+            sum: summand.map(|_| FixedDecimal::ZERO),
+        };
+        let total = groups.entry(key).or_insert(zero);
+        total.count += sign;
+        if let Some(sum) = &mut total.sum
+            && let Some(mut summand) = *summand
+        {
+            if sign < 0 {
+                summand = summand.checked_neg().ok_or_else(overflow)?;
+            }
+            *sum = sum.checked_add(summand).ok_or_else(overflow)?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the writes for a row with a list, without the entries that stay the same.
@@ -300,12 +319,13 @@ fn changed_entries(
 ) -> Vec<(Bytes, Option<Bytes>)> {
     let entry = |part: &RowContribution| part.clone().into_entry();
     let mut removed: BTreeMap<_, _> = before.parts().iter().filter_map(entry).collect();
-    let changed = after
-        .parts()
-        .iter()
-        .filter_map(entry)
-        .filter(|(key, value)| removed.remove(key).as_ref() != Some(value));
-    let mut writes: Vec<_> = changed.map(|(key, value)| (key, Some(value))).collect();
+    let mut writes = Vec::new();
+    for (key, value) in after.parts().iter().filter_map(entry) {
+        let old_value = removed.remove(&key);
+        if old_value.as_ref() != Some(&value) {
+            writes.push((key, Some(value)));
+        }
+    }
     writes.extend(removed.into_keys().map(|key| (key, None)));
     writes
 }
@@ -323,38 +343,42 @@ pub fn from_scan<'r>(
 ) -> Result<BTreeMap<Bytes, Bytes>> {
     let mut index = BTreeMap::new();
     let mut groups: BTreeMap<Bytes, GroupValue> = BTreeMap::new();
-    let parts = |(key, value)| {
-        extract::contribution(definition, key, value).map(|row| row.parts().to_vec())
+    let overflow = || {
+        Error::corrupt(format!(
+            "a sum of index {} does not fit in 128 bits",
+            definition.name()
+        ))
     };
-    for part in rows.into_iter().map(parts).flatten_ok() {
-        let (key, summand) = match part {
-            Ok(RowContribution::Group { key, summand }) => (key, summand),
-            Ok(row) => {
-                index.extend(
-                    row.document()
-                        .map(|document| document.normalised_entry(definition)),
-                );
-                index.extend(row.into_entry());
-                continue;
-            }
+    for (user_key, value) in rows {
+        let row = match extract::contribution(definition, user_key, value) {
+            Ok(row) => row,
             Err(error) if definition.spec().on_error == RowErrorPolicy::Halt => {
                 return Err(error.into());
             }
             Err(_) => continue,
         };
-        let empty = GroupValue {
-            count: 0,
-            sum: summand.map(|_| FixedDecimal::ZERO),
-        };
-        let group = groups.entry(key).or_insert(empty);
-        group.count += 1;
-        if let (Some(sum), Some(summand)) = (&mut group.sum, summand) {
-            *sum = sum.checked_add(summand).ok_or_else(|| {
-                Error::corrupt(format!(
-                    "a sum of index {} does not fit in 128 bits",
-                    definition.name()
-                ))
-            })?;
+        for part in row.parts() {
+            match part {
+                RowContribution::Nothing | RowContribution::Several(_) => {}
+                RowContribution::Entry { key, value } => {
+                    index.insert(key.clone(), value.clone());
+                }
+                RowContribution::Document(document) => {
+                    let (key, value) = document.normalised_entry(definition);
+                    index.insert(key, value);
+                }
+                RowContribution::Group { key, summand } => {
+                    let empty = GroupValue {
+                        count: 0,
+                        sum: summand.map(|_| FixedDecimal::ZERO),
+                    };
+                    let group = groups.entry(key.clone()).or_insert(empty);
+                    group.count += 1;
+                    if let (Some(sum), Some(summand)) = (&mut group.sum, *summand) {
+                        *sum = sum.checked_add(summand).ok_or_else(overflow)?;
+                    }
+                }
+            }
         }
     }
     index.extend(groups.into_iter().map(|(key, group)| (key, group.encode())));

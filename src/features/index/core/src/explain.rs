@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use itertools::Itertools;
 
-use super::ranges::describe_fields;
+use super::columns::describe_fields;
 use super::{FilterExpr, QueryPlan};
 use kvorum_types::{Direction, KeyRange};
 
@@ -27,9 +27,9 @@ impl QueryPlan {
                 describe_fields(&columns)
             }
         )];
-        lines.extend(
-            (!spec.filter.is_empty()).then(|| format!("partial: only rows with {}", spec.filter)),
-        );
+        if !spec.filter.is_empty() {
+            lines.push(format!("partial: only rows with {}", spec.filter));
+        }
         lines.extend(self.explain_ranges());
         lines.push(format!(
             "conditions served by the ranges: {}",
@@ -104,7 +104,7 @@ impl QueryPlan {
         let shown: Vec<_> = grouping
             .shown
             .iter()
-            .filter_map(|at| on.get(*at))
+            .filter_map(|column| on.get(*column))
             .map(|field| field.name.as_str())
             .collect();
         let aggregates: Vec<_> = grouping

@@ -1,4 +1,13 @@
-//! Extraction of an index's fields from a user row.
+//! Computes the *contribution* of a user row: what an index stores for it.
+//!
+//! | Kind of index | Contribution |
+//! | --- | --- |
+//! | `value`, `unique`, `min`, `max` | an entry, whose key has the indexed fields and the user key |
+//! | `count`, `sum` | a share of the group with the same indexed fields |
+//! | `text` | a document with the row's words |
+//!
+//! The *measure* is the field whose sum, minimum or maximum the index provides. *Covering* fields are stored with an entry
+//! or a document, so that queries needn't read the user row.
 
 use bytes::Bytes;
 use derive_more::Display;
@@ -156,9 +165,13 @@ pub(super) fn contribution(
         row.index_key(INDEX_GROUP, &fields, b"")
             .map(|key| RowContribution::Group { key, summand: sum })
     };
-    keys.map(group)
-        .exactly_one()
-        .unwrap_or_else(|all| all.collect::<Result<_, _>>().map(RowContribution::Several))
+    match keys.map(group).exactly_one() {
+        Ok(only_group) => only_group,
+        Err(groups) => {
+            let groups = groups.collect::<Result<Vec<_>, RowError>>()?;
+            Ok(RowContribution::Several(groups))
+        }
+    }
 }
 
 /// Returns the distinct, comparable values of the fields in `on`, except those with a missing or null field.
@@ -179,24 +192,26 @@ pub(super) fn unique_fields(
     if !row.is_selected()? {
         return Ok(Vec::new());
     }
-    let fields = spec
-        .on
-        .iter()
-        .map(|field| row.extract(field))
-        .collect::<Result<Option<Vec<_>>, _>>()?;
-    let keys = fields
-        .into_iter()
-        .flat_map(|fields| lists::key_fields(definition, fields));
-    let checked = |fields: Vec<Datum>| {
+
+    let mut fields = Vec::with_capacity(spec.on.len());
+    for field in &spec.on {
+        match row.extract(field)? {
+            Some(datum) => fields.push(datum),
+            None => return Ok(Vec::new()),
+        }
+    }
+
+    let mut values = Vec::new();
+    for key_fields in lists::key_fields(definition, fields) {
         // The other fields are repeated for each element of a list, so their size needs a limit.
         if definition.list_column().is_some() {
-            row.index_key(INDEX_ENTRY, &fields, key)?;
+            row.index_key(INDEX_ENTRY, &key_fields, key)?;
         }
-        Ok(fields)
-    };
-    keys.map(checked)
-        .filter_ok(|fields| !fields.contains(&Datum::Null))
-        .collect()
+        if !key_fields.contains(&Datum::Null) {
+            values.push(key_fields);
+        }
+    }
+    Ok(values)
 }
 
 /// Returns the strings in each field of a `text` index, for a row with the index's prefix.
@@ -224,17 +239,16 @@ impl UserRow<'_> {
             let Some(field) = partial.field(&condition.field) else {
                 return Ok(false);
             };
-            Ok(condition.matches(&field.comparable(&self.extract(field)?.unwrap_or(Datum::Null))))
+            let datum = self.extract(field)?.unwrap_or(Datum::Null);
+            Ok(condition.matches(&field.comparable(&datum)))
         })
     }
 
     /// Returns an entry for each of the keys' fields.
     fn entries(&self, keys: impl Iterator<Item = Vec<Datum>>) -> Result<RowContribution, RowError> {
         let mut value = self.entry_value()?;
-        let keys = match keys
-            .map(|fields| self.index_key(INDEX_ENTRY, &fields, self.key))
-            .exactly_one()
-        {
+        let keys = keys.map(|fields| self.index_key(INDEX_ENTRY, &fields, self.key));
+        let keys = match keys.exactly_one() {
             Ok(key) => return Ok(RowContribution::Entry { key: key?, value }),
             Err(keys) => keys,
         };
@@ -268,34 +282,38 @@ impl UserRow<'_> {
 
     /// Returns `None` if the row lacks the field.
     fn extract(&self, field: &Field) -> Result<Option<Datum>, RowError> {
-        match (self.fields.find(&field.source), field.datum_type) {
-            (Err((found, expected)), _) => Err(self.error(field, found, expected.into())),
-            (Ok(Some(datum)), Some(wanted)) => {
-                match datum.elements().iter().find(|one| !one.fits(wanted)) {
-                    Some(other) => {
-                        Err(self.error(field, other.describe(), format!("a {}", wanted.name())))
-                    }
-                    None => Ok(Some(datum)),
-                }
-            }
-            (Ok(datum), _) => Ok(datum),
+        let datum = self
+            .fields
+            .find(&field.source)
+            .map_err(|(found, expected)| self.error(field, found, expected.into()))?;
+        if let Some(datum) = &datum
+            && let Some(wanted) = field.datum_type
+            && let Some(misfit) = datum
+                .elements()
+                .iter()
+                .find(|element| !element.fits(wanted))
+        {
+            return Err(self.error(field, misfit.describe(), format!("a {}", wanted.name())));
         }
+        Ok(datum)
     }
 
+    /// Returns the strings in each indexed field.
     fn texts(&self) -> Result<Vec<Vec<String>>, RowError> {
-        let strings = |field: &Field| -> Result<Vec<String>, RowError> {
-            let string = |element: &Datum| match element {
-                Datum::Null => Ok(String::new()),
-                Datum::String(text) => Ok(text.clone()),
-                other => Err(self.error(field, other.describe(), "a string".into())),
-            };
-            self.extract(field)?
-                .iter()
-                .flat_map(Datum::elements)
-                .map(string)
-                .collect()
+        let on = &self.definition.spec().on;
+        on.iter().map(|field| self.strings(field)).collect()
+    }
+
+    fn strings(&self, field: &Field) -> Result<Vec<String>, RowError> {
+        let Some(datum) = self.extract(field)? else {
+            return Ok(Vec::new());
         };
-        self.definition.spec().on.iter().map(strings).collect()
+        let string = |element: &Datum| match element {
+            Datum::Null => Ok(String::new()),
+            Datum::String(text) => Ok(text.clone()),
+            other => Err(self.error(field, other.describe(), "a string".into())),
+        };
+        datum.elements().iter().map(string).collect()
     }
 
     /// Returns what a `text` index stores. Missing fields count as empty.
@@ -306,19 +324,23 @@ impl UserRow<'_> {
             let sizes = texts
                 .iter()
                 .map(|texts| texts.iter().map(String::len).sum::<usize>());
+            let largest_field = &on[sizes.clone().position_max().unwrap_or_default()];
             return Err(self.error(
-                &on[sizes.clone().position_max().unwrap_or_default()],
+                largest_field,
                 format!("in a row with {} bytes of text", sizes.sum::<usize>()),
                 format!(
                     "short enough for the limit of {MAX_TEXT_BYTES} bytes, also after normalisation"
                 ),
             ));
         };
-        // A row without words still matches filters, and searches that only exclude words.
+
+        // Unless the index skips it, a row without words still matches filters, and searches that only exclude words.
         // Each word in `words` is followed by a space.
-        if !words.contains(' ') && self.definition.spec().missing == MissingFieldPolicy::Skip {
+        let has_words = words.contains(' ');
+        if !has_words && self.definition.spec().missing == MissingFieldPolicy::Skip {
             return Ok(RowContribution::Nothing);
         }
+
         let max_key_bytes = MAX_INDEX_KEY_BYTES - INDEX_HEADER_BYTES;
         if self.key.len() > max_key_bytes {
             let found = format!("in a row with {} bytes in its key", self.key.len());
@@ -328,11 +350,8 @@ impl UserRow<'_> {
                 format!("in a row with at most {max_key_bytes}"),
             ));
         }
-        Ok(RowContribution::Document(Box::new(TextDocument::new(
-            self.key,
-            self.entry_value()?,
-            words,
-        ))))
+        let document = TextDocument::new(self.key, self.entry_value()?, words);
+        Ok(RowContribution::Document(Box::new(document)))
     }
 
     /// Returns the number that the row adds to its group's sum.
@@ -367,15 +386,14 @@ impl UserRow<'_> {
     /// Encodes the covering fields. If they are too large, the error names the largest one.
     fn entry_value(&self) -> Result<Bytes, RowError> {
         let fields = || layout::value_fields(self.definition);
-        let missing = |field: &Field| {
-            if field.is_list() {
-                Datum::List(Vec::new())
-            } else {
-                Datum::Null
-            }
-        };
-        let datum = |field: &Field| Ok(self.extract(field)?.unwrap_or_else(|| missing(field)));
-        let covering = fields().map(datum).collect::<Result<Vec<_>, RowError>>()?;
+        let mut covering = Vec::new();
+        for field in fields() {
+            covering.push(match self.extract(field)? {
+                Some(datum) => datum,
+                None if field.is_list() => Datum::List(Vec::new()),
+                None => Datum::Null,
+            });
+        }
         let value = layout::entry_value(&covering);
         if value.len() <= MAX_INDEX_COVERING_BYTES {
             return Ok(value);

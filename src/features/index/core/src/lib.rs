@@ -28,12 +28,14 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod checkpoint;
+mod columns;
 mod coverage;
 mod delta;
 mod expiries;
 mod explain;
 mod extract;
 mod fixed_decimal;
+mod items;
 mod json;
 mod layout;
 mod lists;
@@ -58,12 +60,13 @@ pub use checkpoint::{
 pub use delta::{CombinedDeltas, Delta, GroupChange, from_scan};
 pub use extract::RowError;
 pub use fixed_decimal::FixedDecimal;
+pub use items::{EntryItem, GroupItem, ResultItem};
 pub use kvorum_definitions::index::*;
 pub use lists::ScannedRows;
 pub use plan::{QueryPlan, plan};
 pub use projection::ProjectionBatch;
 pub use query::{Aggregate, OrderBy, Query, QueryText};
-pub use reader::{EntryItem, GroupItem, IndexReader, ResultItem, ScanAction};
+pub use reader::{IndexReader, ScanAction};
 pub use text::{
     SearchHit, SearchReader, manifest_key, normalise_dump, text_format, text_format_mismatch,
 };

@@ -28,20 +28,20 @@ pub(super) fn key_fields(
     definition: &IndexDefinition,
     mut fields: Vec<Datum>,
 ) -> impl Iterator<Item = Vec<Datum>> {
-    for (datum, field) in fields
-        .iter_mut()
-        .zip(definition.entry_columns())
-        .filter(|(_, field)| field.ignores_case)
-    {
-        *datum = field.comparable(datum).into_owned();
+    for (datum, field) in fields.iter_mut().zip(definition.entry_columns()) {
+        if field.ignores_case {
+            *datum = field.comparable(datum).into_owned();
+        }
     }
-    let Some((at, _)) = definition.list_column() else {
+
+    // Without a list, the row has one key. Otherwise, it has one for each distinct element.
+    let Some((list_column, _)) = definition.list_column() else {
         return itertools::Either::Left([fields].into_iter());
     };
-    let list = std::mem::replace(&mut fields[at], Datum::Null);
+    let list = std::mem::replace(&mut fields[list_column], Datum::Null);
     let elements = list.elements().iter().cloned().sorted_unstable().dedup();
     itertools::Either::Right(elements.map(move |element| {
-        fields[at] = element;
+        fields[list_column] = element;
         fields.clone()
     }))
 }
@@ -51,18 +51,21 @@ pub(super) fn key_fields(
 /// Different elements can meet the conditions in `tags = "a" and tags > "b"`, so only the most selective one is kept.
 pub(super) fn key_filter(filter: &FilterExpr, list: &str) -> FilterExpr {
     match filter {
-        FilterExpr::Condition(_) => filter.relaxed(&|one| one.field != list || !one.is_negated),
+        FilterExpr::Condition(_) => {
+            filter.relaxed(&|condition| condition.field != list || !condition.is_negated)
+        }
         FilterExpr::Any(parts) => FilterExpr::any(parts.iter().map(|part| key_filter(part, list))),
         FilterExpr::All(parts) => {
             let parts = parts
                 .iter()
                 .map(|part| key_filter(part, list))
                 .collect_vec();
-            let kept = parts
+            let most_selective = parts
                 .iter()
                 .position_min_by_key(|part| selected_elements(part, list));
-            let relax = |(at, part): (usize, &FilterExpr)| {
-                part.relaxed(&|one| one.field != list || Some(at) == kept)
+            let relax = |(position, part): (usize, &FilterExpr)| {
+                let is_most_selective = Some(position) == most_selective;
+                part.relaxed(&|condition| condition.field != list || is_most_selective)
             };
             FilterExpr::all(parts.iter().enumerate().map(relax))
         }
@@ -73,10 +76,11 @@ pub(super) fn key_filter(filter: &FilterExpr, list: &str) -> FilterExpr {
 fn selected_elements(filter: &FilterExpr, list: &str) -> u64 {
     let count = |part| selected_elements(part, list);
     match filter {
-        FilterExpr::Condition(one) if one.field != list => u64::MAX,
-        FilterExpr::Condition(one) => one
-            .listed_values()
-            .map_or(u32::MAX.into(), |values| values.len().max(1) as u64),
+        FilterExpr::Condition(condition) if condition.field != list => u64::MAX,
+        FilterExpr::Condition(condition) => match condition.listed_values() {
+            Some(values) => values.len().max(1) as u64,
+            None => u64::from(u32::MAX),
+        },
         FilterExpr::All(parts) => parts.iter().map(count).min().unwrap_or(u64::MAX),
         FilterExpr::Any(parts) => parts.iter().map(count).fold(0, u64::saturating_add),
     }
@@ -85,21 +89,23 @@ fn selected_elements(filter: &FilterExpr, list: &str) -> u64 {
 impl QueryPlan {
     /// Whether this is the first entry of its row that the key filter selects, in the direction of the scan.
     pub(super) fn is_first_entry(&self, key: &[Datum], stored: &[Datum]) -> bool {
-        let Some((at, field)) = self.definition.list_column() else {
+        let Some((list_column, field)) = self.definition.list_column() else {
             return true;
         };
         let list = layout::value_fields(&self.definition)
             .zip(stored)
-            .find(|(one, _)| one.name == field.name);
-        let (Some(current), Some((_, list))) = (key.get(at), list) else {
+            .find(|(stored_field, _)| stored_field.name == field.name);
+        let (Some(current), Some((_, list))) = (key.get(list_column), list) else {
             return true;
         };
+
+        // Whether the scan reads the entry for an element of the list, and whether it does so before the current one.
         let is_selected = |element: &Datum| {
-            self.key_filter.matches(|one: &FilterCondition| {
-                if one.field == field.name {
-                    one.matches(element)
+            self.key_filter.matches(|condition: &FilterCondition| {
+                if condition.field == field.name {
+                    condition.matches(element)
                 } else {
-                    self.meets(one, key, stored)
+                    self.meets(condition, key, stored)
                 }
             })
         };
@@ -111,6 +117,7 @@ impl QueryPlan {
                 element > current
             }
         };
+
         let mut elements = list
             .elements()
             .iter()
@@ -120,11 +127,18 @@ impl QueryPlan {
     }
 }
 
+#[derive(Debug)]
+struct ScannedRow {
+    key: Bytes,
+    value: Bytes,
+    /// The key of the shared value that replaces `value`, if there is one.
+    shared_key: Option<Bytes>,
+}
+
 /// A page of index rows, some of which may refer to shared values.
 #[derive(Debug)]
 pub struct ScannedRows {
-    /// The key and the value of each row, and the key of its shared value if it has one.
-    rows: Vec<(Bytes, Bytes, Option<Bytes>)>,
+    rows: Vec<ScannedRow>,
     /// The position at which the scan continues, or `None` if it has no more rows.
     pub rest: Option<Bytes>,
 }
@@ -140,7 +154,11 @@ impl ScannedRows {
         let mut shared_entries = 0;
         for (key, value) in page {
             if value != layout::SHARED {
-                rows.push((key, value, None));
+                rows.push(ScannedRow {
+                    key,
+                    value,
+                    shared_key: None,
+                });
                 continue;
             }
             if shared_entries == MAX_SHARED_ENTRIES {
@@ -156,8 +174,13 @@ impl ScannedRows {
             }
             shared_entries += 1;
             let row = layout::read_key(&plan.definition, &plan.header, &key)?;
-            let shared = layout::shared_key(&plan.definition, &key[row.ends[row.fields.len()]..]);
-            rows.push((key, value, Some(shared)));
+            let user_key = &key[row.ends[row.fields.len()]..];
+            let shared_key = Some(layout::shared_key(&plan.definition, user_key));
+            rows.push(ScannedRow {
+                key,
+                value,
+                shared_key,
+            });
         }
         Ok(Self { rows, rest })
     }
@@ -166,7 +189,7 @@ impl ScannedRows {
     pub fn shared_keys(&self) -> Vec<Bytes> {
         self.rows
             .iter()
-            .filter_map(|row| row.2.clone())
+            .filter_map(|row| row.shared_key.clone())
             .sorted()
             .dedup()
             .collect()
@@ -175,10 +198,13 @@ impl ScannedRows {
     /// Returns the rows with their shared values. Fails with `Corrupt` if one is missing.
     pub fn resolve(self, shared: &BTreeMap<Bytes, Bytes>) -> Result<Vec<(Bytes, Bytes)>> {
         let missing = || Error::corrupt("the list of an index entry is missing: rebuild the index");
-        let read = |key: Bytes| shared.get(&key).cloned().ok_or_else(missing);
-        self.rows
-            .into_iter()
-            .map(|(key, value, shared_key)| Ok((key, shared_key.map_or(Ok(value), read)?)))
-            .collect()
+        let resolve_row = |row: ScannedRow| match row.shared_key {
+            Some(shared_key) => {
+                let value = shared.get(&shared_key).ok_or_else(missing)?;
+                Ok((row.key, value.clone()))
+            }
+            None => Ok((row.key, row.value)),
+        };
+        self.rows.into_iter().map(resolve_row).collect()
     }
 }

@@ -26,9 +26,10 @@ pub(super) struct JsonMembers<'t>(Vec<(&'t str, &'t RawValue)>);
 impl<'t> JsonMembers<'t> {
     /// Returns `None` unless the text is a valid object whose names have no escapes.
     pub(super) fn scan(text: &'t [u8]) -> Option<Self> {
-        let text = str::from_utf8(text)
-            .ok()
-            .filter(|text| text.len() <= MAX_TEXT_BYTES)?;
+        if text.len() > MAX_TEXT_BYTES {
+            return None;
+        }
+        let text = str::from_utf8(text).ok()?;
         // Without an early exit, the compiler can vectorise this loop.
         let is_unusual = text.bytes().fold(false, |found, byte| {
             found | (byte == b'$') | (byte == b'\\')
@@ -36,8 +37,11 @@ impl<'t> JsonMembers<'t> {
         if is_unusual {
             kvorum_types::json::check_names(text.as_bytes()).ok()?;
         }
+
         let mut parser = serde_json::Deserializer::from_str(text);
         let members = parser.deserialize_map(Self(Vec::with_capacity(8))).ok()?;
+        parser.end().ok()?;
+
         // In raw values, `serde_json` checks neither the depth nor the pairs of surrogates.
         let is_nested = members
             .0
@@ -45,7 +49,10 @@ impl<'t> JsonMembers<'t> {
             .any(|(_, value)| value.get().starts_with(['{', '[']));
         let is_deep = is_nested && JsonShape::of(text.as_bytes()).depth > MAX_DEPTH;
         let has_surrogates = is_unusual && (text.contains("\\ud") || text.contains("\\uD"));
-        (parser.end().is_ok() && !is_deep && !has_surrogates).then_some(members)
+        if is_deep || has_surrogates {
+            return None;
+        }
+        Some(members)
     }
 
     /// Returns the value at a path of names, or `Some(None)` if there is none. Of members with equal names, the last

@@ -33,6 +33,13 @@ pub(super) struct PageToken {
     pub bound: Bytes,
 }
 
+/// The query to which a token belongs.
+struct TokenOrigin {
+    index_id: u64,
+    index_version: u32,
+    query_digest: u64,
+}
+
 impl PageToken {
     pub(super) fn encode(&self, definition: &IndexDefinition, query: u64) -> Bytes {
         let mut token = BytesMut::with_capacity(HEADER_BYTES + self.bound.len() + DIGEST_BYTES);
@@ -65,51 +72,50 @@ impl PageToken {
                 token.len()
             )));
         }
-        let read = || {
-            let (body, digest) = token.split_last_chunk::<DIGEST_BYTES>()?;
-            let mut input = body.strip_prefix(&[FORMAT])?;
-
-            // The id and the version of the index, and the digest of the query.
-            let found = (
-                take_u64(&mut input)?,
-                input.try_get_u32().ok()?,
-                take_u64(&mut input)?,
-            );
-            let read_ts = Timestamp(take_u64(&mut input)?);
-            let watermark = Timestamp(take_u64(&mut input)?);
-            (u64::from_be_bytes(*digest) == xxh3_64(body)).then(|| {
-                (
-                    found,
-                    Self {
-                        read_ts,
-                        watermark,
-                        bound: Bytes::copy_from_slice(input),
-                    },
-                )
-            })
-        };
-        let Some(((id, version, found), token)) = read() else {
+        let Some((origin, token)) = Self::parse(token) else {
             return Err(invalid(
                 "is malformed, or was created by another version of kvorum".into(),
             ));
         };
 
         let name = definition.name();
-        if id != definition.id() {
+        if origin.index_id != definition.id() {
             return Err(invalid(format!("belongs to a different index than {name}")));
         }
-        if version != definition.version() {
+        if origin.index_version != definition.version() {
+            let version = origin.index_version;
             let now = definition.version();
             return Err(invalid(format!(
                 "belongs to version {version} of index {name}, whose current version is {now}"
             )));
         }
-        if found != query {
+        if origin.query_digest != query {
             return Err(invalid(
                 "belongs to a query with another filter, order or grouping".into(),
             ));
         }
         Ok(token)
+    }
+
+    /// Returns `None` if the token is malformed, or has another format.
+    fn parse(token: &[u8]) -> Option<(TokenOrigin, Self)> {
+        let (body, checksum) = token.split_last_chunk::<DIGEST_BYTES>()?;
+        if u64::from_be_bytes(*checksum) != xxh3_64(body) {
+            return None;
+        }
+
+        let mut input = body.strip_prefix(&[FORMAT])?;
+        let origin = TokenOrigin {
+            index_id: take_u64(&mut input)?,
+            index_version: input.try_get_u32().ok()?,
+            query_digest: take_u64(&mut input)?,
+        };
+        let token = Self {
+            read_ts: Timestamp(take_u64(&mut input)?),
+            watermark: Timestamp(take_u64(&mut input)?),
+            bound: Bytes::copy_from_slice(input),
+        };
+        Some((origin, token))
     }
 }
 

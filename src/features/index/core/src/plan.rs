@@ -1,4 +1,16 @@
 //! Query planning: which key ranges to read in which direction, and how to turn the index rows into results.
+//!
+//! ```text
+//! index        on country, score, covering name
+//! query        country = "FR" and name != "Ada", ordered by score desc
+//!
+//! ranges       the keys that begin with "FR"
+//! direction    reverse; the order can leave out country, because it is fixed
+//! filter       name != "Ada" is checked on each index row
+//! ```
+//!
+//! A key field is *fixed* if the filter restricts it to a single value. A *column* is the position of a field, counting
+//! first the key fields and then the covering fields.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -6,12 +18,13 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use itertools::Itertools;
 
+use super::columns::{Columns, describe_fields};
 use super::coverage;
 use super::layout;
 use super::lists;
 use super::page_token::{PageToken, query_digest};
 use super::query::{OrderBy, check_page_limit};
-use super::ranges::{self, Columns, describe_fields, required_conditions};
+use super::ranges::{self, required_conditions};
 use super::text::SearchPlan;
 use super::{
     Aggregate, Datum, Field, FilterCondition, FilterExpr, IndexDefinition, IndexKind, Query,
@@ -82,24 +95,32 @@ pub fn plan(definition: &IndexDefinition, query: &Query) -> Result<QueryPlan> {
         Some((_, list)) if aggregates.is_none() => lists::key_filter(&on_keys, &list.name),
         _ => on_keys,
     };
-    let ranged = ranges::ranges(&columns.key, &header, &key_filter)?;
+    let range_plan = ranges::ranges(&columns.key, &header, &key_filter)?;
+
+    let mut grouping = match aggregates {
+        Some(aggregates) => Some(plan_groups(
+            definition,
+            query,
+            &range_plan.fixed,
+            aggregates,
+        )?),
+        None => None,
+    };
 
     // Groups can be ordered only by the fields that identify them.
-    let mut grouping = aggregates
-        .map(|all| grouping(definition, query, &ranged.fixed, all))
-        .transpose()?;
-    let ordered = &columns.key[..grouping
-        .as_ref()
-        .map_or(columns.key.len(), |grouping| grouping.fields)];
-    let required = direction(&columns, ordered, &ranged.fixed, query)?;
+    let ordered = match &grouping {
+        Some(grouping) => &columns.key[..grouping.fields],
+        None => &columns.key[..],
+    };
+    let required = required_direction(&columns, ordered, &range_plan.fixed, query)?;
     let direction = choose_direction(required, grouping.as_mut());
 
     let mut plan = QueryPlan {
         definition: definition.clone(),
         header,
-        ranges: ranged.ranges.into(),
+        ranges: range_plan.ranges.into(),
         direction,
-        served: ranged.served,
+        served: range_plan.served,
         filter,
         key_filter,
         grouping,
@@ -154,11 +175,8 @@ impl QueryPlan {
         key: &'d [Datum],
         stored: &'d [Datum],
     ) -> Option<Cow<'d, Datum>> {
-        if let Some((field, datum)) = self
-            .definition
-            .entry_columns()
-            .zip(key)
-            .find(|(field, _)| field.name == name)
+        let mut key_fields = self.definition.entry_columns().zip(key);
+        if let Some((field, datum)) = key_fields.find(|(field, _)| field.name == name)
             && (self.grouping.is_some() || !field.is_list())
         {
             return Some(Cow::Borrowed(datum));
@@ -180,13 +198,14 @@ impl QueryPlan {
 
     /// Continues at the key `bound`, or in a reverse scan directly before this key.
     pub(super) fn skip_to(&mut self, bound: Bytes) {
-        let left = match self.direction {
+        let remaining = match self.direction {
             Direction::Forward => KeyRange::new(bound, None),
             Direction::Reverse => KeyRange::new("", Some(bound)),
         };
         while let Some(range) = self.ranges.pop_front() {
-            if let Some(rest) = range.intersect(&left) {
-                return self.ranges.push_front(rest);
+            if let Some(rest) = range.intersect(&remaining) {
+                self.ranges.push_front(rest);
+                return;
             }
         }
     }
@@ -220,11 +239,11 @@ fn resolve_filter(
     // The reader can't check fields that are not stored, but every row of the index meets the index's own conditions.
     let mut checked = Vec::new();
     for part in filter.conjuncts() {
-        let unstored = part
+        let missing_field_error = part
             .conditions()
             .iter()
             .find_map(|one| columns.find(&one.field).err());
-        match unstored {
+        match missing_field_error {
             None => checked.push(part.clone()),
             Some(_) if partial.filter.conjuncts().contains(part) => {}
             Some(error) => return Err(error),
@@ -305,10 +324,8 @@ fn aggregates(definition: &IndexDefinition, query: &Query) -> Result<Option<Vec<
     }))
 }
 
-/// Plans the groups. An index can only group rows by its leading fields. The query may leave out one of these
-/// fields if the filter restricts the field to a single value.
-/// `fixed` says this for each key field.
-fn grouping(
+/// Plans the groups. An index can only group rows by its leading fields. The query may leave out those that are `fixed`.
+fn plan_groups(
     definition: &IndexDefinition,
     query: &Query,
     fixed: &[bool],
@@ -332,7 +349,7 @@ fn grouping(
 
     // Each field before the last shown one must be shown too, or have a single value.
     let fields = shown.last().map_or(0, |last| last + 1);
-    if let Some(missing) = (0..fields).find(|at| !shown.contains(at) && !fixed[*at]) {
+    if let Some(missing) = (0..fields).find(|column| !shown.contains(column) && !fixed[*column]) {
         return Err(Error::invalid(format!(
             "index {} can't group by {}: its fields are {}, so the query must also group by {} or restrict \
              it with =; or create an index on the fields to group by",
@@ -342,13 +359,9 @@ fn grouping(
             columns.key[missing].name
         )));
     }
-    if let Some((at, list)) = definition.list_column() {
-        check_list_groups(
-            definition.name(),
-            list,
-            &query.filter,
-            shown.contains(&at) || fixed[at],
-        )?;
+    if let Some((column, list)) = definition.list_column() {
+        let has_one_element = shown.contains(&column) || fixed[column];
+        check_list_groups(definition.name(), list, &query.filter, has_one_element)?;
     }
     aggregates.sort_unstable_by_key(|aggregate| aggregate.name());
     aggregates.dedup();
@@ -373,12 +386,12 @@ fn check_list_groups(
     let names_elements = required
         .iter()
         .any(|one| list.is_called(&one.field) && one.listed_values().is_some());
-    let on_list = filter
+    let conditions_on_list = filter
         .conditions()
         .iter()
         .filter(|one| list.is_called(&one.field))
         .count();
-    let problem = if names_elements && on_list > 1 {
+    let problem = if names_elements && conditions_on_list > 1 {
         "a group can't depend on several elements: query the rows of a value index".to_owned()
     } else if has_one_element {
         return Ok(());
@@ -399,60 +412,65 @@ fn check_list_groups(
 ///
 /// `Invalid` if the index can't be read in this order in either direction. The message suggests an index that
 /// supports the order.
-fn direction(
+fn required_direction(
     columns: &Columns<'_>,
     ordered: &[&Field],
     fixed: &[bool],
     query: &Query,
 ) -> Result<Option<Direction>> {
-    let mut direction = None;
+    let mut direction: Option<Direction> = None;
 
     // The position of the first key field that the order has not used yet.
     let mut next = 0;
     for OrderBy { field, order } in &query.order {
-        let (at, indexed) = columns.find(field)?;
-        if at >= columns.key.len() {
+        let (column, indexed) = columns.find(field)?;
+        if column >= columns.key.len() {
             return Err(not_in_order(columns, ordered, query));
         }
-        if at >= ordered.len() {
+        if column >= ordered.len() {
             return Err(Error::invalid(format!(
                 "groups of index {} can't be ordered by {field}, since they are not grouped by it",
                 columns.index
             )));
         }
         // A field with a single value does not affect the order.
-        if fixed[at] {
+        if fixed[column] {
             continue;
         }
 
         // The order may skip only fields with a single value, and all its fields must agree on the direction.
         let is_next = fixed
-            .get(next..at)
+            .get(next..column)
             .is_some_and(|skipped| !skipped.contains(&false));
         let required = if indexed.order == *order {
             Direction::Forward
         } else {
             Direction::Reverse
         };
-        if !is_next || *direction.get_or_insert(required) != required {
+        let contradicts = direction.is_some_and(|earlier| earlier != required);
+        if !is_next || contradicts {
             return Err(not_in_order(columns, ordered, query));
         }
-        next = at + 1;
+        direction = Some(required);
+        next = column + 1;
     }
     Ok(direction)
 }
 
 fn not_in_order(columns: &Columns<'_>, ordered: &[&Field], query: &Query) -> Error {
-    let is_equal =
-        |one: &&FilterCondition| one.listed_values().is_some_and(|values| values.len() == 1);
-    let equal = required_conditions(&query.filter)
-        .into_iter()
-        .filter(is_equal)
-        .map(|one| one.field.clone());
-    let leading = equal
-        .filter(|field| query.order.iter().all(|item| item.field != *field))
-        .unique();
-    let mut suggested = leading.chain(query.order.iter().map(OrderBy::to_string));
+    // Suggest an index that begins with the fields that the filter fixes, followed by those of the order.
+    let mut suggested: Vec<String> = Vec::new();
+    for condition in required_conditions(&query.filter) {
+        let is_fixed = condition
+            .listed_values()
+            .is_some_and(|values| values.len() == 1);
+        let is_in_order = query.order.iter().any(|item| item.field == condition.field);
+        if is_fixed && !is_in_order && !suggested.contains(&condition.field) {
+            suggested.push(condition.field.clone());
+        }
+    }
+    suggested.extend(query.order.iter().map(OrderBy::to_string));
+
     let what = if ordered.len() < columns.key.len() {
         "groups of index"
     } else {

@@ -16,6 +16,9 @@
 //! projector also stores a [`DeadLetter`]. The dead letter is deleted once the row can be indexed or no
 //! longer exists.
 //!
+//! The changes of a user transaction are first *staged*, and then added all at once, so a batch never halts in the middle
+//! of a transaction. The *watermark* is the timestamp up to which the index contains all changes.
+//!
 //! If the index rows of a user transaction don't fit into one batch, they are written in parts
 //! ([`IndexState::Partial`]).
 
@@ -351,8 +354,10 @@ impl ProjectionBatch {
     ///
     /// `Corrupt` if these rows don't match the checkpoint.
     pub fn segment_keys(&self, stored: &BTreeMap<Bytes, Bytes>) -> Result<Vec<Bytes>> {
-        let text = self.combined.text_changes(&self.definition, self.halvings);
-        text.map_or(Ok(Vec::new()), |text| text.segment_keys(stored))
+        match self.combined.text_changes(&self.definition, self.halvings) {
+            Some(text) => text.segment_keys(stored),
+            None => Ok(Vec::new()),
+        }
     }
 
     /// Returns the rows to write in one transaction, and the new checkpoint. The rows include the checkpoint.

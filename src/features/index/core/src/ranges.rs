@@ -15,15 +15,13 @@
 //! ```
 //!
 //! A *term* consists of conditions that are joined by `and`. Ranges *serve* a condition if all their keys meet it.
-//!
-//! The module also has `Columns`, which finds the fields of an index by name.
 
 use bytes::BytesMut;
 use itertools::Itertools;
 
 use super::{
-    Datum, Field, FilterCondition, FilterExpr, IndexDefinition, Predicate, SortOrder,
-    string_prefix_range, type_range,
+    Datum, Field, FilterCondition, FilterExpr, Predicate, SortOrder, string_prefix_range,
+    type_range,
 };
 use kvorum_definitions::index::limits::MAX_QUERY_RANGES;
 use kvorum_types::limits::MAX_KEY_BYTES;
@@ -31,43 +29,6 @@ use kvorum_types::{Error, KeyRange, Result, prefix_end};
 
 /// The maximum number of terms in the normal form of a filter.
 const MAX_TERMS: usize = 64;
-
-/// The fields that a query can use. They are numbered from 0: first the key fields, then the covering fields.
-pub(super) struct Columns<'d> {
-    pub key: Vec<&'d Field>,
-    /// The fields that are stored in the value of an entry.
-    pub covering: &'d [Field],
-    /// The name of the index, for error messages.
-    pub index: &'d str,
-}
-
-impl<'d> Columns<'d> {
-    pub(super) fn of(definition: &'d IndexDefinition) -> Self {
-        let covering = &definition.spec().covering;
-        Self {
-            key: definition.entry_columns().collect(),
-            covering,
-            index: definition.name(),
-        }
-    }
-
-    /// Returns the number and the definition of a field. Fails with `Invalid` if there is none with this name.
-    pub(super) fn find(&self, name: &str) -> Result<(usize, &'d Field)> {
-        let mut all = self.key.iter().copied().chain(self.covering);
-        all.find_position(|field| field.is_called(name)).ok_or_else(|| {
-            let covering = match self.covering {
-                [] => String::new(),
-                fields => format!(", and covers {}", fields.iter().map(|field| &field.name).join(", ")),
-            };
-            let name: String = name.chars().take(100).collect();
-            Error::invalid(format!(
-                "index {} has no field {name:?} that this query can use: it is on {}{covering}; create an index on {name}",
-                self.index,
-                self.key.iter().map(|field| &field.name).join(", ")
-            ))
-        })
-    }
-}
 
 /// Conditions that are joined by `and`.
 type Conjunction<'f> = Vec<&'f FilterCondition>;
@@ -82,20 +43,16 @@ pub(super) struct KeyRangePlan {
     pub fixed: Vec<bool>,
 }
 
-/// Computes the key ranges to read for a filter. Conditions that the ranges don't cover must be checked on
-/// each index row.
-///
-/// For example, the key fields are `a`, `b` and `c`, and the filter is `a = 1 and b > 2 and c = 3`. The
-/// range then contains the rows with `a = 1` and `b > 2`, and `c = 3` must be checked on each of them.
-///
-/// `key` has the key fields, and `header` is the prefix of all keys of the index.
+/// Computes the key ranges to read for a filter. `key` has the key fields, and `header` is the prefix of all keys of the
+/// index.
 ///
 /// # Errors
 ///
 /// `Invalid` if the values exceed the maximum length of a key.
 pub(super) fn ranges(key: &[&Field], header: &[u8], filter: &FilterExpr) -> Result<KeyRangePlan> {
     let required = required_conditions(filter);
-    let has_one_value = |field: &&Field| values(&required, field).is_some_and(|all| all.len() == 1);
+    let has_one_value =
+        |field: &&Field| possible_values(&required, field).is_some_and(|values| values.len() == 1);
     let fixed = key.iter().map(has_one_value).collect();
 
     // Use fewer fields until the number of ranges is within the limit.
@@ -122,6 +79,8 @@ pub(super) fn ranges(key: &[&Field], header: &[u8], filter: &FilterExpr) -> Resu
         for scan in &scans {
             ranges.extend(scan.ranges(key, header)?);
         }
+
+        // A part of the filter is served only if the ranges of every term serve it.
         let mut served = filter.conjuncts().to_vec();
         served.retain(|part| scans.iter().all(|scan| scan.serves(part)));
         return Ok(KeyRangePlan {
@@ -141,14 +100,16 @@ pub(super) fn ranges(key: &[&Field], header: &[u8], filter: &FilterExpr) -> Resu
 
 /// Returns the conditions that are not inside an `or`.
 pub(super) fn required_conditions(filter: &FilterExpr) -> Conjunction<'_> {
-    let single = filter
-        .conjuncts()
-        .iter()
-        .filter(|part| matches!(part, FilterExpr::Condition(_)));
-    single.flat_map(FilterExpr::conditions).collect()
+    let mut required = Conjunction::new();
+    for part in filter.conjuncts() {
+        if let FilterExpr::Condition(condition) = part {
+            required.push(condition);
+        }
+    }
+    required
 }
 
-/// Returns terms of which each matching row meets at least one. Leaves out parts of an `and` that need too many terms.
+/// Expands a filter into its terms. If a part of an `and` would need too many terms, it is left out. That can only add rows.
 fn normal_form(filter: &FilterExpr) -> Vec<Conjunction<'_>> {
     match filter {
         FilterExpr::Condition(condition) => vec![vec![condition]],
@@ -185,23 +146,25 @@ impl<'f> TermScan<'f> {
     fn of(key: &[&Field], term: &[&'f FilterCondition]) -> Self {
         let values = key
             .iter()
-            .map_while(|field| values(term, field))
+            .map_while(|field| possible_values(term, field))
             .collect_vec();
+        let next_column = values.len();
 
-        // Only the next field can narrow a range, because later ones are sorted only within each of its values.
-        let column = |one: &FilterCondition| key.iter().position(|field| field.name == one.field);
-        let bounds = term
-            .iter()
-            .copied()
-            .filter(|one| column(one) == Some(values.len()) && !one.is_negated)
-            .collect_vec();
-
-        // The listed values already meet all conditions on their fields.
-        let exact = term
-            .iter()
-            .copied()
-            .filter(|one| column(one).is_some_and(|at| at < values.len()));
-        let served = exact.chain(bounds.iter().copied()).collect();
+        let mut bounds = Conjunction::new();
+        let mut served = Conjunction::new();
+        for &condition in term {
+            let Some(column) = key.iter().position(|field| field.name == condition.field) else {
+                continue;
+            };
+            if column < next_column {
+                // The listed values already meet all conditions on their fields.
+                served.push(condition);
+            } else if column == next_column && !condition.is_negated {
+                // Only the next field can narrow a range, because later ones are sorted only within each of its values.
+                bounds.push(condition);
+            }
+        }
+        served.extend_from_slice(&bounds);
         Self {
             values,
             bounds,
@@ -229,7 +192,7 @@ impl<'f> TermScan<'f> {
         // A base is a key prefix: the header, followed by one value for each leading field.
         let mut bases = vec![BytesMut::from(header)];
         for (values, field) in self.values.iter().zip(key) {
-            bases = extend(&bases, values, field.order)?;
+            bases = append_values(&bases, values, field.order)?;
         }
 
         let mut ranges = Vec::new();
@@ -257,7 +220,7 @@ impl<'f> TermScan<'f> {
 
 /// Returns the sorted values that a field can have if it meets all conditions. Returns `None` if no condition
 /// lists values with `=` or `in`.
-fn values<'f>(term: &[&'f FilterCondition], field: &Field) -> Option<Vec<&'f Datum>> {
+fn possible_values<'f>(term: &[&'f FilterCondition], field: &Field) -> Option<Vec<&'f Datum>> {
     let conditions = term
         .iter()
         .copied()
@@ -267,22 +230,22 @@ fn values<'f>(term: &[&'f FilterCondition], field: &Field) -> Option<Vec<&'f Dat
         .iter()
         .copied()
         .find_map(FilterCondition::listed_values)?;
-    Some(
-        listed
-            .iter()
-            .filter(|value| conditions.iter().all(|condition| condition.matches(value)))
-            .collect(),
-    )
+    let meets_all = |value: &&Datum| conditions.iter().all(|condition| condition.matches(value));
+    Some(listed.iter().filter(meets_all).collect())
 }
 
 /// Appends each of the values to each key prefix in `bases`, and returns all combinations.
-fn extend(bases: &[BytesMut], values: &[&Datum], order: SortOrder) -> Result<Vec<BytesMut>> {
-    let append = |(base, value): (&BytesMut, &&Datum)| {
-        let mut key = base.clone();
-        value.encode(order, &mut key);
-        check_length(key.len()).map(|()| key)
-    };
-    bases.iter().cartesian_product(values).map(append).collect()
+fn append_values(bases: &[BytesMut], values: &[&Datum], order: SortOrder) -> Result<Vec<BytesMut>> {
+    let mut keys = Vec::new();
+    for base in bases {
+        for value in values {
+            let mut key = base.clone();
+            value.encode(order, &mut key);
+            check_length(key.len())?;
+            keys.push(key);
+        }
+    }
+    Ok(keys)
 }
 
 /// Returns the range of all keys that start with `base`, followed by a value that meets the comparison.
@@ -292,43 +255,57 @@ pub(super) fn bound_range(
     order: SortOrder,
     predicate: &Predicate,
 ) -> Option<KeyRange> {
-    // `upwards`: the matching values are greater than `bound`. `inclusive`: `bound` itself matches.
-    let (bound, upwards, inclusive) = match predicate {
+    let bound = match predicate {
+        Predicate::Less(bound)
+        | Predicate::LessOrEqual(bound)
+        | Predicate::Greater(bound)
+        | Predicate::GreaterOrEqual(bound) => bound,
         Predicate::Prefix(prefix) => return Some(string_prefix_range(base, order, prefix)),
-        Predicate::Less(bound) => (bound, false, false),
-        Predicate::LessOrEqual(bound) => (bound, false, true),
-        Predicate::Greater(bound) => (bound, true, false),
-        Predicate::GreaterOrEqual(bound) => (bound, true, true),
         Predicate::In(_) => return Some(KeyRange::prefix(base.to_vec())),
         Predicate::Range(bounds) => {
-            let narrow =
-                |range: KeyRange, bound| range.intersect(&bound_range(base, order, bound)?);
-            return bounds
-                .iter()
-                .try_fold(KeyRange::prefix(base.to_vec()), narrow);
+            let mut range = KeyRange::prefix(base.to_vec());
+            for bound in bounds.iter() {
+                range = range.intersect(&bound_range(base, order, bound)?)?;
+            }
+            return Some(range);
         }
     };
+    let wants_greater = matches!(
+        predicate,
+        Predicate::Greater(_) | Predicate::GreaterOrEqual(_)
+    );
+    let includes_bound = matches!(
+        predicate,
+        Predicate::LessOrEqual(_) | Predicate::GreaterOrEqual(_)
+    );
 
     // A comparison matches only values of the bound's type.
     let same_type = type_range(base, order, bound.datum_type()?);
-    let mut key = BytesMut::from(base);
-    bound.encode(order, &mut key);
-    // The keys with exactly the value `bound` start with `key` and sort before `after`.
-    let after = prefix_end(&key);
-    let key = key.freeze();
 
-    // The first flag says whether the matching keys follow `key`. Descending order reverses that.
-    let side = match (upwards == (order == SortOrder::Asc), inclusive) {
-        (true, true) => KeyRange::new(key, None),
-        (true, false) => KeyRange::new(after?, None),
-        (false, true) => KeyRange {
+    // The keys with exactly the value `bound` lie between `bound_start` and `bound_end`.
+    let mut encoded = BytesMut::from(base);
+    bound.encode(order, &mut encoded);
+    let bound_end = prefix_end(&encoded);
+    let bound_start = encoded.freeze();
+
+    // In descending order, greater values have earlier keys.
+    let wants_later_keys = wants_greater == (order == SortOrder::Asc);
+    let side = if wants_later_keys {
+        let start = if includes_bound {
+            bound_start
+        } else {
+            bound_end?
+        };
+        KeyRange::new(start, None)
+    } else {
+        KeyRange {
             start: same_type.start.clone(),
-            end: after,
-        },
-        (false, false) => KeyRange {
-            start: same_type.start.clone(),
-            end: Some(key),
-        },
+            end: if includes_bound {
+                bound_end
+            } else {
+                Some(bound_start)
+            },
+        }
     };
     same_type.intersect(&side)
 }
@@ -342,11 +319,4 @@ fn check_length(bytes: usize) -> Result<()> {
         )));
     }
     Ok(())
-}
-
-pub(super) fn describe_fields(fields: &[&Field]) -> String {
-    fields
-        .iter()
-        .map(|field| format!("{} {}", field.name, field.order))
-        .join(", ")
 }

@@ -8,15 +8,21 @@
 //! end_of_range       ──> SeekTo(range)      the scan has no more rows, and there is another range
 //! push(row)          ──> Done               the page is full
 //! ```
+//!
+//! The plan's `ranges` always hold the keys that are left to read: they shrink with each row.
+//!
+//! An index row is either an *entry*, which stands for one user row, or has the count and sum of several. A query with
+//! aggregates combines adjacent index rows into *groups*. The *measure* is the field whose sum, minimum or maximum it returns.
 
 use bytes::Bytes;
 
+use super::items::{EntryItem, GroupItem, ResultItem, named_fields};
 use super::layout::{self, GroupValue, RowKey};
 use super::page_token::PageToken;
 use super::plan::{Grouping, QueryPlan};
 use super::{Aggregate, Datum, FixedDecimal, IndexKind};
 use kvorum_definitions::index::limits::MAX_QUERY_GROUP_ROWS;
-use kvorum_types::json::{JsonObject, JsonValue};
+use kvorum_types::json::JsonObject;
 use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp, key_after, prefix_end};
 
 /// What the caller of an [`IndexReader`] must do next.
@@ -30,81 +36,6 @@ pub enum ScanAction {
     SeekTo(KeyRange),
     /// Stop: the page is full, or there is nothing left to read.
     Done,
-}
-
-/// A result of a query.
-#[derive(Clone, PartialEq, Debug)]
-pub enum ResultItem {
-    /// A user row.
-    Entry(EntryItem),
-    /// A group of user rows.
-    Group(GroupItem),
-}
-
-/// A user row in the results, with the fields that the index stores.
-#[derive(Clone, PartialEq, Debug, Default)]
-pub struct EntryItem {
-    /// The user key.
-    pub key: Bytes,
-    /// The fields in [`on`](super::ParsedIndexSpec::on), by name.
-    pub fields: JsonObject,
-    /// The row's measure, if the index has the kind `min` or `max`.
-    pub measure: Option<JsonValue>,
-    /// The covering fields, by name.
-    pub covering: JsonObject,
-}
-
-/// A group of user rows with its aggregates. Aggregates that the query does not ask for are `None`.
-#[derive(Clone, PartialEq, Debug, Default)]
-pub struct GroupItem {
-    /// The fields by which the rows are grouped. The keys of this map are the names of the fields.
-    pub fields: JsonObject,
-    /// The number of rows.
-    pub count: Option<u64>,
-    /// The sum of the measure.
-    pub sum: Option<FixedDecimal>,
-    /// The smallest measure.
-    pub min: Option<JsonValue>,
-    /// The largest measure.
-    pub max: Option<JsonValue>,
-}
-
-impl EntryItem {
-    /// Returns the fields as a JSON object: `{"fields": {…}, "measure": …, "covering": {…}}`. `measure` and
-    /// `covering` are left out if the index does not have them.
-    pub fn to_json(&self) -> JsonValue {
-        let mut json = JsonObject::new();
-        json.insert("fields".into(), self.fields.clone().into());
-        json.extend(
-            self.measure
-                .clone()
-                .map(|measure| ("measure".to_owned(), measure)),
-        );
-        if !self.covering.is_empty() {
-            json.insert("covering".into(), self.covering.clone().into());
-        }
-        json.into()
-    }
-}
-
-impl GroupItem {
-    /// Returns the group as a JSON object: `{"fields": {…}, "count": …, …}`.
-    pub fn to_json(&self) -> JsonValue {
-        let mut json = JsonObject::new();
-        json.insert("fields".into(), self.fields.clone().into());
-        let values = [
-            ("count", self.count.map(JsonValue::from)),
-            ("sum", self.sum.map(FixedDecimal::to_json)),
-            ("min", self.min.clone()),
-            ("max", self.max.clone()),
-        ];
-        json.extend(
-            values
-                .into_iter()
-                .filter_map(|(name, value)| Some((name.to_owned(), value?))),
-        );
-        json.into()
-    }
 }
 
 /// Computes one page of a query's results from the rows of an index.
@@ -169,20 +100,20 @@ impl IndexReader {
             .aggregates
             .last()
             .map_or("count", |aggregate| aggregate.name());
-        let fields: Vec<_> = grouping
-            .shown
-            .iter()
-            .map(|at| spec.on[*at].to_string())
-            .collect();
+        let fields = if grouping.shown.is_empty() {
+            "a field with few values".to_owned()
+        } else {
+            let names: Vec<_> = grouping
+                .shown
+                .iter()
+                .map(|column| spec.on[*column].to_string())
+                .collect();
+            names.join(", ")
+        };
         Err(Error::invalid(format!(
             "one group of this query needs more than {MAX_QUERY_GROUP_ROWS} rows of index {}, which is the limit: \
-             narrow the filter, or create a {kind} index on {}",
-            spec.name,
-            if fields.is_empty() {
-                "a field with few values".to_owned()
-            } else {
-                fields.join(", ")
-            }
+             narrow the filter, or create a {kind} index on {fields}",
+            spec.name
         )))
     }
 
@@ -192,10 +123,10 @@ impl IndexReader {
         if self.is_full() {
             return ScanAction::Done;
         }
-        self.plan
-            .ranges
-            .front()
-            .map_or(ScanAction::Done, |range| ScanAction::SeekTo(range.clone()))
+        match self.plan.ranges.front() {
+            Some(range) => ScanAction::SeekTo(range.clone()),
+            None => ScanAction::Done,
+        }
     }
 
     /// Processes a row of the current scan.
@@ -209,12 +140,8 @@ impl IndexReader {
         if self.is_full() {
             return Ok(ScanAction::Done);
         }
-        if !self
-            .plan
-            .ranges
-            .front()
-            .is_some_and(|range| range.contains(key))
-        {
+        let current_range = self.plan.ranges.front();
+        if !current_range.is_some_and(|range| range.contains(key)) {
             return Err(Error::invalid(format!(
                 "the index row \"{}\" lies outside the range that is being scanned, or does not follow the \
                  previous row",
@@ -243,7 +170,7 @@ impl IndexReader {
         rest: Option<Bytes>,
     ) -> Result<ScanAction> {
         // Split the range into the part whose rows are known, and the part that is left to scan.
-        let (known, left) = match (rest, self.plan.direction) {
+        let (known, unscanned) = match (rest, self.plan.direction) {
             (Some(rest), Direction::Forward) => (
                 KeyRange::new(range.start, Some(rest.clone())),
                 Some(KeyRange::new(rest, range.end)),
@@ -265,7 +192,7 @@ impl IndexReader {
                 ScanAction::Continue => {}
                 ScanAction::Done => return Ok(ScanAction::Done),
                 ScanAction::SeekTo(next) => match next.intersect(&known) {
-                    Some(here) => needed = here,
+                    Some(overlap) => needed = overlap,
                     None => return Ok(ScanAction::SeekTo(next)),
                 },
             }
@@ -274,10 +201,10 @@ impl IndexReader {
         let ScanAction::SeekTo(next) = self.next_scan() else {
             return Ok(ScanAction::Done);
         };
-        Ok(match left.and_then(|left| next.intersect(&left)) {
-            Some(left) => ScanAction::SeekTo(left),
-            None => self.end_of_range(),
-        })
+        match unscanned.and_then(|unscanned| next.intersect(&unscanned)) {
+            Some(range) => Ok(ScanAction::SeekTo(range)),
+            None => Ok(self.end_of_range()),
+        }
     }
 
     /// Informs the reader that the current scan has no more rows.
@@ -296,13 +223,14 @@ impl IndexReader {
     /// continues after the last row. If the current group is incomplete, the next page reads it again from
     /// the start.
     pub fn stop(&mut self) {
-        let (Some(range), None) = (self.plan.ranges.front(), &self.resume_at) else {
+        if self.is_full() {
+            return;
+        }
+        let Some(range) = self.plan.ranges.front() else {
             return;
         };
-        let bound = match (
-            self.group.take().map(|group| group.prefix),
-            self.plan.direction,
-        ) {
+        let open_group_prefix = self.group.take().map(|group| group.prefix);
+        let bound = match (open_group_prefix, self.plan.direction) {
             (Some(prefix), Direction::Forward) => prefix,
             (Some(prefix), Direction::Reverse) => prefix_end(&prefix).unwrap_or_default(),
             (None, Direction::Forward) => range.start.clone(),
@@ -329,37 +257,40 @@ impl IndexReader {
     /// are read, and `watermark` is the index's watermark at that timestamp.
     pub fn page_token(&self, read_ts: Timestamp, watermark: Timestamp) -> Option<Bytes> {
         let bound = self.resume_at.clone()?;
-        Some(
-            PageToken {
-                read_ts,
-                watermark,
-                bound,
-            }
-            .encode(&self.plan.definition, self.plan.digest),
-        )
+        let token = PageToken {
+            read_ts,
+            watermark,
+            bound,
+        };
+        Some(token.encode(&self.plan.definition, self.plan.digest))
     }
 
     fn is_full(&self) -> bool {
         self.resume_at.is_some()
     }
 
+    /// Adds an entry to the results if it meets the filter.
     fn push_entry(&mut self, key: &Bytes, row: &RowKey, value: &[u8]) -> Result<ScanAction> {
         let covering = layout::read_entry_value(&self.plan.definition, value)?;
-        if !(self.plan.is_first_entry(&row.fields, &covering)
-            && self.plan.matches(&row.fields, &covering))
-        {
+        // A user row with a list has several entries, but must be returned only once.
+        if !self.plan.is_first_entry(&row.fields, &covering) {
+            return Ok(ScanAction::Continue);
+        }
+        if !self.plan.matches(&row.fields, &covering) {
             return Ok(ScanAction::Continue);
         }
 
         // The key has only one element of a list, and a `nocase` field in folded form. Return the original values.
         let spec = self.plan.definition.spec();
         let mut fields = named_fields(&spec.on, &row.fields);
-        let originals = layout::value_fields(&self.plan.definition)
-            .zip(&covering)
-            .skip(spec.covering.len());
-        fields.extend(originals.map(|(field, datum)| (field.name.clone(), datum.to_json())));
+        let value_fields = layout::value_fields(&self.plan.definition).zip(&covering);
+        for (field, original) in value_fields.skip(spec.covering.len()) {
+            fields.insert(field.name.clone(), original.to_json());
+        }
+
+        let user_key_start = row.ends[row.fields.len()];
         let item = EntryItem {
-            key: key.slice(row.ends[row.fields.len()]..),
+            key: key.slice(user_key_start..),
             fields,
             measure: row.fields.get(spec.on.len()).map(Datum::to_json),
             covering: named_fields(&spec.covering, &covering),
@@ -380,9 +311,9 @@ impl IndexReader {
     /// Adds an index row to its group, or to the results if the query has no groups.
     fn push_row(&mut self, key: &Bytes, row: &RowKey, value: &[u8]) -> Result<ScanAction> {
         let Some(Grouping {
-            fields,
-            duplicates,
-            skips,
+            fields: group_field_count,
+            duplicates: wants_duplicates,
+            skips: needs_only_first_match,
             ..
         }) = self.plan.grouping
         else {
@@ -390,11 +321,9 @@ impl IndexReader {
         };
 
         // The rows of a group are adjacent, so a new prefix completes the previous group.
-        let prefix = key.slice(..row.ends[fields]);
-        if self
-            .group
-            .as_ref()
-            .is_some_and(|group| group.prefix != prefix)
+        let prefix = key.slice(..row.ends[group_field_count]);
+        if let Some(group) = &self.group
+            && group.prefix != prefix
         {
             self.close_group();
             if self.is_full() {
@@ -402,44 +331,50 @@ impl IndexReader {
             }
         }
 
-        // An entry counts as a group of one row.
-        let on = self.plan.definition.spec().on.len();
-        let kind = self.plan.definition.spec().kind;
-        let (group, covering) = if kind.has_entries() {
-            (
-                GroupValue {
-                    count: 1,
-                    sum: None,
-                },
-                layout::read_entry_value(&self.plan.definition, value)?,
-            )
-        } else {
-            (
-                GroupValue::decode(value, kind == IndexKind::Sum)?,
-                Vec::new(),
-            )
-        };
-
+        // In the key, the measure follows the fields in `on`.
+        let measure_column = self.plan.definition.spec().on.len();
+        let (totals, covering) = self.decode_value(value)?;
         let is_match = self.plan.matches(&row.fields, &covering);
-        let is_left_out = duplicates && row.fields.contains(&Datum::Null);
+        // Rows with a null field are never duplicates of each other.
+        let is_left_out = wants_duplicates && row.fields.contains(&Datum::Null);
+
         self.first_group.get_or_insert_with(|| prefix.clone());
-        let open = self
+        let group = self
             .group
-            .get_or_insert_with(|| GroupAccumulator::new(prefix, row, fields));
+            .get_or_insert_with(|| GroupAccumulator::new(prefix, row, group_field_count));
         if is_match && !is_left_out {
-            open.fold(group, row.fields.get(on))?;
+            group.add(totals, row.fields.get(measure_column))?;
         }
-        if !(is_left_out || is_match && skips) {
+
+        // Skip the other entries with these fields if they can't change the result. Either they are left out too, or
+        // the query asks only for the smallest or only for the largest measure, by which they are sorted.
+        let can_skip = is_left_out || (is_match && needs_only_first_match);
+        if !can_skip {
             return Ok(ScanAction::Continue);
         }
-        // The other entries with these fields can't change the result. Either the group is left out, or the query asks
-        // only for the smallest or only for the largest measure, by which these entries are sorted.
-        self.plan
-            .skip_to(self.plan.bound_after(key.slice(..row.ends[on])));
+        let same_fields_prefix = key.slice(..row.ends[measure_column]);
+        self.plan.skip_to(self.plan.bound_after(same_fields_prefix));
         if self.plan.ranges.is_empty() {
             self.close_group();
         }
         Ok(self.next_scan())
+    }
+
+    /// Returns the count and sum of an index row, and its covering fields. An entry counts as a group of one row.
+    fn decode_value(&self, value: &[u8]) -> Result<(GroupValue, Vec<Datum>)> {
+        let kind = self.plan.definition.spec().kind;
+        if kind.has_entries() {
+            let covering = layout::read_entry_value(&self.plan.definition, value)?;
+            return Ok((
+                GroupValue {
+                    count: 1,
+                    sum: None,
+                },
+                covering,
+            ));
+        }
+        let has_sum = kind == IndexKind::Sum;
+        Ok((GroupValue::decode(value, has_sum)?, Vec::new()))
     }
 
     /// Completes the current group, and adds it to the results if it meets the conditions of the query.
@@ -447,28 +382,39 @@ impl IndexReader {
         let (Some(group), Some(grouping)) = (self.group.take(), &self.plan.grouping) else {
             return;
         };
-        if group.count == 0 || grouping.duplicates && group.count == 1 {
+        let min_count = if grouping.duplicates { 2 } else { 1 };
+        if group.count < min_count {
             return;
         }
+
         let on = &self.plan.definition.spec().on;
-        let asked = |aggregate: Aggregate| grouping.aggregates.contains(&aggregate);
-        let shown = grouping
-            .shown
-            .iter()
-            .filter_map(|at| Some((on.get(*at)?, group.fields.get(*at)?)));
-        let extreme = |aggregate, datum: Option<Datum>| match datum {
-            Some(datum) if asked(aggregate) => Some(datum.to_json()),
-            _ => None,
+        let mut fields = JsonObject::new();
+        for &column in &grouping.shown {
+            if let Some(field) = on.get(column)
+                && let Some(datum) = group.fields.get(column)
+            {
+                fields.insert(field.name.clone(), datum.to_json());
+            }
+        }
+
+        let mut item = GroupItem {
+            fields,
+            ..GroupItem::default()
         };
-        let item = GroupItem {
-            fields: shown
-                .map(|(field, datum)| (field.name.clone(), datum.to_json()))
-                .collect(),
-            count: asked(Aggregate::Count).then_some(group.count),
-            sum: asked(Aggregate::Sum).then_some(group.sum),
-            min: extreme(Aggregate::Min, group.min),
-            max: extreme(Aggregate::Max, group.max),
-        };
+        let wants = |aggregate: Aggregate| grouping.aggregates.contains(&aggregate);
+        if wants(Aggregate::Count) {
+            item.count = Some(group.count);
+        }
+        if wants(Aggregate::Sum) {
+            item.sum = Some(group.sum);
+        }
+        if wants(Aggregate::Min) {
+            item.min = group.min.as_ref().map(Datum::to_json);
+        }
+        if wants(Aggregate::Max) {
+            item.max = group.max.as_ref().map(Datum::to_json);
+        }
+
         let bound = self.plan.bound_after(group.prefix);
         self.add(ResultItem::Group(item), bound);
     }
@@ -479,8 +425,8 @@ impl IndexReader {
         self.item_count += 1;
         // If nothing is left to read, this is the last page. It doesn't count as full, because a full page
         // has a token for the next page.
-        self.resume_at = (self.item_count >= self.plan.limit && !self.plan.ranges.is_empty())
-            .then_some(resume_at);
+        let is_full = self.item_count >= self.plan.limit && !self.plan.ranges.is_empty();
+        self.resume_at = if is_full { Some(resume_at) } else { None };
     }
 
     /// Skips `key` and all keys before it, in the direction of the scan.
@@ -494,17 +440,9 @@ impl IndexReader {
     }
 }
 
-pub(super) fn named_fields(fields: &[super::Field], data: &[Datum]) -> JsonObject {
-    fields
-        .iter()
-        .zip(data)
-        .map(|(field, datum)| (field.name.clone(), datum.to_json()))
-        .collect()
-}
-
 impl GroupAccumulator {
-    fn new(prefix: Bytes, row: &RowKey, fields: usize) -> Self {
-        let fields = row.fields.iter().take(fields).cloned().collect();
+    fn new(prefix: Bytes, row: &RowKey, field_count: usize) -> Self {
+        let fields = row.fields.iter().take(field_count).cloned().collect();
         Self {
             prefix,
             fields,
@@ -513,7 +451,7 @@ impl GroupAccumulator {
     }
 
     /// Adds an index row to the group's aggregates. An entry counts as a group of one row, and may have a `measure`.
-    fn fold(&mut self, group: GroupValue, measure: Option<&Datum>) -> Result<()> {
+    fn add(&mut self, group: GroupValue, measure: Option<&Datum>) -> Result<()> {
         let overflow = || {
             Error::corrupt(
                 "the combined count or sum of an index's groups overflows: rebuild the index",

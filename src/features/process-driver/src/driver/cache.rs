@@ -32,6 +32,16 @@ pub struct CachedProcess<S> {
     pub(super) memory: Option<CacheReservation>,
 }
 
+impl<S> CachedProcess<S> {
+    pub(super) fn is_outdated(&self) -> bool {
+        self.memory.is_none()
+    }
+
+    pub(super) fn mark_outdated(&mut self) {
+        self.memory = None;
+    }
+}
+
 /// The lock of a process. Releasing it applies the cache policy.
 pub struct LockedProcess<'d, E: ProcessEngine> {
     pub(super) key: Bytes,
@@ -53,14 +63,16 @@ impl<E: ProcessEngine> LockedProcess<'_, E> {
             return false;
         }
 
-        // A copy that exceeds the budget loses its reservation. If it is pinned, a shrunk rest of it stays.
-        process
-            .memory
-            .take_if(|memory| !memory.resize(E::size_bytes(&process.state)));
-        if process.memory.is_none() {
-            E::shrink(&mut process.state);
+        if let Some(memory) = &mut process.memory
+            && memory.resize(E::size_bytes(&process.state))
+        {
+            return true;
         }
-        process.memory.is_some() || policy == CachePolicy::Pin
+
+        // The copy is outdated, or exceeds the budget. If it is pinned, the part that is not stored must stay.
+        process.mark_outdated();
+        E::shrink(&mut process.state);
+        policy == CachePolicy::Pin
     }
 }
 

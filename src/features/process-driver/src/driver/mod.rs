@@ -4,7 +4,9 @@ mod cache;
 
 mod state;
 
+mod load;
 mod polls;
+mod publish;
 mod records;
 mod transition;
 

@@ -69,10 +69,8 @@ impl<E: ProcessEngine> Driver<E> {
         };
         for _ in 0..MAX_POLL_ATTEMPTS {
             self.read_next_tasks(queue).await?;
-            match self
-                .queues
-                .poll(queue, worker, max, Instant::now() < limit.until)?
-            {
+            let may_wait = Instant::now() < limit.until;
+            match self.queues.poll(queue, worker, max, may_wait)? {
                 // No task is ready, and the poll may not wait.
                 PollResult::Ready(tasks) if tasks.is_empty() => break,
                 PollResult::Ready(tasks) => {
@@ -85,13 +83,9 @@ impl<E: ProcessEngine> Driver<E> {
                 PollResult::Wait(polled) => {
                     let mut received = receive(polled);
                     // Wait for the first task. A cancelled poll ends like one that has timed out.
-                    let first = limit
-                        .wait(received.polled.tasks.recv())
-                        .await
-                        .ok()
-                        .flatten()
-                        .flatten();
-                    received.tasks.extend(first);
+                    if let Ok(Some(Some(first))) = limit.wait(received.polled.tasks.recv()).await {
+                        received.tasks.push(first);
+                    }
 
                     // Accept no further tasks, but collect those that are already being dispatched.
                     self.queues.end_poll(queue, &received.polled);
@@ -129,10 +123,8 @@ impl<E: ProcessEngine> Driver<E> {
     ) -> PolledTasks<E::Task> {
         let (send, polled) = PolledTasks::direct();
         for task in tasks {
-            spawn(kvorum_memory::inherit(
-                self.clone()
-                    .dispatch(task, Poller::direct(queue, worker, &send)),
-            ));
+            let poller = Poller::direct(queue, worker, &send);
+            spawn(kvorum_memory::inherit(self.clone().dispatch(task, poller)));
         }
         polled
     }

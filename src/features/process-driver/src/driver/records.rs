@@ -42,12 +42,14 @@ impl<E: ProcessEngine> Driver<E> {
                 .find(std::slice::from_ref(&key), ReadAt::Latest)
                 .await?;
             let stored = row.map(|row| row.value);
-            let Err(error) = memory.add(RECORD_COPIES * stored.as_ref().map_or(0, Bytes::len))
-            else {
-                break (as_of, stored);
-            };
-            drop(stored);
-            memory.wait_after(error).await?;
+            let row_bytes = stored.as_ref().map_or(0, Bytes::len);
+            match memory.add(RECORD_COPIES * row_bytes) {
+                Ok(()) => break (as_of, stored),
+                Err(error) => {
+                    drop(stored);
+                    memory.wait_after(error).await?;
+                }
+            }
         };
         self.clock.observe(as_of);
         let value = stored

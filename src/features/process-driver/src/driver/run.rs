@@ -99,12 +99,9 @@ impl<E: ProcessEngine> Driver<E> {
     async fn wake_inputs_and_records(self: &Arc<Self>) -> Result<()> {
         let at = self.store().now().await?;
         for kind in [E::INPUT_KINDS, E::RECORD_KINDS].concat() {
-            for mut range in self.shard.ranges(&[kind]).into_iter().map(Some) {
-                while let Some(rows) = self
-                    .store()
-                    .next_page(&mut range, at, ROWS_PER_READ)
-                    .await?
-                {
+            for range in self.shard.ranges(&[kind]) {
+                let mut rest = Some(range);
+                while let Some(rows) = self.store().next_page(&mut rest, at, ROWS_PER_READ).await? {
                     for (key, _) in rows {
                         // A copy doesn't keep the whole row in memory.
                         self.wake(Bytes::copy_from_slice(&key)).await;
@@ -136,10 +133,8 @@ impl<E: ProcessEngine> Driver<E> {
 
     /// Continues the work to which a head, an input or a record belongs.
     async fn wake(self: &Arc<Self>, key: Bytes) {
-        if key
-            .get(2)
-            .is_some_and(|kind| E::RECORD_KINDS.contains(kind))
-        {
+        let row_kind = key.get(2);
+        if row_kind.is_some_and(|kind| E::RECORD_KINDS.contains(kind)) {
             return self.wake_record(&key, self.clock.now_ms());
         }
         let key = if E::ROWS.is_head(&key) {
@@ -176,14 +171,11 @@ impl<E: ProcessEngine> Driver<E> {
     pub async fn tick_queue(self: &Arc<Self>, queue: &str) -> Result<()> {
         let mut pages = self.queues.scan_queue(queue);
         while let Some(rows) = pages.try_next().await? {
-            let process = |row: &Bytes| {
-                Some(row_key(
-                    partition(row),
-                    &[E::ROWS.open],
-                    parse_task_key(row)?.1.name,
-                ))
+            let head_key = |row: &Bytes| {
+                let (_queue, task) = parse_task_key(row)?;
+                Some(row_key(partition(row), &[E::ROWS.open], task.name))
             };
-            let mut keys: Vec<_> = rows.iter().filter_map(process).collect();
+            let mut keys: Vec<_> = rows.iter().filter_map(head_key).collect();
             keys.dedup();
             for keys in keys.chunks(CONCURRENT_TICKS) {
                 if self.stopping.is_cancelled() {
@@ -237,19 +229,21 @@ impl<E: ProcessEngine> Driver<E> {
     async fn skip_time(&self, engine: &E) {
         while self.clock.skips() {
             sleep(TICK).await;
-            let record_ms = || {
-                if E::SKIPS_TO_RECORDS {
-                    self.records.timers.first_ms()
-                } else {
-                    None
-                }
-            };
-            let first_ms = || self.timers.first_ms().into_iter().chain(record_ms()).min();
-            if first_ms().is_some() && self.is_idle() && engine.may_skip_time() {
+            if self.first_timer_ms().is_some() && self.is_idle() && engine.may_skip_time() {
                 // Work that has just ended may have set an earlier timer.
-                self.clock.advance_to(first_ms().unwrap_or(0));
+                self.clock.advance_to(self.first_timer_ms().unwrap_or(0));
             }
         }
+    }
+
+    /// Returns the earliest timer to which the clock may jump.
+    fn first_timer_ms(&self) -> Option<u64> {
+        let process_ms = self.timers.first_ms();
+        if !E::SKIPS_TO_RECORDS {
+            return process_ms;
+        }
+        let record_ms = self.records.timers.first_ms();
+        process_ms.into_iter().chain(record_ms).min()
     }
 
     fn is_idle(&self) -> bool {

@@ -62,12 +62,14 @@ impl VirtualClock {
 
     /// Records that a task was taken from the queue.
     pub fn serve(&mut self, finish_tag: Option<FinishTag>) {
-        if finish_tag.is_none() {
-            self.last_unkeyed = self.next_unkeyed();
-        }
-        self.current = self
-            .current
-            .max(finish_tag.map_or(self.last_unkeyed, |finish_tag| finish_tag.number));
+        let served = match finish_tag {
+            Some(finish_tag) => finish_tag.number,
+            None => {
+                self.last_unkeyed = self.next_unkeyed();
+                self.last_unkeyed
+            }
+        };
+        self.current = self.current.max(served);
     }
 
     pub fn key_count(&self) -> usize {

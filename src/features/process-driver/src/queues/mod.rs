@@ -15,8 +15,11 @@
 //! The stored tasks of a queue form two *subqueues*: those with a fairness key, and those without. A *window* holds the
 //! first tasks of a subqueue in memory. `fairness` explains finish tags and virtual clocks, and `rate_limits` explains
 //! permits. A *watcher* waits until a task is available, but doesn't take it.
+//!
+//! This file holds the queues, fills them, and limits their memory. `matching` takes the tasks out.
 
 mod fairness;
+mod matching;
 mod rate_limits;
 mod ready;
 mod scans;
@@ -26,78 +29,30 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use tokio::sync::{Mutex as AsyncMutex, Notify, mpsc, oneshot};
-use tokio::time::{Duration, timeout};
+use tokio::sync::{Mutex as AsyncMutex, Notify, oneshot};
 
-use crate::pollers::{MAX_BATCH_BYTES, PolledTasks, Poller, Pollers, charge_tasks};
+use crate::pollers::{Poller, Pollers};
 use crate::store::EngineShard;
 use crate::task_index::{FinishTag, ProcessRows, ReadyTask, Subqueue, partition};
 use crate::waiters::stopped;
 use crate::window::{MAX_WINDOW_BYTES, PrefetchWindow, WindowEntry, read_pages};
 use fairness::VirtualClock;
-use kvorum_memory::CallMemory;
-use kvorum_pacing::Backoff;
-use kvorum_platform::task::spawn;
-use kvorum_types::{Error, Result};
+use kvorum_types::Result;
 use rate_limits::{PermitSource, QueuePermits};
 use ready::ReadyQueue;
 use scans::BacklogScan;
 use stats::RateMeter;
 
+pub use matching::{PollResult, TaskOffer};
 pub use rate_limits::{QueueRate, TokenBuckets};
 pub use ready::QueuedTask;
 pub use stats::{QueueEvent, QueueStats, TaskStats};
 
 pub const MAX_POLLERS: usize = 4_096;
-/// Unused queues are removed when there are this many queues, and twice as many as after the last time.
+/// Unused queues are removed once the number of queues has doubled since the last removal, and is at least this.
 pub const SWEEP_QUEUES: usize = 1_024;
 /// With more fairness keys, those with the smallest backlogs are forgotten. Their next tasks may overtake earlier ones.
 const MAX_FAIRNESS_KEYS: usize = 65_536;
-
-/// The immediate result of a poll. A poll takes no task if none is ready, or if the rate limit is reached.
-pub enum PollResult<M> {
-    /// The tasks that were taken from the queue, if any. The caller must dispatch them.
-    Ready(Vec<QueuedTask>),
-    /// No task was taken, so the worker waits. Call [`TaskQueues::end_poll`] after the first task.
-    Wait(PolledTasks<M>),
-}
-
-/// A worker's offer to run one task. If it is dropped unused, the worker can get another task, and the offer doesn't
-/// count towards the rate limit.
-pub struct TaskOffer<M> {
-    queues: Arc<TaskQueues<M>>,
-    poller: Poller<M>,
-    is_used: bool,
-}
-
-impl<M> TaskOffer<M> {
-    pub fn queue(&self) -> &str {
-        &self.poller.queue
-    }
-
-    /// The worker's name, for display.
-    pub fn worker(&self) -> &str {
-        &self.poller.worker
-    }
-
-    /// Returns the task if the worker has disconnected.
-    pub(crate) fn send(mut self, task: M) -> Option<M> {
-        let unsent = self.poller.send.send(task).err();
-        self.is_used = unsent.is_none();
-        unsent.map(|unsent| unsent.0)
-    }
-}
-
-impl<M> Drop for TaskOffer<M> {
-    fn drop(&mut self) {
-        if !self.is_used {
-            self.queues.change(&self.poller.queue, |queue| {
-                queue.permits.refund();
-                queue.pollers.give_back(&self.poller);
-            });
-        }
-    }
-}
 
 struct TaskQueue<M> {
     ready: ReadyQueue,
@@ -127,6 +82,12 @@ impl<M> TaskQueue<M> {
         self.ready.unread_subqueue().is_some() || self.missing_permits().is_some()
     }
 
+    /// Whether a task holds `reading`, or is about to lock it.
+    fn is_being_read(&self) -> bool {
+        Arc::strong_count(&self.reading) > 1
+    }
+
+    /// Returns a waiting worker for a task, and uses up a permit. `None` if either is missing.
     fn take_poller(&mut self, name: &str, size_bytes: u64) -> Option<Poller<M>> {
         let poller = self.pollers.take(name, size_bytes)?;
         if self.permits.take() {
@@ -137,7 +98,7 @@ impl<M> TaskQueue<M> {
     }
 
     fn has_waiters(&self) -> bool {
-        !(self.pollers.is_empty() && self.watchers.is_empty())
+        !self.pollers.is_empty() || !self.watchers.is_empty()
     }
 
     fn is_used(&mut self) -> bool {
@@ -146,7 +107,7 @@ impl<M> TaskQueue<M> {
         self.ready.is_used()
             || self.has_waiters()
             || self.permits.rate().is_some()
-            || Arc::strong_count(&self.reading) > 1
+            || self.is_being_read()
     }
 }
 
@@ -168,7 +129,7 @@ struct QueuesState<M> {
     has_dropped_tasks: [bool; 2],
     /// Whether the virtual clocks include the finish tags of all stored tasks.
     knows_finish_tags: bool,
-    /// At least the number of keys in all virtual clocks.
+    /// An upper bound for the number of keys in all virtual clocks.
     fairness_keys: usize,
     backlog_scan: BacklogScan,
     /// The total size of all windows.
@@ -176,15 +137,6 @@ struct QueuesState<M> {
     /// The number of queues at which the unused ones are removed.
     sweep_count: usize,
     is_closed: bool,
-}
-
-/// The result of an attempt to pair ready tasks with waiting workers.
-pub struct TaskMatches<M> {
-    pub pairs: Vec<(QueuedTask, Poller<M>)>,
-    /// The queues whose next tasks must be read first. A queue counts as being read while its lock is shared.
-    unread: Vec<(String, Arc<AsyncMutex<()>>)>,
-    /// The time after which a rate limit permits further tasks, or a read may have to be repeated.
-    pub delay: Option<Duration>,
 }
 
 impl<M> TaskQueues<M> {
@@ -241,50 +193,12 @@ impl<M> TaskQueues<M> {
 
     /// Limits the tasks, the fairness keys and the queues in memory.
     fn limit_memory(&self, inner: &mut QueuesState<M>) {
-        // Drop half of each window. The dropped tasks are still stored, so new queues can't be assumed to be empty.
         if inner.size_bytes > MAX_WINDOW_BYTES {
-            inner.size_bytes = 0;
-            inner.backlog_scan.is_current = false;
-            for subqueue in Subqueue::ALL {
-                for window in inner
-                    .queues
-                    .values_mut()
-                    .map(|queue| queue.ready.subqueue(subqueue))
-                {
-                    inner.has_dropped_tasks[subqueue as usize] |= window.size_bytes() > 0;
-                    window.halve();
-                    inner.size_bytes += window.size_bytes();
-                }
-                if inner.has_dropped_tasks[subqueue as usize] {
-                    *inner.initial.subqueue(subqueue) =
-                        PrefetchWindow::unread(self.shard.partitions());
-                }
-            }
+            self.halve_windows(inner);
         }
-
-        // Keep at most half of the allowed keys: those whose finish tags are furthest ahead.
         if inner.fairness_keys > MAX_FAIRNESS_KEYS {
-            let mut virtual_clocks: Vec<_> = inner
-                .queues
-                .values_mut()
-                .flat_map(|queue| queue.ready.virtual_clocks.values_mut())
-                .collect();
-            let mut leads: Vec<_> = virtual_clocks
-                .iter()
-                .flat_map(|clock| clock.leads())
-                .collect();
-            leads.sort_unstable();
-            let max_lead = leads
-                .iter()
-                .nth_back(MAX_FAIRNESS_KEYS / 2)
-                .copied()
-                .unwrap_or(0);
-            for clock in &mut virtual_clocks {
-                clock.forget(max_lead);
-            }
-            inner.fairness_keys = virtual_clocks.iter().map(|clock| clock.key_count()).sum();
+            Self::forget_fairness_keys(inner);
         }
-
         if inner.queues.len() >= inner.sweep_count {
             inner.queues.retain(|_, queue| queue.is_used());
             inner.sweep_count = SWEEP_QUEUES.max(2 * inner.queues.len());
@@ -292,10 +206,51 @@ impl<M> TaskQueues<M> {
         }
     }
 
+    /// Drops half of the tasks of each window from memory.
+    fn halve_windows(&self, inner: &mut QueuesState<M>) {
+        inner.size_bytes = 0;
+        inner.backlog_scan.is_current = false;
+        for subqueue in Subqueue::ALL {
+            for queue in inner.queues.values_mut() {
+                let window = queue.ready.subqueue(subqueue);
+                if window.size_bytes() > 0 {
+                    inner.has_dropped_tasks[subqueue as usize] = true;
+                }
+                window.halve();
+                inner.size_bytes += window.size_bytes();
+            }
+
+            // The dropped tasks are still stored, so new queues can't be assumed to be empty.
+            if inner.has_dropped_tasks[subqueue as usize] {
+                *inner.initial.subqueue(subqueue) = PrefetchWindow::unread(self.shard.partitions());
+            }
+        }
+    }
+
+    /// Keeps at most half of the allowed fairness keys: those whose finish tags are furthest ahead.
+    fn forget_fairness_keys(inner: &mut QueuesState<M>) {
+        let mut clocks: Vec<&mut VirtualClock> = Vec::new();
+        for queue in inner.queues.values_mut() {
+            clocks.extend(queue.ready.virtual_clocks.values_mut());
+        }
+
+        let mut leads: Vec<u64> = clocks.iter().flat_map(|clock| clock.leads()).collect();
+        leads.sort_unstable();
+        let first_forgotten = leads.iter().nth_back(MAX_FAIRNESS_KEYS / 2);
+        let max_lead = first_forgotten.copied().unwrap_or(0);
+
+        for clock in &mut clocks {
+            clock.forget(max_lead);
+        }
+        inner.fairness_keys = clocks.iter().map(|clock| clock.key_count()).sum();
+    }
+
     /// Records that a subqueue had no rows when the driver started.
     pub(crate) fn skip_initial_read(&self, subqueue: Subqueue) {
         let mut inner = self.inner.lock();
-        inner.knows_finish_tags |= subqueue == Subqueue::Keyed;
+        if subqueue == Subqueue::Keyed {
+            inner.knows_finish_tags = true;
+        }
         if !inner.has_dropped_tasks[subqueue as usize] {
             inner.initial.subqueue(subqueue).skip_initial_read();
             for queue in inner.queues.values_mut() {
@@ -361,8 +316,9 @@ impl<M> TaskQueues<M> {
     ) -> T {
         let (result, new_keys) = self.change(name, |queue| {
             let clock = queue.ready.virtual_clocks.entry(priority).or_default();
-            let keys = clock.key_count();
-            (change(clock), clock.key_count() - keys)
+            let keys_before = clock.key_count();
+            let result = change(clock);
+            (result, clock.key_count() - keys_before)
         });
         self.inner.lock().fairness_keys += new_keys;
         result
@@ -376,11 +332,11 @@ impl<M> TaskQueues<M> {
         weight: f32,
     ) -> Option<FinishTag> {
         let knows_finish_tags = self.inner.lock().knows_finish_tags;
-        knows_finish_tags.then(|| {
-            self.change_virtual_clock(&task.queue, task.priority, |clock| {
-                clock.assign(key_hash, weight)
-            })
-        })
+        if !knows_finish_tags {
+            return None;
+        }
+        let assign = |clock: &mut VirtualClock| clock.assign(key_hash, weight);
+        Some(self.change_virtual_clock(&task.queue, task.priority, assign))
     }
 
     /// Reads stored tasks until the first task of a queue is known, and reserves the permits of its rate limit.
@@ -393,21 +349,14 @@ impl<M> TaskQueues<M> {
         };
         let _guard = reading.lock().await;
 
-        while let Some((subqueue, cursors)) = self.change(name, |queue| {
-            queue.ready.unread_subqueue().map(|subqueue| {
-                (
-                    subqueue,
-                    queue.ready.subqueue(subqueue).begin_read(|_| true),
-                )
-            })
-        }) {
-            let pages = read_pages(
-                &*self.shard.store,
-                &self.rows.queue_list(name, subqueue),
-                cursors,
-                None,
-            )
-            .await?;
+        let begin_read = |queue: &mut TaskQueue<M>| {
+            let subqueue = queue.ready.unread_subqueue()?;
+            let cursors = queue.ready.subqueue(subqueue).begin_read(|_| true);
+            Some((subqueue, cursors))
+        };
+        while let Some((subqueue, cursors)) = self.change(name, begin_read) {
+            let list = self.rows.queue_list(name, subqueue);
+            let pages = read_pages(&*self.shard.store, &list, cursors, None).await?;
             self.change(name, |queue| {
                 queue.ready.subqueue(subqueue).finish_read(pages)
             });
@@ -419,187 +368,6 @@ impl<M> TaskQueues<M> {
             self.change(name, |queue| queue.permits.grant(&rate, wait));
         }
         Ok(())
-    }
-
-    /// Takes up to `max` tasks for a worker. If no task can be taken and `may_wait` is true, the worker is
-    /// added to the queue's pollers. The memory for the tasks counts towards the current call.
-    pub(crate) fn poll(
-        &self,
-        name: &str,
-        worker: &str,
-        max: usize,
-        may_wait: bool,
-    ) -> Result<PollResult<M>> {
-        self.change(name, |queue| {
-            let mut taken = Vec::new();
-            let mut total_bytes = 0_u64;
-            while let Some((_, WindowEntry { size_bytes, .. })) = queue.ready.first() {
-                total_bytes += size_bytes;
-                let is_too_much = !taken.is_empty() && total_bytes > MAX_BATCH_BYTES;
-                if taken.len() >= max || is_too_much || !queue.permits.take() {
-                    break;
-                }
-                match charge_tasks(&CallMemory::current(), size_bytes).inspect_err(|_| queue.permits.refund())
-                {
-                    Ok(()) => taken.extend(queue.ready.pop(self.rows)),
-                    Err(error) if taken.is_empty() => return Err(error),
-                    Err(_) => break,
-                }
-            }
-
-            if !taken.is_empty() || !may_wait {
-                return Ok(PollResult::Ready(taken));
-            }
-            queue.pollers.remove_closed();
-            if queue.pollers.len() >= MAX_POLLERS {
-                return Err(Error::overloaded(format!(
-                    "too many workers are waiting on queue {}; let each worker request more tasks at once",
-                    name.escape_debug()
-                )));
-            }
-            Ok(PollResult::Wait(queue.pollers.wait(worker, max)))
-        })
-    }
-
-    /// Ends a waiting poll. It still receives the tasks that are already being dispatched to it.
-    pub(crate) fn end_poll(&self, queue: &str, polled: &PolledTasks<M>) {
-        self.change(queue, |queue| queue.pollers.end(polled));
-    }
-
-    /// Returns a receiver that resolves when a task can be taken from a queue. It fails when the driver stops.
-    ///
-    /// A queue has at most 4,096 watchers. When this limit is reached, the oldest watcher is
-    /// dropped, because its worker may have disconnected unnoticed.
-    pub(crate) fn watch(&self, queue: &str) -> oneshot::Receiver<()> {
-        let (send, receive) = oneshot::channel();
-        self.change(queue, |queue| {
-            if queue.ready.first().is_some() && queue.permits.delay().is_none() {
-                // Can't fail: the receiver exists.
-                let _ = send.send(());
-                return;
-            }
-            queue.watchers.retain(|watcher| !watcher.is_closed());
-            if queue.watchers.len() >= MAX_POLLERS {
-                queue.watchers.pop_front();
-            }
-            queue.watchers.push_back(send);
-        });
-        receive
-    }
-
-    pub(crate) fn offer(self: &Arc<Self>, poller: Poller<M>) -> TaskOffer<M> {
-        TaskOffer {
-            queues: self.clone(),
-            poller,
-            is_used: false,
-        }
-    }
-
-    /// Returns a waiting worker for a task that has just become ready, so that the task can be dispatched
-    /// without being queued. Returns `None` if no worker is waiting, if the rate limit is reached, or if
-    /// other tasks are queued, because they come first.
-    pub fn waiting_offer(self: &Arc<Self>, name: &str, size_bytes: u64) -> Option<TaskOffer<M>> {
-        let poller = self.change(name, |queue| {
-            if queue.ready.may_have_tasks() {
-                None
-            } else {
-                queue.take_poller(name, size_bytes)
-            }
-        });
-        Some(self.offer(poller?))
-    }
-
-    /// Like [`waiting_offer`](Self::waiting_offer), for a worker that asks for a task together with its report about
-    /// the previous one.
-    pub fn direct_offer(
-        self: &Arc<Self>,
-        name: &str,
-        worker: &str,
-        send: &mpsc::UnboundedSender<M>,
-    ) -> Option<TaskOffer<M>> {
-        let is_admitted = self.change(name, |queue| {
-            !queue.ready.may_have_tasks() && queue.permits.take()
-        });
-        is_admitted.then(|| self.offer(Poller::direct(name, worker, send)))
-    }
-
-    /// Pairs ready tasks with waiting workers, and notifies the watchers of queues that still have a task to take.
-    pub(crate) fn match_pollers(&self) -> TaskMatches<M> {
-        let inner = &mut *self.inner.lock();
-        let mut matches = TaskMatches {
-            pairs: Vec::new(),
-            unread: Vec::new(),
-            delay: None,
-        };
-        for (name, queue) in inner
-            .queues
-            .iter_mut()
-            .filter(|(_, queue)| queue.has_waiters())
-        {
-            inner.size_bytes -= queue.ready.size_bytes();
-            let mut delay = queue.permits.delay();
-            while delay.is_none()
-                && let Some((_, first)) = queue.ready.first()
-                && let Some(poller) = queue.take_poller(name, first.size_bytes)
-            {
-                matches
-                    .pairs
-                    .extend(queue.ready.pop(self.rows).map(|task| (task, poller)));
-                delay = queue.permits.delay();
-            }
-            inner.size_bytes += queue.ready.size_bytes();
-
-            // Tasks may be left. They wait for a read, for the rate limit, or for a worker.
-            if !queue.ready.may_have_tasks() {
-                continue;
-            }
-            if queue.must_read() {
-                if Arc::strong_count(&queue.reading) == 1 {
-                    matches.unread.push((name.clone(), queue.reading.clone()));
-                }
-                delay = Some(Backoff::REQUEST.steady_delay());
-            }
-            if let Some(delay) = delay {
-                matches.delay = Some(delay.min(matches.delay.unwrap_or(delay)));
-            } else {
-                for watcher in queue.watchers.drain(..) {
-                    // The worker may have disconnected.
-                    let _ = watcher.send(());
-                }
-            }
-        }
-        matches
-    }
-
-    /// Waits until ready tasks can be paired with waiting workers, and returns the pairs.
-    pub(crate) async fn next_matches(self: &Arc<Self>) -> Vec<(QueuedTask, Poller<M>)>
-    where
-        M: Send + 'static,
-    {
-        loop {
-            let TaskMatches {
-                pairs,
-                unread,
-                delay,
-            } = self.match_pollers();
-            // A slow read must not delay the other queues.
-            for (name, reading) in unread {
-                let queues = self.clone();
-                spawn(async move {
-                    if let Err(error) = queues.read_next(&name).await {
-                        tracing::debug!(%error, "can't read the next tasks; retrying");
-                        tokio::time::sleep(Backoff::BACKGROUND.steady_delay()).await;
-                    }
-                    drop(reading);
-                    queues.match_possible.notify_one();
-                });
-            }
-            match delay {
-                _ if !pairs.is_empty() => return pairs,
-                Some(delay) => _ = timeout(delay, self.match_possible.notified()).await,
-                None => self.match_possible.notified().await,
-            }
-        }
     }
 
     /// Returns the number of a queue's tasks that are in memory.
@@ -625,27 +393,22 @@ impl<M> TaskQueues<M> {
     /// Returns the rates of a queue, without its backlog.
     pub fn rates(&self, queue: &str, now_ms: u64) -> QueueStats {
         let inner = self.inner.lock();
-        let meters = inner
-            .queues
-            .get(queue)
-            .into_iter()
-            .flat_map(|queue| &queue.meters);
-        QueueStats(
-            meters
-                .map(|(priority, meter)| (*priority, meter.rates(now_ms)))
-                .collect(),
-        )
+        let mut stats = QueueStats::default();
+        if let Some(queue) = inner.queues.get(queue) {
+            for (priority, meter) in &queue.meters {
+                stats.0.insert(*priority, meter.rates(now_ms));
+            }
+        }
+        stats
     }
 
     /// Sets or removes the rate limit of a queue.
     pub fn set_limit(&self, name: &str, rate: Option<QueueRate>) {
-        let is_same = self
-            .inner
-            .lock()
-            .queues
-            .get(name)
-            .and_then(|queue| queue.permits.rate())
-            == rate.as_ref();
+        let is_same = {
+            let inner = self.inner.lock();
+            let queue = inner.queues.get(name);
+            queue.and_then(|queue| queue.permits.rate()) == rate.as_ref()
+        };
         if !is_same {
             self.change(name, |queue| queue.permits.set_rate(rate));
         }

@@ -58,13 +58,12 @@ impl QueuePermits {
     }
 
     pub fn set_rate(&mut self, rate: Option<QueueRate>) {
-        // A reservation at a lower rate may lie far in the future.
-        match rate
-            .as_ref()
-            .filter(|rate| rate.tasks_per_s <= self.reserved_per_s)
-        {
-            Some(rate) => self.count = self.count.min(rate.permits_per_reservation()),
-            None => *self = Self::default(),
+        match &rate {
+            Some(rate) if rate.tasks_per_s <= self.reserved_per_s => {
+                self.count = self.count.min(rate.permits_per_reservation());
+            }
+            // The limit was raised or removed. Give up the reservation, which may lie far in the future.
+            _ => *self = Self::default(),
         }
         self.rate = rate;
     }
@@ -98,13 +97,17 @@ impl QueuePermits {
 
     /// Counts one task. Returns false if no further task is permitted now.
     pub fn take(&mut self) -> bool {
-        let is_permitted = self.delay().is_none();
-        self.count = self.count.saturating_sub(is_permitted.into());
-        is_permitted
+        if self.delay().is_some() {
+            return false;
+        }
+        self.count = self.count.saturating_sub(1);
+        true
     }
 
     pub fn refund(&mut self) {
-        self.count = self.count.saturating_add(self.rate.is_some().into());
+        if self.rate.is_some() {
+            self.count = self.count.saturating_add(1);
+        }
     }
 
     pub fn is_throttled(&self) -> bool {

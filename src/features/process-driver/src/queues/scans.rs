@@ -1,4 +1,7 @@
 //! The work that reads all rows of queues: counting backlogs, and recovering the finish tags of fairness keys.
+//!
+//! The *backlog* of a queue is its ready tasks. A queue that is completely in memory is counted there. For the others,
+//! the metrics use the last *backlog scan*, which reads the task rows of the whole shard in the background.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -38,6 +41,7 @@ pub struct BacklogScan {
 impl<M> TaskQueues<M> {
     /// Returns pages with the keys in `ranges`. Each has its own timestamp, so that a scan may take any time.
     fn scan(&self, mut ranges: Vec<KeyRange>) -> BoxStream<'static, Result<Vec<Bytes>>> {
+        // `ranges` is a stack, with the next range on top.
         ranges.reverse();
         let pages = stream::try_unfold(
             (self.shard.store.clone(), ranges),
@@ -45,12 +49,18 @@ impl<M> TaskQueues<M> {
                 let at = store.now().await?;
                 let mut keys = Vec::new();
                 while keys.len() < PAGE_ROWS && !ranges.is_empty() {
-                    let mut range = ranges.pop();
-                    let rows = store.next_page(&mut range, at, PAGE_ROWS).await?;
-                    keys.extend(rows.into_iter().flatten().map(|(key, _)| key));
-                    ranges.extend(range);
+                    let mut rest = ranges.pop();
+                    if let Some(rows) = store.next_page(&mut rest, at, PAGE_ROWS).await? {
+                        keys.extend(rows.into_iter().map(|(key, _)| key));
+                    }
+                    if let Some(rest) = rest {
+                        ranges.push(rest);
+                    }
                 }
-                Result::Ok((!keys.is_empty()).then_some((keys, (store, ranges))))
+                if keys.is_empty() {
+                    return Result::Ok(None);
+                }
+                Ok(Some((keys, (store, ranges))))
             },
         );
         pages.boxed()
@@ -58,20 +68,19 @@ impl<M> TaskQueues<M> {
 
     /// Returns pages with the keys of a queue's rows.
     pub(crate) fn scan_queue(&self, name: &str) -> BoxStream<'static, Result<Vec<Bytes>>> {
-        let is_empty = |subqueue| {
-            self.change(name, |queue| {
-                queue.ready.subqueue(subqueue).lower_bound().is_none()
-            })
-        };
-        // The tasks that wait in a preferred queue have unkeyed rows here.
-        let subqueues = Subqueue::ALL
-            .into_iter()
-            .filter(|subqueue| *subqueue == Subqueue::Unkeyed || !is_empty(*subqueue));
-        self.scan(
-            subqueues
-                .flat_map(|subqueue| self.shard.ranges(&self.rows.queue_list(name, subqueue)))
-                .collect(),
-        )
+        // Always read the unkeyed rows: a task that waits in a preferred queue has its row here, but isn't in the window.
+        let unkeyed_list = self.rows.queue_list(name, Subqueue::Unkeyed);
+        let mut ranges = self.shard.ranges(&unkeyed_list);
+
+        let may_have_keyed_tasks = self.change(name, |queue| {
+            let window = queue.ready.subqueue(Subqueue::Keyed);
+            window.lower_bound().is_some()
+        });
+        if may_have_keyed_tasks {
+            let keyed_list = self.rows.queue_list(name, Subqueue::Keyed);
+            ranges.extend(self.shard.ranges(&keyed_list));
+        }
+        self.scan(ranges)
     }
 
     /// Reads the finish tags of all stored tasks. Until then, new tasks get none.
@@ -102,31 +111,29 @@ impl<M> TaskQueues<M> {
 
     /// Returns the backlog of a queue, without its rates.
     pub async fn backlog(&self, name: &str) -> Result<QueueStats> {
-        let large = || {
-            let counted = self
-                .inner
-                .lock()
-                .backlog_scan
-                .backlogs
-                .as_ref()?
-                .get(name)
-                .cloned();
-            counted.filter(|stats| stats.total().count > MAX_RECOUNTED_TASKS)
-        };
-        if let Some(stats) = self
-            .change(name, |queue| queue.ready.backlog())
-            .or_else(large)
+        if let Some(stats) = self.change(name, |queue| queue.ready.backlog()) {
+            return Ok(stats);
+        }
+        if let Some(stats) = self.scanned_backlog(name)
+            && stats.total().count > MAX_RECOUNTED_TASKS
         {
             return Ok(stats);
         }
+
         let mut pages = self.scan_queue(name);
         let mut stats = QueueStats::default();
         while let Some(keys) = pages.try_next().await? {
-            keys.iter()
-                .filter_map(|key| parse_task_key(key))
-                .for_each(|(_, task)| stats.count(&task));
+            for (_, task) in keys.iter().filter_map(|key| parse_task_key(key)) {
+                stats.count(&task);
+            }
         }
         Ok(stats)
+    }
+
+    /// Returns the backlog of a queue according to the last backlog scan.
+    fn scanned_backlog(&self, name: &str) -> Option<QueueStats> {
+        let inner = self.inner.lock();
+        inner.backlog_scan.backlogs.as_ref()?.get(name).cloned()
     }
 
     async fn count_all(&self) -> Result<HashMap<String, QueueStats>> {
@@ -136,10 +143,8 @@ impl<M> TaskQueues<M> {
             for (name, task) in keys.iter().filter_map(|key| parse_task_key(key)) {
                 let has_capacity =
                     backlogs.len() < MAX_SCANNED_QUEUES || backlogs.contains_key(name);
-                backlogs
-                    .entry(if has_capacity { name } else { "" }.to_owned())
-                    .or_default()
-                    .count(&task);
+                let name = if has_capacity { name } else { "" };
+                backlogs.entry(name.to_owned()).or_default().count(&task);
             }
         }
         Ok(backlogs)
@@ -155,7 +160,7 @@ impl<M: Send + 'static> TaskQueues<M> {
         let inner = &mut *self.inner.lock();
         let backlog_scan = &mut inner.backlog_scan;
         let is_needed =
-            !(backlog_scan.is_current || backlog_scan.is_running || inner.initial.is_complete());
+            !backlog_scan.is_current && !backlog_scan.is_running && !inner.initial.is_complete();
         if is_needed && backlog_scan.next_at.is_none_or(|at| at <= Instant::now()) {
             backlog_scan.is_current = true;
             backlog_scan.is_running = true;
@@ -166,16 +171,18 @@ impl<M: Send + 'static> TaskQueues<M> {
             });
         }
 
-        // A queue that is completely in memory has more recent numbers than the scan.
         let mut backlogs = backlog_scan.backlogs.clone().unwrap_or_default();
         // The queues that were counted together may be in memory by now, where their changes go unnoticed.
-        backlog_scan.is_current &= !backlogs.contains_key("");
-        backlogs.extend(
-            inner
-                .queues
-                .iter()
-                .filter_map(|(name, queue)| Some((name.clone(), queue.ready.backlog()?))),
-        );
+        if backlogs.contains_key("") {
+            backlog_scan.is_current = false;
+        }
+
+        // A queue that is completely in memory has more recent numbers than the scan.
+        for (name, queue) in &inner.queues {
+            if let Some(stats) = queue.ready.backlog() {
+                backlogs.insert(name.clone(), stats);
+            }
+        }
         backlogs
     }
 
@@ -183,16 +190,19 @@ impl<M: Send + 'static> TaskQueues<M> {
         let began = Instant::now();
         let counted = self.count_all().await;
         let backlog_scan = &mut self.inner.lock().backlog_scan;
-        backlog_scan.backlogs = counted
-            .inspect_err(|error| tracing::debug!(%error, "can't count the ready tasks"))
-            .ok();
-        backlog_scan.is_current &= backlog_scan.backlogs.is_some();
-        backlog_scan.is_running = false;
-        let factor = if backlog_scan.backlogs.is_some() {
-            SCAN_PAUSE_FACTOR
-        } else {
-            0
+        let pause = match counted {
+            Ok(backlogs) => {
+                backlog_scan.backlogs = Some(backlogs);
+                MIN_SCAN_PAUSE.max(began.elapsed() * SCAN_PAUSE_FACTOR)
+            }
+            Err(error) => {
+                tracing::debug!(%error, "can't count the ready tasks");
+                backlog_scan.backlogs = None;
+                backlog_scan.is_current = false;
+                MIN_SCAN_PAUSE
+            }
         };
-        backlog_scan.next_at = Some(Instant::now() + MIN_SCAN_PAUSE.max(began.elapsed() * factor));
+        backlog_scan.is_running = false;
+        backlog_scan.next_at = Some(Instant::now() + pause);
     }
 }

@@ -299,28 +299,31 @@ impl<'d> SagaMachine<'d> {
 
     fn fail(&mut self, token: TaskToken, failure: Failure) -> Result<(), TransitionError> {
         self.task_def(token.task)?;
-        let ended = self
-            .state
-            .task(token.task)
-            .filter(|task| task.fence == token.fence);
-        let has_failed = |task: &TaskState| {
-            matches!(
-                task.status,
-                TaskStatus::Backoff | TaskStatus::Ready | TaskStatus::Failed
-            )
-        };
-        let is_same = |known: &Failure| {
-            *known == failure || *known == exceeded_schedule_to_close(failure.clone())
-        };
-        if ended.is_some_and(|task| has_failed(task) && task.failure.as_ref().is_some_and(is_same))
-        {
-            // The worker has sent the same report before.
+        if self.is_repeated_failure(token, &failure) {
             return Err(TransitionError::NoChange);
         }
         self.check_current(token)?;
         self.end_attempt(token.task, failure);
         self.advance();
         Ok(())
+    }
+
+    /// Whether the worker has sent the same report before.
+    fn is_repeated_failure(&self, token: TaskToken, failure: &Failure) -> bool {
+        let Some(task) = self.state.task(token.task) else {
+            return false;
+        };
+        let Some(recorded) = &task.failure else {
+            return false;
+        };
+        let has_failed = matches!(
+            task.status,
+            TaskStatus::Backoff | TaskStatus::Ready | TaskStatus::Failed
+        );
+        if task.fence != token.fence || !has_failed {
+            return false;
+        }
+        recorded == failure || *recorded == exceeded_schedule_to_close(failure.clone())
     }
 
     /// Ends a failed attempt. The task backs off before the next one, or fails permanently.
@@ -336,8 +339,9 @@ impl<'d> SagaMachine<'d> {
             return;
         };
         // A transaction that was not committed had no effect, whatever its worker reports.
-        task.outcome_unknown |=
-            at.kind == TaskKind::Action && !failure.did_nothing && !task_def.is_txn;
+        if at.kind == TaskKind::Action && !failure.did_nothing && !task_def.is_txn {
+            task.outcome_unknown = true;
+        }
 
         // The next attempt is too late if it would begin after `schedule_to_close_ms`, not counting a current pause.
         let attempt_since_retry = task
@@ -357,13 +361,11 @@ impl<'d> SagaMachine<'d> {
             || task_def.retry.final_kinds.contains(&failure.kind)
             || task.is_exhausted(&task_def.retry)
             || is_halted;
-        let failure = if is_late && !is_final {
-            exceeded_schedule_to_close(failure)
-        } else {
-            failure
-        };
-        if is_final || is_late {
+        if is_final {
             return self.fail_task(at, failure);
+        }
+        if is_late {
+            return self.fail_task(at, exceeded_schedule_to_close(failure));
         }
 
         task.step(TaskEvent::FailAttempt);
@@ -489,10 +491,10 @@ impl<'d> SagaMachine<'d> {
     fn taken_over(&mut self) -> Result<(), TransitionError> {
         let now_ms = self.now_ms;
         let running: Vec<_> = self.state.running(self.definition).collect();
-        for (token, task_def) in running
-            .into_iter()
-            .filter(|(_, it)| it.timeouts.heartbeat_ms.is_some())
-        {
+        for (token, task_def) in running {
+            if task_def.timeouts.heartbeat_ms.is_none() {
+                continue;
+            }
             let task = self.task_mut(token.task)?;
             task.due_ms = task
                 .due_ms
@@ -505,16 +507,14 @@ impl<'d> SagaMachine<'d> {
     fn start_committed(&mut self) -> Result<(), TransitionError> {
         let delay_ms = self.now_ms.saturating_sub(self.state.created_ms);
         let postpone = |at_ms: &mut u64| *at_ms = at_ms.saturating_add(delay_ms);
-        self.state.deadline_ms.iter_mut().for_each(postpone);
+        if let Some(deadline_ms) = &mut self.state.deadline_ms {
+            postpone(deadline_ms);
+        }
         let actions = self.state.steps.iter_mut().map(|step| &mut step.action);
         for task in actions.filter(|task| task.status != TaskStatus::Idle) {
-            [
-                &mut task.scheduled_ms,
-                &mut task.started_ms,
-                &mut task.due_ms,
-            ]
-            .into_iter()
-            .for_each(postpone);
+            postpone(&mut task.scheduled_ms);
+            postpone(&mut task.started_ms);
+            postpone(&mut task.due_ms);
         }
         self.change.must_store = true;
         Ok(())

@@ -26,6 +26,10 @@ const TASK_OVERHEAD_BYTES: u64 = 1_024;
 /// A task's number consists of its step, and this many bits for its kind.
 const KIND_BITS: u32 = 8;
 
+fn number_of_task(task: TaskRef) -> u64 {
+    ((task.step as u64) << KIND_BITS) | task.kind as u64
+}
+
 pub fn task_with_number(number: u64) -> Option<TaskRef> {
     let kind = TaskKind::ALL
         .into_iter()
@@ -38,18 +42,18 @@ pub fn task_with_number(number: u64) -> Option<TaskRef> {
 
 /// Returns the ready tasks of a saga with their numbers. A retry waits behind the tasks that are older than its last attempt.
 pub fn ready_tasks(state: &SagaState, definition: &Definition) -> Vec<(u64, ReadyTask)> {
-    let ready = state.ready(definition).map(|(at, call)| {
+    let ready = state.ready(definition).map(|(task_ref, call)| {
         let task = ReadyTask {
             queue: call.queue.clone(),
             preferred_queue: None,
             finish_tag: None,
             priority: state.priority,
             ready_ms: state
-                .task(at)
+                .task(task_ref)
                 .map_or(0, |task| task.scheduled_ms.max(task.started_ms)),
             size_bytes: state.payload_bytes() + TASK_OVERHEAD_BYTES,
         };
-        (((at.step as u64) << KIND_BITS) | at.kind as u64, task)
+        (number_of_task(task_ref), task)
     });
     ready.collect()
 }
@@ -206,13 +210,15 @@ impl CachedSaga {
 
     /// Applies a prepared transition to this copy, and returns the writes that store it.
     pub fn finish(&mut self, Transition { state, change }: Transition) -> Vec<TxnWrite> {
-        let start = std::mem::take(&mut self.started_by_txn).then(|| committed_start_key(&self.id));
-        let consumed = self
-            .committed_steps
-            .drain(..)
-            .map(|(key, _)| key)
-            .chain(start);
-        let mut writes: Vec<_> = consumed.map(|key| TxnWrite::Delete { key }).collect();
+        // Delete the rows of users' transactions, which `prepare` has applied.
+        let mut writes = Vec::new();
+        for (key, _) in self.committed_steps.drain(..) {
+            writes.push(TxnWrite::Delete { key });
+        }
+        if std::mem::take(&mut self.started_by_txn) {
+            let key = committed_start_key(&self.id);
+            writes.push(TxnWrite::Delete { key });
+        }
         if change.must_store || !writes.is_empty() {
             writes.extend(transition_writes(
                 &self.id,
@@ -223,12 +229,11 @@ impl CachedSaga {
             ));
         }
         // A copy doesn't keep the whole message of the request in memory.
-        self.payloads.outputs.extend(
-            change
+        for (step, output) in &change.outputs {
+            self.payloads
                 .outputs
-                .iter()
-                .map(|(step, output)| (*step, Bytes::copy_from_slice(output))),
-        );
+                .insert(*step, Bytes::copy_from_slice(output));
+        }
         self.replaced = Some(std::mem::replace(&mut self.state, state));
         writes
     }

@@ -5,7 +5,7 @@
 //! | `catalogue`, `definition_cache` | definitions in the system shard, and this node's cache of them |
 //! | `cached` | the copy of a saga in memory, its timer and its ready tasks |
 //! | `wire` | conversions to protobuf |
-//! | `reader` | reading sagas, on any replica |
+//! | `reader`, `listing` | reading one saga, and lists of sagas and schedules, on any replica |
 //! | `engine`, `engines` | the engine of one shard, and all engines of this node |
 //! | `transition`, `start` | applying one event to a saga; starting a saga |
 //! | `outbox` | messages between parent and child sagas |
@@ -24,6 +24,7 @@ mod engine;
 mod engines;
 mod feature;
 mod injected_bugs;
+mod listing;
 mod outbox;
 mod permissions;
 mod process;

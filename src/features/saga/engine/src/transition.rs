@@ -10,6 +10,9 @@
 //!     +-- committed at 120: send the reply and w's task
 //!     +-- conflict:         read the saga again and start over
 //! ```
+//!
+//! A task that is dispatched in the transition that makes it ready is a *sync match*. A saga has *settled* once it has
+//! ended and has delivered all its messages.
 
 use tokio::sync::mpsc;
 
@@ -27,8 +30,20 @@ use kvorum_types::{Error, ReadAt, Result};
 
 /// The tasks that a transition dispatches, with the workers that receive them.
 pub type SyncMatches = Vec<(TaskRef, TaskOffer<v1::SagaTask>)>;
-/// A worker that asks for a task together with its report, and the channel for this task.
-type NextTask<'r> = Option<(&'r v1::SagaPoll, &'r mpsc::UnboundedSender<v1::SagaTask>)>;
+
+/// A worker that asks for its next task together with its report about the previous one.
+#[derive(Clone, Copy)]
+pub struct NextTask<'r> {
+    poll: &'r v1::SagaPoll,
+    send: &'r mpsc::UnboundedSender<v1::SagaTask>,
+}
+
+/// The result of one attempt of a transition.
+struct EventOutcome {
+    /// Why the event was rejected, if it was.
+    rejection: Option<TransitionError>,
+    sync_matches: SyncMatches,
+}
 
 impl SagaEngine {
     /// Applies an event to a saga.
@@ -53,59 +68,78 @@ impl SagaEngine {
     ) -> Result<v1::SagaUpdateReply> {
         self.check_in_shard(id)?;
         let (send, mut tasks) = mpsc::unbounded_channel();
-        let next = next.as_ref().map(|poll| (poll, &send));
+        let next = next.as_ref().map(|poll| NextTask { poll, send: &send });
         let (error, process) = self
             .transition(id, Freshness::Cached, &|_| Some(&event), next)
             .await?;
         let mut reply = self.reply(id, &process, &event, error).await;
-        match (&mut reply, tasks.try_recv().ok()) {
-            (Err(_), Some(task)) => self.driver.return_task(task),
-            (Ok(reply), task) => reply.next_task = task,
-            (Err(_), None) => {}
+        if let Ok(next_task) = tasks.try_recv() {
+            match &mut reply {
+                Ok(reply) => reply.next_task = Some(next_task),
+                Err(_) => self.driver.return_task(next_task),
+            }
         }
         reply
     }
 
-    /// Applies the event that `event_for` returns. Returns why the event was rejected, if it was.
+    /// Applies the event that `event_for` chooses for the saga's current state, and commits the change. Returns why the
+    /// event was rejected, if it was, and the saga, which is still locked.
     pub(crate) async fn transition<'e>(
         &self,
         id: &str,
         freshness: Freshness,
         event_for: &(dyn Fn(&CachedSaga) -> Option<&'e SagaEvent> + Sync),
-        next: NextTask<'_>,
+        next: Option<NextTask<'_>>,
     ) -> Result<(Option<TransitionError>, LockedProcess<'_, Self>)> {
+        // The driver calls this again after each conflict.
         let mut operation = |saga: &mut Option<CachedSaga>| {
-            let rejected = |error| (ProcessChange::default(), (Some(error), Vec::new()));
-            let (Some(event), Some(saga)) = (saga.as_ref().and_then(event_for), saga) else {
-                return rejected(TransitionError::NoChange);
-            };
-            let now_ms = self.driver.clock.now_ms();
-            if saga.state.is_settled() {
-                let error = apply(&saga.state, &saga.definition, now_ms, event.clone()).err();
-                return rejected(error.unwrap_or(TransitionError::NoChange));
+            if let Some(saga) = saga
+                && let Some(event) = event_for(saga)
+            {
+                return self.compute_change(saga, event, next);
             }
-
-            let (mut transition, error) = saga.prepare(event, now_ms);
-            let sync_matches = self.dispatch_ready(&mut transition, &saga.definition, now_ms, next);
-
-            // A caller must not be told of a rejection that is based on an outdated copy.
-            let may_be_stale = error.is_none() || !has_caller(event);
-            (
-                ProcessChange {
-                    writes: saga.finish(transition),
-                    tasks: None,
-                    may_be_stale,
-                },
-                (error, sync_matches),
-            )
+            rejected(TransitionError::NoChange)
         };
 
-        let ((error, sync_matches), mut process) = self
+        let (outcome, mut process) = self
             .driver
             .change(&open_key(id), freshness, &mut operation)
             .await?;
-        self.notify(id, &mut process, sync_matches);
-        Ok((error, process))
+        self.notify(id, &mut process, outcome.sync_matches);
+        Ok((outcome.rejection, process))
+    }
+
+    /// Applies an event to the copy in memory, and returns the change to commit.
+    fn compute_change(
+        &self,
+        saga: &mut CachedSaga,
+        event: &SagaEvent,
+        next: Option<NextTask<'_>>,
+    ) -> (ProcessChange, EventOutcome) {
+        let now_ms = self.driver.clock.now_ms();
+        if saga.state.is_settled() {
+            // The saga no longer changes. The state machine is only asked for the reason.
+            let error = apply(&saga.state, &saga.definition, now_ms, event.clone()).err();
+            return rejected(error.unwrap_or(TransitionError::NoChange));
+        }
+
+        let (mut transition, rejection) = saga.prepare(event, now_ms);
+        let sync_matches = self.dispatch_ready(&mut transition, &saga.definition, now_ms, next);
+
+        // A caller must not be told of a rejection that is based on an outdated copy.
+        let may_be_stale = rejection.is_none() || !has_caller(event);
+        let change = ProcessChange {
+            writes: saga.finish(transition),
+            tasks: None,
+            may_be_stale,
+        };
+        (
+            change,
+            EventOutcome {
+                rejection,
+                sync_matches,
+            },
+        )
     }
 
     /// Dispatches ready tasks to the worker `next` and to waiting workers as part of this transition. This
@@ -115,18 +149,25 @@ impl SagaEngine {
         transition: &mut Transition,
         definition: &Definition,
         now_ms: u64,
-        mut next: NextTask<'_>,
+        mut next: Option<NextTask<'_>>,
     ) -> SyncMatches {
         let queues = &self.driver.queues;
         let mut sync_matches = Vec::new();
         for (number, ready) in ready_tasks(&transition.state, definition) {
-            let offer = next
-                .take_if(|(poll, _)| poll.queue == ready.queue)
-                .and_then(|(poll, send)| queues.direct_offer(&poll.queue, &poll.worker, send))
-                .or_else(|| queues.waiting_offer(&ready.queue, ready.size_bytes));
-            let Some((task, offer)) = task_with_number(number).zip(offer) else {
+            // The reporting worker comes first, but gets at most one task.
+            let mut offer = None;
+            if let Some(NextTask { poll, send }) = next
+                && poll.queue == ready.queue
+            {
+                next = None;
+                offer = queues.direct_offer(&poll.queue, &poll.worker, send);
+            }
+            let offer = offer.or_else(|| queues.waiting_offer(&ready.queue, ready.size_bytes));
+            let Some(offer) = offer else { continue };
+            let Some(task) = task_with_number(number) else {
                 continue;
             };
+
             let event = SagaEvent::Dispatch {
                 task,
                 worker: offer.worker().to_owned(),
@@ -146,21 +187,24 @@ impl SagaEngine {
         sync_matches: SyncMatches,
     ) {
         let Some(saga) = &mut process.state else {
-            return self
-                .end_waiters
+            // The saga doesn't exist, so those who wait for its end must read it again.
+            self.end_waiters
                 .notify(&open_key(id), true, &ReadAt::Latest);
+            return;
         };
         saga.replaced = None;
+
         let dispatched_at = (self.driver.clock.now_ms(), process.as_of);
-        for (at, offer) in sync_matches {
-            if let Some(task) = task_to_proto(saga, at, dispatched_at) {
+        for (task_ref, offer) in sync_matches {
+            if let Some(task) = task_to_proto(saga, task_ref, dispatched_at) {
                 self.driver.send_task(task, offer);
             }
         }
+
         if saga.state.is_settled() {
             let key = open_key(id);
-            self.expiries
-                .move_stored(&key, None, Some(expires_ms(&saga.state, &saga.definition)));
+            let delete_at_ms = expires_ms(&saga.state, &saga.definition);
+            self.expiries.move_stored(&key, None, Some(delete_at_ms));
             self.end_waiters
                 .notify(&key, true, &ReadAt::Snapshot(process.as_of));
         }
@@ -187,6 +231,7 @@ impl SagaEngine {
             SagaEvent::Complete { token, .. }
                 if reply.no_change && token.task.kind == TaskKind::Action =>
             {
+                // The copy of a settled saga may not have its outputs.
                 let payloads = if saga.state.is_settled() {
                     &read_payloads(
                         &self.rows,
@@ -209,6 +254,14 @@ impl SagaEngine {
         }
         Ok(reply)
     }
+}
+
+fn rejected(error: TransitionError) -> (ProcessChange, EventOutcome) {
+    let outcome = EventOutcome {
+        rejection: Some(error),
+        sync_matches: Vec::new(),
+    };
+    (ProcessChange::default(), outcome)
 }
 
 /// Returns whether an event had already been applied. Fails if it was rejected for another reason.

@@ -24,12 +24,8 @@ fn marks(search: &SearchPlan, words: &[String]) -> Vec<u32> {
     let mut marks = vec![0; words.len()];
     for (bit, phrase) in search.required.iter().enumerate() {
         for (start, window) in words.windows(phrase.0.len()).enumerate() {
-            if phrase
-                .0
-                .iter()
-                .zip(window)
-                .all(|(wanted, word)| wanted.matches(word))
-            {
+            let mut pairs = phrase.0.iter().zip(window);
+            if pairs.all(|(wanted, word)| wanted.matches(word)) {
                 for mark in &mut marks[start..start + window.len()] {
                     *mark |= 1 << bit;
                 }
@@ -42,25 +38,30 @@ fn marks(search: &SearchPlan, words: &[String]) -> Vec<u32> {
 /// Returns the number of distinct phrases in the best window, and its words. The matches are in its middle.
 fn best_window(marks: &[u32], max_words: usize) -> Option<(u32, Range<usize>)> {
     let size = max_words.min(marks.len());
-    let from = |start: usize| &marks[start..marks.len().min(start + size)];
-    let phrases = |start: usize| {
-        from(start)
+    let window_at = |start: usize| &marks[start..marks.len().min(start + size)];
+    let phrase_count = |start: usize| {
+        let phrase_bits = window_at(start)
             .iter()
-            .fold(0_u32, |all, mark| all | mark)
-            .count_ones()
+            .fold(0_u32, |bits, mark| bits | mark);
+        phrase_bits.count_ones()
     };
 
-    // Start at the match that is followed by the most phrases. Then move half of the unused words to the front.
-    let first = (0..marks.len())
-        .filter(|at| marks[*at] != 0)
-        .min_by_key(|at| Reverse(phrases(*at)))?;
-    let spare = size - 1 - from(first).iter().rposition(|mark| *mark != 0)?;
-    let start = first.saturating_sub(spare / 2).min(marks.len() - size);
-    Some((phrases(first), start..start + size))
+    // Start at the match that is followed by the most phrases.
+    let matches = (0..marks.len()).filter(|word| marks[*word] != 0);
+    let first_match = matches.min_by_key(|word| Reverse(phrase_count(*word)))?;
+
+    // Move half of the words after the window's last match to the front.
+    let last_match = window_at(first_match).iter().rposition(|mark| *mark != 0)?;
+    let spare_words = size - 1 - last_match;
+    let start = first_match
+        .saturating_sub(spare_words / 2)
+        .min(marks.len() - size);
+    Some((phrase_count(first_match), start..start + size))
 }
 
 /// Formats the words in `window`. `ranges` has the position of each word in `text`.
 fn html(text: &str, ranges: &[Range<usize>], marks: &[u32], window: Range<usize>) -> String {
+    // An ellipsis marks each side on which the excerpt is cut off.
     let (mut done, before) = if window.start == 0 {
         (0, "")
     } else {
@@ -72,10 +73,11 @@ fn html(text: &str, ranges: &[Range<usize>], marks: &[u32], window: Range<usize>
         (ranges[window.end - 1].end, "…")
     };
     let mut html = before.to_owned();
-    for range in window
-        .filter(|at| marks[*at] != 0)
-        .map(|at| ranges[at].clone())
-    {
+    for word in window {
+        if marks[word] == 0 {
+            continue;
+        }
+        let range = ranges[word].clone();
         // Several words can share a range.
         let Some(between) = text.get(done..range.start) else {
             continue;

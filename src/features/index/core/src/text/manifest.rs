@@ -53,12 +53,13 @@ pub fn text_format_mismatch(
 ) -> Result<Option<String>> {
     let stored = String::from_utf8_lossy(TextDecoder(manifest).bytes()?);
     let own = text_format(definition);
-    Ok((stored != own).then(|| {
-        format!(
-            "index {} was built with {stored}, but this program has {own}",
-            definition.name()
-        )
-    }))
+    if stored == own {
+        return Ok(None);
+    }
+    Ok(Some(format!(
+        "index {} was built with {stored}, but this program has {own}",
+        definition.name()
+    )))
 }
 
 impl TextManifest {
@@ -73,7 +74,7 @@ impl TextManifest {
             )));
         }
         let mut input = TextDecoder(value);
-        input.bytes()?;
+        let _format = input.bytes()?;
         Ok(Self {
             next_segment: input.number()?,
             next_document: input.number()?,
@@ -166,8 +167,10 @@ fn mergeable(segments: &[TextSegment], max_bytes: u64) -> usize {
     }
 
     if cost_bytes / MERGE_FACTOR >= merge_cost_bytes(first) {
-        count
-    } else {
+        return count;
+    }
+    let is_mostly_deleted = first.live_bytes < first.total_bytes / 2;
+    if is_mostly_deleted { count.min(1) } else { 0 } else {
         count.min(usize::from(first.live_bytes < first.total_bytes / 2))
     }
 }

@@ -71,7 +71,8 @@ pub(super) fn seek<'s, T, K: Ord>(
     key: K,
     key_of: impl Fn(&T) -> K,
 ) -> Option<&'s T> {
-    *rest = &rest[rest.iter().take_while(|item| key_of(item) < key).count()..];
+    let smaller_count = rest.iter().take_while(|item| key_of(item) < key).count();
+    *rest = &rest[smaller_count..];
     rest.first().filter(|item| key_of(item) == key)
 }
 
@@ -86,38 +87,37 @@ pub(super) struct PhraseMatcher<'m> {
 }
 
 impl<'m> PhraseMatcher<'m> {
+    /// Returns the documents that contain a phrase and are not deleted.
     pub(super) fn frequencies(&mut self, phrase: &Phrase) -> Result<Frequencies> {
-        let mut found = Frequencies::new();
-
-        // A single word needs no positions.
+        let mut frequencies = Frequencies::new();
         if let [word] = &phrase.0[..] {
+            // A single word needs no positions.
             for (field, postings) in self.postings(word)? {
                 let weight = self.weights[usize::from(field)];
-                let weighted = postings
-                    .repeats
-                    .iter()
-                    .map(|repeats| (f64::from(*repeats) + 1.0) * weight);
-                found.extend(postings.offsets.iter().copied().zip(weighted));
+                frequencies.reserve(postings.offsets.len());
+                for (offset, repeats) in postings.offsets.iter().zip(&postings.repeats) {
+                    frequencies.push((*offset, (f64::from(*repeats) + 1.0) * weight));
+                }
             }
-            found.sort_by_key(|(offset, _)| *offset);
+            frequencies.sort_by_key(|(offset, _)| *offset);
         } else {
-            let starts = self.phrase_starts(phrase)?.into_iter();
-            found.extend(
-                starts.map(|(offset, field, _)| (offset, self.weights[usize::from(field)])),
-            );
+            for (offset, field, _) in self.phrase_starts(phrase)? {
+                frequencies.push((offset, self.weights[usize::from(field)]));
+            }
         }
 
         // Add up the items of each document.
-        found.dedup_by(|next, kept| {
-            if next.0 == kept.0 {
-                kept.1 += next.1;
+        frequencies.dedup_by(|(offset, frequency), (kept_offset, total)| {
+            let is_same_document = offset == kept_offset;
+            if is_same_document {
+                *total += *frequency;
             }
-            next.0 == kept.0
+            is_same_document
         });
 
         let mut deleted = self.deleted;
-        found.retain(|(offset, _)| seek(&mut deleted, *offset, |deleted| *deleted).is_none());
-        Ok(found)
+        frequencies.retain(|(offset, _)| seek(&mut deleted, *offset, |deleted| *deleted).is_none());
+        Ok(frequencies)
     }
 
     /// Returns the occurrences of the first word that are directly followed by the other words.
@@ -129,44 +129,45 @@ impl<'m> PhraseMatcher<'m> {
             }
             let mut rest = &self.occurrences(word)?[..];
             starts.retain(|&(offset, field, start)| {
-                seek(&mut rest, (offset, field, start + distance), |at| *at).is_some()
+                let expected = (offset, field, start + distance);
+                seek(&mut rest, expected, |occurrence| *occurrence).is_some()
             });
         }
         Ok(starts)
     }
 
     fn occurrences(&mut self, word: &SearchWord) -> Result<Vec<Occurrence>> {
-        let mut found = Vec::new();
+        let mut occurrences = Vec::new();
         for (field, postings) in self.postings(word)? {
+            // The cost already includes the first occurrence in each document.
             self.cost
                 .add_postings(postings.occurrences() - postings.offsets.len())?;
-            found.extend(
-                postings
-                    .positions()?
-                    .into_iter()
-                    .map(|(offset, position)| (offset, field, position)),
-            );
+            let positions = postings.positions()?.into_iter();
+            occurrences.extend(positions.map(|(offset, position)| (offset, field, position)));
         }
-        found.sort();
-        Ok(found)
+        occurrences.sort();
+        Ok(occurrences)
     }
 
     /// Returns the field and the postings of each term that matches.
     fn postings(&mut self, word: &SearchWord) -> Result<Vec<(u8, Postings<'m>)>> {
-        let mut found = Vec::new();
+        let mut matching = Vec::new();
         for prefix in word.term_prefixes() {
-            let rest = &self.terms[self.terms.partition_point(|(term, _)| **term < prefix[..])..];
-            for &(term, postings) in rest
-                .iter()
-                .take_while(|(term, _)| term.starts_with(&prefix))
-            {
-                let field = term
-                    .last()
-                    .filter(|field| usize::from(**field) < self.weights.len());
+            let first = self.terms.partition_point(|(term, _)| **term < prefix[..]);
+            for &(term, postings) in &self.terms[first..] {
+                if !term.starts_with(&prefix) {
+                    break;
+                }
+
+                // The postings begin with their number of documents, so the limit is checked before they are decoded.
                 self.cost.add_postings(TextDecoder(postings).number()?)?;
-                found.push((*field.ok_or_else(malformed)?, Postings::decode(postings)?));
+                let field = match term.last() {
+                    Some(&field) if usize::from(field) < self.weights.len() => field,
+                    _ => return Err(malformed()),
+                };
+                matching.push((field, Postings::decode(postings)?));
             }
         }
-        Ok(found)
+        Ok(matching)
     }
 }

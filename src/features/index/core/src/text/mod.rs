@@ -26,6 +26,7 @@ mod highlight;
 mod manifest;
 mod matching;
 mod plan;
+mod ranking;
 mod search;
 mod segment;
 mod update;

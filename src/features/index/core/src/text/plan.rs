@@ -7,7 +7,7 @@ use itertools::Itertools;
 
 use super::words::Analyser;
 use crate::query::Query;
-use kvorum_definitions::index::{IndexDefinition, IndexKind, check_limit};
+use kvorum_definitions::index::{Field, IndexDefinition, IndexKind, check_limit};
 use kvorum_types::{Error, Result};
 
 const MAX_SEARCH_BYTES: usize = 2 * 1024;
@@ -60,14 +60,12 @@ impl SearchWord {
 
 impl fmt::Display for SearchWord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(
-            &self
-                .prefix
-                .iter()
-                .map(|prefix| format!("{prefix}*"))
-                .chain(self.whole.clone())
-                .join("|"),
-        )
+        match (&self.prefix, &self.whole) {
+            (Some(prefix), Some(whole)) => write!(f, "{prefix}*|{whole}"),
+            (Some(prefix), None) => write!(f, "{prefix}*"),
+            (None, Some(whole)) => f.write_str(whole),
+            (None, None) => Ok(()),
+        }
     }
 }
 
@@ -105,37 +103,33 @@ impl SearchPlan {
     /// Parses a search, such as `lamp "red desk" -used bright*`. A `-` excludes, and a `*` makes the last word a
     /// prefix. Every text is valid.
     fn add_phrases(&mut self, analyser: Analyser, search: &str) {
-        let mut add = |text: &str, is_excluded: bool, star_follows: bool| {
-            let phrases = if is_excluded {
-                &mut self.excluded
-            } else {
-                &mut self.required
-            };
-            phrases.extend(phrase(
-                analyser,
-                text,
-                star_follows || text.trim_end().ends_with('*'),
-            ));
-        };
+        let ends_with_star = |text: &str| text.trim_end().ends_with('*');
 
         // Unquoted and quoted parts alternate.
         let mut parts = search.split(['"', '“', '”', '„']).peekable();
         while let Some(unquoted) = parts.next() {
             for term in unquoted.split_whitespace() {
-                add(
-                    term,
-                    term.starts_with('-') && !term.starts_with("--"),
-                    false,
-                );
+                let is_excluded = term.starts_with('-') && !term.starts_with("--");
+                if let Some(phrase) = phrase(analyser, term, ends_with_star(term)) {
+                    self.add_phrase(phrase, is_excluded);
+                }
             }
             if let Some(quoted) = parts.next() {
                 let is_excluded = unquoted.rsplit(char::is_whitespace).next() == Some("-");
-                add(
-                    quoted,
-                    is_excluded,
-                    parts.peek().is_some_and(|rest| rest.starts_with('*')),
-                );
+                let star_follows = parts.peek().is_some_and(|rest| rest.starts_with('*'));
+                let is_prefix = star_follows || ends_with_star(quoted);
+                if let Some(phrase) = phrase(analyser, quoted, is_prefix) {
+                    self.add_phrase(phrase, is_excluded);
+                }
             }
+        }
+    }
+
+    fn add_phrase(&mut self, phrase: Phrase, is_excluded: bool) {
+        if is_excluded {
+            self.excluded.push(phrase);
+        } else {
+            self.required.push(phrase);
         }
     }
 
@@ -191,54 +185,57 @@ fn weights(definition: &IndexDefinition, text: &str) -> Result<Vec<f64>> {
         .map(str::trim)
         .filter(|item| !item.is_empty())
     {
-        let parsed = item.split_once('=').and_then(|(name, weight)| {
-            let weight = weight
-                .trim()
-                .parse::<f64>()
-                .ok()
-                .filter(|weight| (0.0..=MAX_WEIGHT).contains(weight));
-            fields
-                .iter()
-                .position(|field| field.name == name.trim())
-                .zip(weight)
-        });
-        let Some((at, weight)) = parsed else {
+        let Some((position, weight)) = parse_weight(fields, item) else {
             return Err(Error::invalid(format!(
                 "invalid weight {item:?}: expected FIELD=NUMBER, with a number from 0 to {MAX_WEIGHT}, and one of \
                  the fields {}",
                 fields.iter().map(|field| &field.name).join(", ")
             )));
         };
-        weights[at] = weight;
+        weights[position] = weight;
     }
     Ok(weights)
 }
 
+/// Parses an item such as `title=10`. Returns the position of the field, and its weight.
+fn parse_weight(fields: &[Field], item: &str) -> Option<(usize, f64)> {
+    let (name, weight) = item.split_once('=')?;
+    let position = fields.iter().position(|field| field.name == name.trim())?;
+    let weight: f64 = weight.trim().parse().ok()?;
+    (0.0..=MAX_WEIGHT)
+        .contains(&weight)
+        .then_some((position, weight))
+}
+
+/// Checks that only a `text` index is searched, and that a query of such an index uses only what it supports.
 fn check_kind(definition: &IndexDefinition, query: &Query) -> Result<()> {
     let spec = definition.spec();
-    let mut filtered = query
-        .filter
-        .conditions()
-        .into_iter()
-        .map(|condition| &condition.field);
-    let problem = if spec.kind != IndexKind::Text {
-        (!query.search.is_empty()).then(|| "can't search for words: create a text index".to_owned())
-    } else if !query.order.is_empty() {
-        Some("can't sort its results: remove the order".to_owned())
-    } else {
-        let unknown = filtered.find(|name| {
-            definition.partial().field(name).is_none()
-                && !spec.covering.iter().any(|field| field.is_called(name))
-        });
-        unknown.map(|name| {
-            format!("has no covering field {name:?} to filter by: use a search to find words")
-        })
-    };
-    problem.map_or(Ok(()), |problem| {
-        Err(Error::invalid(format!(
+    let invalid = |problem: &str| {
+        Error::invalid(format!(
             "index {} is a {} index and {problem}",
             spec.name,
             spec.kind.name()
-        )))
-    })
+        ))
+    };
+    if spec.kind != IndexKind::Text {
+        if query.search.is_empty() {
+            return Ok(());
+        }
+        return Err(invalid("can't search for words: create a text index"));
+    }
+
+    if !query.order.is_empty() {
+        return Err(invalid("can't sort its results: remove the order"));
+    }
+    for condition in query.filter.conditions() {
+        let name = &condition.field;
+        let is_known = definition.partial().field(name).is_some()
+            || spec.covering.iter().any(|field| field.is_called(name));
+        if !is_known {
+            return Err(invalid(&format!(
+                "has no covering field {name:?} to filter by: use a search to find words"
+            )));
+        }
+    }
+    Ok(())
 }

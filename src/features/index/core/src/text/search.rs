@@ -5,12 +5,10 @@
 //!                   ^──────── the next segments ────────┘
 //! ```
 //!
-//! The stages up to `Filter` work on a *window*: a group of segments of limited size.
-//!
-//! Scores are those of [`bm25()` in SQLite's FTS5](https://www.sqlite.org/fts5.html#the_bm25_function), but positive.
-//! Deleted documents count nowhere, so a score depends only on the user rows at the watermark.
+//! A *segment* is an immutable part of the index, and the *manifest* lists the segments. Within a segment, a document is
+//! identified by its *offset*. The stages up to `Filter` work on a *window*: a group of segments of limited size. When all
+//! segments have been searched, their matches are ranked, and the best ones become the *hits* of the page.
 
-use std::cmp::Reverse;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
@@ -22,21 +20,16 @@ use super::highlight::excerpt;
 use super::manifest::{TextManifest, TextSegment, manifest_key};
 use super::matching::{Frequencies, PhraseMatcher, SearchCost, seek, term_pages};
 use super::plan::SearchPlan;
+use super::ranking::{Bm25, Rank};
 use super::segment::{SegmentRow, SegmentView, StoredDocument};
 use super::words::Analyser;
+use crate::items::{EntryItem, named_fields};
 use crate::page_token::PageToken;
 use crate::plan::QueryPlan;
-use crate::reader::{EntryItem, named_fields};
 use crate::{FilterExpr, extract, layout};
-use kvorum_types::codec::ordered::take_u64;
 use kvorum_types::json::{JsonObject, JsonValue};
 use kvorum_types::{Result, Timestamp};
 
-/// The parameters of BM25: how fast repetitions lose their effect, and how much the length of a document matters.
-const K1: f64 = 1.2;
-const B: f64 = 0.75;
-/// The inverse document frequency of a phrase that is in at least half of the documents.
-const MIN_IDF: f64 = 1e-6;
 /// The uncompressed size of the segments that are searched at a time. Tests need several windows.
 const WINDOW_BYTES: u64 = if cfg!(test) {
     8 * 1024
@@ -44,9 +37,6 @@ const WINDOW_BYTES: u64 = if cfg!(test) {
     64 * 1024 * 1024
 };
 const HITS_PER_READ: usize = 100;
-
-/// The bits of a score, which is never negative, and the id of a document. The best hit has the smallest rank.
-type Rank = (Reverse<u64>, u64);
 
 /// A result of a search.
 #[derive(Clone, PartialEq, Debug)]
@@ -67,11 +57,9 @@ impl SearchHit {
         let mut json = self.entry.to_json();
         if let JsonValue::Object(members) = &mut json {
             members.insert("score".into(), self.score.into());
-            members.extend(
-                self.highlights
-                    .clone()
-                    .map(|fields| ("highlights".to_owned(), fields.into())),
-            );
+            if let Some(highlights) = &self.highlights {
+                members.insert("highlights".into(), highlights.clone().into());
+            }
         }
         json
     }
@@ -106,6 +94,15 @@ struct MatchedDocument {
     page: u32,
 }
 
+#[derive(Debug)]
+struct RankedMatch {
+    rank: Rank,
+    /// The position of its segment in [`SearchReader::searched`].
+    segment_index: usize,
+    document: MatchedDocument,
+}
+
+/// The state of the search in one segment.
 #[derive(Debug, Default)]
 struct SegmentSearch {
     segment: TextSegment,
@@ -115,6 +112,55 @@ struct SegmentSearch {
     matches: Vec<MatchedDocument>,
     /// The weighted number of occurrences of each required phrase, for each match.
     frequencies: Vec<f64>,
+}
+
+impl SegmentSearch {
+    /// Returns the rows of the segment that a stage needs.
+    fn rows(&self, stage: SearchStage) -> Vec<SegmentRow> {
+        match stage {
+            SearchStage::Manifest | SearchStage::Hits => Vec::new(),
+            SearchStage::Directories => match self.segment.deletions_row() {
+                Some(deletions) => vec![deletions, SegmentRow::Directory],
+                None => vec![SegmentRow::Directory],
+            },
+            SearchStage::Terms => {
+                let pages = self.term_pages.iter().copied();
+                pages.map(SegmentRow::Terms).collect()
+            }
+            SearchStage::Lengths => vec![SegmentRow::Lengths],
+            SearchStage::Filter => {
+                let pages = self.matches.iter().map(|document| document.page);
+                pages.dedup().map(SegmentRow::Documents).collect()
+            }
+        }
+    }
+
+    /// Adds the documents that are in all of these sorted lists to the matches.
+    fn add_intersection(&mut self, lists: &[Frequencies]) {
+        let Some(shortest) = lists.iter().min_by_key(|list| list.len()) else {
+            return;
+        };
+
+        // Walk the shortest list, and advance a cursor in each list to the same document.
+        let mut cursors = lists.iter().map(Vec::as_slice).collect_vec();
+        for &(offset, _) in shortest {
+            let is_in_all = cursors
+                .iter_mut()
+                .all(|cursor| seek(cursor, offset, |(offset, _)| *offset).is_some());
+            if !is_in_all {
+                continue;
+            }
+            self.matches.push(MatchedDocument {
+                offset,
+                frequencies_at: self.frequencies.len() as u32,
+                ..MatchedDocument::default()
+            });
+            for cursor in &cursors {
+                let (_, frequency) = cursor[0];
+                self.frequencies.push(frequency);
+            }
+        }
+    }
 }
 
 /// Computes one page of a search. Read the [`keys`](Self::keys) and [`push`](Self::push) their rows, always at the
@@ -130,8 +176,8 @@ pub struct SearchReader<'p> {
     searched: Vec<SegmentSearch>,
     /// The number of documents with each required phrase.
     phrase_documents: Vec<usize>,
-    /// The hits of the page that have not been returned yet, each with its position in `searched`.
-    ranked: VecDeque<(Rank, usize, MatchedDocument)>,
+    /// The hits of the page that have not been returned yet.
+    ranked: VecDeque<RankedMatch>,
     has_next_page: bool,
     cost: SearchCost,
 }
@@ -166,43 +212,18 @@ impl<'p> SearchReader<'p> {
     /// Returns the sorted keys to read next. There may be none.
     pub fn keys(&self) -> Vec<Bytes> {
         let definition = &self.plan.definition;
-        let mut keys =
-            Vec::from_iter((self.stage == SearchStage::Manifest).then(|| manifest_key(definition)));
-        for part in &self.window {
-            let rows = match self.stage {
-                SearchStage::Manifest | SearchStage::Hits => Vec::new(),
-                SearchStage::Directories => part
-                    .segment
-                    .deletions_row()
-                    .into_iter()
-                    .chain([SegmentRow::Directory])
-                    .collect(),
-                SearchStage::Terms => part
-                    .term_pages
-                    .iter()
-                    .copied()
-                    .map(SegmentRow::Terms)
-                    .collect(),
-                SearchStage::Lengths => vec![SegmentRow::Lengths],
-                SearchStage::Filter => part
-                    .matches
-                    .iter()
-                    .map(|found| found.page)
-                    .dedup()
-                    .map(SegmentRow::Documents)
-                    .collect(),
-            };
-            keys.extend(
-                rows.into_iter()
-                    .map(|row| part.segment.key(definition, row)),
-            );
+        let mut keys = Vec::new();
+        if self.stage == SearchStage::Manifest {
+            keys.push(manifest_key(definition));
         }
-        for (_, at, found) in self.ranked.iter().take(HITS_PER_READ) {
-            keys.push(
-                self.searched[*at]
-                    .segment
-                    .key(definition, SegmentRow::Documents(found.page)),
-            );
+        for part in &self.window {
+            for row in part.rows(self.stage) {
+                keys.push(part.segment.key(definition, row));
+            }
+        }
+        for hit in self.ranked.iter().take(HITS_PER_READ) {
+            let segment = self.searched[hit.segment_index].segment;
+            keys.push(segment.key(definition, SegmentRow::Documents(hit.document.page)));
         }
         keys.into_iter().sorted_unstable().dedup().collect()
     }
@@ -242,10 +263,9 @@ impl<'p> SearchReader<'p> {
             }
 
             // Drop segments without matches. A search that only excludes words finds its matches in `Lengths`.
-            if self.stage == SearchStage::Directories
-                || self.search.required.is_empty()
-                || !part.matches.is_empty()
-            {
+            let may_find_matches =
+                self.stage == SearchStage::Directories || self.search.required.is_empty();
+            if may_find_matches || !part.matches.is_empty() {
                 self.window.push(part);
             }
         }
@@ -265,7 +285,9 @@ impl<'p> SearchReader<'p> {
     fn next_window(&mut self) -> SearchStage {
         self.searched.append(&mut self.window);
         let mut left_bytes = WINDOW_BYTES;
-        while let Some(segment) = self.manifest.segments.pop_if(|_| left_bytes > 0) {
+        while left_bytes > 0
+            && let Some(segment) = self.manifest.segments.pop()
+        {
             left_bytes = left_bytes.saturating_sub(segment.total_bytes);
             self.window.push(SegmentSearch {
                 segment,
@@ -286,53 +308,31 @@ impl<'p> SearchReader<'p> {
     /// Finds the documents of a segment that contain all required phrases.
     fn match_phrases(&mut self, part: &mut SegmentSearch, view: &SegmentView<'_>) -> Result<()> {
         let search = self.search;
-        let terms = part
-            .term_pages
-            .iter()
-            .map(|page| view.terms(*page))
-            .flatten_ok()
-            .collect::<Result<_>>()?;
+        let mut terms = Vec::new();
+        for page in &part.term_pages {
+            terms.extend(view.terms(*page)?);
+        }
         let mut matcher = PhraseMatcher {
             terms,
             deleted: &part.skipped,
             weights: &search.weights,
             cost: &mut self.cost,
         };
-        let all: Vec<Frequencies> = search
+        let by_phrase: Vec<Frequencies> = search
             .phrases()
             .map(|phrase| matcher.frequencies(phrase))
             .collect::<Result<_>>()?;
 
-        let (required, excluded) = all.split_at(search.required.len());
+        let (required, excluded) = by_phrase.split_at(search.required.len());
         for (total, documents) in self.phrase_documents.iter_mut().zip(required) {
             *total += documents.len();
         }
-        part.skipped
-            .extend(excluded.iter().flatten().map(|(offset, _)| *offset));
-        part.skipped.sort();
-
-        // Intersect the sorted lists: walk the shortest one, and seek each of its documents in all of them.
-        let mut cursors = required.iter().map(Vec::as_slice).collect_vec();
-        for &(offset, _) in required
-            .iter()
-            .min_by_key(|documents| documents.len())
-            .into_iter()
-            .flatten()
-        {
-            if cursors
-                .iter_mut()
-                .all(|rest| seek(rest, offset, |document| document.0).is_some())
-            {
-                let frequencies_at = part.frequencies.len() as u32;
-                part.matches.push(MatchedDocument {
-                    offset,
-                    frequencies_at,
-                    ..MatchedDocument::default()
-                });
-                part.frequencies
-                    .extend(cursors.iter().map(|rest| rest[0].1));
-            }
+        for documents in excluded {
+            part.skipped
+                .extend(documents.iter().map(|(offset, _)| *offset));
         }
+        part.skipped.sort();
+        part.add_intersection(required);
         Ok(())
     }
 
@@ -348,22 +348,26 @@ impl<'p> SearchReader<'p> {
             });
             part.matches = all.collect();
         }
-        let mut skipped = &std::mem::take(&mut part.skipped)[..];
+
+        let skipped = std::mem::take(&mut part.skipped);
+        let mut cursor = skipped.as_slice();
         part.matches
-            .retain(|found| seek(&mut skipped, found.offset, |offset| *offset).is_none());
-        for found in &mut part.matches {
-            found.words = lengths.words[lengths
-                .offsets
-                .binary_search(&found.offset)
-                .map_err(|_| malformed())?];
-            found.page = lengths
+            .retain(|document| seek(&mut cursor, document.offset, |offset| *offset).is_none());
+
+        for document in &mut part.matches {
+            let Ok(index) = lengths.offsets.binary_search(&document.offset) else {
+                return Err(malformed());
+            };
+            document.words = lengths.words[index];
+            let next_page = lengths
                 .page_starts
-                .partition_point(|start| *start <= found.offset)
-                .saturating_sub(1) as u32;
+                .partition_point(|start| *start <= document.offset);
+            document.page = next_page.saturating_sub(1) as u32;
         }
         Ok(())
     }
 
+    /// Returns the matches whose covering fields meet the query's filter.
     fn filter(
         &self,
         matches: &[MatchedDocument],
@@ -372,13 +376,11 @@ impl<'p> SearchReader<'p> {
         let mut kept = Vec::new();
         for in_page in matches.chunk_by(|a, b| a.page == b.page) {
             let page = view.documents(in_page[0].page)?;
-            for found in in_page {
-                let (_, _, covering) = find(&page, found.offset)?;
-                if self
-                    .plan
-                    .matches(&[], &layout::read_entry_value(view.definition, covering)?)
-                {
-                    kept.push(*found);
+            for document in in_page {
+                let stored = find_document(&page, document.offset)?;
+                let covering = layout::read_entry_value(view.definition, stored.covering)?;
+                if self.plan.matches(&[], &covering) {
+                    kept.push(*document);
                 }
             }
         }
@@ -386,73 +388,60 @@ impl<'p> SearchReader<'p> {
     }
 
     /// Returns the best matches after those of the previous pages.
-    fn best_matches(&self, count: usize) -> VecDeque<(Rank, usize, MatchedDocument)> {
+    fn best_matches(&self, count: usize) -> VecDeque<RankedMatch> {
         let documents = self.manifest.documents as f64;
-        let mean_words = self.manifest.words as f64 / documents;
-        // Unlike `f64::ln`, `libm` has the same result on all platforms.
-        let idfs = self
-            .phrase_documents
+        let words = self.manifest.words as f64;
+        let bm25 = &Bm25::new(documents, words, &self.phrase_documents);
+        let matches = self
+            .searched
             .iter()
-            .map(|&n| libm::log((documents - n as f64 + 0.5) / (n as f64 + 0.5)));
-        let idfs = idfs
-            .map(|idf| if idf > 0.0 { idf } else { MIN_IDF })
-            .collect_vec();
-        let rank = &|part: &SegmentSearch, found: &MatchedDocument| -> Rank {
-            let saturation = K1 * (1.0 - B + B * f64::from(found.words) / mean_words);
-            let phrases = idfs
-                .iter()
-                .zip(&part.frequencies[found.frequencies_at as usize..]);
-            let score = phrases.fold(0.0_f64, |sum, (idf, times)| {
-                sum + idf * (times * (K1 + 1.0) / (times + saturation))
+            .enumerate()
+            .flat_map(|(segment_index, part)| {
+                part.matches.iter().map(move |&document| {
+                    let frequencies = &part.frequencies[document.frequencies_at as usize..];
+                    let score = bm25.score(document.words, frequencies);
+                    RankedMatch {
+                        rank: Rank::new(score, part.segment.document_id(document.offset)),
+                        segment_index,
+                        document,
+                    }
+                })
             });
-            (
-                Reverse(score.to_bits()),
-                part.segment.document_id(found.offset),
-            )
-        };
 
         // The page token contains the rank of the previous page's last hit.
-        let mut token = &self.search.resume_at[..];
-        let after: Option<Rank> = take_u64(&mut token).map(Reverse).zip(take_u64(&mut token));
-        let parts = self.searched.iter().enumerate();
-        let all = parts.flat_map(|(at, part)| {
-            part.matches
-                .iter()
-                .map(move |found| (rank(part, found), at, *found))
-        });
-        all.filter(|hit| Some(hit.0) > after)
-            .k_smallest_by_key(count, |hit| hit.0)
+        let last_returned = Rank::decode(&self.search.resume_at);
+        matches
+            .filter(|hit| last_returned.is_none_or(|last| hit.rank > last))
+            .k_smallest_by_key(count, |hit| hit.rank)
             .collect()
     }
 
+    /// Returns the next ranked matches, with their keys and covering fields.
     fn take_hits(&mut self, stored: &StoredRows) -> Result<Vec<SearchHit>> {
         let definition = &self.plan.definition;
         let mut hits = Vec::new();
         while hits.len() < HITS_PER_READ
-            && let Some(((Reverse(score), id), at, found)) = self.ranked.pop_front()
+            && let Some(hit) = self.ranked.pop_front()
         {
-            let page = SegmentView {
+            let view = SegmentView {
                 definition,
-                segment: self.searched[at].segment,
+                segment: self.searched[hit.segment_index].segment,
                 stored,
-            }
-            .documents(found.page)?;
-            let (_, key, covering) = find(&page, found.offset)?;
-            let covering = named_fields(
-                &definition.spec().covering,
-                &layout::read_entry_value(definition, covering)?,
-            );
+            };
+            let page = view.documents(hit.document.page)?;
+            let document = find_document(&page, hit.document.offset)?;
+            let covering = layout::read_entry_value(definition, document.covering)?;
             let entry = EntryItem {
-                key: Bytes::copy_from_slice(key),
-                covering,
+                key: Bytes::copy_from_slice(document.key),
+                covering: named_fields(&definition.spec().covering, &covering),
                 ..EntryItem::default()
             };
             let is_last = self.ranked.is_empty() && !self.has_next_page;
             hits.push(SearchHit {
                 entry,
-                score: f64::from_bits(score),
+                score: hit.rank.score(),
                 highlights: None,
-                id,
+                id: hit.rank.document_id,
                 is_last,
             });
         }
@@ -480,19 +469,14 @@ impl<'p> SearchReader<'p> {
     /// Adds the excerpts to a hit. `value` is its user row at the watermark. Fails if that can't be indexed.
     pub fn highlight(&self, hit: &mut SearchHit, value: &[u8]) -> Result<()> {
         let definition = &self.plan.definition;
-        let fields =
-            definition
-                .spec()
-                .on
-                .iter()
-                .zip(extract::texts(definition, &hit.entry.key, value)?);
-        let excerpts = fields.filter_map(|(field, texts)| {
-            Some((
-                field.name.clone(),
-                JsonValue::String(excerpt(Analyser::of(definition), self.search, &texts)?),
-            ))
-        });
-        hit.highlights = Some(excerpts.collect());
+        let texts_by_field = extract::texts(definition, &hit.entry.key, value)?;
+        let mut highlights = JsonObject::new();
+        for (field, texts) in definition.spec().on.iter().zip(texts_by_field) {
+            if let Some(html) = excerpt(Analyser::of(definition), self.search, &texts) {
+                highlights.insert(field.name.clone(), JsonValue::String(html));
+            }
+        }
+        hit.highlights = Some(highlights);
         Ok(())
     }
 
@@ -503,22 +487,25 @@ impl<'p> SearchReader<'p> {
         read_ts: Timestamp,
         watermark: Timestamp,
     ) -> Option<Bytes> {
+        if after.is_last {
+            return None;
+        }
+        // `Rank::decode` reads this position.
         let bound = [after.score.to_be_bytes(), after.id.to_be_bytes()]
             .concat()
             .into();
-        (!after.is_last).then(|| {
-            PageToken {
-                read_ts,
-                watermark,
-                bound,
-            }
-            .encode(&self.plan.definition, self.plan.digest)
-        })
+        let token = PageToken {
+            read_ts,
+            watermark,
+            bound,
+        };
+        Some(token.encode(&self.plan.definition, self.plan.digest))
     }
 }
 
-fn find<'v>(page: &[StoredDocument<'v>], offset: u32) -> Result<StoredDocument<'v>> {
-    Ok(page[page
-        .binary_search_by_key(&offset, |document| document.0)
-        .map_err(|_| malformed())?])
+fn find_document<'v>(page: &[StoredDocument<'v>], offset: u32) -> Result<StoredDocument<'v>> {
+    match page.binary_search_by_key(&offset, |document| document.offset) {
+        Ok(index) => Ok(page[index]),
+        Err(_) => Err(malformed()),
+    }
 }

@@ -1,7 +1,17 @@
-//! The rows of a segment. Their keys consist of the manifest's key, the segment's number, a [`SegmentRow`] and a page.
+//! Encodes and decodes a *segment*: an immutable part of a full-text index, with a range of its documents.
 //!
-//! A *term* is a word, a zero byte, and the position of a field in the definition. Its *postings* are three lists: the
-//! offsets of the documents with the term, how often each of them repeats it, and the differences between its positions.
+//! The key of each row consists of the manifest's key, the segment's number, a [`SegmentRow`] and a page. A document is
+//! identified by its *offset* from the segment's first id.
+//!
+//! A *term* is a word, a zero byte, and the position of a field in the definition. Its *postings* say where it occurs:
+//!
+//! ```text
+//! the term is word 3 and word 10 of document 2, and word 0 of document 7
+//!
+//! offsets      2     7    the documents
+//! repeats      1     0    the occurrences in each of them, minus one
+//! positions    3 7   0    the first position in each document, and then the distances to the next ones
+//! ```
 
 use std::collections::HashMap;
 
@@ -34,8 +44,19 @@ pub(super) enum SegmentRow {
     Documents(u32),
 }
 
-/// The offset, the user key and the encoded covering fields of a document.
-pub(super) type StoredDocument<'v> = (u32, &'v [u8], &'v [u8]);
+#[derive(Clone, Copy)]
+pub(super) struct StoredDocument<'v> {
+    pub offset: u32,
+    /// The key of the user row.
+    pub key: &'v [u8],
+    /// The encoded covering fields.
+    pub covering: &'v [u8],
+}
+
+/// The words of one field of a document, by position. Positions without an indexed word are empty.
+type FieldWords<'v> = Vec<&'v str>;
+/// The offset of a document, and the position of a word in one of its fields.
+type Occurrence = (u32, u32);
 /// A term and its postings.
 pub(super) type StoredTerm<'v> = (&'v [u8], &'v [u8]);
 
@@ -68,20 +89,17 @@ impl TextSegment {
     }
 
     pub(super) fn deletions_row(&self) -> Option<SegmentRow> {
-        (self.live_bytes < self.total_bytes).then_some(SegmentRow::Deletions)
+        let has_deletions = self.live_bytes < self.total_bytes;
+        has_deletions.then_some(SegmentRow::Deletions)
     }
 
     pub(super) fn keys(&self, definition: &IndexDefinition) -> Vec<Bytes> {
-        let terms = 0..self.term_pages;
-        let documents = 0..self.document_pages;
-        let pages = terms
-            .map(SegmentRow::Terms)
-            .chain(documents.map(SegmentRow::Documents));
         let rows = chain!(
             [SegmentRow::Directory],
             self.deletions_row(),
             [SegmentRow::Lengths],
-            pages
+            (0..self.term_pages).map(SegmentRow::Terms),
+            (0..self.document_pages).map(SegmentRow::Documents)
         );
         rows.map(|row| self.key(definition, row)).collect()
     }
@@ -96,11 +114,9 @@ pub(super) struct SegmentView<'v> {
 
 impl<'v> SegmentView<'v> {
     fn row(&self, row: SegmentRow) -> Result<TextDecoder<'v>> {
-        Ok(TextDecoder(
-            self.stored
-                .get(&self.segment.key(self.definition, row))
-                .ok_or_else(malformed)?,
-        ))
+        let key = self.segment.key(self.definition, row);
+        let value = self.stored.get(&key).ok_or_else(malformed)?;
+        Ok(TextDecoder(value))
     }
 
     pub(super) fn directory(&self) -> Result<Vec<&'v [u8]>> {
@@ -108,9 +124,10 @@ impl<'v> SegmentView<'v> {
     }
 
     pub(super) fn deletions(&self) -> Result<Vec<u32>> {
-        self.segment
-            .deletions_row()
-            .map_or(Ok(Vec::new()), |row| self.row(row)?.sorted())
+        match self.segment.deletions_row() {
+            Some(row) => self.row(row)?.sorted(),
+            None => Ok(Vec::new()),
+        }
     }
 
     pub(super) fn lengths(&self) -> Result<DocumentLengths> {
@@ -129,52 +146,75 @@ impl<'v> SegmentView<'v> {
     }
 
     pub(super) fn documents(&self, page: u32) -> Result<Vec<StoredDocument<'v>>> {
-        self.row(SegmentRow::Documents(page))?
-            .all(|input| Ok((input.number()?, input.bytes()?, input.bytes()?)))
+        self.row(SegmentRow::Documents(page))?.all(|input| {
+            Ok(StoredDocument {
+                offset: input.number()?,
+                key: input.bytes()?,
+                covering: input.bytes()?,
+            })
+        })
     }
 
     /// Reverses [`build`]: returns all documents with their ids, except for those at the sorted offsets `deleted`.
     pub(super) fn restore(&self, deleted: &[u32]) -> Result<Vec<(u64, TextDocument)>> {
-        let pages = (0..self.segment.document_pages).map(|page| self.documents(page));
-        let mut documents = pages.flatten_ok().collect::<Result<Vec<_>>>()?;
-        documents.retain(|(offset, ..)| deleted.binary_search(offset).is_err());
-        let offsets: Vec<u32> = documents.iter().map(|(offset, ..)| *offset).collect();
+        let mut documents = Vec::new();
+        for page in 0..self.segment.document_pages {
+            documents.extend(self.documents(page)?);
+        }
+        documents.retain(|document| deleted.binary_search(&document.offset).is_err());
+        let words = self.restore_words(&documents)?;
 
-        // Put each occurrence of each term back at its place: `texts[document][field][position]`.
-        let mut texts = vec![vec![Vec::new(); self.definition.spec().on.len()]; documents.len()];
-        for term in (0..self.segment.term_pages)
-            .map(|page| self.terms(page))
-            .flatten_ok()
-        {
-            let ([word @ .., 0, field], postings) = term? else {
-                return Err(malformed());
-            };
-            let word = str::from_utf8(word).map_err(|_| malformed())?;
-            for (offset, position) in Postings::decode(postings)?.positions()? {
-                let Ok(at) = offsets.binary_search(&offset) else {
-                    continue;
+        let mut restored = Vec::with_capacity(documents.len());
+        for (stored, fields) in documents.into_iter().zip(words) {
+            let covering = Bytes::copy_from_slice(stored.covering);
+            let document = TextDocument::new(stored.key, covering, join_words(&fields));
+            restored.push((self.segment.document_id(stored.offset), document));
+        }
+        Ok(restored)
+    }
+
+    /// Puts each occurrence of each term back at its place. Returns the words of each field of each of the documents.
+    fn restore_words(&self, documents: &[StoredDocument<'v>]) -> Result<Vec<Vec<FieldWords<'v>>>> {
+        let offsets: Vec<u32> = documents.iter().map(|document| document.offset).collect();
+        let field_count = self.definition.spec().on.len();
+        let mut texts = vec![vec![FieldWords::new(); field_count]; documents.len()];
+        for page in 0..self.segment.term_pages {
+            for (term, postings) in self.terms(page)? {
+                let [word @ .., 0, field] = term else {
+                    return Err(malformed());
                 };
-                let words = texts[at]
-                    .get_mut(usize::from(*field))
-                    .ok_or_else(malformed)?;
-                words.resize(words.len().max(position as usize + 1), "");
-                words[position as usize] = word;
+                let word = str::from_utf8(word).map_err(|_| malformed())?;
+                for (offset, position) in Postings::decode(postings)?.positions()? {
+                    // A deleted document is not in the list.
+                    let Ok(document) = offsets.binary_search(&offset) else {
+                        continue;
+                    };
+                    let words = texts[document]
+                        .get_mut(usize::from(*field))
+                        .ok_or_else(malformed)?;
+                    let position = position as usize;
+                    if words.len() <= position {
+                        words.resize(position + 1, "");
+                    }
+                    words[position] = word;
+                }
             }
         }
-
-        let restored = documents
-            .into_iter()
-            .zip(texts)
-            .map(|((offset, key, covering), fields)| {
-                let lines = fields
-                    .iter()
-                    .flat_map(|words| words.iter().flat_map(|word| [*word, " "]).chain(["\n"]));
-                let document =
-                    TextDocument::new(key, Bytes::copy_from_slice(covering), lines.collect());
-                (self.segment.document_id(offset), document)
-            });
-        Ok(restored.collect())
+        Ok(texts)
     }
+}
+
+/// Returns one line for each field, with a space after each word.
+fn join_words(fields: &[FieldWords<'_>]) -> String {
+    let mut text = String::new();
+    for words in fields {
+        for word in words {
+            text.push_str(word);
+            text.push(' ');
+        }
+        text.push('\n');
+    }
+    text
 }
 
 pub(super) struct Postings<'v> {
@@ -206,30 +246,35 @@ impl<'v> Postings<'v> {
     pub(super) fn positions(mut self) -> Result<Vec<(u32, u32)>> {
         let count = self.occurrences();
         let mut differences = self.positions.numbers(count)?.into_iter();
-        let mut found = Vec::with_capacity(count);
+        let mut occurrences = Vec::with_capacity(count);
         for (offset, repeats) in self.offsets.into_iter().zip(self.repeats) {
             let mut position = 0_u32;
             for difference in differences.by_ref().take(repeats as usize + 1) {
                 position = position.saturating_add(difference);
-                found.push((offset, position));
+                occurrences.push((offset, position));
             }
             if position as usize > 2 * MAX_TEXT_BYTES {
                 return Err(malformed());
             }
         }
-        Ok(found)
+        Ok(occurrences)
     }
 }
 
 /// Encodes the sorted offsets and positions of a term.
-fn encode_postings(occurrences: &[(u32, u32)], output: &mut TextEncoder) {
-    let [mut offsets, mut repeats, mut differences] =
-        [(); 3].map(|()| Vec::<u32>::with_capacity(occurrences.len()));
-    for in_document in occurrences.chunk_by(|a, b| a.0 == b.0) {
-        offsets.push(in_document[0].0);
+fn encode_postings(occurrences: &[Occurrence], output: &mut TextEncoder) {
+    let mut offsets = Vec::with_capacity(occurrences.len());
+    let mut repeats = Vec::with_capacity(occurrences.len());
+    let mut differences = Vec::with_capacity(occurrences.len());
+    for in_document in occurrences.chunk_by(|(left, _), (right, _)| left == right) {
+        let (offset, _) = in_document[0];
+        offsets.push(offset);
         repeats.push(in_document.len() as u32 - 1);
-        differences.push(in_document[0].1);
-        differences.extend(in_document.windows(2).map(|pair| pair[1].1 - pair[0].1));
+        let mut previous = 0;
+        for &(_, position) in in_document {
+            differences.push(position - previous);
+            previous = position;
+        }
     }
     output.sorted(offsets);
     output.numbers(&repeats);
@@ -262,49 +307,63 @@ pub(super) fn build(
         total_bytes,
         live_bytes: total_bytes,
     };
+
+    // The values are in the order of `keys`. A new segment has no row of deletions.
     let values = chain!([directory, lengths], term_pages, document_pages).map(Bytes::from);
-    Some((
-        segment,
-        segment.keys(definition).into_iter().zip(values).collect(),
-    ))
+    let rows = segment.keys(definition).into_iter().zip(values).collect();
+    Some((segment, rows))
 }
 
-/// Returns the directory and the pages.
-fn encode_terms(fields: usize, documents: &[(u32, &TextDocument)]) -> (Vec<u8>, Vec<Vec<u8>>) {
-    // Collect the offsets and positions of each word, for each field.
-    let mut by_field = vec![HashMap::<&[u8], Vec<(u32, u32)>>::new(); fields];
+/// Returns the sorted terms of the documents, each with its occurrences.
+fn invert(
+    field_count: usize,
+    documents: &[(u32, &TextDocument)],
+) -> Vec<(Vec<u8>, Vec<Occurrence>)> {
+    let mut by_field = vec![HashMap::<&[u8], Vec<Occurrence>>::new(); field_count];
     for (offset, document) in documents {
         for (words, line) in by_field.iter_mut().zip(document.words.lines()) {
-            let positions = line.as_bytes().split(|byte| *byte == b' ').zip(0..);
-            for (word, position) in positions.filter(|(word, _)| !word.is_empty()) {
-                words.entry(word).or_default().push((*offset, position));
+            for (position, word) in line.as_bytes().split(|byte| *byte == b' ').enumerate() {
+                if !word.is_empty() {
+                    words
+                        .entry(word)
+                        .or_default()
+                        .push((*offset, position as u32));
+                }
             }
         }
     }
-    let terms = by_field.into_iter().zip(0_u8..).flat_map(|(words, field)| {
-        words
-            .into_iter()
-            .map(move |(word, occurrences)| ([word, &[0, field]].concat(), occurrences))
-    });
 
-    // Write the terms to pages in sorted order.
-    let [mut directory, mut item, mut postings] = <[TextEncoder; 3]>::default();
+    let mut terms = Vec::new();
+    for (field, words) in by_field.into_iter().enumerate() {
+        for (word, occurrences) in words {
+            let term = [word, &[0, field as u8]].concat();
+            terms.push((term, occurrences));
+        }
+    }
+    terms.sort_unstable();
+    terms
+}
+
+/// Returns the directory and the pages.
+fn encode_terms(field_count: usize, documents: &[(u32, &TextDocument)]) -> (Vec<u8>, Vec<Vec<u8>>) {
+    let mut directory = TextEncoder::default();
+    let mut item = TextEncoder::default();
+    let mut postings = TextEncoder::default();
     let mut pages = Vec::new();
     let mut previous = Vec::<u8>::new();
-    for (term, occurrences) in terms.sorted_unstable() {
+    for (term, occurrences) in invert(field_count, documents) {
         postings.0.clear();
         encode_postings(&occurrences, &mut postings);
         item.bytes(&term);
         item.bytes(&postings.0);
         if move_to_page(&mut item, &mut pages) {
             // The page's bound is the shortest prefix of its first term that sorts after the previous term.
-            directory.bytes(
-                &term[..=term
-                    .iter()
-                    .zip(&previous)
-                    .take_while(|(a, b)| a == b)
-                    .count()],
-            );
+            let common_len = term
+                .iter()
+                .zip(&previous)
+                .take_while(|(a, b)| a == b)
+                .count();
+            directory.bytes(&term[..=common_len]);
         }
         previous = term;
     }
@@ -324,23 +383,22 @@ fn encode_documents(documents: &[(u32, &TextDocument)]) -> (Vec<u8>, Vec<Vec<u8>
             page_starts.push(*offset);
         }
     }
+
+    let word_counts = documents
+        .iter()
+        .map(|(_, document)| document.word_count)
+        .collect_vec();
     let mut lengths = TextEncoder::default();
     lengths.sorted(documents.iter().map(|(offset, _)| *offset).collect());
-    lengths.numbers(
-        &documents
-            .iter()
-            .map(|(_, document)| document.word_count)
-            .collect_vec(),
-    );
+    lengths.numbers(&word_counts);
     lengths.sorted(page_starts);
     (lengths.0, pages)
 }
 
-/// Returns whether the item starts a new page.
+/// Moves an item to the last page, or to a new page if it doesn't fit. Returns whether it starts a new page.
 fn move_to_page(item: &mut TextEncoder, pages: &mut Vec<Vec<u8>>) -> bool {
-    if let Some(page) = pages
-        .last_mut()
-        .filter(|page| page.len() + item.0.len() <= PAGE_BYTES)
+    if let Some(page) = pages.last_mut()
+        && page.len() + item.0.len() <= PAGE_BYTES
     {
         page.append(&mut item.0);
         return false;

@@ -96,15 +96,20 @@ impl TextChanges<'_> {
     pub(crate) fn segment_keys(&self, stored: &StoredRows) -> Result<Vec<Bytes>> {
         let mut manifest = TextManifest::read(self.definition, stored)?;
         let deletions = self.remove_from(&mut manifest, stored)?;
-        let extended = deletions
-            .keys()
-            .map(|at| manifest.segments[*at].key(self.definition, SegmentRow::Deletions));
-        let merged = manifest
-            .merges(MAX_MERGED_BYTES >> self.halvings)
-            .into_iter()
-            .flatten();
-        let merged = merged.flat_map(|at| manifest.segments[at].keys(self.definition));
-        Ok(extended.chain(merged).sorted_unstable().dedup().collect())
+
+        // The lists of deletions that grow, and all rows of the segments that are merged.
+        let mut keys = Vec::new();
+        for &position in deletions.keys() {
+            keys.push(manifest.segments[position].key(self.definition, SegmentRow::Deletions));
+        }
+        for run in manifest.merges(MAX_MERGED_BYTES >> self.halvings) {
+            for segment in &manifest.segments[run] {
+                keys.extend(segment.keys(self.definition));
+            }
+        }
+        keys.sort_unstable();
+        keys.dedup();
+        Ok(keys)
     }
 
     /// Returns the writes, given the rows from both rounds.

@@ -39,11 +39,12 @@ pub fn normalise_dump(
     let mut words = 0;
     rows.remove(&manifest_key(definition));
     for segment in manifest.segments {
-        for (id, document) in live_documents(&SegmentView {
+        let view = SegmentView {
             definition,
             segment,
             stored: &rows,
-        })? {
+        };
+        for (id, document) in live_documents(&view)? {
             let (key, value) = document.normalised_entry(definition);
             if rows.insert(key, value) != Some(document.entry_value(id)) {
                 return Err(malformed());
@@ -65,7 +66,7 @@ pub fn normalise_dump(
         .collect())
 }
 
-/// Also builds the segment again, to check its directory and its lengths.
+/// Returns the documents that are not deleted. Also builds the segment again, to check its directory and its lengths.
 fn live_documents(view: &SegmentView<'_>) -> Result<Vec<(u64, TextDocument)>> {
     let all = view.restore(&[])?;
     if !all.is_sorted_by(|a, b| a.0 < b.0) {

@@ -116,7 +116,10 @@ pub fn owner_row((id, version): IndexVersionId, hash: [u8; VALUE_HASH_BYTES]) ->
 }
 
 /// The fields of a row that must be unique.
-pub struct UniqueValue<'d>(&'d IndexDefinition, Vec<Datum>);
+pub struct UniqueValue<'d> {
+    definition: &'d IndexDefinition,
+    fields: Vec<Datum>,
+}
 
 impl<'d> UniqueValue<'d> {
     /// Returns the values of a row: one for each distinct element of a list. There are none if the index doesn't cover
@@ -134,21 +137,12 @@ impl<'d> UniqueValue<'d> {
         let Some(key) = key.strip_prefix(&[keyspace::USER]) else {
             return Ok(Vec::new());
         };
-        let is_structured = || {
-            matches!(
-                value
-                    .strip_prefix("\u{feff}".as_bytes())
-                    .unwrap_or(value)
-                    .trim_ascii_start(),
-                [b'{' | b'[', ..]
-            )
-        };
         match extract::unique_fields(definition, key, value) {
             Ok(values) => Ok(values
                 .into_iter()
-                .map(|fields| Self(definition, fields))
+                .map(|fields| Self { definition, fields })
                 .collect()),
-            Err(error) if is_structured() => Err(error),
+            Err(error) if looks_structured(value) => Err(error),
             Err(_) => Ok(Vec::new()),
         }
     }
@@ -174,10 +168,10 @@ impl<'d> UniqueValue<'d> {
         }
         let document = JsonDocument::parse(json.as_bytes())
             .map_err(|error| invalid(format!("it is not JSON ({error})")))?;
-        let parts = document
-            .value()
-            .as_array()
-            .map_or(std::slice::from_ref(document.value()), Vec::as_slice);
+        let parts = match document.value() {
+            Value::Array(items) => items.as_slice(),
+            scalar => std::slice::from_ref(scalar),
+        };
         if parts.len() != on.len() {
             let names = on.iter().map(|field| &field.name).join(", ");
             return Err(invalid(format!(
@@ -185,28 +179,11 @@ impl<'d> UniqueValue<'d> {
                 parts.len()
             )));
         }
-        let datum = |(field, part): (&Field, &Value)| {
-            let (found, expected) = match (document.datum(part), field.datum_type) {
-                (Err((found, expected)), _) => (found, expected.to_owned()),
-                (Ok(Datum::Null), _) => (
-                    "null".into(),
-                    "a value that only one row can have; use a query".into(),
-                ),
-                (Ok(datum), Some(wanted)) if !datum.fits(wanted) => {
-                    (datum.describe(), format!("a {}", wanted.name()))
-                }
-                (Ok(datum), _) => return Ok(field.comparable(&datum).into_owned()),
-            };
-            Err(invalid(format!(
-                "the field {} is {found}, but must be {expected}",
-                field.name
-            )))
-        };
-        let fields = on
-            .iter()
-            .zip(parts)
-            .map(datum)
-            .collect::<Result<Vec<_>, Error>>()?;
+
+        let mut fields = Vec::with_capacity(on.len());
+        for (field, part) in on.iter().zip(parts) {
+            fields.push(lookup_field(&document, field, part).map_err(invalid)?);
+        }
         if coverage::leaves_out(definition, &fields) {
             return Err(invalid(format!(
                 "the index only contains rows with {}, so it would miss rows with this value; use an index without \
@@ -214,43 +191,89 @@ impl<'d> UniqueValue<'d> {
                 definition.partial().filter
             )));
         }
-        Ok(Self(definition, fields))
+        Ok(Self { definition, fields })
     }
 
     /// Whether a row has this value. Compares the fields, so that a collision of hashes can't return a wrong row.
     pub fn is_in(&self, key: &[u8], value: &[u8]) -> bool {
-        Self::of(self.0, key, value).is_ok_and(|all| all.iter().any(|other| other.1 == self.1))
+        let Ok(row_values) = Self::of(self.definition, key, value) else {
+            return false;
+        };
+        row_values.iter().any(|other| other.fields == self.fields)
     }
 
     /// Returns the value in the form that [`parse`](Self::parse) accepts.
     pub fn to_json(&self) -> JsonValue {
-        if let [only] = &self.1[..] {
+        if let [only] = &self.fields[..] {
             only.to_json()
         } else {
-            self.1.iter().map(Datum::to_json).collect()
+            self.fields.iter().map(Datum::to_json).collect()
         }
     }
 
     /// Returns the key of the value's owner row. It ends with a hash, so values of any length are checked, and
     /// ascending values are spread over all shards.
     pub fn owner_row(&self) -> Bytes {
-        let hash = xxh3_128(&layout::encode_key(self.0, INDEX_OWNER, &self.1, b""));
-        owner_row(self.0.version_id(), hash.to_be_bytes())
+        let hash = xxh3_128(&layout::encode_key(
+            self.definition,
+            INDEX_OWNER,
+            &self.fields,
+            b"",
+        ));
+        owner_row(self.definition.version_id(), hash.to_be_bytes())
     }
 
     /// Returns a text such as `mail = "ada@example.com"`.
     pub fn describe(&self) -> String {
-        let mut fields = self.0.spec().on.iter().zip(&self.1).map(|(field, datum)| {
-            let text = datum.to_string();
-            let shown: String = text.chars().take(MAX_SHOWN_CHARS).collect();
-            format!(
-                "{} = {shown}{}",
-                field.name,
-                if shown.len() < text.len() { "..." } else { "" }
-            )
-        });
+        let mut fields =
+            self.definition
+                .spec()
+                .on
+                .iter()
+                .zip(&self.fields)
+                .map(|(field, datum)| {
+                    let text = datum.to_string();
+                    let shown: String = text.chars().take(MAX_SHOWN_CHARS).collect();
+                    format!(
+                        "{} = {shown}{}",
+                        field.name,
+                        if shown.len() < text.len() { "..." } else { "" }
+                    )
+                });
         fields.join(" and ")
     }
+}
+
+/// Whether a value begins like a JSON object or array.
+fn looks_structured(value: &[u8]) -> bool {
+    let byte_order_mark = "\u{feff}".as_bytes();
+    let text = value.strip_prefix(byte_order_mark).unwrap_or(value);
+    matches!(text.trim_ascii_start(), [b'{' | b'[', ..])
+}
+
+/// Returns the comparable form of one field in a lookup, or the reason why no row can own it.
+fn lookup_field(document: &JsonDocument, field: &Field, part: &Value) -> Result<Datum, String> {
+    let mismatch = |found: &str, expected: &str| {
+        format!(
+            "the field {} is {found}, but must be {expected}",
+            field.name
+        )
+    };
+    let datum = document
+        .datum(part)
+        .map_err(|(found, expected)| mismatch(&found, expected))?;
+    if matches!(datum, Datum::Null) {
+        return Err(mismatch(
+            "null",
+            "a value that only one row can have; use a query",
+        ));
+    }
+    if let Some(wanted) = field.datum_type
+        && !datum.fits(wanted)
+    {
+        return Err(mismatch(&datum.describe(), &format!("a {}", wanted.name())));
+    }
+    Ok(field.comparable(&datum).into_owned())
 }
 
 /// The [owner rows](UniqueValue::owner_row) for the values of each key.
@@ -294,7 +317,7 @@ impl OwnerAssignment {
     /// impossible. `others` contains the values of the [`other_owners`](Self::other_owners).
     pub fn assign(&self, others: &ValuesByKey) -> (TxnPart, Vec<DuplicateKeys>) {
         // In this function, a `row` is the owner row of a value.
-        let has = |key: &Bytes, row: &Bytes| {
+        let has_value = |key: &Bytes, row: &Bytes| {
             self.written
                 .get(key)
                 .or(others.get(key))
@@ -302,25 +325,24 @@ impl OwnerAssignment {
         };
 
         // The owner rows that this transaction writes, each with its new owner.
-        let mut taken = BTreeMap::new();
+        let mut taken: BTreeMap<&Bytes, &Bytes> = BTreeMap::new();
         let mut duplicates = Vec::new();
         let mut reads: BTreeSet<&Bytes> = self.written.values().flatten().collect();
-        for (key, row) in self
-            .written
-            .iter()
-            .flat_map(|(key, rows)| rows.iter().map(move |row| (key, row)))
-        {
-            match taken.get(row).copied().or(self.owners.get(row)) {
-                Some(owner) if owner == key => {}
-                Some(owner) if has(owner, row) => duplicates.push(DuplicateKeys {
-                    key: key.clone(),
-                    owner: owner.clone(),
-                    row: row.clone(),
-                }),
-                previous => {
-                    // The previous owner could take the value back without writing the owner row.
-                    reads.extend(previous);
-                    taken.insert(row, key);
+        for (key, rows) in &self.written {
+            for row in rows {
+                let current_owner = taken.get(row).copied().or(self.owners.get(row));
+                match current_owner {
+                    Some(owner) if owner == key => {}
+                    Some(owner) if has_value(owner, row) => duplicates.push(DuplicateKeys {
+                        key: key.clone(),
+                        owner: owner.clone(),
+                        row: row.clone(),
+                    }),
+                    // The value is free. A previous owner could take it back without writing the owner row, so read it.
+                    previous_owner => {
+                        reads.extend(previous_owner);
+                        taken.insert(row, key);
+                    }
                 }
             }
         }

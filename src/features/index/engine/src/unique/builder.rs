@@ -1,10 +1,11 @@
-//! The background work for a version of a unique index, next to its projector.
+//! Builds and maintains the rows with which a unique index rejects duplicates. It runs next to the index's projector.
 //!
-//! ```text
-//! announce the constraint -> write the state -> enforce the constraint -> scan -> complete -> activate -> sweep regularly
-//!                                                                ^ |
-//!                                                              blocked by duplicates
-//! ```
+//! | Stored state | The next step |
+//! | --- | --- |
+//! | none | Announce the constraint, and store `Scanning`. |
+//! | `Scanning` | Enforce the constraint. Then scan page by page, and store `Blocked` or `Complete` at the end. |
+//! | `Blocked` | Wait until the duplicates have been corrected, and store `Scanning` again. |
+//! | `Complete` | Report to the catalogue that the index is built. Then sweep from time to time. |
 //!
 //! The *constraint* subjects writes of the indexed keys to the check for duplicates. Each value has an *owner row*,
 //! which names the key that has it. The *scan* writes these for the existing rows. A *sweep* deletes those whose key no
@@ -33,7 +34,7 @@ use kvorum_protocol::v1::index_catalogue_request::What;
 use kvorum_shard::ScanPage;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
-    ConstraintStage, Direction, ErrorKind, KeyRange, ReadAt, Result, Timestamp, TxnPart, TxnWrite,
+    ConstraintStage, Direction, ErrorKind, KeyRange, ReadAt, Result, TxnPart, TxnWrite,
 };
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -54,20 +55,27 @@ pub struct UniqueIndexBuilder {
     is_enforced: bool,
     /// Whether this builder has reported the version to the catalogue as built.
     is_reported: bool,
-    /// The next owner row of the running sweep, and the number of rows that it has kept.
-    sweep: Option<(Bytes, u64)>,
+    /// `None` between two sweeps.
+    sweep: Option<SweepProgress>,
+}
+
+#[derive(Clone)]
+struct SweepProgress {
+    /// The owner row at which the sweep continues.
+    next: Bytes,
+    /// The number of rows so far that were not outdated.
+    kept_rows: u64,
 }
 
 impl UniqueIndexBuilder {
     pub fn new(store: IndexStore, client: Client, definition: IndexDefinition) -> Self {
         let id = definition.version_id();
-        let step_rows = MAX_STEP_ROWS;
         Self {
             store,
             client,
             definition,
             id,
-            step_rows,
+            step_rows: MAX_STEP_ROWS,
             is_enforced: false,
             is_reported: false,
             sweep: None,
@@ -106,59 +114,77 @@ impl UniqueIndexBuilder {
             return Ok(PROJECTOR_WAIT);
         };
         let checkpoint = IndexCheckpoint::decode(&checkpoint)?;
+
         match read_state(&store, self.id, snapshot.at, snapshot.deadline).await? {
             None => {
-                store
-                    .set_constraint(&unique_constraint(&definition, ConstraintStage::Announced))
-                    .await;
-                self.commit(snapshot, TxnPart::default(), Some(self.new_scan()))
-                    .await?;
+                self.set_constraint(ConstraintStage::Announced).await;
+                self.begin_scan(snapshot).await?;
             }
-            // The scan needs a snapshot from after this step.
+            // This is a step of its own, because the scan needs a snapshot from after it.
             Some(UniqueState::Scanning { .. }) if !self.is_enforced => {
-                store
-                    .set_constraint(&unique_constraint(&definition, ConstraintStage::Enforced))
-                    .await;
+                self.set_constraint(ConstraintStage::Enforced).await;
                 self.is_enforced = true;
             }
             Some(UniqueState::Scanning { next, found }) => self.scan(snapshot, next, found).await?,
-            Some(UniqueState::Blocked(found)) => {
-                if !remaining(snapshot, &found).await?.is_empty() {
+            Some(UniqueState::Blocked(duplicates)) => {
+                if !remaining_duplicates(snapshot, &duplicates)
+                    .await?
+                    .is_empty()
+                {
                     return Ok(BLOCKED_WAIT);
                 }
-                self.commit(snapshot, TxnPart::default(), Some(self.new_scan()))
-                    .await?;
+                self.begin_scan(snapshot).await?;
             }
-
-            // The projector has not finished its own initial scan yet.
-            Some(UniqueState::Complete { .. }) if checkpoint.watermark == Timestamp::ZERO => {
-                let is_building = checkpoint.state == IndexState::Building;
-                return Ok(if is_building {
-                    PROJECTOR_WAIT
-                } else {
-                    BLOCKED_WAIT
-                });
+            Some(UniqueState::Complete { sweep_at_changes }) => {
+                return self.maintain(snapshot, &checkpoint, sweep_at_changes).await;
             }
-            Some(UniqueState::Complete { .. }) if !self.is_reported => self.report_built().await?,
-            Some(UniqueState::Complete { sweep_at_changes })
-                if checkpoint.changed_rows >= sweep_at_changes =>
-            {
-                self.sweep(snapshot, checkpoint.changed_rows).await?;
-            }
-            Some(UniqueState::Complete { .. } | UniqueState::Ended) => return Ok(SWEEP_WAIT),
+            Some(UniqueState::Ended) => return Ok(SWEEP_WAIT),
         }
         Ok(Duration::ZERO)
+    }
+
+    /// Does a step in the state `Complete`. Returns the pause before the next one.
+    async fn maintain(
+        &mut self,
+        snapshot: &UniqueSnapshot<'_>,
+        checkpoint: &IndexCheckpoint,
+        sweep_at_changes: u64,
+    ) -> Result<Duration> {
+        // The index is only built once the projector has finished its own initial scan too.
+        if checkpoint.is_scanning() {
+            let is_building = checkpoint.state == IndexState::Building;
+            return Ok(if is_building {
+                PROJECTOR_WAIT
+            } else {
+                BLOCKED_WAIT
+            });
+        }
+        if !self.is_reported {
+            self.report_built().await?;
+            return Ok(Duration::ZERO);
+        }
+        if checkpoint.changed_rows < sweep_at_changes {
+            return Ok(SWEEP_WAIT);
+        }
+        self.sweep(snapshot, checkpoint.changed_rows).await?;
+        Ok(Duration::ZERO)
+    }
+
+    async fn set_constraint(&self, stage: ConstraintStage) {
+        let constraint = unique_constraint(&self.definition, stage);
+        self.store.set_constraint(&constraint).await;
     }
 
     fn indexed_keys(&self) -> KeyRange {
         keyspace::user_range(&self.definition.spec().keys())
     }
 
-    fn new_scan(&self) -> UniqueState {
-        UniqueState::Scanning {
+    async fn begin_scan(&self, snapshot: &UniqueSnapshot<'_>) -> Result<()> {
+        let state = UniqueState::Scanning {
             next: self.indexed_keys().start,
             found: FoundDuplicates::default(),
-        }
+        };
+        self.commit(snapshot, TxnPart::default(), Some(state)).await
     }
 
     async fn page(&self, snapshot: &UniqueSnapshot<'_>, range: KeyRange) -> Result<ScanPage> {
@@ -177,7 +203,8 @@ impl UniqueIndexBuilder {
         Ok(page)
     }
 
-    /// Makes a page of rows the owners of their values. The rows may change meanwhile, because those writes are checked.
+    /// Writes the owner rows for a page of user rows. Users may change these rows meanwhile, because the constraint
+    /// already checks their writes.
     async fn scan(
         &self,
         snapshot: &UniqueSnapshot<'_>,
@@ -188,16 +215,16 @@ impl UniqueIndexBuilder {
             .page(snapshot, KeyRange::new(next, self.indexed_keys().end))
             .await?;
         let mut values = ValuesByKey::new();
-        let mut count = 0;
+        let mut value_count = 0;
         for (key, record) in page.rows {
-            // A row with a list has many values.
-            if count >= self.step_rows {
+            // A row with a list has many values, so the step may have to end before the page does.
+            if value_count >= self.step_rows {
                 page.next = Some(key);
                 break;
             }
-            let rows = snapshot.owner_rows(&key, Some(record.value)).await;
-            count += rows.len();
-            values.insert(key, rows);
+            let owner_rows = snapshot.owner_rows(&key, Some(record.value)).await;
+            value_count += owner_rows.len();
+            values.insert(key, owner_rows);
         }
 
         let (part, duplicates) = snapshot.assign(values, &[]).await?;
@@ -229,56 +256,38 @@ impl UniqueIndexBuilder {
     /// Deletes the outdated rows in a page of owner rows. The next sweep is due after half as many changes as there
     /// are rows, so the cost per change is constant.
     async fn sweep(&mut self, snapshot: &UniqueSnapshot<'_>, changed_rows: u64) -> Result<()> {
-        let all = KeyRange::prefix(keyspace::index_prefix(
-            self.id.0,
-            self.id.1,
+        let (index_id, version) = self.id;
+        let all_owner_rows = KeyRange::prefix(keyspace::index_prefix(
+            index_id,
+            version,
             keyspace::INDEX_OWNER,
         ));
-        let (next, mut kept) = self.sweep.clone().unwrap_or((all.start, 0));
-        let page = self.page(snapshot, KeyRange::new(next, all.end)).await?;
+        let progress = self.sweep.clone().unwrap_or(SweepProgress {
+            next: all_owner_rows.start,
+            kept_rows: 0,
+        });
+        let page = self
+            .page(snapshot, KeyRange::new(progress.next, all_owner_rows.end))
+            .await?;
 
-        // Find out which of these values their owners still have.
-        let owners = page
-            .rows
-            .iter()
-            .map(|(_, record)| record.value.clone())
-            .sorted()
-            .dedup()
-            .collect_vec();
-        let by_row = page
-            .rows
-            .iter()
-            .map(|(row, record)| (row.clone(), record.value.clone()))
-            .collect();
-        let values = snapshot.values(&owners, &by_row).await?;
+        let deletions = delete_outdated(snapshot, &page).await?;
+        let outdated_rows = deletions.writes.len() as u64;
+        let kept_rows = progress.kept_rows + (page.rows.len() as u64 - outdated_rows);
 
-        let mut part = TxnPart::default();
-        for (row, record) in page.rows {
-            if values
-                .get(&record.value)
-                .is_some_and(|rows| rows.contains(&row))
-            {
-                kept += 1;
-            } else {
-                // Reading the owner too makes the commit conflict if it takes the value back.
-                part.reads.extend([row.clone(), record.value]);
-                part.writes.push(TxnWrite::Delete { key: row });
-            }
-        }
-
-        let outdated = part.writes.len() as u64;
-        let sweep_at_changes = changed_rows + MIN_CHANGES_PER_SWEEP.max(kept / 2);
-        let state = page
-            .next
-            .is_none()
-            .then_some(UniqueState::Complete { sweep_at_changes });
-        match self.commit(snapshot, part, state).await {
+        // The last page also stores when the next sweep is due.
+        let state = match page.next {
+            Some(_) => None,
+            None => Some(UniqueState::Complete {
+                sweep_at_changes: changed_rows + MIN_CHANGES_PER_SWEEP.max(kept_rows / 2),
+            }),
+        };
+        match self.commit(snapshot, deletions, state).await {
             // Leave the row to the next sweep, because its key changes constantly.
             Err(error) if error.kind == ErrorKind::Conflict && self.step_rows == 1 => {}
             Err(error) => return Err(error),
-            Ok(()) => metrics::counter!("kvorum_index_swept_values_total").increment(outdated),
+            Ok(()) => metrics::counter!("kvorum_index_swept_values_total").increment(outdated_rows),
         }
-        self.sweep = page.next.map(|next| (next, kept));
+        self.sweep = page.next.map(|next| SweepProgress { next, kept_rows });
         Ok(())
     }
 
@@ -289,8 +298,9 @@ impl UniqueIndexBuilder {
         mut part: TxnPart,
         state: Option<UniqueState>,
     ) -> Result<()> {
-        part.writes
-            .extend(state.map(|state| put_state(self.id, &state)));
+        if let Some(state) = state {
+            part.writes.push(put_state(self.id, &state));
+        }
         if part.writes.is_empty() {
             return Ok(());
         }
@@ -302,6 +312,37 @@ impl UniqueIndexBuilder {
             .await
             .map(drop)
     }
+}
+
+/// Returns a transaction that deletes the outdated rows in a page of owner rows. Each row's value is its owner's key.
+async fn delete_outdated(snapshot: &UniqueSnapshot<'_>, page: &ScanPage) -> Result<TxnPart> {
+    let owners = page
+        .rows
+        .iter()
+        .map(|(_, record)| record.value.clone())
+        .sorted()
+        .dedup()
+        .collect_vec();
+    let owner_by_row = page
+        .rows
+        .iter()
+        .map(|(row, record)| (row.clone(), record.value.clone()))
+        .collect();
+    let values_by_owner = snapshot.values(&owners, &owner_by_row).await?;
+
+    let mut part = TxnPart::default();
+    for (row, record) in &page.rows {
+        let owner = &record.value;
+        let is_current = values_by_owner
+            .get(owner)
+            .is_some_and(|rows| rows.contains(row));
+        if !is_current {
+            // Reading the owner too makes the commit conflict if it takes the value back.
+            part.reads.extend([row.clone(), owner.clone()]);
+            part.writes.push(TxnWrite::Delete { key: row.clone() });
+        }
+    }
+    Ok(part)
 }
 
 async fn latest<'a>(
@@ -321,16 +362,19 @@ fn put_state(id: IndexVersionId, state: &UniqueState) -> TxnWrite {
 }
 
 /// Describes the named duplicates that still exist.
-async fn remaining(snapshot: &UniqueSnapshot<'_>, found: &FoundDuplicates) -> Result<Vec<String>> {
+async fn remaining_duplicates(
+    snapshot: &UniqueSnapshot<'_>,
+    found: &FoundDuplicates,
+) -> Result<Vec<String>> {
     let mut texts = Vec::new();
     for duplicate in &found.named {
         let owner = &duplicate.owner;
         let key = &duplicate.key;
-        if snapshot.has_value(owner, &duplicate.row).await?
-            && let Some(value) = snapshot
-                .duplicate_value(duplicate, snapshot.get(key).await?)
-                .await
-        {
+        if !snapshot.has_value(owner, &duplicate.row).await? {
+            continue;
+        }
+        let stored = snapshot.get(key).await?;
+        if let Some(value) = snapshot.duplicate_value(duplicate, stored).await {
             let value = value.describe();
             texts.push(format!(
                 "{} and {} have {value}",
@@ -347,11 +391,12 @@ async fn unique_definition(
     id: IndexVersionId,
     deadline: Instant,
 ) -> Result<Option<IndexDefinition>> {
-    let found = store.definition(id, ReadAt::Latest, deadline).await?;
-    Ok(found.filter(|definition| definition.spec().kind == IndexKind::Unique))
+    let definition = store.definition(id, ReadAt::Latest, deadline).await?;
+    Ok(definition.filter(|definition| definition.spec().kind == IndexKind::Unique))
 }
 
-/// Corrects the progress of a projector if its index is unique, and may still have duplicates.
+/// Corrects the progress that a projector reports. A unique index is not ready until the scan is complete, and it counts as
+/// halted while duplicates block the scan.
 pub async fn add_progress(
     store: &IndexStore,
     id: IndexVersionId,
@@ -369,11 +414,12 @@ pub async fn add_progress(
     if progress.state != "ready" || matches!(state, Some(UniqueState::Complete { .. })) {
         return Ok(());
     }
+
     progress.state = "building".into();
     let Some(UniqueState::Blocked(found)) = state else {
         return Ok(());
     };
-    let texts = remaining(&snapshot, &found).await?;
+    let texts = remaining_duplicates(&snapshot, &found).await?;
     if !texts.is_empty() {
         progress.state = "halted".into();
         progress.halted_reason = format!(
@@ -394,14 +440,9 @@ pub async fn end(store: &IndexStore, id: IndexVersionId) -> Result<()> {
     };
     // Transactions that depend on an absent value have read the definition, and must now conflict.
     let fence = TxnWrite::put(definition_key(id), definition.encode().into());
-    store
-        .commit(
-            store.now().await?,
-            Vec::new(),
-            vec![fence, put_state(id, &UniqueState::Ended)],
-            deadline,
-        )
-        .await?;
+    let now = store.now().await?;
+    let writes = vec![fence, put_state(id, &UniqueState::Ended)];
+    store.commit(now, Vec::new(), writes, deadline).await?;
     store
         .set_constraint(&unique_constraint(&definition, ConstraintStage::Ended))
         .await;

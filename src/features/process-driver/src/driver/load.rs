@@ -1,0 +1,128 @@
+//! Provides the copy of a process on which a transition works: from memory if possible, otherwise from its rows.
+//!
+//! The *head* is the row that each transition writes, so a copy is *outdated* if the head has another commit timestamp.
+//! An *input* is a row that another writer has left for the process.
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::cache::{CachedProcess, MAX_CACHE_AGE};
+use super::state::Driver;
+use crate::engine::{Freshness, ProcessEngine};
+use crate::task_index::IndexEntries;
+use crate::work_memory::WorkKind;
+use kvorum_types::{ReadAt, Result};
+
+impl<E: ProcessEngine> Driver<E> {
+    /// Returns a usable copy of a process, and whether it is known to be current.
+    pub(super) async fn prepare<'s>(
+        &self,
+        key: &Bytes,
+        slot: &'s mut Option<CachedProcess<E::State>>,
+        freshness: Freshness,
+    ) -> Result<(&'s mut CachedProcess<E::State>, bool)> {
+        let mut is_current = false;
+        if let Some(process) = slot.as_mut()
+            && !process.is_outdated()
+            && (freshness == Freshness::Checked || process.checked_at.elapsed() >= MAX_CACHE_AGE)
+        {
+            self.check(key, process).await?;
+            is_current = true;
+        }
+        // The borrow checker doesn't allow returning a reference from `as_mut` here, so the copy is taken and put back.
+        if let Some(process) = slot.take_if(|process| !process.is_outdated()) {
+            return Ok((slot.insert(process), is_current));
+        }
+
+        // For a new process, a recent snapshot suffices, because the commit conflicts if the process exists by now.
+        if freshness == Freshness::New && slot.is_none() {
+            let recent_ts = self.store().recent().await?;
+            let process = self.load(key, ReadAt::Snapshot(recent_ts)).await?;
+            if process.stored_ts.is_none() {
+                return Ok((slot.insert(process), false));
+            }
+        }
+
+        let mut process = self.load(key, ReadAt::Latest).await?;
+        self.clock.observe(process.as_of);
+        let outdated_state = slot.as_ref().map(|outdated| &outdated.state);
+        E::resume(&mut process.state, outdated_state, self.clock.now_ms());
+
+        // Remove the timer and the obsolete tasks of the outdated copy.
+        if let Some(outdated) = slot {
+            let old_entries = &outdated.index_entries;
+            self.timers.move_stored(key, old_entries.timer_ms, None);
+            self.withdraw_tasks(key, old_entries, &process.index_entries);
+        }
+        Ok((slot.insert(process), true))
+    }
+
+    /// Reads a process, without locking or caching it.
+    pub async fn load(&self, key: &Bytes, at: ReadAt) -> Result<CachedProcess<E::State>> {
+        let mut memory = self.caches.work_memory(WorkKind::Transition);
+        loop {
+            let checked_at = Instant::now();
+            let (as_of, head_row) = self.store().find(&E::ROWS.head_keys(key), at).await?;
+            let stored_ts = head_row.as_ref().map(|row| row.commit_ts);
+            let head = head_row.map(|row| row.value);
+            let loaded = self
+                .engine()?
+                .load(key, head.as_deref(), as_of, &mut memory)
+                .await;
+            drop(head);
+
+            match loaded {
+                Ok(state) => {
+                    return Ok(CachedProcess {
+                        index_entries: Self::index_entries(&state),
+                        state,
+                        stored_ts,
+                        as_of,
+                        checked_at,
+                        is_published: false,
+                        memory: Some(self.caches.reservation(Some(memory))),
+                    });
+                }
+                // If memory was lacking, wait for it, and read again. Other errors are returned.
+                Err(error) => memory.wait_after(error).await?,
+            }
+        }
+    }
+
+    pub fn index_entries(state: &E::State) -> IndexEntries {
+        IndexEntries::new(E::timer(state), E::ready_tasks(state, None))
+    }
+
+    /// Compares a copy with the stored head. If the head has changed, marks the copy as outdated. Otherwise, gives it the
+    /// stored inputs. Returns true if the head is unchanged and there are no inputs.
+    pub(super) async fn check(
+        &self,
+        key: &Bytes,
+        process: &mut CachedProcess<E::State>,
+    ) -> Result<bool> {
+        let checked_at = Instant::now();
+        let guards = E::guards(key, &process.state);
+        let (as_of, rows) = self.store().read(&guards, ReadAt::Latest).await?;
+
+        let mut head_ts = None;
+        let mut inputs = Vec::new();
+        for (guard, row) in guards.into_iter().zip(rows) {
+            let Some(row) = row else { continue };
+            if !E::ROWS.is_head(&guard) {
+                inputs.push((guard, row));
+            } else if head_ts.is_none() {
+                head_ts = Some(row.commit_ts);
+            }
+        }
+        if head_ts != process.stored_ts {
+            process.mark_outdated();
+            return Ok(false);
+        }
+
+        process.as_of = as_of;
+        process.checked_at = checked_at;
+        let is_unchanged = inputs.is_empty();
+        E::set_inputs(&mut process.state, inputs)?;
+        Ok(is_unchanged)
+    }
+}

@@ -1,0 +1,121 @@
+//! *Publishes* a process after a transition: passes its timer and its ready tasks, the *index entries*, to the timers and
+//! queues in memory, and starts to deliver the messages in its outbox.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::cache::CachedProcess;
+use super::state::Driver;
+use crate::engine::ProcessEngine;
+use crate::queues::QueueEvent;
+use crate::task_index::{IndexEntries, ReadyTask};
+use kvorum_platform::task::spawn;
+
+/// An older task that enters the memory is only being read again, and doesn't count as added.
+const MAX_NEW_TASK_AGE_MS: u64 = 5_000;
+
+impl<E: ProcessEngine> Driver<E> {
+    /// Returns the queue in which a task waits now.
+    pub fn queue_of<'t>(&self, task: &'t ReadyTask) -> &'t str {
+        if let Some(preferred) = &task.preferred_queue
+            && self
+                .engine()
+                .is_ok_and(|engine| engine.has_worker(preferred))
+        {
+            return preferred;
+        }
+        &task.queue
+    }
+
+    /// Removes the tasks from their queues that are in `old`, but are missing or different in `new`.
+    pub(super) fn withdraw_tasks(&self, key: &Bytes, old: &IndexEntries, new: &IndexEntries) {
+        for (number, task) in &old.tasks {
+            if new.tasks.get(number) != Some(task) {
+                self.queues.remove(key, *number, task);
+            }
+        }
+    }
+
+    /// Sets the timer of a process, queues its tasks, and delivers its outbox. `changed_tasks` is `None` for all tasks.
+    pub(super) fn publish(
+        self: &Arc<Self>,
+        key: &Bytes,
+        process: &mut CachedProcess<E::State>,
+        old_timer_ms: Option<u64>,
+        changed_tasks: Option<&[u64]>,
+    ) {
+        let was_published = std::mem::replace(&mut process.is_published, true);
+        let state = &process.state;
+        let index_entries = &process.index_entries;
+        let now_ms = self.clock.now_ms();
+
+        // The queues know none of the tasks of a process that was just read.
+        if was_published && let Some(numbers) = changed_tasks {
+            for number in numbers {
+                if let Some(task) = index_entries.tasks.get(number) {
+                    self.queue_task(key, *number, task, now_ms);
+                }
+            }
+        } else {
+            for (number, task) in &index_entries.tasks {
+                self.queue_task(key, *number, task, now_ms);
+            }
+        }
+
+        // The stored timer can be earlier than the real one. Once it has passed, only a timer in memory remains.
+        let stored_ms = index_entries.timer_ms;
+        let has_passed = stored_ms.is_some_and(|stored_ms| stored_ms <= now_ms);
+        if !was_published || old_timer_ms != stored_ms {
+            let future_ms = if has_passed { None } else { stored_ms };
+            self.timers.move_stored(key, old_timer_ms, future_ms);
+        }
+        let timer_in_memory = if has_passed { E::timer(state) } else { None };
+        let due_ms = timer_in_memory.map(|timer| timer.due_ms);
+        self.timers.set(key, due_ms);
+
+        if self.clock.skips() {
+            let mut busy = self.busy.lock();
+            busy.remove(key);
+            if E::is_busy(state) {
+                busy.insert(key.clone());
+            }
+        }
+
+        // This must follow the timer, which may have overwritten the timer of a delivery that has just ended.
+        self.deliver_outbox(key, state);
+    }
+
+    fn queue_task(&self, key: &Bytes, number: u64, task: &ReadyTask, now_ms: u64) {
+        let queue = self.queue_of(task);
+        // A task has no row in its preferred queue.
+        let is_stored = queue == task.queue;
+        let is_new = self.queues.push(queue, key, number, task, is_stored);
+        if is_new && now_ms < task.ready_ms.saturating_add(MAX_NEW_TASK_AGE_MS) {
+            self.queues.record_event(task, QueueEvent::Added, now_ms);
+        }
+    }
+
+    /// Delivers the next messages in the background, unless a delivery is in progress. A message stays in the stored
+    /// outbox until its delivery has been recorded, so it may be sent several times.
+    fn deliver_outbox(self: &Arc<Self>, key: &Bytes, state: &E::State) {
+        if self.delivering.lock().contains(key) || self.stopping.is_cancelled() {
+            return;
+        }
+        let Some(delivery) = self.engine().ok().and_then(|engine| engine.delivery(state)) else {
+            return;
+        };
+        let driver = self.clone();
+        let key = key.clone();
+        self.delivering.lock().insert(key.clone());
+        spawn(async move {
+            let delivered = delivery.await;
+            driver.delivering.lock().remove(&key);
+            match delivered {
+                // More messages may be waiting.
+                Ok(()) => driver.timers.set_at_most(&key, 0),
+                Err(error) => driver.retry_later(&driver.timers, &key, &error),
+            }
+        });
+    }
+}
