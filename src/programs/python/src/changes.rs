@@ -38,15 +38,16 @@ fn start(since: &Bound<'_, PyAny>) -> PyResult<Since> {
 
 /// Each range is given by its bounds if it has an end, and by its prefix otherwise.
 pub fn options(ranges: Vec<RangeTuple>, since: &Bound<'_, PyAny>) -> PyResult<SubscribeOptions> {
-    let options = SubscribeOptions::all().since(start(since)?);
-    Ok(ranges
-        .into_iter()
-        .fold(options, |options, (prefix, start, end)| match end {
+    let mut options = SubscribeOptions::all().since(start(since)?);
+    for (prefix, start, end) in ranges {
+        options = match end {
             Some(end) => {
                 options.and_range(KeyRange::new(Bytes::from(start), Some(Bytes::from(end))))
             }
             None => options.and_prefix(prefix),
-        }))
+        };
+    }
+    Ok(options)
 }
 
 fn event(delivery: Delivery) -> EventTuple {

@@ -46,12 +46,12 @@ fn builder(options: ConnectKeywords) -> Result<ClientBuilder> {
     {
         builder = builder.tls(files);
     }
-    let password = options
-        .user
-        .zip(options.password)
-        .map(|(user, password)| Credentials::Password { user, password });
-    if let Some(credentials) = password.or(options.token.map(Credentials::Token)) {
-        builder = builder.credentials(credentials);
+    if let Some(user) = options.user
+        && let Some(password) = options.password
+    {
+        builder = builder.credentials(Credentials::Password { user, password });
+    } else if let Some(token) = options.token {
+        builder = builder.credentials(Credentials::Token(token));
     }
     Ok(builder)
 }
@@ -81,7 +81,10 @@ impl SharedClient {
     fn in_this_process(&self, runtime: &tokio::runtime::Runtime) -> Result<Arc<InRuntime<Client>>> {
         let mut current = self.current.lock();
         let client = current.as_mut().ok_or_else(closed_error)?;
-        if let Some((inherited, builder)) = client.inherited().zip(self.builder.as_ref()) {
+        // After a fork, the parent's connections must not be used.
+        if let Some(inherited) = client.inherited()
+            && let Some(builder) = &self.builder
+        {
             let _context = runtime.enter();
             *client = Arc::new(InRuntime::new(builder.clone().reconnect(inherited)?));
         }

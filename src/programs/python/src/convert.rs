@@ -73,16 +73,16 @@ pub fn parameters(json: &str) -> PyResult<Vec<JsonValue>> {
 
 /// Returns the variant of an enum that has the name `wanted`.
 pub fn variant<T: Copy>(wanted: &str, all: &[T], name: fn(T) -> &'static str) -> PyResult<T> {
-    all.iter()
-        .copied()
-        .find(|variant| name(*variant) == wanted)
-        .ok_or_else(|| {
-            let names: Vec<&str> = all.iter().copied().map(name).collect();
-            PyValueError::new_err(format!(
-                "unknown option {wanted:?}; expected one of: {}",
-                names.join(", ")
-            ))
-        })
+    for &variant in all {
+        if name(variant) == wanted {
+            return Ok(variant);
+        }
+    }
+    let names: Vec<&str> = all.iter().copied().map(name).collect();
+    Err(PyValueError::new_err(format!(
+        "unknown option {wanted:?}; expected one of: {}",
+        names.join(", ")
+    )))
 }
 
 /// A `timedelta` or a `datetime`.
@@ -159,8 +159,10 @@ pub fn scan_options(
     limit: Option<u64>,
 ) -> ScanOptions {
     let mut options = ScanOptions::prefix(prefix);
-    (options.start, options.end) = (start.into(), end.map(Bytes::from));
-    (options.reverse, options.limit_rows) = (reverse, limit);
+    options.start = start.into();
+    options.end = end.map(Bytes::from);
+    options.reverse = reverse;
+    options.limit_rows = limit;
     options
 }
 

@@ -28,7 +28,9 @@ static STARTED: Mutex<Option<(u32, &'static Runtime)>> = Mutex::new(None);
 /// Returns the runtime of this process. Only Python's threads may call this, so that the lock is free during a fork.
 pub fn runtime() -> PyResult<&'static Runtime> {
     let mut started = STARTED.lock();
-    if let Some((_, runtime)) = started.filter(|(pid, _)| *pid == process::id()) {
+    if let Some((pid, runtime)) = *started
+        && pid == process::id()
+    {
         return Ok(runtime);
     }
     let mut builder = Builder::new_multi_thread();
@@ -56,17 +58,19 @@ pub struct PausedRuntime {
 pub fn pause() -> Option<PausedRuntime> {
     // Threads that fork at the same time share a pause.
     static CURRENT: Mutex<Weak<PausedThreads>> = Mutex::new(Weak::new());
-    let (_, runtime) = STARTED.lock().filter(|(pid, _)| *pid == process::id())?;
+    let (pid, runtime) = (*STARTED.lock())?;
+    if pid != process::id() {
+        return None;
+    }
     let _context = runtime.enter();
     let mut current = CURRENT.lock();
-    let threads = current
-        .upgrade()
-        .filter(|threads| threads.inherited().is_none());
-    let threads = threads.unwrap_or_else(|| {
-        Arc::new(InRuntime::new(
-            (0..THREADS).map_while(|_| pause_thread()).collect(),
-        ))
-    });
+    let threads = match current.upgrade() {
+        Some(threads) if threads.inherited().is_none() => threads,
+        _ => {
+            let paused = (0..THREADS).map_while(|_| pause_thread()).collect();
+            Arc::new(InRuntime::new(paused))
+        }
+    };
     *current = Arc::downgrade(&threads);
     Some(PausedRuntime { _threads: threads })
 }

@@ -34,10 +34,11 @@ impl StreamItems {
 
     /// Returns the next item if it has already arrived. An error stays in the stream.
     fn next_ready(&mut self) -> Option<DeferredObject> {
-        Pin::new(&mut self.0)
-            .next_if(Result::is_ok)
-            .now_or_never()??
-            .ok()
+        let next_if_ok = Pin::new(&mut self.0).next_if(Result::is_ok);
+        match next_if_ok.now_or_never() {
+            Some(Some(Ok(item))) => Some(item),
+            _ => None,
+        }
     }
 
     /// Waits for one item, and adds those that have already arrived. Empty at the end of the stream.
@@ -176,7 +177,8 @@ impl NativeResponder {
 
     fn fail(&self, message: String, kind: String, is_final: bool, did_nothing: bool) {
         let mut failure = Failure::new(message).kind(kind);
-        (failure.is_final, failure.did_nothing) = (is_final, did_nothing);
+        failure.is_final = is_final;
+        failure.did_nothing = did_nothing;
         self.respond(Err(failure));
     }
 

@@ -1,7 +1,8 @@
 //! Computes the index rows for user rows on several nodes at once.
 //!
 //! If an index has several shards, its projector divides the waiting events between itself and the leaders of the other
-//! shards, its helpers. They parse the values, and return the deltas:
+//! shards, its *helpers*. They parse the values, and return the *deltas*: the changes of the index. The events that are
+//! divided at a time are the *window*:
 //!
 //! ```text
 //! waiting events   1 2 3 | 4 5 6 | 7 8 9
@@ -111,14 +112,20 @@ struct ExtractionBatch {
     results: Vec<oneshot::Sender<EventDeltas>>,
 }
 
+struct WindowEvent {
+    delivery: Arc<Delivery>,
+    /// `None` if the event is left to the projector.
+    from_helper: Option<oneshot::Receiver<EventDeltas>>,
+}
+
 /// The work that one projector has passed to its helpers.
 pub(super) struct DistributedExtraction {
     store: IndexStore,
     definition: IndexDefinition,
     helpers: Vec<NodeId>,
     paused_until: Instant,
-    /// The next events of the stream. Those without a receiver are left to the projector.
-    window: VecDeque<(Arc<Delivery>, Option<oneshot::Receiver<EventDeltas>>)>,
+    /// The next events of the stream.
+    window: VecDeque<WindowEvent>,
 }
 
 impl DistributedExtraction {
@@ -149,23 +156,24 @@ impl DistributedExtraction {
         delivery: &Arc<Delivery>,
         stream: &mut ProjectorStream,
     ) -> EventDeltas {
-        if let Some((expected, _)) = self.window.front()
-            && !Arc::ptr_eq(expected, delivery)
+        if let Some(expected) = self.window.front()
+            && !Arc::ptr_eq(&expected.delivery, delivery)
         {
             // The previous event is repeated, because it didn't fit into its batch.
             return EventDeltas::new();
         }
-        let Some((_, result)) = self.window.pop_front() else {
+        let Some(WindowEvent { from_helper, .. }) = self.window.pop_front() else {
+            // The window is used up. The projector computes this event, and divides the following ones.
             if !self.helpers.is_empty() {
                 self.divide(event_bytes(delivery), stream.read_ahead(WINDOW_BYTES));
             }
             return EventDeltas::new();
         };
-        let Some(result) = result else {
+        let Some(from_helper) = from_helper else {
             // This event is in the projector's own share.
             return EventDeltas::new();
         };
-        if let Ok(deltas) = result.await {
+        if let Ok(deltas) = from_helper.await {
             return deltas;
         }
 
@@ -188,7 +196,7 @@ impl DistributedExtraction {
             let share_number = offset_bytes / share_bytes;
             offset_bytes += size_bytes;
 
-            let mut result = None;
+            let mut from_helper = None;
             if share_number > 0
                 && size_bytes <= WINDOW_BYTES
                 && let Some(helper) = self.helpers.get(share_number - 1)
@@ -197,9 +205,12 @@ impl DistributedExtraction {
                 let (sender, receiver) = oneshot::channel();
                 share.events.push(rows_of(event));
                 share.results.push(sender);
-                result = Some(receiver);
+                from_helper = Some(receiver);
             }
-            self.window.push_back((event.clone(), result));
+            self.window.push_back(WindowEvent {
+                delivery: event.clone(),
+                from_helper,
+            });
         }
 
         for (helper, share) in shares {

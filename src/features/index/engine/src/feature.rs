@@ -114,12 +114,11 @@ impl Feature for IndexFeature {
         Box::pin(async move {
             // A transaction that has found no row with a unique value must conflict if a row takes that value.
             let absent = std::mem::take(&mut builder.operations.absent_values);
-            builder.has_internal_limits |= !absent.is_empty();
-            builder
-                .commit
-                .part
-                .reads
-                .extend(unique::reads_for_absent_values(&absent)?);
+            if !absent.is_empty() {
+                builder.has_internal_limits = true;
+            }
+            let reads = unique::reads_for_absent_values(&absent)?;
+            builder.commit.part.reads.extend(reads);
             Ok(())
         })
     }

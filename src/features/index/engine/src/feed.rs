@@ -75,12 +75,10 @@ impl ChangeFeeds {
     /// Returns the running feed for a prefix, or starts one.
     fn feed(&self, client: &Client, prefix: &Bytes) -> Arc<ChangeFeed> {
         let mut feeds = self.by_prefix.lock();
-        if let Some(running) = feeds
-            .get(prefix)
-            .and_then(Weak::upgrade)
-            .filter(|feed| feed.is_running())
+        if let Some(feed) = feeds.get(prefix).and_then(Weak::upgrade)
+            && feed.is_running()
         {
-            return running;
+            return feed;
         }
         feeds.retain(|_, feed| feed.strong_count() > 0);
         let feed = Arc::new(ChangeFeed::start(client.clone(), prefix));
@@ -97,6 +95,13 @@ struct ChangeFeed {
     /// The highest timestamp for which a projector has requested a progress event.
     progress_target: watch::Sender<Timestamp>,
     task: AbortOnDropHandle<()>,
+}
+
+/// A projector's connection to a feed.
+struct FeedReceiver {
+    batches: broadcast::Receiver<FeedEvents>,
+    /// The receiver gets all events after this timestamp.
+    after: Timestamp,
 }
 
 struct PublishedChanges {
@@ -129,19 +134,29 @@ impl ChangeFeed {
         !self.task.is_finished()
     }
 
-    /// Returns a receiver, and the timestamp after which it receives all events. Returns `None` if the feed
-    /// has no position yet, or is far ahead of `position`.
-    fn join(&self, position: Timestamp) -> Option<(broadcast::Receiver<FeedEvents>, Timestamp)> {
+    /// Returns `None` if the feed has no position yet, or is far ahead of `position`.
+    fn join(&self, position: Timestamp) -> Option<FeedReceiver> {
         let published = self.published.lock();
         let published = published.as_ref()?;
-        let is_near = published.position.ms() <= position.ms() + JOIN_WITHIN_MS;
-        is_near.then(|| (published.batches.subscribe(), published.position))
+        if published.position.ms() > position.ms() + JOIN_WITHIN_MS {
+            return None;
+        }
+        Some(FeedReceiver {
+            batches: published.batches.subscribe(),
+            after: published.position,
+        })
     }
 }
 
 /// Raises the timestamp that a task should reach. Wakes the task only if `ts` is later.
 pub(crate) fn raise(target: &watch::Sender<Timestamp>, ts: Timestamp) {
-    target.send_if_modified(|target| std::mem::replace(target, ts.max(*target)) < ts);
+    target.send_if_modified(|target| {
+        let is_later = ts > *target;
+        if is_later {
+            *target = ts;
+        }
+        is_later
+    });
 }
 
 /// Subscribes to the changes that an index on this prefix needs.
@@ -203,10 +218,10 @@ async fn publish(
             };
         }
 
-        if let (Some(published), Some(last)) = (
-            published.lock().as_mut(),
-            batch.last().and_then(|last| position_of(last)),
-        ) {
+        let last_position = batch.last().and_then(|last| position_of(last));
+        if let Some(last) = last_position
+            && let Some(published) = published.lock().as_mut()
+        {
             published.position = last;
             position = last;
             // Ignore the error, which only means that there are no receivers at the moment.
@@ -252,8 +267,7 @@ pub struct ProjectorStream {
     /// The projector's own subscription. `None` while the projector uses the feed.
     own: Option<ChangeStream>,
     feed: Option<Arc<ChangeFeed>>,
-    /// The receiver for the events of the feed, and the timestamp after which it receives all events.
-    joined: Option<(broadcast::Receiver<FeedEvents>, Timestamp)>,
+    joined: Option<FeedReceiver>,
     /// The received events of the feed that have not been returned yet.
     received: VecDeque<Arc<Delivery>>,
     /// The events that `read_ahead` has taken. They count as returned in `position`.
@@ -300,7 +314,7 @@ impl ProjectorStream {
                 return Ok(self.returned(Arc::new(delivery)));
             }
             let received = match &mut self.joined {
-                Some((batches, _)) => batches.recv().await.ok(),
+                Some(joined) => joined.batches.recv().await.ok(),
                 None => None,
             };
             match received {
@@ -316,10 +330,10 @@ impl ProjectorStream {
     ///
     /// As for [`ChangeStream::recv`].
     pub fn try_next(&mut self) -> Option<Result<Arc<Delivery>>> {
-        self.ahead
-            .pop_front()
-            .map(Ok)
-            .or_else(|| self.take_received())
+        match self.ahead.pop_front() {
+            Some(delivery) => Some(Ok(delivery)),
+            None => self.take_received(),
+        }
     }
 
     /// Returns the next events that have already been received, up to about `max_bytes`, without consuming them.
@@ -342,14 +356,13 @@ impl ProjectorStream {
     fn take_received(&mut self) -> Option<Result<Arc<Delivery>>> {
         self.switch_to_feed();
         if let Some(own) = &mut self.own {
-            return own
-                .try_recv()
-                .map(|delivery| delivery.map(|delivery| self.returned(Arc::new(delivery))));
+            let received = own.try_recv()?;
+            return Some(received.map(|delivery| self.returned(Arc::new(delivery))));
         }
         while self.received.is_empty()
-            && let Some((batches, _)) = &mut self.joined
+            && let Some(joined) = &mut self.joined
         {
-            match batches.try_recv() {
+            match joined.batches.try_recv() {
                 Ok(batch) => self.receive(&batch),
                 Err(TryRecvError::Empty) => break,
                 // Some events are missing, so don't receive the next ones. `next` subscribes again.
@@ -396,10 +409,8 @@ impl ProjectorStream {
             self.joined = feed.join(self.position);
             self.feed = Some(feed);
         }
-        if self
-            .joined
-            .as_ref()
-            .is_some_and(|(_, after)| *after <= self.position)
+        if let Some(joined) = &self.joined
+            && joined.after <= self.position
         {
             self.own = None;
             self.request_progress(self.progress_target);

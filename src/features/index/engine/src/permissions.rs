@@ -70,10 +70,16 @@ pub fn index_catalogue(
         }
     };
     match what {
-        Some(What::Create(spec)) => administer(&spec.name).and_then(|()| may_define(spec)),
+        Some(What::Create(spec)) => {
+            administer(&spec.name)?;
+            may_define(spec)
+        }
         Some(What::Rebuild(rebuild)) => {
             administer(&rebuild.name)?;
-            rebuild.spec.iter().try_for_each(may_define)
+            match &rebuild.spec {
+                Some(spec) => may_define(spec),
+                None => Ok(()),
+            }
         }
         Some(What::Swap(version) | What::Cancel(version) | What::Drop(version)) => {
             administer(&version.name)

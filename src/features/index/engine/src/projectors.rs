@@ -110,19 +110,20 @@ impl Projectors {
             raise(&running.target, now);
             running.status.clone()
         };
-        let is_reached = |status: &ProjectorStatus| {
-            (status.watermark >= ts && status.watermark > Timestamp::ZERO)
-                || status.halted.is_some()
+        let ends_wait = |status: &ProjectorStatus| {
+            let is_built = status.watermark > Timestamp::ZERO;
+            (is_built && status.watermark >= ts) || status.halted.is_some()
         };
-        let reached = tokio::time::timeout_at(deadline, status.wait_for(is_reached)).await;
-        match reached.map(|status| status.map(|status| status.clone())) {
+        let waited = tokio::time::timeout_at(deadline, status.wait_for(ends_wait)).await;
+        // Copy the status, to release the channel's lock.
+        match waited.map(|changed| changed.map(|status| status.clone())) {
             Ok(Ok(status)) if status.watermark >= ts => Ok(status),
             Ok(Ok(status)) => Err(Error::invalid(format!(
                 "the index can't reach timestamp {ts}: {}; see `kvorum index status`",
                 status.halted.as_deref().unwrap_or_default()
             ))),
-            Ok(Err(_)) => Err(not_running()),
-            Err(_) => {
+            Ok(Err(_closed)) => Err(not_running()),
+            Err(_elapsed) => {
                 let status = status.borrow();
                 let failing = status
                     .failing
@@ -208,8 +209,10 @@ impl Projectors {
         let mut deleted = HashMap::new();
         for record in catalogue.get(self.store.replicas(), list).await? {
             match wire::definitions(&record) {
-                Ok(found) => {
-                    projected.extend(found.into_iter().map(|found| (found.version_id(), found)))
+                Ok(definitions) => {
+                    for definition in definitions {
+                        projected.insert(definition.version_id(), definition);
+                    }
                 }
                 Err(error) => {
                     tracing::error!(index = record.name, %error, "an index has an invalid definition")
@@ -288,12 +291,8 @@ impl Projectors {
             join_all(self.running.all().into_iter().map(|projector| async move {
                 let measured = self.measure_lag(&projector).await;
                 // The projector may have stopped during the measurement. Its last lag must not stay in the metrics.
-                if measured.is_err()
-                    || self
-                        .running
-                        .get(&projector.definition.version_id())
-                        .is_none()
-                {
+                let id = projector.definition.version_id();
+                if measured.is_err() || self.running.get(&id).is_none() {
                     set_lag(&projector.definition, f64::NAN, f64::NAN);
                 }
             }))
@@ -308,7 +307,8 @@ impl Projectors {
             return Ok(());
         }
         let client = self.node.client.get().await?.with_deadline(LAG_TIMEOUT);
-        let seconds = self.store.now().await?.ms().saturating_sub(watermark.ms()) as f64 / 1000.0;
+        let now = self.store.now().await?;
+        let seconds = now.ms().saturating_sub(watermark.ms()) as f64 / 1000.0;
         let rows = [definition.spec().keys()];
         // NaN means unknown: a shard doesn't answer, or has truncated its changelog.
         let counted = client

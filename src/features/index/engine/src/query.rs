@@ -17,7 +17,6 @@ use kvorum_index_core::{
     dead_letter_range, plan,
 };
 use kvorum_protocol::{v1, validate};
-use kvorum_shard::ScanPage;
 use kvorum_types::codec::keyspace;
 use kvorum_types::json::JsonValue;
 use kvorum_types::{
@@ -58,24 +57,24 @@ impl VersionReader<'_> {
             .definition(self.id, at, self.deadline)
             .await?
             .ok_or_else(|| self.deleted())?;
-        let plan = plan(&definition, &query);
-        if plan.is_err() {
-            // The query may be meant for a newer version. The client looks for it if this one was deleted.
-            self.stored_checkpoint(at).await?;
-        }
-        let plan = plan?;
+        let plan = match plan(&definition, &query) {
+            Ok(plan) => plan,
+            Err(error) => {
+                // The query may be meant for a newer version. The client looks for it if this one was deleted.
+                self.stored_checkpoint(at).await?;
+                return Err(error);
+            }
+        };
 
         // Read all pages at the timestamp of the first page, which the page token contains.
-        let at = plan
-            .snapshot()
-            .map_or(at, |(read_ts, _)| ReadAt::Snapshot(read_ts));
+        let (at, watermark_hint) = match plan.snapshot() {
+            Some((read_ts, watermark)) => (ReadAt::Snapshot(read_ts), watermark),
+            None => (at, Timestamp(request.watermark)),
+        };
         let (read_ts, checkpoint) = self.checkpoint(at).await?;
 
         // The watermark advances without a new checkpoint while the index doesn't change. So the request or the page
         // token may know a later one.
-        let watermark_hint = plan
-            .snapshot()
-            .map_or(Timestamp(request.watermark), |(_, watermark)| watermark);
         let watermark = checkpoint.watermark.max(watermark_hint);
 
         let explain = if request.explain {
@@ -102,14 +101,13 @@ impl VersionReader<'_> {
 
     pub async fn first_dead_letter(
         &self,
-        of: &IndexCheckpoint,
+        checkpoint: &IndexCheckpoint,
         at: ReadAt,
     ) -> Result<Option<v1::DeadLetter>> {
-        Ok(if of.dead_letters > 0 {
-            self.dead_letters(b"", 1, at).await?.letters.pop()
-        } else {
-            None
-        })
+        if checkpoint.dead_letters == 0 {
+            return Ok(None);
+        }
+        Ok(self.dead_letters(b"", 1, at).await?.letters.pop())
     }
 
     /// Returns up to `limit` dead letters of a version, in the order of their rows' keys, starting at key `from`.
@@ -123,14 +121,17 @@ impl VersionReader<'_> {
         let prefix_bytes = whole.start.len();
         let mut rows = Vec::new();
         let mut next = Some(Bytes::from([&whole.start[..], from].concat()));
+        // A page can be empty although more rows follow.
         while rows.is_empty()
             && let Some(start) = next.take()
         {
             let range = KeyRange::new(start, whole.end.clone());
-            ScanPage { rows, next, .. } = self
+            let page = self
                 .store
                 .page(range, Direction::Forward, at, limit, self.deadline)
                 .await?;
+            rows = page.rows;
+            next = page.next;
         }
         let letter = |(key, record): (Bytes, Record)| {
             let DeadLetter { commit_ts, reason } = DeadLetter::decode(&record.value)?;
@@ -214,9 +215,9 @@ impl VersionReader<'_> {
             rows(keyspace::INDEX_GROUP).end,
         );
         if !from.from.is_empty() {
-            range.start = range
-                .start
-                .max([&[keyspace::INDEX], &from.from[..]].concat().into());
+            // The keys in a dump lack their keyspace byte.
+            let from_key = Bytes::from([&[keyspace::INDEX], &from.from[..]].concat());
+            range.start = range.start.max(from_key);
         }
         let mut dump = v1::IndexDump {
             read_ts: read_ts.0,

@@ -65,18 +65,14 @@ impl<'a> SearchDriver<'a> {
                 .read_first(unread, ReadAt::Snapshot(self.read_ts), self.deadline)
                 .await?;
             let count = records.len();
-            size_bytes += records
-                .iter()
-                .flatten()
-                .map(|record| record.value.len())
-                .sum::<usize>();
-            stored.extend(
-                unread
-                    .iter()
-                    .zip(records)
-                    .filter_map(|(key, record)| Some((key.clone(), record?.value))),
-            );
+            for (key, record) in unread.iter().zip(records) {
+                if let Some(record) = record {
+                    size_bytes += record.value.len();
+                    stored.insert(key.clone(), record.value);
+                }
+            }
             unread = unread.get(count..).unwrap_or_default();
+
             if size_bytes > SMALL_SEARCH_BYTES && permit.is_none() {
                 let Ok(Ok(acquired)) =
                     timeout_at(self.deadline, store.large_searches.acquire()).await

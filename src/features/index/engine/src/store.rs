@@ -133,11 +133,11 @@ impl IndexStore {
     ) -> Result<BTreeMap<Bytes, Bytes>> {
         let mut records = Vec::new();
         while records.len() < keys.len() {
-            records.extend(
-                self.read_first(&keys[records.len()..], ReadAt::Snapshot(at), deadline)
-                    .await?
-                    .1,
-            );
+            let unread = &keys[records.len()..];
+            let (_, batch) = self
+                .read_first(unread, ReadAt::Snapshot(at), deadline)
+                .await?;
+            records.extend(batch);
         }
         Ok(keys
             .iter()
@@ -157,7 +157,7 @@ impl IndexStore {
             Err(error) if error.kind == ErrorKind::Moved => {
                 let request = (keys[..keys.len().min(MAX_KEYS_PER_CALL)].to_vec(), at);
                 let range = KeyRange::single(keys[0].clone());
-                Box::pin(self.ask(READ, &request, (&range, Direction::Forward), deadline)).await
+                Box::pin(self.ask(READ, &request, &range, Direction::Forward, deadline)).await
             }
             local => local,
         }
@@ -180,7 +180,7 @@ impl IndexStore {
         {
             Err(error) if error.kind == ErrorKind::Moved => {
                 let request = (range.clone(), direction, at, max_rows);
-                Box::pin(self.ask(PAGE, &request, (&range, direction), deadline)).await
+                Box::pin(self.ask(PAGE, &request, &range, direction, deadline)).await
             }
             local => local,
         }
@@ -192,7 +192,8 @@ impl IndexStore {
         &self,
         call: PeerCall<Q, R>,
         request: &Q,
-        (range, direction): (&KeyRange, Direction),
+        range: &KeyRange,
+        direction: Direction,
         deadline: Instant,
     ) -> Result<R> {
         let mut cause = "the deadline has passed".to_owned();
@@ -239,14 +240,11 @@ impl IndexStore {
     /// Returns the other nodes that lead a shard of an index version. Any replica stands in for an unknown leader.
     pub async fn other_leaders(&self, id: IndexVersionId) -> Result<Vec<NodeId>> {
         let range = keyspace::index_version_range(id.0, id.1);
-        if self
-            .containing(&range.start)?
-            .group()
-            .state()
-            .descriptor
-            .range
-            .covers(&range)
-        {
+        let has_one_shard = {
+            let first_shard = self.containing(&range.start)?;
+            first_shard.group().state().descriptor.range.covers(&range)
+        };
+        if has_one_shard {
             return Ok(Vec::new());
         }
         let shards = self.shards(id).await?;
@@ -263,7 +261,7 @@ impl IndexStore {
     async fn shards_in(&self, range: &KeyRange, max_age: Duration) -> Result<IndexShards> {
         let cached = self.shards.lock().clone();
         let all = match cached {
-            Some((read, all)) if read.elapsed() < max_age => all,
+            Some((read_at, all)) if read_at.elapsed() < max_age => all,
             _ => {
                 let all = Arc::new(cluster_map::placements(&self.node.member).await?);
                 *self.shards.lock() = Some((Instant::now(), all.clone()));

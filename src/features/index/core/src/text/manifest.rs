@@ -170,7 +170,5 @@ fn mergeable(segments: &[TextSegment], max_bytes: u64) -> usize {
         return count;
     }
     let is_mostly_deleted = first.live_bytes < first.total_bytes / 2;
-    if is_mostly_deleted { count.min(1) } else { 0 } else {
-        count.min(usize::from(first.live_bytes < first.total_bytes / 2))
-    }
+    if is_mostly_deleted { count.min(1) } else { 0 }
 }

@@ -1,4 +1,7 @@
 //! Checks the writes of a transaction for duplicates, on its coordinator.
+//!
+//! Each unique value has an *owner row*, which names the key that has the value. The check adds reads and writes of these
+//! rows to the transaction, so two transactions that take the same value conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -98,11 +101,10 @@ async fn check_part(
         count += rows.len();
         check_count(snapshot.definition.name(), count)?;
 
-        // If this sum has no unique value, no other sum has one, unless a filter decides.
-        // Concurrent additions then don't conflict.
-        if matches!(write, TxnWrite::Add { .. })
-            && (is_partial || !rows.is_empty() || value.is_none())
-        {
+        // An addition must read its key if its unique values depend on the stored number. They don't if this sum has
+        // none, because then no sum has one, unless a filter decides. Concurrent additions then don't conflict.
+        let depends_on_stored = is_partial || !rows.is_empty() || value.is_none();
+        if matches!(write, TxnWrite::Add { .. }) && depends_on_stored {
             reads.push(key.clone());
         }
         values.insert(key, value);

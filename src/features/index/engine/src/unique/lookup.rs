@@ -62,10 +62,8 @@ pub async fn lookup(
         .ok_or_else(not_in_use)?;
     let value = UniqueValue::parse(definition, &request.value_json)?;
 
-    if !matches!(
-        read_state(store, id, at, deadline).await?,
-        Some(UniqueState::Complete { .. })
-    ) {
+    let state = read_state(store, id, at, deadline).await?;
+    if !matches!(state, Some(UniqueState::Complete { .. })) {
         return Err(not_in_use());
     }
 
@@ -83,14 +81,14 @@ pub async fn lookup(
     // An owner row can be outdated, so check that its key still has the value.
     if let Some(owner) = snapshot.get(&row).await? {
         result.key = keyspace::strip_user(&owner).unwrap_or_default();
-        if let (_, Some(record)) = store
+        let (_, record) = store
             .get(owner.clone(), ReadAt::Snapshot(at), deadline)
-            .await?
-            && store
-                .parse(record.value.len(), || value.is_in(&owner, &record.value))
-                .await
-        {
-            result.record = Some(convert::record_to_proto(record));
+            .await?;
+        if let Some(record) = record {
+            let has_value = || value.is_in(&owner, &record.value);
+            if store.parse(record.value.len(), has_value).await {
+                result.record = Some(convert::record_to_proto(record));
+            }
         }
     }
 
@@ -112,16 +110,18 @@ fn hash_in(owner_row: &Bytes) -> Bytes {
 
 fn check_size(rows: &[v1::StoredRow]) -> Result<()> {
     let size_bytes: usize = rows.iter().map(|row| row.key.len() + row.value.len()).sum();
-    if rows.len() > MAX_TXN_KEYS || rows.len() > 1 && size_bytes > MAX_LOOKUP_ROWS_BYTES {
+    if rows.len() > MAX_TXN_KEYS || (rows.len() > 1 && size_bytes > MAX_LOOKUP_ROWS_BYTES) {
         return Err(Error::invalid(format!(
             "the lookup has {} uncommitted rows of {size_bytes} bytes, but the limits are {MAX_TXN_KEYS} rows and \
              {MAX_LOOKUP_ROWS_BYTES} bytes: send them in several lookups",
             rows.len()
         )));
     }
-    rows.iter().try_for_each(|row| {
-        validate::key(&row.key).and_then(|()| validate::value(&row.key, &row.value))
-    })
+    for row in rows {
+        validate::key(&row.key)?;
+        validate::value(&row.key, &row.value)?;
+    }
+    Ok(())
 }
 
 /// Returns the internal keys that a transaction reads because it has found no row with these values.
