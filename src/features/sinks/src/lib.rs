@@ -65,15 +65,14 @@ impl Options {
             ("--before-images", self.before_images, has_messages),
             ("--to-tls-ca", self.tls.is_some(), scheme != "http"),
         ];
-        match settings
-            .into_iter()
-            .find(|&(_, is_set, applies)| is_set && !applies)
-        {
-            Some((name, ..)) => Err(Error::invalid(format!(
-                "{name} doesn't apply to {scheme}:// targets"
-            ))),
-            None => Ok(()),
+        for (name, is_set, applies) in settings {
+            if is_set && !applies {
+                return Err(Error::invalid(format!(
+                    "{name} doesn't apply to {scheme}:// targets"
+                )));
+            }
         }
+        Ok(())
     }
 
     /// Reads the certificates. Targets call this whenever they are opened, so that they use renewed files.

@@ -58,16 +58,16 @@ struct Session {
 impl Nats {
     pub fn new(urls: &str, options: Options) -> Result<Self> {
         let servers = urls.split(',').map(parse_server).collect::<Result<_>>()?;
-        if let Some(subject) = options
-            .subject
-            .as_ref()
-            .filter(|subject| !subject.split('.').all(is_token))
+        if let Some(subject) = &options.subject
+            && !subject.split('.').all(is_token)
         {
             return Err(Error::invalid(format!(
                 "invalid subject {subject:?}: use words of letters, digits, _ and -, separated by dots"
             )));
         }
-        if let Some(stream) = options.stream.as_ref().filter(|stream| !is_token(stream)) {
+        if let Some(stream) = &options.stream
+            && !is_token(stream)
+        {
             return Err(Error::invalid(format!(
                 "invalid stream name {stream:?}: use letters, digits, _ and -"
             )));
@@ -104,10 +104,8 @@ impl Nats {
         } else {
             options.tls_optional()
         };
-        let options = match (
-            self.servers.iter().find_map(ServerAddr::username),
-            self.options.secret.clone(),
-        ) {
+        let user = self.servers.iter().find_map(ServerAddr::username);
+        let options = match (user, self.options.secret.clone()) {
             (Some(user), Some(password)) => options.user_and_password(
                 percent_decode_str(user).decode_utf8_lossy().into_owned(),
                 password,
@@ -168,18 +166,17 @@ fn is_token(text: &str) -> bool {
 
 impl Session {
     async fn find_stream(&self, name: &str) -> Result<Option<Stream>> {
-        self.jetstream
-            .get_stream(name)
-            .await
-            .map(Some)
-            .or_else(|error| match error.kind() {
+        match self.jetstream.get_stream(name).await {
+            Ok(stream) => Ok(Some(stream)),
+            Err(error) => match error.kind() {
                 GetStreamErrorKind::JetStream(cause)
                     if cause.error_code() == ErrorCode::STREAM_NOT_FOUND =>
                 {
                     Ok(None)
                 }
                 _ => Err(self.error(&error)),
-            })
+            },
+        }
     }
 
     async fn create_stream(&self, name: &str, num_replicas: usize) -> Result<Stream> {
@@ -357,10 +354,8 @@ impl Target for Nats {
         let info = stream.cached_info();
         session.check_config(&info.config)?;
         if info.config.num_replicas > 1
-            && info
-                .cluster
-                .as_ref()
-                .is_some_and(|cluster| cluster.leader.is_none())
+            && let Some(cluster) = &info.cluster
+            && cluster.leader.is_none()
         {
             return Err(Error::unavailable(format!(
                 "the stream {name} has no leader"
@@ -392,7 +387,7 @@ impl Target for Nats {
         while let Some(events) = batch.next_events().await? {
             for event in &events {
                 let position = Position::of(event);
-                if Some(position) <= session.stored {
+                if session.stored.is_some_and(|stored| position <= stored) {
                     continue;
                 }
                 let message = PublishMessage::build()
@@ -428,14 +423,10 @@ impl Target for Nats {
     }
 
     fn receipt(&self) -> Bytes {
-        self.session
-            .iter()
-            .flat_map(|session| {
-                session
-                    .fingerprint
-                    .into_iter()
-                    .chain(session.last_sequence.to_be_bytes())
-            })
-            .collect()
+        let Some(session) = &self.session else {
+            return Bytes::new();
+        };
+        let sequence = session.last_sequence.to_be_bytes();
+        [&session.fingerprint[..], &sequence[..]].concat().into()
     }
 }

@@ -104,8 +104,11 @@ impl Webhook {
 fn signer(secret: &str) -> Option<Signer> {
     let key = BASE64_STANDARD
         .decode(secret.strip_prefix("whsec_").unwrap_or(secret))
-        .ok();
-    Signer::from_bytes(key.filter(|key| key.len() >= MIN_SECRET_BYTES)?).ok()
+        .ok()?;
+    if key.len() < MIN_SECRET_BYTES {
+        return None;
+    }
+    Signer::from_bytes(key).ok()
 }
 
 fn check_status(response: &Response, event: &str) -> Result<()> {
@@ -176,8 +179,11 @@ impl Target for Webhook {
         let envelope = self.options.envelope.unwrap_or_default();
         while let Some(events) = batch.next_events().await? {
             for event in &events {
-                let position = Some(Position::of(event));
-                if position <= self.delivered {
+                let position = Position::of(event);
+                if self
+                    .delivered
+                    .is_some_and(|delivered| position <= delivered)
+                {
                     continue;
                 }
                 let body = envelope.message(&batch.sink().name, event);
@@ -199,7 +205,7 @@ impl Target for Webhook {
                         &format!("the key {}", printable(&event.change.key)),
                     )?;
                 }
-                self.delivered = position;
+                self.delivered = Some(position);
             }
         }
         Ok(())

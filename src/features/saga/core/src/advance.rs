@@ -44,7 +44,9 @@ impl SagaMachine<'_> {
                 kind: TaskKind::Action,
             };
             let status = self.status(action);
-            all_done &= status == TaskStatus::Done;
+            if status != TaskStatus::Done {
+                all_done = false;
+            }
             match status {
                 TaskStatus::Idle => {
                     self.schedule(action);
@@ -67,24 +69,24 @@ impl SagaMachine<'_> {
         true
     }
 
-    pub(super) fn status(&self, at: TaskRef) -> TaskStatus {
+    pub(super) fn status(&self, task_ref: TaskRef) -> TaskStatus {
         self.state
-            .task(at)
+            .task(task_ref)
             .map(|task| task.status)
             .unwrap_or_default()
     }
 
     /// Schedules a task. Sleeps, signal steps and child sagas start immediately; other tasks wait for a
     /// worker.
-    pub(super) fn schedule(&mut self, at: TaskRef) {
+    pub(super) fn schedule(&mut self, task_ref: TaskRef) {
         let now_ms = self.now_ms;
         let fence = self.state.fence + 1;
-        let step_kind = if at.kind == TaskKind::Action {
-            self.step_kind(at.step)
+        let step_kind = if task_ref.kind == TaskKind::Action {
+            self.step_kind(task_ref.step)
         } else {
             None
         };
-        let Some(task) = self.state.task_mut(at) else {
+        let Some(task) = self.state.task_mut(task_ref) else {
             return;
         };
         task.step(TaskEvent::Schedule);
@@ -105,10 +107,13 @@ impl SagaMachine<'_> {
         task.started_ms = now_ms;
         task.due_ms = now_ms.saturating_add(wait_ms);
         self.state.fence = fence;
-        self.record(Some(at.step), HistoryEntryKind::Waiting);
+        self.record(Some(task_ref.step), HistoryEntryKind::Waiting);
         if let Some(StepKind::Child { .. }) = step_kind {
             self.send(SagaMessage::StartChild {
-                token: TaskToken { task: at, fence },
+                token: TaskToken {
+                    task: task_ref,
+                    fence,
+                },
             });
         }
     }
@@ -123,8 +128,8 @@ impl SagaMachine<'_> {
     }
 
     /// Completes a signal step if its signal has arrived. Returns whether the signal has arrived.
-    fn consume_signal(&mut self, at: TaskRef) -> bool {
-        let Some(StepKind::Signal { signal, .. }) = self.step_kind(at.step) else {
+    fn consume_signal(&mut self, task_ref: TaskRef) -> bool {
+        let Some(StepKind::Signal { signal, .. }) = self.step_kind(task_ref.step) else {
             return false;
         };
         let Some(index) = self
@@ -136,7 +141,7 @@ impl SagaMachine<'_> {
             return false;
         };
         let Signal { payload, .. } = self.state.signals.remove(index);
-        self.complete_task(at, payload);
+        self.complete_task(task_ref, payload);
         true
     }
 
@@ -166,8 +171,11 @@ impl SagaMachine<'_> {
         true
     }
 
-    pub(super) fn failure_message(&self, at: TaskRef) -> String {
-        let failure = self.state.task(at).and_then(|task| task.failure.as_ref());
+    pub(super) fn failure_message(&self, task_ref: TaskRef) -> String {
+        let failure = self
+            .state
+            .task(task_ref)
+            .and_then(|task| task.failure.as_ref());
         failure.map_or_else(String::new, |failure| failure.message.clone())
     }
 
@@ -216,11 +224,11 @@ impl SagaMachine<'_> {
 
     /// Records whether a pivot with an unknown outcome took effect. If so, it counts as done, with an empty output.
     pub(super) fn settle_pivot(&mut self, step: usize, took_effect: bool) {
-        let at = TaskRef {
+        let task_ref = TaskRef {
             step,
             kind: TaskKind::Action,
         };
-        let Some(task) = self.state.task_mut(at) else {
+        let Some(task) = self.state.task_mut(task_ref) else {
             return;
         };
         task.outcome_unknown = false;
@@ -263,23 +271,21 @@ impl SagaMachine<'_> {
     /// Returns the names of the steps whose effects may remain, because they were not compensated. This
     /// includes running steps, which may still take effect.
     fn not_compensated(&self) -> Vec<String> {
-        let steps = self
-            .definition
-            .steps()
-            .iter()
-            .zip(&self.state.steps)
-            .filter(|(step, state)| {
-                let may_take_effect = match &step.kind {
-                    StepKind::Sleep { .. } | StepKind::Signal { .. } => return false,
-                    // Once the saga has closed, a running transaction can no longer commit.
-                    StepKind::Task(task) if task.is_txn => false,
-                    StepKind::Task(_) | StepKind::Child { .. } => {
-                        state.action.status == TaskStatus::Running
-                    }
-                };
-                (state.may_have_effect() || may_take_effect)
-                    && state.compensation.status != TaskStatus::Done
-            });
-        steps.map(|(step, _)| step.name.clone()).collect()
+        let mut names = Vec::new();
+        for (step, state) in self.definition.steps().iter().zip(&self.state.steps) {
+            let may_still_take_effect = match &step.kind {
+                StepKind::Sleep { .. } | StepKind::Signal { .. } => continue,
+                // Once the saga has closed, a running transaction can no longer commit.
+                StepKind::Task(task) if task.is_txn => false,
+                StepKind::Task(_) | StepKind::Child { .. } => {
+                    state.action.status == TaskStatus::Running
+                }
+            };
+            let is_compensated = state.compensation.status == TaskStatus::Done;
+            if (state.may_have_effect() || may_still_take_effect) && !is_compensated {
+                names.push(step.name.clone());
+            }
+        }
+        names
     }
 }

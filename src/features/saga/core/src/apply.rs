@@ -183,8 +183,8 @@ impl<'d> SagaMachine<'d> {
         Ok(())
     }
 
-    fn dispatch(&mut self, at: TaskRef, worker: String) -> Result<(), TransitionError> {
-        let task_def = self.task_def(at)?;
+    fn dispatch(&mut self, task_ref: TaskRef, worker: String) -> Result<(), TransitionError> {
+        let task_def = self.task_def(task_ref)?;
         if self.state.is_closed() || self.state.pause.is_some() {
             return Err(TransitionError::invalid_state(format!(
                 "the saga is {}",
@@ -194,7 +194,7 @@ impl<'d> SagaMachine<'d> {
 
         let fence = self.state.fence + 1;
         let now_ms = self.now_ms;
-        let task = self.task_mut(at)?;
+        let task = self.task_mut(task_ref)?;
         if !task.step(TaskEvent::Dispatch) {
             return Err(TransitionError::invalid_state(format!(
                 "the task is {}",
@@ -210,9 +210,9 @@ impl<'d> SagaMachine<'d> {
         let attempt = task.attempts;
         self.state.fence = fence;
         self.record(
-            Some(at.step),
+            Some(task_ref.step),
             HistoryEntryKind::Dispatched {
-                kind: at.kind,
+                kind: task_ref.kind,
                 attempt,
                 worker,
             },
@@ -249,28 +249,28 @@ impl<'d> SagaMachine<'d> {
         output: Bytes,
         is_committed: bool,
     ) -> Result<(), TransitionError> {
-        let at = token.task;
-        let task_def = self.task_def(at)?;
+        let task_ref = token.task;
+        let task_def = self.task_def(task_ref)?;
         self.check_current(token)?;
         // An output that the step's own transaction has committed can no longer be rejected, so it is not
         // checked.
         if !is_committed {
-            check_result(at.kind, task_def, &output, self.state.carried_bytes())
+            check_result(task_ref.kind, task_def, &output, self.state.carried_bytes())
                 .map_err(|why| TransitionError::InvalidResult { why })?;
         }
 
         // Only a check has this output. It says whether the pivot took effect.
         let took_effect = &*output == b"true";
-        self.complete_task(at, output);
-        if at.kind == TaskKind::Check {
-            self.settle_pivot(at.step, took_effect);
+        self.complete_task(task_ref, output);
+        if task_ref.kind == TaskKind::Check {
+            self.settle_pivot(task_ref.step, took_effect);
         }
         self.advance();
         Ok(())
     }
 
-    pub(super) fn complete_task(&mut self, at: TaskRef, output: Bytes) {
-        let Some(task) = self.state.task_mut(at) else {
+    pub(super) fn complete_task(&mut self, task_ref: TaskRef, output: Bytes) {
+        let Some(task) = self.state.task_mut(task_ref) else {
             return;
         };
         if !task.step(TaskEvent::Complete) {
@@ -278,13 +278,13 @@ impl<'d> SagaMachine<'d> {
         }
         let attempt = task.attempts;
         task.failure = None;
-        if at.kind == TaskKind::Action {
-            self.set_output(at.step, output);
+        if task_ref.kind == TaskKind::Action {
+            self.set_output(task_ref.step, output);
         }
         self.record(
-            Some(at.step),
+            Some(task_ref.step),
             HistoryEntryKind::Completed {
-                kind: at.kind,
+                kind: task_ref.kind,
                 attempt,
             },
         );
@@ -327,19 +327,19 @@ impl<'d> SagaMachine<'d> {
     }
 
     /// Ends a failed attempt. The task backs off before the next one, or fails permanently.
-    fn end_attempt(&mut self, at: TaskRef, failure: Failure) {
-        let Some(task_def) = task_definition(self.definition, at) else {
+    fn end_attempt(&mut self, task_ref: TaskRef, failure: Failure) {
+        let Some(task_def) = task_definition(self.definition, task_ref) else {
             return;
         };
-        let is_halted = self.is_halted(at);
+        let is_halted = self.is_halted(task_ref);
         let salt = self.state.created_ms.rotate_left(32) ^ self.state.fence;
         let now_ms = self.now_ms;
         let paused_since_ms = self.state.pause.as_ref().map(|_| self.state.paused_ms);
-        let Some(task) = self.state.task_mut(at) else {
+        let Some(task) = self.state.task_mut(task_ref) else {
             return;
         };
         // A transaction that was not committed had no effect, whatever its worker reports.
-        if at.kind == TaskKind::Action && !failure.did_nothing && !task_def.is_txn {
+        if task_ref.kind == TaskKind::Action && !failure.did_nothing && !task_def.is_txn {
             task.outcome_unknown = true;
         }
 
@@ -362,19 +362,19 @@ impl<'d> SagaMachine<'d> {
             || task.is_exhausted(&task_def.retry)
             || is_halted;
         if is_final {
-            return self.fail_task(at, failure);
+            return self.fail_task(task_ref, failure);
         }
         if is_late {
-            return self.fail_task(at, exceeded_schedule_to_close(failure));
+            return self.fail_task(task_ref, exceeded_schedule_to_close(failure));
         }
 
         task.step(TaskEvent::FailAttempt);
         task.failure = Some(failure.clone());
         task.due_ms = due_ms;
-        let kind = at.kind;
+        let kind = task_ref.kind;
         let attempt = task.attempts;
         self.record(
-            Some(at.step),
+            Some(task_ref.step),
             HistoryEntryKind::AttemptFailed {
                 kind,
                 attempt,
@@ -397,9 +397,13 @@ impl<'d> SagaMachine<'d> {
         if self.state.is_closed() {
             return Err(TransitionError::NoChange);
         }
-        let tasks: Vec<TaskRef> = self.state.all_tasks().map(|(at, _)| at).collect();
-        for at in tasks {
-            self.tick_task(at);
+        let tasks: Vec<TaskRef> = self
+            .state
+            .all_tasks()
+            .map(|(task_ref, _)| task_ref)
+            .collect();
+        for task_ref in tasks {
+            self.tick_task(task_ref);
         }
         if self
             .state
@@ -420,12 +424,12 @@ impl<'d> SagaMachine<'d> {
         }
     }
 
-    fn tick_task(&mut self, at: TaskRef) {
+    fn tick_task(&mut self, task_ref: TaskRef) {
         let is_paused = self.state.pause.is_some();
-        let Some(task) = self.state.task_mut(at) else {
+        let Some(task) = self.state.task_mut(task_ref) else {
             return;
         };
-        let task_def = task_definition(self.definition, at);
+        let task_def = task_definition(self.definition, task_ref);
         let is_due = task.due_ms <= self.now_ms;
         let is_late = task_def
             .and_then(|task_def| task.close_by_ms(&task_def.timeouts))
@@ -435,12 +439,12 @@ impl<'d> SagaMachine<'d> {
         match (task.status, task_def) {
             (TaskStatus::Running, Some(task_def)) if is_due => {
                 let failure = lease_expired(task, task_def, self.now_ms);
-                self.end_attempt(at, failure);
+                self.end_attempt(task_ref, failure);
             }
-            (TaskStatus::Running, None) if is_due && !is_paused => self.end_wait(at),
+            (TaskStatus::Running, None) if is_due && !is_paused => self.end_wait(task_ref),
             (TaskStatus::Ready | TaskStatus::Backoff, Some(_)) if is_late && !is_paused => {
                 let failure = exceeded_schedule_to_close(task.failure.clone().unwrap_or_default());
-                self.fail_task(at, failure);
+                self.fail_task(task_ref, failure);
             }
             (TaskStatus::Backoff, _) if is_due && !is_paused => {
                 task.step(TaskEvent::EndBackoff);
@@ -451,9 +455,9 @@ impl<'d> SagaMachine<'d> {
     }
 
     /// Completes a sleep. Fails a signal step whose signal has not arrived in time.
-    fn end_wait(&mut self, at: TaskRef) {
-        match self.step_kind(at.step) {
-            Some(StepKind::Sleep { .. }) => self.complete_task(at, Bytes::new()),
+    fn end_wait(&mut self, task_ref: TaskRef) {
+        match self.step_kind(task_ref.step) {
+            Some(StepKind::Sleep { .. }) => self.complete_task(task_ref, Bytes::new()),
             Some(StepKind::Signal { signal, .. }) => {
                 let message = format!("timed out waiting for signal {signal}");
                 let failure = Failure {
@@ -462,24 +466,24 @@ impl<'d> SagaMachine<'d> {
                     is_final: true,
                     ..Failure::default()
                 };
-                self.fail_task(at, failure);
+                self.fail_task(task_ref, failure);
             }
             Some(StepKind::Task(_) | StepKind::Child { .. }) | None => {}
         }
     }
 
     /// Fails a task permanently.
-    pub(super) fn fail_task(&mut self, at: TaskRef, failure: Failure) {
-        let Some(task) = self.state.task_mut(at) else {
+    pub(super) fn fail_task(&mut self, task_ref: TaskRef, failure: Failure) {
+        let Some(task) = self.state.task_mut(task_ref) else {
             return;
         };
         if task.step(TaskEvent::Fail) {
             task.failure = Some(failure.clone());
             let attempts = task.attempts;
             self.record(
-                Some(at.step),
+                Some(task_ref.step),
                 HistoryEntryKind::Failed {
-                    kind: at.kind,
+                    kind: task_ref.kind,
                     attempts,
                     failure,
                 },
@@ -551,13 +555,16 @@ impl<'d> SagaMachine<'d> {
         }
     }
 
-    fn task_def(&self, at: TaskRef) -> Result<&'d TaskDefinition, TransitionError> {
-        task_definition(self.definition, at)
+    fn task_def(&self, task_ref: TaskRef) -> Result<&'d TaskDefinition, TransitionError> {
+        task_definition(self.definition, task_ref)
             .ok_or_else(|| TransitionError::invalid_state("no worker executes this task"))
     }
 
-    pub(super) fn task_mut(&mut self, at: TaskRef) -> Result<&mut TaskState, TransitionError> {
-        self.state.task_mut(at).ok_or_else(no_such_step)
+    pub(super) fn task_mut(
+        &mut self,
+        task_ref: TaskRef,
+    ) -> Result<&mut TaskState, TransitionError> {
+        self.state.task_mut(task_ref).ok_or_else(no_such_step)
     }
 
     pub(super) fn check_open(&self) -> Result<(), TransitionError> {
@@ -571,8 +578,8 @@ impl<'d> SagaMachine<'d> {
     }
 
     /// Whether the task is an action that gets no further attempt, because the saga is halting.
-    fn is_halted(&self, at: TaskRef) -> bool {
-        at.kind == TaskKind::Action && matches!(self.state.phase, SagaPhase::Halting { .. })
+    fn is_halted(&self, task_ref: TaskRef) -> bool {
+        task_ref.kind == TaskKind::Action && matches!(self.state.phase, SagaPhase::Halting { .. })
     }
 
     pub(super) fn step_kind(&self, step: usize) -> Option<&'d StepKind> {

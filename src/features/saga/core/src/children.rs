@@ -76,7 +76,10 @@ impl SagaMachine<'_> {
         } else {
             // A compensated or cancelled child has undone its steps. A terminated one has not.
             let did_nothing = outcome != SagaOutcome::Terminated;
-            self.task_mut(token.task)?.outcome_unknown |= !did_nothing;
+            let task = self.task_mut(token.task)?;
+            if !did_nothing {
+                task.outcome_unknown = true;
+            }
             let kind = outcome.name().to_owned();
             let message = format!("the child saga was {kind}");
             self.fail_task(
@@ -94,10 +97,10 @@ impl SagaMachine<'_> {
     }
 
     pub(super) fn message_delivered(&mut self, id: u64) -> Result<(), TransitionError> {
-        let index = self.state.outbox.iter().position(|entry| entry.id == id);
-        self.state
-            .outbox
-            .remove(index.ok_or(TransitionError::NoChange)?);
+        let Some(index) = self.state.outbox.iter().position(|entry| entry.id == id) else {
+            return Err(TransitionError::NoChange);
+        };
+        self.state.outbox.remove(index);
         self.change.must_store = true;
         Ok(())
     }

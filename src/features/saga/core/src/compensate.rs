@@ -27,13 +27,15 @@ impl SagaMachine<'_> {
         self.state.reason = reason;
         self.change.must_store = true;
         for step in self.definition.stage(self.state.stage) {
-            let at = TaskRef {
+            let task_ref = TaskRef {
                 step,
                 kind: TaskKind::Action,
             };
-            match self.status(at) {
-                TaskStatus::Idle | TaskStatus::Ready | TaskStatus::Backoff => self.give_up(at),
-                TaskStatus::Running => self.stop_waiting(at),
+            match self.status(task_ref) {
+                TaskStatus::Idle | TaskStatus::Ready | TaskStatus::Backoff => {
+                    self.give_up(task_ref)
+                }
+                TaskStatus::Running => self.stop_waiting(task_ref),
                 TaskStatus::Done | TaskStatus::Failed | TaskStatus::Withdrawn => {}
             }
         }
@@ -41,33 +43,43 @@ impl SagaMachine<'_> {
 
     /// Withdraws a task that no worker is running. If the task is the pivot and may have taken effect, marks
     /// it as failed instead, so that its check runs.
-    pub(super) fn give_up(&mut self, at: TaskRef) {
-        match self.state.task_mut(at) {
-            Some(task) if task.outcome_unknown && self.definition.pivot() == Some(at.step) => {
+    pub(super) fn give_up(&mut self, task_ref: TaskRef) {
+        match self.state.task_mut(task_ref) {
+            Some(task)
+                if task.outcome_unknown && self.definition.pivot() == Some(task_ref.step) =>
+            {
                 task.step(TaskEvent::Fail);
                 self.change.must_store = true;
             }
-            _ => self.withdraw(at),
+            _ => self.withdraw(task_ref),
         }
     }
 
-    pub(super) fn withdraw(&mut self, at: TaskRef) {
-        let Some(task) = self.state.task_mut(at) else {
+    pub(super) fn withdraw(&mut self, task_ref: TaskRef) {
+        let Some(task) = self.state.task_mut(task_ref) else {
             return;
         };
         let was_idle = task.status == TaskStatus::Idle;
         if task.step(TaskEvent::Withdraw) && !was_idle {
-            self.record(Some(at.step), HistoryEntryKind::Withdrawn { kind: at.kind });
+            self.record(
+                Some(task_ref.step),
+                HistoryEntryKind::Withdrawn {
+                    kind: task_ref.kind,
+                },
+            );
         }
     }
 
-    fn stop_waiting(&mut self, at: TaskRef) {
-        match self.step_kind(at.step) {
-            Some(StepKind::Sleep { .. } | StepKind::Signal { .. }) => self.withdraw(at),
+    fn stop_waiting(&mut self, task_ref: TaskRef) {
+        match self.step_kind(task_ref.step) {
+            Some(StepKind::Sleep { .. } | StepKind::Signal { .. }) => self.withdraw(task_ref),
             Some(StepKind::Child { .. }) => {
-                let fence = self.state.task(at).map_or(0, |task| task.fence);
+                let fence = self.state.task(task_ref).map_or(0, |task| task.fence);
                 self.send(SagaMessage::CancelChild {
-                    token: TaskToken { task: at, fence },
+                    token: TaskToken {
+                        task: task_ref,
+                        fence,
+                    },
                 });
             }
             Some(StepKind::Task(_)) | None => {}
@@ -87,10 +99,8 @@ impl SagaMachine<'_> {
             return false;
         }
 
-        if let Some(pivot) = self
-            .definition
-            .pivot()
-            .filter(|pivot| stage.contains(pivot))
+        if let Some(pivot) = self.definition.pivot()
+            && stage.contains(&pivot)
         {
             if self.state.is_past_pivot(self.definition) {
                 self.record(Some(pivot), HistoryEntryKind::TooLateToCompensate);
@@ -127,18 +137,18 @@ impl SagaMachine<'_> {
 
         let mut is_any_open = false;
         for step in steps {
-            let at = TaskRef {
+            let task_ref = TaskRef {
                 step,
                 kind: TaskKind::Compensation,
             };
-            match self.status(at) {
+            match self.status(task_ref) {
                 TaskStatus::Idle if self.needs_compensation(step) => {
-                    self.schedule(at);
+                    self.schedule(task_ref);
                     return true;
                 }
                 TaskStatus::Failed => {
                     let name = self.step_name(step).to_owned();
-                    let why = self.failure_message(at);
+                    let why = self.failure_message(task_ref);
                     let reason = format!("the compensation of step {name} failed: {why}");
                     self.pause_for(PauseCause::TaskFailed { step }, reason);
                     return false;

@@ -1,4 +1,8 @@
 //! Client requests: cancel, terminate, pause, resume, retry, resolve and reset.
+//!
+//! A *stage* is a step, or several steps that run in parallel. The *pivot* is the step after which a saga can only go
+//! forward, and its *check* is a task that finds out whether it took effect. A saga that is *halting* waits for its
+//! running tasks before it compensates.
 
 use bytes::Bytes;
 
@@ -65,7 +69,7 @@ impl SagaMachine<'_> {
         }
         self.check_open()?;
         for step in 0..self.state.steps.len() {
-            let at = TaskRef {
+            let task_ref = TaskRef {
                 step,
                 kind: TaskKind::Action,
             };
@@ -74,7 +78,10 @@ impl SagaMachine<'_> {
                 && matches!(self.step_kind(step), Some(StepKind::Child { .. }))
             {
                 self.send(SagaMessage::TerminateChild {
-                    token: TaskToken { task: at, fence },
+                    token: TaskToken {
+                        task: task_ref,
+                        fence,
+                    },
                 });
             }
         }
@@ -136,11 +143,11 @@ impl SagaMachine<'_> {
             .state
             .all_tasks()
             .filter(|(_, task)| task.is_open())
-            .map(|(at, _)| at)
+            .map(|(task_ref, _)| task_ref)
             .collect();
-        for at in open {
-            let is_signal = matches!(self.step_kind(at.step), Some(StepKind::Signal { .. }));
-            let Some(task) = self.state.task_mut(at) else {
+        for task_ref in open {
+            let is_signal = matches!(self.step_kind(task_ref.step), Some(StepKind::Signal { .. }));
+            let Some(task) = self.state.task_mut(task_ref) else {
                 continue;
             };
             let paused_for_ms = task.paused_for_ms(since_ms, self.now_ms);
@@ -157,9 +164,9 @@ impl SagaMachine<'_> {
             return Err(no_such_step());
         }
         let is_selected = |step: usize| only.is_none_or(|only| only == step);
-        let tasks = self.state.all_tasks().map(|(at, _)| at);
+        let tasks = self.state.all_tasks().map(|(task_ref, _)| task_ref);
         let retried: Vec<_> = tasks
-            .filter(|at| is_selected(at.step) && self.can_retry(*at))
+            .filter(|task_ref| is_selected(task_ref.step) && self.can_retry(*task_ref))
             .collect();
         if retried.is_empty() {
             return Err(TransitionError::invalid_state(
@@ -168,9 +175,9 @@ impl SagaMachine<'_> {
         }
 
         let now_ms = self.now_ms;
-        for at in &retried {
-            let is_wait = task_definition(self.definition, *at).is_none();
-            let task = self.task_mut(*at)?;
+        for task_ref in &retried {
+            let is_wait = task_definition(self.definition, *task_ref).is_none();
+            let task = self.task_mut(*task_ref)?;
             if is_wait {
                 // Sleeps, signal steps and child sagas need no worker. Reset and schedule them again, which
                 // starts them immediately.
@@ -184,7 +191,7 @@ impl SagaMachine<'_> {
                 task.scheduled_ms = now_ms;
                 task.step(TaskEvent::Retry);
             }
-            self.record(Some(at.step), HistoryEntryKind::RetryRequested);
+            self.record(Some(task_ref.step), HistoryEntryKind::RetryRequested);
         }
 
         if matches!(
@@ -198,25 +205,25 @@ impl SagaMachine<'_> {
     }
 
     /// Whether a retry request applies to the task: it is backing off, or its failure blocks the saga.
-    fn can_retry(&self, at: TaskRef) -> bool {
-        let status = self.status(at);
+    fn can_retry(&self, task_ref: TaskRef) -> bool {
+        let status = self.status(task_ref);
         if status != TaskStatus::Failed {
             return status == TaskStatus::Backoff;
         }
-        match (at.kind, self.state.phase) {
+        match (task_ref.kind, self.state.phase) {
             (TaskKind::Compensation, SagaPhase::Compensating { .. }) => true,
             (TaskKind::Check, SagaPhase::Forward | SagaPhase::Halting { .. }) => {
-                self.is_pivot_unknown(at.step)
+                self.is_pivot_unknown(task_ref.step)
             }
             // If it is unknown whether the pivot took effect, and the pivot has a check, only the check is
             // retried.
             (TaskKind::Action, SagaPhase::Forward) => {
                 let has_check = self
                     .definition
-                    .step(at.step)
+                    .step(task_ref.step)
                     .is_some_and(|step| step.check.is_some());
                 self.state.is_past_pivot(self.definition)
-                    || (self.is_pivot_unknown(at.step) && !has_check)
+                    || (self.is_pivot_unknown(task_ref.step) && !has_check)
             }
             _ => false,
         }

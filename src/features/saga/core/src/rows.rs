@@ -238,14 +238,14 @@ fn by_attribute_keys(id: &str, state: &SagaState) -> impl Iterator<Item = Bytes>
 /// Extracts the start time and the saga id from the key of a row that lists a saga by status or by attribute.
 pub fn decode_listing_key(key: &[u8]) -> Option<(u64, &str)> {
     // The time follows the definition's name, or the attribute and its value. Each of these ends with a zero byte.
-    let (rest, texts) = match key {
+    let (rest, text_count) = match key {
         [_, _, SAGA_BY_STATUS, _status, rest @ ..] => (rest, 1),
         _ => (key.get(3..)?, 2),
     };
-    let (created_ms, id) = rest
-        .splitn(texts + 1, |byte| *byte == 0)
-        .nth(texts)?
-        .split_first_chunk()?;
+    let after_texts = rest
+        .splitn(text_count + 1, |byte| *byte == 0)
+        .nth(text_count)?;
+    let (created_ms, id) = after_texts.split_first_chunk()?;
     Some((u64::from_be_bytes(*created_ms), str::from_utf8(id).ok()?))
 }
 
@@ -313,40 +313,44 @@ pub fn transition_writes(
             codec::encode(&HistoryRow(change.history.as_slice().into())).into(),
         ));
     }
-    for (step, output) in change
-        .outputs
-        .iter()
-        .filter(|(_, output)| !output.is_empty())
-    {
-        writes.push(put(output_key(id, *step), output.clone()));
+    for (step, output) in &change.outputs {
+        if !output.is_empty() {
+            writes.push(put(output_key(id, *step), output.clone()));
+        }
     }
 
     // Move the row that lists the saga by status, if the status has changed.
-    let now = by_status_key(id, new);
-    let before = old.map(|old| by_status_key(id, old));
-    if before.as_ref() != Some(&now) {
-        writes.extend(before.map(|key| TxnWrite::Delete { key }));
-        writes.push(put(now, Bytes::new()));
+    let new_status_key = by_status_key(id, new);
+    let old_status_key = old.map(|old| by_status_key(id, old));
+    if old_status_key.as_ref() != Some(&new_status_key) {
+        if let Some(key) = old_status_key {
+            writes.push(TxnWrite::Delete { key });
+        }
+        writes.push(put(new_status_key, Bytes::new()));
     }
 
-    // Write the leases of new `txn` attempts, and delete those of the tasks that no longer have an attempt.
-    let before = old
+    let old_leases = old
         .map(|old| old.txn_leases(definition))
         .unwrap_or_default();
-    let now = new.txn_leases(definition);
-    for lease in now.iter().filter(|lease| !before.contains(lease)) {
-        writes.push(put(
-            lease_key(id, lease.task),
-            codec::encode(&lease.fence).into(),
-        ));
-    }
-    let has_ended = |lease: &&TaskToken| !now.iter().any(|other| other.task == lease.task);
-    for lease in before.iter().filter(has_ended) {
-        writes.push(TxnWrite::Delete {
-            key: lease_key(id, lease.task),
-        });
-    }
+    write_leases(id, &old_leases, &new.txn_leases(definition), &mut writes);
     writes
+}
+
+/// Writes the leases of new `txn` attempts, and deletes those of the tasks that no longer have an attempt.
+fn write_leases(id: &str, old: &[TaskToken], new: &[TaskToken], writes: &mut Vec<TxnWrite>) {
+    for lease in new {
+        if !old.contains(lease) {
+            let fence = codec::encode(&lease.fence).into();
+            writes.push(TxnWrite::put(lease_key(id, lease.task), fence));
+        }
+    }
+    for lease in old {
+        let has_attempt = new.iter().any(|other| other.task == lease.task);
+        if !has_attempt {
+            let key = lease_key(id, lease.task);
+            writes.push(TxnWrite::Delete { key });
+        }
+    }
 }
 
 /// Returns the keys that the engine must read in the transaction that stores a transition. These reads make

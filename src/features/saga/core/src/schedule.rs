@@ -164,10 +164,11 @@ impl Schedule {
         if self.spec.is_paused {
             return None;
         }
-        let waits = self
-            .waiting_ms
-            .map(|_| now_ms.saturating_add(CHECK_INTERVAL_MS));
-        waits.into_iter().chain(self.next_ms).min()
+        if self.waiting_ms.is_none() {
+            return self.next_ms;
+        }
+        let recheck_ms = now_ms.saturating_add(CHECK_INTERVAL_MS);
+        Some(recheck_ms.min(self.next_ms.unwrap_or(u64::MAX)))
     }
 
     /// Prepares a run in the field `starting`, if one is due and the overlap policy allows it. If several

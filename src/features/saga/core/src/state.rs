@@ -219,36 +219,16 @@ impl SagaState {
 
     /// Returns the saga's status for lists and filters.
     pub fn status(&self) -> SagaStatus {
-        match (self.phase, &self.pause) {
-            (
-                SagaPhase::Closed {
-                    outcome: SagaOutcome::Completed,
-                },
-                _,
-            ) => SagaStatus::Completed,
-            (
-                SagaPhase::Closed {
-                    outcome: SagaOutcome::Compensated,
-                },
-                _,
-            ) => SagaStatus::Compensated,
-            (
-                SagaPhase::Closed {
-                    outcome: SagaOutcome::Cancelled,
-                },
-                _,
-            ) => SagaStatus::Cancelled,
-            (
-                SagaPhase::Closed {
-                    outcome: SagaOutcome::Terminated,
-                },
-                _,
-            ) => SagaStatus::Terminated,
-            (_, Some(_)) => SagaStatus::Paused,
-            (SagaPhase::Forward, None) => SagaStatus::Running,
-            (SagaPhase::Halting { .. } | SagaPhase::Compensating { .. }, None) => {
-                SagaStatus::Compensating
-            }
+        match self.phase {
+            SagaPhase::Closed { outcome } => match outcome {
+                SagaOutcome::Completed => SagaStatus::Completed,
+                SagaOutcome::Compensated => SagaStatus::Compensated,
+                SagaOutcome::Cancelled => SagaStatus::Cancelled,
+                SagaOutcome::Terminated => SagaStatus::Terminated,
+            },
+            _ if self.pause.is_some() => SagaStatus::Paused,
+            SagaPhase::Forward => SagaStatus::Running,
+            SagaPhase::Halting { .. } | SagaPhase::Compensating { .. } => SagaStatus::Compensating,
         }
     }
 
@@ -287,11 +267,8 @@ impl SagaState {
 
     /// Returns the total size of the input, the step outputs and the signals that no step has consumed yet.
     pub fn carried_bytes(&self) -> u64 {
-        self.signals
-            .iter()
-            .fold(self.payload_bytes(), |sum, signal| {
-                sum + signal.payload.len() as u64
-            })
+        let signal_bytes: usize = self.signals.iter().map(|signal| signal.payload.len()).sum();
+        self.payload_bytes() + signal_bytes as u64
     }
 
     /// Whether the pivot is done, so that the saga can only go forward.
@@ -311,7 +288,9 @@ impl SagaState {
         let tasks = self
             .all_tasks()
             .filter(move |(_, task)| !is_stopped && task.status == TaskStatus::Ready);
-        tasks.filter_map(move |(at, _)| task_definition(definition, at).map(|task| (at, task)))
+        tasks.filter_map(move |(task_ref, _)| {
+            task_definition(definition, task_ref).map(|task| (task_ref, task))
+        })
     }
 
     /// Whether any worker is running a task of the saga.
@@ -349,16 +328,16 @@ impl SagaState {
             return None;
         }
         let is_paused = self.pause.is_some();
-        let task_due_ms = |(at, task): (TaskRef, &TaskState)| {
-            let task_def = task_definition(definition, at);
-            let closes = task_def.and_then(|task_def| task.close_by_ms(&task_def.timeouts));
+        let task_due_ms = |(task_ref, task): (TaskRef, &TaskState)| {
+            let task_def = task_definition(definition, task_ref);
+            let close_by_ms = task_def.and_then(|task_def| task.close_by_ms(&task_def.timeouts));
             match task.status {
                 // The leases of workers expire even while the saga is paused.
                 TaskStatus::Running if !is_paused || task_def.is_some() => Some(task.due_ms),
                 TaskStatus::Backoff if !is_paused => {
-                    Some(closes.unwrap_or(u64::MAX).min(task.due_ms))
+                    Some(close_by_ms.unwrap_or(u64::MAX).min(task.due_ms))
                 }
-                TaskStatus::Ready if !is_paused => closes,
+                TaskStatus::Ready if !is_paused => close_by_ms,
                 _ => None,
             }
         };

@@ -87,7 +87,7 @@ impl SagaCatalogue<'_> {
         let change = |old: Option<DefinitionVersions>, now| {
             let mut versions = old.unwrap_or_default();
             match versions.0.get(&version) {
-                Some((there, _)) if *there == json => return Ok(Some(versions)),
+                Some((stored_json, _)) if *stored_json == json => return Ok(Some(versions)),
                 Some(_) => {
                     return Err(Error::invalid(format!(
                         "saga {name} already has a version {version} with another definition, which running \

@@ -52,7 +52,8 @@ fn definition_bytes(definition: &Definition) -> usize {
 /// Returns the part of a definition's memory that one of its users pays for.
 pub fn share_bytes(definition: &Arc<Definition>) -> usize {
     // The cache and the current request may have references, too.
-    definition_bytes(definition) / Arc::strong_count(definition).saturating_sub(2).max(1)
+    let users = Arc::strong_count(definition).saturating_sub(2).max(1);
+    definition_bytes(definition) / users
 }
 
 /// The name and the version of a definition.
@@ -149,19 +150,15 @@ impl DefinitionCache {
     /// `Invalid` if the definition or the version doesn't exist. Errors from reading the catalogue are passed
     /// on.
     pub async fn get(&self, client: &Client, name: &str, version: u32) -> Result<Arc<Definition>> {
-        let cached = || {
-            self.known(
-                name,
-                if version == 0 {
-                    self.known_newest(name)?
-                } else {
-                    version
-                },
-            )
+        let cached = || match version {
+            0 => self.known(name, self.known_newest(name)?),
+            _ => self.known(name, version),
         };
         if let Some(known) = cached() {
             return Ok(known);
         }
+
+        // Another request may read the definition while this one waits for a permit.
         let _permit = timeout(
             READ_PERMIT_TIMEOUT,
             self.reads.acquire(&CallMemory::current()),

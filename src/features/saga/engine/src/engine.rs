@@ -131,23 +131,21 @@ impl SagaEngine {
     /// Waits until a saga has ended. Also returns `Ok` at the time `until` and when the engine stops, so the
     /// caller must check the saga's state. Returns the timestamp for this read.
     pub async fn wait_for_end(&self, id: &str, until: Instant) -> Result<ReadAt> {
+        // Subscribe first, so that an end right after the read is not missed.
         let mut ended = self.end_waiters.subscribe(open_key(id), true);
-        if self
-            .driver
-            .store()
+        let store = self.driver.store();
+        let is_open = store
             .find(&[open_key(id)], ReadAt::Latest)
             .await?
             .1
-            .is_none()
-        {
+            .is_some();
+        if !is_open {
             return Ok(ReadAt::Latest);
         }
-        Ok(ended
-            .next(&self.wait_limit(until))
-            .await
-            .unwrap_or_default()
-            .pop()
-            .unwrap_or(ReadAt::Latest))
+
+        let limit = self.wait_limit(until);
+        let mut notices = ended.next(&limit).await.unwrap_or_default();
+        Ok(notices.pop().unwrap_or(ReadAt::Latest))
     }
 
     /// Checks that a saga or a schedule belongs to this shard.

@@ -107,14 +107,12 @@ impl SagaEngines {
             Ok(rates.map(|rate| (rate.name.clone(), rate)).collect())
         };
         let new = self.stored_limits.get(self.rows().replicas(), read).await?;
-        let known = std::mem::replace(&mut *self.limits.lock(), new.clone());
+        let old = std::mem::replace(&mut *self.limits.lock(), new.clone());
         for driver in self.host.drivers() {
-            for queue in known
-                .keys()
-                .chain(new.keys())
-                .filter(|queue| known.get(*queue) != new.get(*queue))
-            {
-                driver.queues.set_limit(queue, new.get(queue).cloned());
+            for queue in old.keys().chain(new.keys()) {
+                if old.get(queue) != new.get(queue) {
+                    driver.queues.set_limit(queue, new.get(queue).cloned());
+                }
             }
         }
         Ok(())

@@ -34,8 +34,7 @@ use kvorum_types::{Error, ErrorKind, Result};
 pub struct OutboxContext {
     id: String,
     created_ms: u64,
-    /// The steps that are child sagas, each with the name and version of the child's definition.
-    children: Vec<(usize, String, u32)>,
+    children: Vec<ChildStep>,
     /// The saga's input, which its children receive too.
     input: Bytes,
     /// The output of the last step that has one. The parent receives it.
@@ -46,15 +45,23 @@ pub struct OutboxContext {
     messages: Vec<OutboxEntry>,
 }
 
+/// A step that is a child saga.
+struct ChildStep {
+    step: usize,
+    /// The name and the version of the child's definition.
+    name: String,
+    version: u32,
+}
+
 impl OutboxContext {
-    pub fn new(now: &CachedSaga) -> Self {
+    pub fn new(saga: &CachedSaga) -> Self {
         let CachedSaga {
             id,
             state,
             definition,
             payloads,
             ..
-        } = now;
+        } = saga;
         Self {
             id: id.to_owned(),
             created_ms: state.created_ms,
@@ -83,19 +90,18 @@ impl OutboxContext {
     }
 }
 
-fn children_of(definition: &Definition) -> Vec<(usize, String, u32)> {
-    let children =
-        definition
-            .steps()
-            .iter()
-            .enumerate()
-            .filter_map(|(step, defined)| match &defined.kind {
-                StepKind::Child { saga, version } => {
-                    Some((step, saga.clone(), version.unwrap_or_default()))
-                }
-                StepKind::Task(_) | StepKind::Sleep { .. } | StepKind::Signal { .. } => None,
+fn children_of(definition: &Definition) -> Vec<ChildStep> {
+    let mut children = Vec::new();
+    for (step, step_definition) in definition.steps().iter().enumerate() {
+        if let StepKind::Child { saga, version } = &step_definition.kind {
+            children.push(ChildStep {
+                step,
+                name: saga.clone(),
+                version: version.unwrap_or_default(),
             });
-    children.collect()
+        }
+    }
+    children
 }
 
 impl SagaEngine {
@@ -111,6 +117,7 @@ impl SagaEngine {
     }
 
     async fn deliver_message(&self, sender: &OutboxContext, message: &SagaMessage) -> Result<()> {
+        // `end` says how the child is to end. It is empty for a start.
         let (token, end) = match *message {
             SagaMessage::StartChild { token } => (token, ""),
             SagaMessage::CancelChild { token } => (token, "cancel"),
@@ -171,8 +178,8 @@ impl SagaEngine {
         let child = sender
             .children
             .iter()
-            .find(|(step, _, _)| *step == token.task.step);
-        let (_, name, version) =
+            .find(|child| child.step == token.task.step);
+        let ChildStep { name, version, .. } =
             child.ok_or_else(|| Error::invalid("the step is not a child saga"))?;
         let id = child_id(&sender.id, token);
         check_id(&id)?;

@@ -19,10 +19,9 @@ pub struct SagaAuthorizer<'a> {
 
 impl SagaAuthorizer<'_> {
     pub(super) async fn commit(self, commit: &v1::CommitRequest) -> Result<()> {
-        commit
-            .saga_starts
-            .iter()
-            .try_for_each(|start| self.check.named(Write, Saga, &start.name))?;
+        for start in &commit.saga_starts {
+            self.check.named(Write, Saga, &start.name)?;
+        }
         match &commit.saga_step {
             Some(step) => self.task(&step.token).await,
             None => Ok(()),
@@ -53,7 +52,9 @@ impl SagaAuthorizer<'_> {
             if let StepKind::Child { saga, .. } = &step.kind {
                 self.check.named(Write, Saga, saga)?;
             }
-            worker_tasks(step).try_for_each(|task| self.check.named(Admin, Queue, &task.queue))?;
+            for task in worker_tasks(step) {
+                self.check.named(Admin, Queue, &task.queue)?;
+            }
         }
         Ok(())
     }
@@ -75,10 +76,9 @@ impl SagaAuthorizer<'_> {
             What::Control(control) => self.existing(Admin, &control.id).await,
             What::Poll(poll) => self.check.named(Write, Queue, &poll.queue),
             What::Report(report) => {
-                report
-                    .next
-                    .iter()
-                    .try_for_each(|poll| self.check.named(Write, Queue, &poll.queue))?;
+                if let Some(poll) = &report.next {
+                    self.check.named(Write, Queue, &poll.queue)?;
+                }
                 self.task(&report.token).await
             }
             What::List(page) => self.list(page.filter.as_ref()),
@@ -104,10 +104,14 @@ impl SagaAuthorizer<'_> {
 
     /// The position of the next page can refer to a saga of another kind, and would reveal its attributes.
     fn list(self, filter: Option<&v1::SagaFilter>) -> Result<()> {
-        match filter.filter(|filter| !filter.name.is_empty() && filter.attributes.is_empty()) {
-            _ if self.check.user.permissions.allows_all(Read, Saga) => Ok(()),
-            Some(filter) => self.check.named(Read, Saga, &filter.name),
-            None => Err(lacks(
+        if self.check.user.permissions.allows_all(Read, Saga) {
+            return Ok(());
+        }
+        match filter {
+            Some(filter) if !filter.name.is_empty() && filter.attributes.is_empty() => {
+                self.check.named(Read, Saga, &filter.name)
+            }
+            _ => Err(lacks(
                 self.check.user,
                 Read,
                 "all sagas, so the list must be filtered by name, and not by attributes",
@@ -118,7 +122,8 @@ impl SagaAuthorizer<'_> {
     /// Checks that the user may report on the task with this token.
     async fn task(self, token: &str) -> Result<()> {
         self.check.any_in(Write, Saga)?;
-        self.existing(Write, &TaskToken::from_text(token)?.0).await
+        let (saga_id, _) = TaskToken::from_text(token)?;
+        self.existing(Write, &saga_id).await
     }
 
     /// Checks that the user has `level` for the definition of an existing saga.
@@ -137,6 +142,7 @@ impl SagaAuthorizer<'_> {
         ))
     }
 
+    /// Checks that the user may administer the sagas that a schedule starts now.
     async fn schedule(self, name: &str, may_be_new: bool) -> Result<()> {
         self.check.any_in(Admin, Saga)?;
         if self.check.user.permissions.allows_all(Admin, Saga) {
@@ -165,13 +171,8 @@ impl SagaAuthorizer<'_> {
 
     /// Returns the name of a saga's definition. It is not cached, because the id may later be used for another saga.
     async fn name_of_saga(self, id: &str) -> Result<String> {
-        Ok(self
-            .client
-            .get()
-            .await?
-            .connection()
-            .saga_with(id, false)
-            .await?
-            .name)
+        let client = self.client.get().await?;
+        let saga = client.connection().saga_with(id, false).await?;
+        Ok(saga.name)
     }
 }

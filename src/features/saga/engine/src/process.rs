@@ -93,21 +93,17 @@ impl ProcessEngine for SagaEngine {
 
     /// Keeps only the state from before any unfinished commit, because `resume` needs its leases.
     fn shrink(saga: &mut Self::State) {
-        *saga = saga.take().map(
-            |CachedSaga {
-                 id,
-                 state,
-                 definition,
-                 replaced,
-                 ..
-             }| {
-                let state = SagaState {
-                    signals: Vec::new(),
-                    ..replaced.unwrap_or(state)
-                };
-                CachedSaga::new(id, state, definition, Payloads::default())
-            },
-        );
+        let Some(full) = saga.take() else { return };
+        let state = SagaState {
+            signals: Vec::new(),
+            ..full.replaced.unwrap_or(full.state)
+        };
+        *saga = Some(CachedSaga::new(
+            full.id,
+            state,
+            full.definition,
+            Payloads::default(),
+        ));
     }
 
     /// Heartbeats extend leases only in memory. Without a previous copy, the leases of tasks with heartbeats start again.
@@ -133,11 +129,17 @@ impl ProcessEngine for SagaEngine {
     }
 
     fn set_inputs(saga: &mut Self::State, inputs: StoredRows) -> Result<()> {
-        saga.as_mut().map_or(Ok(()), |saga| saga.set_inputs(inputs))
+        match saga {
+            Some(saga) => saga.set_inputs(inputs),
+            None => Ok(()),
+        }
     }
 
     fn receiver(input_key: &Bytes) -> Bytes {
-        id_from_key(input_key).map_or_else(|_| input_key.clone(), |id| open_key(&id))
+        match id_from_key(input_key) {
+            Ok(id) => open_key(&id),
+            Err(_) => input_key.clone(),
+        }
     }
 
     fn load<'a>(
@@ -167,12 +169,8 @@ impl ProcessEngine for SagaEngine {
                     .rows
                     .all(&range, ReadAt::Snapshot(at), TRANSITION_TIMEOUT)
                     .await?;
-                memory.add(
-                    inputs
-                        .iter()
-                        .map(|(_, row)| STATE_COPIES * row.value.len())
-                        .sum(),
-                )?;
+                let input_bytes: usize = inputs.iter().map(|(_, row)| row.value.len()).sum();
+                memory.add(STATE_COPIES * input_bytes)?;
                 saga.set_inputs(inputs)?;
             }
             Ok(Some(saga))
@@ -207,9 +205,14 @@ impl ProcessEngine for SagaEngine {
                 task,
                 worker: offer.worker().to_owned(),
             };
-            // The id may belong to a newer saga by now.
+            // The id may belong to a newer saga by now, whose task waits in another queue.
             let event_for = |saga: &CachedSaga| {
-                (task_definition(&saga.definition, task)?.queue == offer.queue()).then_some(&event)
+                let queue = &task_definition(&saga.definition, task)?.queue;
+                if *queue == offer.queue() {
+                    Some(&event)
+                } else {
+                    None
+                }
             };
             let (error, mut process) = self
                 .transition(&id, Freshness::Cached, &event_for, None)
@@ -245,8 +248,11 @@ impl ProcessEngine for SagaEngine {
     }
 
     fn delivery(self: Arc<Self>, saga: &Self::State) -> Option<BoxFuture<'static, Result<()>>> {
-        let sender =
-            OutboxContext::new(saga.as_ref().filter(|saga| !saga.state.outbox.is_empty())?);
+        let saga = saga.as_ref()?;
+        if saga.state.outbox.is_empty() {
+            return None;
+        }
+        let sender = OutboxContext::new(saga);
         Some(Box::pin(async move { self.deliver_all(&sender).await }))
     }
 

@@ -1,5 +1,7 @@
 //! Validates the requests about sagas, and passes them to a reader or to the engine of their shard.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::{Duration, Instant};
@@ -65,23 +67,7 @@ pub async fn serve(
             transactions::check_free(engines.rows(), &id, Timestamp(free.at_ts), deadline).await?;
             Reply::Update(v1::SagaUpdateReply::default())
         }
-        What::Wait(wait) => {
-            let engine = engines.host.engine_for(&shard_key)?;
-            engine.check_in_shard(&wait.id)?;
-            // Stop waiting early enough to read the state before the deadline.
-            let now = Instant::now();
-            let left = deadline.saturating_duration_since(now);
-            let to_read = (left / 10).min(READ_TIMEOUT);
-            let until = now + Duration::from_millis(wait.wait_ms).min(left - to_read);
-            let at = engine.wait_for_end(valid_id(&wait.id)?, until).await?;
-            // The end of one saga can wake thousands of requests.
-            let call = CallMemory::current();
-            let timeout = deadline.saturating_duration_since(Instant::now());
-            let _memory = call
-                .reserve_for_read(limits::MAX_SAGA_BYTES, timeout)
-                .await?;
-            Reply::View(reader()?.view(&wait.id, true, at).await?)
-        }
+        What::Wait(wait) => Reply::View(wait_and_read(engines, &shard_key, &wait, deadline).await?),
         What::Poll(poll) => {
             check_name("the queue", &poll.queue)?;
             Reply::Tasks(
@@ -94,34 +80,62 @@ pub async fn serve(
         }
         what => {
             let engine = engines.host.engine_for(&shard_key)?;
-            // Run the request in a separate Tokio task, so that it completes even if the caller disconnects.
-            // Otherwise, workers might not receive the saga tasks that the request dispatches to them. The request's memory
-            // stays reserved until then.
-            let (sender, reply) = oneshot::channel();
-            task::spawn(kvorum_memory::inherit(async move {
-                let reply = run_request(&engine, what, deadline).await;
-
-                // The caller has gone, so the task that the reply contains must become ready again.
-                if let Err(Ok(Reply::Update(v1::SagaUpdateReply {
-                    next_task: Some(task),
-                    ..
-                }))) = sender.send(reply)
-                {
-                    engine.driver.return_task(task);
-                }
-            }));
-            let reply = tokio::time::timeout_at(deadline, reply)
-                .await
-                .ok()
-                .and_then(Result::ok);
-            reply.ok_or_else(|| {
-                Error::undetermined(
-                    "the saga engine has not replied in time; the request may still take effect",
-                )
-            })??
+            run_detached(engine, what, deadline).await?
         }
     };
     Ok(v1::SagaReply { what: Some(reply) })
+}
+
+/// Returns a saga once it has ended, or when the waiting time is over.
+async fn wait_and_read(
+    engines: &SagaEngines,
+    shard_key: &[u8],
+    wait: &v1::SagaWait,
+    deadline: Instant,
+) -> Result<v1::SagaView> {
+    let engine = engines.host.engine_for(shard_key)?;
+    engine.check_in_shard(&wait.id)?;
+
+    // Stop waiting early enough to read the state before the deadline.
+    let now = Instant::now();
+    let remaining = deadline.saturating_duration_since(now);
+    let read_time = (remaining / 10).min(READ_TIMEOUT);
+    let until = now + Duration::from_millis(wait.wait_ms).min(remaining - read_time);
+    let read_at = engine.wait_for_end(valid_id(&wait.id)?, until).await?;
+
+    // The end of one saga can wake thousands of requests.
+    let call = CallMemory::current();
+    let timeout = deadline.saturating_duration_since(Instant::now());
+    let _memory = call
+        .reserve_for_read(limits::MAX_SAGA_BYTES, timeout)
+        .await?;
+    engines
+        .reader(deadline)?
+        .view(&wait.id, true, read_at)
+        .await
+}
+
+/// Runs a request in a separate Tokio task, so that it completes even if the caller disconnects. Otherwise, workers might
+/// not receive the saga tasks that the request dispatches to them. The request's memory stays reserved until then.
+async fn run_detached(engine: Arc<SagaEngine>, what: What, deadline: Instant) -> Result<Reply> {
+    let (sender, receiver) = oneshot::channel();
+    task::spawn(kvorum_memory::inherit(async move {
+        let reply = run_request(&engine, what, deadline).await;
+
+        // If the caller has gone, the task that the reply contains must become ready again.
+        if let Err(unsent) = sender.send(reply)
+            && let Ok(Reply::Update(update)) = unsent
+            && let Some(task) = update.next_task
+        {
+            engine.driver.return_task(task);
+        }
+    }));
+    match tokio::time::timeout_at(deadline, receiver).await {
+        Ok(Ok(reply)) => reply,
+        _ => Err(Error::undetermined(
+            "the saga engine has not replied in time; the request may still take effect",
+        )),
+    }
 }
 
 /// Serves a request that changes a saga or a schedule.

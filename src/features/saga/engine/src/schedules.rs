@@ -136,10 +136,8 @@ impl SagaEngine {
         let driver = &self.driver;
         let clock = &self.driver.clock;
         let mut loaded = driver.load_record::<Schedule>(key_of(name)).await?;
-        if let Some(schedule) = loaded
-            .value
-            .as_mut()
-            .filter(|schedule| schedule.is_due(clock.now_ms()))
+        if let Some(schedule) = &mut loaded.value
+            && schedule.is_due(clock.now_ms())
         {
             let last_is_open = match &schedule.last_id {
                 Some(id) => self
@@ -175,7 +173,7 @@ impl SagaEngine {
 
     /// Starts the saga of the run in `schedule.starting`, if any, and records the result in `schedule`.
     async fn start_run(&self, name: &str, schedule: &mut Schedule) -> Result<()> {
-        let (Some(run), spec) = (schedule.starting.clone(), &schedule.spec) else {
+        let Some(run) = schedule.starting.clone() else {
             return Ok(());
         };
         if let Some(cancels) = &run.cancels {
@@ -187,13 +185,14 @@ impl SagaEngine {
             {
                 // The previous run has ended, or is past its pivot and can no longer be cancelled.
                 Err(error) if error.kind == ErrorKind::Invalid => {}
-                cancelled => drop(cancelled?),
+                Err(error) => return Err(error),
+                Ok(_) => {}
             }
         }
         let id = run.id.as_str();
         let start = v1::SagaStart {
             id: id.to_owned(),
-            ..scheduled_start(spec)
+            ..scheduled_start(&schedule.spec)
         };
         match self
             .client

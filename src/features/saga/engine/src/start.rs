@@ -1,19 +1,31 @@
 //! Starts sagas, including child sagas, and validates start requests.
 
+use std::sync::Arc;
+
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::cached::{CachedSaga, Payloads, Transition};
 use crate::definition_cache::share_bytes;
 use crate::engine::SagaEngine;
 use crate::reader::check_attribute;
+use crate::transition::SyncMatches;
 use kvorum_process_driver::{Freshness, ProcessChange, WorkKind};
 use kvorum_protocol::v1;
 use kvorum_saga_core::limits;
-use kvorum_saga_core::{ParentSaga, SagaState, StartOptions, open_key, start, start_writes};
+use kvorum_saga_core::{
+    Definition, ParentSaga, SagaState, StartOptions, open_key, start, start_writes,
+};
 use kvorum_types::{Error, Result};
 
 /// More than the attempts that a saga can make in a millisecond. Fencing tokens still fit into a double.
 const FENCES_PER_MS: u64 = 1_000;
+
+/// The result of one attempt to start a saga.
+struct StartOutcome {
+    reply: Result<v1::SagaStarted>,
+    /// The tasks that go straight to waiting workers.
+    sync_matches: SyncMatches,
+}
 
 impl SagaEngine {
     /// Starts a saga. If an earlier attempt of the same request has started the saga, does nothing and sets
@@ -38,63 +50,86 @@ impl SagaEngine {
         memory.add(share_bytes(&definition))?;
         let id = request.id.as_str();
 
-        // Returns the change to commit, the reply, and the tasks that go straight to waiting workers.
-        let mut operation = |saga: &mut Option<CachedSaga>| {
-            if let Some(CachedSaga { state, .. }) = saga {
-                let reply = v1::SagaStarted {
-                    version: state.version,
-                    already_started: true,
-                };
-                let reply = check_same_start(request, parent.as_ref(), state).map(|()| reply);
-                return (ProcessChange::default(), (reply, Vec::new()));
+        // The driver calls this again after each conflict.
+        let mut operation = |slot: &mut Option<CachedSaga>| {
+            if let Some(existing) = slot {
+                let outcome = repeated_start(request, parent.as_ref(), &existing.state);
+                return (ProcessChange::default(), outcome);
             }
-
-            let now_ms = self.driver.clock.now_ms();
-            let (state, change) = start(
-                &definition,
-                start_options(request, parent.clone(), now_ms),
-                now_ms,
-            );
-            let mut transition = Transition { state, change };
-            let sync_matches = self.dispatch_ready(&mut transition, &definition, now_ms, None);
-            let writes = start_writes(
-                id,
-                &definition,
-                &transition.state,
-                &transition.change,
-                request.input.clone(),
-            );
-            // A copy doesn't keep the whole message of the request in memory.
-            let payloads = Payloads {
-                input: request.input.to_vec().into(),
-                ..Payloads::default()
-            };
-            *saga = Some(CachedSaga::new(
-                id.to_owned(),
-                transition.state,
-                definition.clone(),
-                payloads,
-            ));
-
-            let reply = v1::SagaStarted {
-                version: definition.version(),
-                already_started: false,
-            };
-            (
-                ProcessChange {
-                    writes,
-                    ..ProcessChange::default()
-                },
-                (Ok(reply), sync_matches),
-            )
+            self.create(slot, request, parent.clone(), &definition)
         };
 
-        let ((reply, sync_matches), mut process) = self
+        let (outcome, mut process) = self
             .driver
             .change(&open_key(id), Freshness::New, &mut operation)
             .await?;
-        self.notify(id, &mut process, sync_matches);
-        reply
+        self.notify(id, &mut process, outcome.sync_matches);
+        outcome.reply
+    }
+
+    /// Puts a new saga into the empty `slot`, and returns the change that stores it.
+    fn create(
+        &self,
+        slot: &mut Option<CachedSaga>,
+        request: &v1::SagaStart,
+        parent: Option<ParentSaga>,
+        definition: &Arc<Definition>,
+    ) -> (ProcessChange, StartOutcome) {
+        let now_ms = self.driver.clock.now_ms();
+        let (state, change) = start(definition, start_options(request, parent, now_ms), now_ms);
+        let mut transition = Transition { state, change };
+        let sync_matches = self.dispatch_ready(&mut transition, definition, now_ms, None);
+        let writes = start_writes(
+            &request.id,
+            definition,
+            &transition.state,
+            &transition.change,
+            request.input.clone(),
+        );
+
+        // A copy doesn't keep the whole message of the request in memory.
+        let payloads = Payloads {
+            input: request.input.to_vec().into(),
+            ..Payloads::default()
+        };
+        *slot = Some(CachedSaga::new(
+            request.id.clone(),
+            transition.state,
+            definition.clone(),
+            payloads,
+        ));
+
+        let reply = Ok(v1::SagaStarted {
+            version: definition.version(),
+            already_started: false,
+        });
+        let change = ProcessChange {
+            writes,
+            ..ProcessChange::default()
+        };
+        (
+            change,
+            StartOutcome {
+                reply,
+                sync_matches,
+            },
+        )
+    }
+}
+
+/// Answers a request whose id is in use. It succeeds only if it is a retry.
+fn repeated_start(
+    request: &v1::SagaStart,
+    parent: Option<&ParentSaga>,
+    existing: &SagaState,
+) -> StartOutcome {
+    let started = v1::SagaStarted {
+        version: existing.version,
+        already_started: true,
+    };
+    StartOutcome {
+        reply: check_same_start(request, parent, existing).map(|()| started),
+        sync_matches: Vec::new(),
     }
 }
 
@@ -126,10 +161,10 @@ pub(super) fn check_start(start: &v1::SagaStart) -> Result<()> {
             limits::MAX_SAGA_ATTRIBUTES
         )));
     }
-    start
-        .attributes
-        .iter()
-        .try_for_each(|(name, value)| check_attribute(name, value))
+    for (name, value) in &start.attributes {
+        check_attribute(name, value)?;
+    }
+    Ok(())
 }
 
 pub(super) fn start_options(

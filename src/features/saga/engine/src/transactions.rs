@@ -52,51 +52,7 @@ pub async fn add_to_commit(
     let part = &mut builder.commit.part;
     engines.host.clock.observe(start_ts);
     for request in &std::mem::take(&mut builder.operations.starts) {
-        check_start(request)?;
-        check_not_reserved(&request.id)?;
-        let definition = engines
-            .definitions
-            .get_for_start(client, &request.name, request.version)
-            .await?;
-        let id = request.id.as_str();
-        // Use `start_ts` as the time, so that a retried commit writes exactly the same rows (rule R8).
-        let created_ms = start_ts.unix_ms();
-        let (state, change) = start(
-            &definition,
-            start_options(request, None, created_ms),
-            created_ms,
-        );
-        // The commit fails if a saga with this id appears after `start_ts`.
-        part.reads.extend([open_key(id), closed_key(id)]);
-        part.writes.extend(start_writes(
-            id,
-            &definition,
-            &state,
-            &change,
-            request.input.clone(),
-        ));
-
-        // The driver doesn't commit this start, so also write the rows of the timer and the ready tasks.
-        let index_entries =
-            IndexEntries::new(timer(&state, &definition), ready_tasks(&state, &definition));
-        SAGA_ROWS.write_index_entries(
-            &open_key(id),
-            &IndexEntries::default(),
-            &index_entries,
-            &mut part.writes,
-        );
-        part.writes
-            .push(TxnWrite::put(committed_start_key(id), Default::default()));
-
-        // The reads above don't detect a saga that already existed at `start_ts`, so ask its shard.
-        let free = v1::SagaIdCheck {
-            start: Some(request.clone()),
-            at_ts: start_ts.0,
-        };
-        client
-            .connection()
-            .saga_request(id, What::CheckId(free))
-            .await?;
+        add_start(client, engines, request, start_ts, part).await?;
     }
 
     let Some(step) = builder.operations.step.take() else {
@@ -120,6 +76,56 @@ pub async fn add_to_commit(
     added
 }
 
+/// Adds the rows of a new saga to a user's transaction, and checks that its id is free.
+async fn add_start(
+    client: &Client,
+    engines: &SagaEngines,
+    request: &v1::SagaStart,
+    start_ts: Timestamp,
+    part: &mut TxnPart,
+) -> Result<()> {
+    check_start(request)?;
+    check_not_reserved(&request.id)?;
+    let definition = engines
+        .definitions
+        .get_for_start(client, &request.name, request.version)
+        .await?;
+    let id = request.id.as_str();
+
+    // Use `start_ts` as the time, so that a retried commit writes exactly the same rows (rule R8).
+    let created_ms = start_ts.unix_ms();
+    let options = start_options(request, None, created_ms);
+    let (state, change) = start(&definition, options, created_ms);
+    let input = request.input.clone();
+    part.writes
+        .extend(start_writes(id, &definition, &state, &change, input));
+
+    // The driver doesn't commit this start, so also write the rows of the timer and the ready tasks.
+    let index_entries =
+        IndexEntries::new(timer(&state, &definition), ready_tasks(&state, &definition));
+    SAGA_ROWS.write_index_entries(
+        &open_key(id),
+        &IndexEntries::default(),
+        &index_entries,
+        &mut part.writes,
+    );
+    part.writes
+        .push(TxnWrite::put(committed_start_key(id), Default::default()));
+
+    // With these reads, the commit fails if a saga with this id appears after `start_ts`. They don't detect one that
+    // already existed then, so ask its shard.
+    part.reads.extend([open_key(id), closed_key(id)]);
+    let check = v1::SagaIdCheck {
+        start: Some(request.clone()),
+        at_ts: start_ts.0,
+    };
+    client
+        .connection()
+        .saga_request(id, What::CheckId(check))
+        .await?;
+    Ok(())
+}
+
 /// Adds two operations to a user's transaction: a write of the committed-step record, and a read of the
 /// step's lease.
 async fn add_step(
@@ -130,9 +136,10 @@ async fn add_step(
 ) -> Result<()> {
     let (id, token) = TaskToken::from_text(&step.token)?;
     let output = match check_payload("the step's output", step.output.len()) {
+        Ok(()) => step.output,
         // Drop the output of a compensation if it is too large. It is not stored anyway.
         Err(_) if token.task.kind == TaskKind::Compensation => Bytes::new(),
-        checked => checked.map(|()| step.output)?,
+        Err(error) => return Err(error),
     };
     if !bugs::on(Bug::SagaTxnWithoutLease) {
         let held = v1::SagaLeaseCheck {
@@ -203,29 +210,32 @@ pub async fn check_lease(
     if output_bytes > 0 && token.task.kind == TaskKind::Action {
         keys.push(open_key(&id));
     }
-    let (_, found) = rows.read(&keys, ReadAt::Snapshot(at), deadline).await?;
-    let mut found = found.into_iter();
-    let lease = found.next().flatten();
-    let fence = lease
-        .map(|row| codec::decode::<u64>(&row.value, "the lease of a saga task"))
-        .transpose()?;
-    if fence == Some(token.fence) {
-        let Some(record) = found.next().flatten() else {
-            return Ok(());
-        };
-        let state = SagaState::decode(&record.value)?;
-        let definition = engines
-            .definitions
-            .get(engines.host.client()?, &state.name, state.version)
-            .await?;
-        return check_output(&id, &definition, &state, output_bytes);
+    let (_, records) = rows.read(&keys, ReadAt::Snapshot(at), deadline).await?;
+    let mut records = records.into_iter();
+    let lease_row = records.next().flatten();
+    let state_row = records.next().flatten();
+
+    let Some(lease_row) = lease_row else {
+        return Err(Error::denied(
+            "the lease of this attempt has expired; nothing was committed",
+        ));
+    };
+    let fence = codec::decode::<u64>(&lease_row.value, "the lease of a saga task")?;
+    if fence != token.fence {
+        return Err(Error::denied(
+            "the lease of this attempt has expired and the task was dispatched again; nothing was committed",
+        ));
     }
-    Err(Error::denied(match fence {
-        Some(_) => {
-            "the lease of this attempt has expired and the task was dispatched again; nothing was committed"
-        }
-        None => "the lease of this attempt has expired; nothing was committed",
-    }))
+
+    let Some(state_row) = state_row else {
+        return Ok(());
+    };
+    let state = SagaState::decode(&state_row.value)?;
+    let definition = engines
+        .definitions
+        .get(engines.host.client()?, &state.name, state.version)
+        .await?;
+    check_output(&id, &definition, &state, output_bytes)
 }
 
 /// Checks that a step's output fits into the saga. The space that is left is divided equally between parallel

@@ -194,9 +194,9 @@ impl SagaEngine {
         };
         saga.replaced = None;
 
-        let dispatched_at = (self.driver.clock.now_ms(), process.as_of);
+        let now_ms = self.driver.clock.now_ms();
         for (task_ref, offer) in sync_matches {
-            if let Some(task) = task_to_proto(saga, task_ref, dispatched_at) {
+            if let Some(task) = task_to_proto(saga, task_ref, now_ms, process.as_of) {
                 self.driver.send_task(task, offer);
             }
         }

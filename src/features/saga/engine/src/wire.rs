@@ -11,27 +11,32 @@ use kvorum_types::Timestamp;
 
 /// Builds the message that dispatches a task to its worker. Returns `None` if the task doesn't exist.
 pub(super) fn task_to_proto(
-    CachedSaga {
+    saga: &CachedSaga,
+    task_ref: TaskRef,
+    now_ms: u64,
+    dispatched_ts: Timestamp,
+) -> Option<v1::SagaTask> {
+    let CachedSaga {
         id,
         definition,
         state,
         payloads,
         ..
-    }: &CachedSaga,
-    at: TaskRef,
-    (now_ms, dispatched): (u64, Timestamp),
-) -> Option<v1::SagaTask> {
-    let step = definition.step(at.step)?;
-    let call = task_definition(definition, at)?;
-    let task = state.task(at)?;
+    } = saga;
+    let step = definition.step(task_ref.step)?;
+    let call = task_definition(definition, task_ref)?;
+    let task = state.task(task_ref)?;
     let outputs = payloads.outputs.iter().filter_map(|(number, output)| {
         let is_done = state.steps.get(*number)?.action.status == TaskStatus::Done;
-        is_done.then(|| Some((definition.step(*number)?.name.clone(), output.clone())))?
+        if !is_done {
+            return None;
+        }
+        Some((definition.step(*number)?.name.clone(), output.clone()))
     });
-    let generation = state.steps.get(at.step)?.generation;
+    let generation = state.steps.get(task_ref.step)?.generation;
     Some(v1::SagaTask {
         token: TaskToken {
-            task: at,
+            task: task_ref,
             fence: task.fence,
         }
         .to_text(id),
@@ -39,7 +44,7 @@ pub(super) fn task_to_proto(
         saga: state.name.clone(),
         version: state.version,
         step: step.name.clone(),
-        kind: at.kind.name().to_owned(),
+        kind: task_ref.kind.name().to_owned(),
         handler: call.handler.clone(),
         is_txn: call.is_txn,
         attempt: task.attempts,
@@ -56,10 +61,10 @@ pub(super) fn task_to_proto(
             "{id}/{:x}-{generation}/{}/{}",
             state.created_ms,
             step.name,
-            at.kind.name()
+            task_ref.kind.name()
         ),
         queue: call.queue.clone(),
-        lease_ts: dispatched.0,
+        lease_ts: dispatched_ts.0,
     })
 }
 
@@ -71,35 +76,31 @@ pub(super) fn view_to_proto(
     payloads: Option<&Payloads>,
     now_ms: u64,
 ) -> v1::SagaView {
-    let steps =
-        definition
-            .steps()
-            .iter()
-            .enumerate()
-            .zip(&state.steps)
-            .map(|((number, step), tasks)| {
-                v1::SagaStepView {
-                    name: step.name.clone(),
-                    step_type: step_kind_name(&step.kind).to_owned(),
-                    stage: step.stage as u32,
-                    is_pivot: step.is_pivot,
-                    action: Some(task_view(&tasks.action)),
-                    compensation: step
-                        .compensation
-                        .is_some()
-                        .then(|| task_view(&tasks.compensation)),
-                    check: step.check.is_some().then(|| task_view(&tasks.check)),
-                    // After a reset, the row with the step's old output still exists, so check that the step is done.
-                    output: match payloads {
-                        Some(payloads) if tasks.action.status == TaskStatus::Done => {
-                            payloads.outputs.get(&number).cloned()
-                        }
-                        _ => None,
-                    },
-                }
-            });
+    let mut steps = Vec::new();
+    for (number, (step, tasks)) in definition.steps().iter().zip(&state.steps).enumerate() {
+        // After a reset, the row with the step's old output still exists, so check that the step is done.
+        let output = match payloads {
+            Some(payloads) if tasks.action.status == TaskStatus::Done => {
+                payloads.outputs.get(&number).cloned()
+            }
+            _ => None,
+        };
+        steps.push(v1::SagaStepView {
+            name: step.name.clone(),
+            step_type: step_kind_name(&step.kind).to_owned(),
+            stage: step.stage as u32,
+            is_pivot: step.is_pivot,
+            action: Some(task_view(&tasks.action)),
+            compensation: step
+                .compensation
+                .is_some()
+                .then(|| task_view(&tasks.compensation)),
+            check: step.check.is_some().then(|| task_view(&tasks.check)),
+            output,
+        });
+    }
     v1::SagaView {
-        steps: steps.collect(),
+        steps,
         input: payloads.map(|payloads| payloads.input.clone()),
         ..summary_to_proto(id, definition, state, now_ms)
     }
@@ -143,15 +144,15 @@ pub(super) fn summary_to_proto(
 fn reason(definition: &Definition, state: &SagaState) -> String {
     let name = |step: usize| definition.step(step).map_or("?", |step| step.name.as_str());
     let failure = |step: usize| {
-        let tasks = state.steps.get(step);
-        let failed = tasks
-            .into_iter()
-            .flat_map(|step| [&step.compensation, &step.action]);
-        let failed = failed.filter(|task| task.status == TaskStatus::Failed);
-        failed
-            .filter_map(|task| task.failure.as_ref())
-            .map(|failure| failure.message.clone())
-            .next()
+        let tasks = state.steps.get(step)?;
+        for task in [&tasks.compensation, &tasks.action] {
+            if task.status == TaskStatus::Failed
+                && let Some(failure) = &task.failure
+            {
+                return Some(failure.message.clone());
+            }
+        }
+        None
     };
     match &state.pause {
         None => state.reason.clone(),
@@ -172,9 +173,12 @@ fn reason(definition: &Definition, state: &SagaState) -> String {
 
 /// Returns the names of the steps that are ready, running, or waiting for a retry.
 pub(super) fn open_steps(definition: &Definition, state: &SagaState) -> Vec<String> {
+    if state.is_closed() {
+        return Vec::new();
+    }
     let is_open = |tasks: &StepState| TaskKind::ALL.iter().any(|kind| tasks.task(*kind).is_open());
     let steps = definition.steps().iter().zip(&state.steps);
-    let open = steps.filter(|(_, tasks)| !state.is_closed() && is_open(tasks));
+    let open = steps.filter(|(_, tasks)| is_open(tasks));
     open.map(|(step, _)| step.name.clone()).collect()
 }
 

@@ -55,12 +55,12 @@ impl Server {
         let is_local = config.get_hosts().iter().all(is_local)
             && config.get_hostaddrs().iter().all(IpAddr::is_loopback);
         // With libpq's default mode, `prefer`, an attacker could turn TLS off.
-        let is_plain = options.tls.is_none()
-            && match config.get_ssl_mode() {
-                SslMode::Disable => true,
-                SslMode::Prefer => is_local,
-                _ => false,
-            };
+        let url_allows_plain = match config.get_ssl_mode() {
+            SslMode::Disable => true,
+            SslMode::Prefer => is_local,
+            _ => false,
+        };
+        let is_plain = options.tls.is_none() && url_allows_plain;
         config.ssl_mode(if is_plain {
             SslMode::Disable
         } else {
@@ -171,12 +171,12 @@ impl Connection {
         parameters: &[&(dyn ToSql + Sync)],
     ) -> Result<T> {
         let rows = self.query(query, parameters).await?;
-        get(
-            rows.first().ok_or_else(|| {
-                Error::corrupt(format!("PostgreSQL returned no row for: {query}"))
-            })?,
-            0,
-        )
+        let Some(row) = rows.first() else {
+            return Err(Error::corrupt(format!(
+                "PostgreSQL returned no row for: {query}"
+            )));
+        };
+        get(row, 0)
     }
 
     /// Begins a transaction that holds the sink's lock.

@@ -63,9 +63,10 @@ impl FromStr for Column {
             Error::invalid("expected [TABLE.]NAME:TYPE[=PATH], such as city:text=$.address.city")
         };
         let (name, rest) = text.split_once(':').ok_or_else(malformed)?;
-        let (table, name) = name
-            .split_once('.')
-            .map_or((None, name), |(table, name)| (Some(table.to_owned()), name));
+        let (table, name) = match name.split_once('.') {
+            Some((table, name)) => (Some(table.to_owned()), name),
+            None => (None, name),
+        };
         check_name(name)?;
         if FIXED_COLUMNS.iter().any(|(fixed, _)| *fixed == name) || name == EXACT_VALUE {
             return Err(Error::invalid(format!(
@@ -158,9 +159,11 @@ impl Layout {
 
         // Each column must name one of the tables. It may omit the name if there is only one.
         for Column { table, name, .. } in &options.columns {
-            if !table.as_ref().map_or(tables.len() == 1, |name| {
-                tables.iter().any(|table| table.name == *name)
-            }) {
+            let has_table = match table {
+                Some(wanted) => tables.iter().any(|table| table.name == *wanted),
+                None => tables.len() == 1,
+            };
+            if !has_table {
                 let names = tables
                     .iter()
                     .map(|table| format!("{}.{name}", table.name))

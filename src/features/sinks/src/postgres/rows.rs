@@ -2,6 +2,13 @@
 //!
 //! A changed row is updated in place. Deleting and inserting it would also change whatever depends on it: the rows of
 //! cascading foreign keys, the effects of triggers, and the columns that a user has added.
+//!
+//! ```text
+//! 1. keep only the last change of each key
+//! 2. apply the deletions and writes; if PostgreSQL refuses a statement, halve its rows until the culprits are found
+//! 3. repeat step 2 with the remaining changes while that makes progress
+//! 4. delete the outdated rows of the refused keys, try those keys once more, and report the rest to the driver
+//! ```
 
 use std::collections::HashSet;
 
@@ -92,23 +99,26 @@ async fn apply_in_valid_order(tables: &mut [(TableWriter<'_>, TableChanges<'_>)]
             let before = changes.count();
             writer.delete_unreferenced(changes).await?;
             writer.write_remaining(changes).await?;
-            has_progressed |= changes.count() < before;
+            if changes.count() < before {
+                has_progressed = true;
+            }
         }
-        if !has_progressed
-            || !tables
+        let is_worth_repeating = has_progressed
+            && tables
                 .iter()
-                .any(|(_, changes)| changes.depends_on_other_rows())
-        {
+                .any(|(_, changes)| changes.depends_on_other_rows());
+        if !is_worth_repeating {
             break;
         }
     }
-    match tables
-        .iter_mut()
-        .find_map(|(_, changes)| changes.deletion_error.take())
-    {
-        Some(error) => Err(error),
-        None => Ok(()),
+
+    // A refused write is only reported, but a deletion that is still blocked fails the batch.
+    for (_, changes) in tables.iter_mut() {
+        if let Some(error) = changes.deletion_error.take() {
+            return Err(error);
+        }
     }
+    Ok(())
 }
 
 /// Returns the last change of each key, for each table of the layout. Written rows keep the order of their events.
@@ -294,10 +304,16 @@ impl<'a> TableWriter<'a> {
         let mut refused = Vec::new();
         let mut pending = vec![rows];
         while let Some(rows) = pending.pop() {
-            match (self.try_write(rows).await?, rows) {
-                (None, _) => {}
-                (Some(refusal), [row]) => refused.push((*row, refusal)),
-                (Some(_), _) => pending.extend(rows.chunks(rows.len().div_ceil(2)).rev()),
+            let Some(refusal) = self.try_write(rows).await? else {
+                continue;
+            };
+            if let [row] = rows {
+                refused.push((*row, refusal));
+            } else {
+                // `pending` is a stack, so the first half is tried first.
+                let (first_half, second_half) = rows.split_at(rows.len().div_ceil(2));
+                pending.push(second_half);
+                pending.push(first_half);
             }
         }
         Ok(refused)
@@ -314,9 +330,10 @@ impl<'a> TableWriter<'a> {
                 return Ok(None);
             };
             let code = error.code().cloned();
-            refusal(&error)
-                .map(|reason| Some(RowRefusal { reason, code }))
-                .ok_or(error)
+            match refusal(&error) {
+                Some(reason) => Ok(Some(RowRefusal { reason, code })),
+                None => Err(error),
+            }
         };
         let refusal = within(REQUEST_TIMEOUT, attempt).await?;
         let end = if refusal.is_some() {
