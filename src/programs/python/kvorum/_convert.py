@@ -35,11 +35,13 @@ def keys(data: Iterable[Key]) -> list[bytes]:
 
 def key_range(prefix: Key, start: Key | None = None, end: Key | None = None) -> tuple[bytes, bytes, bytes | None]:
     packed = key(prefix)
-    low, high = b"" if start is None else key(start), None if end is None else key(end)
+    low = b"" if start is None else key(start)
+    high = None if end is None else key(end)
     if isinstance(prefix, tuple):
-        # As a byte prefix, ("a",) would also match ("a\0b",).
-        first, last = packed, packed + b"\xff"
-        low, high = (min(max(bound, first), last) for bound in (low, last if high is None else high))
+        # As a byte prefix, ("a",) would also match ("a\0b",). So keep both bounds within the tuples that begin with it.
+        last = packed + b"\xff"
+        low = min(max(low, packed), last)
+        high = last if high is None else min(max(high, packed), last)
     return packed, low, high
 
 
@@ -114,5 +116,8 @@ def parameter(given: Scalar | Collection[Scalar]) -> Scalar | list[Scalar]:
 
 def query_item(key: bytes | None, value: bytes | None, text: str) -> QueryItem:
     parts = _json.loads(text)
-    score, highlights = float(parts.pop("score")) if "score" in parts else None, parts.pop("highlights", {})
-    return QueryItem(key, value, parts.pop("covering", {}) | parts.pop("fields", {}), parts, score, highlights)
+    score = float(parts.pop("score")) if "score" in parts else None
+    highlights = parts.pop("highlights", {})
+    fields = parts.pop("covering", {}) | parts.pop("fields", {})
+    # The remaining parts are the aggregates of a group, or the measure of a row.
+    return QueryItem(key, value, fields, parts, score, highlights)

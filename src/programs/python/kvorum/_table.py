@@ -161,7 +161,7 @@ class Table(Generic[K, V]):
 
     def _parse(self, text: str | bytes) -> V:
         # pydantic's own parser would round the numbers to floats.
-        fields = json.loads(text, parse_float=_parse_fraction)
+        fields = _load_fields(text)
         return self._value_adapter.validate_python(fields, strict=False, by_alias=False, by_name=True)
 
     @with_gate
@@ -169,12 +169,13 @@ class Table(Generic[K, V]):
         """Returns `changed`, with the fields of the stored value that are not in `known`."""
         if known.encode() == old.value:
             return changed
-        stored_fields, known_fields, merged = (
-            json.loads(text, parse_float=_parse_fraction) for text in (old.value, known, changed)
-        )
+        stored_fields = _load_fields(old.value)
+        known_fields = _load_fields(known)
+        merged = _load_fields(changed)
 
         def reread(text: str) -> Any:
-            return json.loads(self.encode_value(self._parse(text)), parse_float=_parse_fraction)
+            """Returns the fields that remain after decoding and encoding with the table's type."""
+            return _load_fields(self.encode_value(self._parse(text)))
 
         intended = reread(changed)
 
@@ -243,6 +244,10 @@ def _key_element(element: Any) -> Any:
     if isinstance(element, tuple):
         return tuple(map(_key_element, element))
     return _json.simplify(element) if isinstance(element, (date, Enum)) else element
+
+
+def _load_fields(text: str | bytes) -> Any:
+    return json.loads(text, parse_float=_parse_fraction)
 
 
 def _parse_fraction(text: str) -> float | Decimal:

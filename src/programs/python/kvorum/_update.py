@@ -1,6 +1,11 @@
 """Finds the fields of a stored value that a table's type doesn't have, so that an update can keep them.
 
 Three JSON values are compared: `stored`, `known` (the stored value, decoded and encoded again), and `changed`.
+
+    stored    {"name": "Ada", "age": 36}    the type has no field `age`
+    known     {"name": "Ada"}
+    changed   {"name": "Eve"}               after the application's change
+    result    {"name": "Eve", "age": 36}
 """
 
 import copy

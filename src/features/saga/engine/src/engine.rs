@@ -134,11 +134,10 @@ impl SagaEngine {
         // Subscribe first, so that an end right after the read is not missed.
         let mut ended = self.end_waiters.subscribe(open_key(id), true);
         let store = self.driver.store();
-        let is_open = store
-            .find(&[open_key(id)], ReadAt::Latest)
-            .await?
-            .1
-            .is_some();
+        let (_, open_row) = store.find(&[open_key(id)], ReadAt::Latest).await?;
+        let is_open = open_row.is_some();
+        // Don't keep the state in memory during the wait.
+        drop(open_row);
         if !is_open {
             return Ok(ReadAt::Latest);
         }

@@ -142,7 +142,7 @@ impl SagaAuthorizer<'_> {
         ))
     }
 
-    /// Checks that the user may administer the sagas that a schedule starts now.
+    /// Checks that the user may administer the sagas of the stored schedule with this name.
     async fn schedule(self, name: &str, may_be_new: bool) -> Result<()> {
         self.check.any_in(Admin, Saga)?;
         if self.check.user.permissions.allows_all(Admin, Saga) {

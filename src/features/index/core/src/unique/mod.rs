@@ -225,22 +225,14 @@ impl<'d> UniqueValue<'d> {
 
     /// Returns a text such as `mail = "ada@example.com"`.
     pub fn describe(&self) -> String {
-        let mut fields =
-            self.definition
-                .spec()
-                .on
-                .iter()
-                .zip(&self.fields)
-                .map(|(field, datum)| {
-                    let text = datum.to_string();
-                    let shown: String = text.chars().take(MAX_SHOWN_CHARS).collect();
-                    format!(
-                        "{} = {shown}{}",
-                        field.name,
-                        if shown.len() < text.len() { "..." } else { "" }
-                    )
-                });
-        fields.join(" and ")
+        let mut parts = Vec::new();
+        for (field, datum) in self.definition.spec().on.iter().zip(&self.fields) {
+            let text = datum.to_string();
+            let shown: String = text.chars().take(MAX_SHOWN_CHARS).collect();
+            let ellipsis = if shown.len() < text.len() { "..." } else { "" };
+            parts.push(format!("{} = {shown}{ellipsis}", field.name));
+        }
+        parts.join(" and ")
     }
 }
 
