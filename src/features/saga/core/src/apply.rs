@@ -183,8 +183,8 @@ impl<'d> SagaMachine<'d> {
         Ok(())
     }
 
-    fn dispatch(&mut self, at: TaskRef, worker: String) -> Result<(), TransitionError> {
-        let task_def = self.task_def(at)?;
+    fn dispatch(&mut self, task_ref: TaskRef, worker: String) -> Result<(), TransitionError> {
+        let task_def = self.task_def(task_ref)?;
         if self.state.is_closed() || self.state.pause.is_some() {
             return Err(TransitionError::invalid_state(format!(
                 "the saga is {}",
@@ -194,7 +194,7 @@ impl<'d> SagaMachine<'d> {
 
         let fence = self.state.fence + 1;
         let now_ms = self.now_ms;
-        let task = self.task_mut(at)?;
+        let task = self.task_mut(task_ref)?;
         if !task.step(TaskEvent::Dispatch) {
             return Err(TransitionError::invalid_state(format!(
                 "the task is {}",
@@ -210,9 +210,9 @@ impl<'d> SagaMachine<'d> {
         let attempt = task.attempts;
         self.state.fence = fence;
         self.record(
-            Some(at.step),
+            Some(task_ref.step),
             HistoryEntryKind::Dispatched {
-                kind: at.kind,
+                kind: task_ref.kind,
                 attempt,
                 worker,
             },
@@ -249,28 +249,28 @@ impl<'d> SagaMachine<'d> {
         output: Bytes,
         is_committed: bool,
     ) -> Result<(), TransitionError> {
-        let at = token.task;
-        let task_def = self.task_def(at)?;
+        let task_ref = token.task;
+        let task_def = self.task_def(task_ref)?;
         self.check_current(token)?;
         // An output that the step's own transaction has committed can no longer be rejected, so it is not
         // checked.
         if !is_committed {
-            check_result(at.kind, task_def, &output, self.state.carried_bytes())
+            check_result(task_ref.kind, task_def, &output, self.state.carried_bytes())
                 .map_err(|why| TransitionError::InvalidResult { why })?;
         }
 
         // Only a check has this output. It says whether the pivot took effect.
         let took_effect = &*output == b"true";
-        self.complete_task(at, output);
-        if at.kind == TaskKind::Check {
-            self.settle_pivot(at.step, took_effect);
+        self.complete_task(task_ref, output);
+        if task_ref.kind == TaskKind::Check {
+            self.settle_pivot(task_ref.step, took_effect);
         }
         self.advance();
         Ok(())
     }
 
-    pub(super) fn complete_task(&mut self, at: TaskRef, output: Bytes) {
-        let Some(task) = self.state.task_mut(at) else {
+    pub(super) fn complete_task(&mut self, task_ref: TaskRef, output: Bytes) {
+        let Some(task) = self.state.task_mut(task_ref) else {
             return;
         };
         if !task.step(TaskEvent::Complete) {
@@ -278,13 +278,13 @@ impl<'d> SagaMachine<'d> {
         }
         let attempt = task.attempts;
         task.failure = None;
-        if at.kind == TaskKind::Action {
-            self.set_output(at.step, output);
+        if task_ref.kind == TaskKind::Action {
+            self.set_output(task_ref.step, output);
         }
         self.record(
-            Some(at.step),
+            Some(task_ref.step),
             HistoryEntryKind::Completed {
-                kind: at.kind,
+                kind: task_ref.kind,
                 attempt,
             },
         );
@@ -299,22 +299,7 @@ impl<'d> SagaMachine<'d> {
 
     fn fail(&mut self, token: TaskToken, failure: Failure) -> Result<(), TransitionError> {
         self.task_def(token.task)?;
-        let ended = self
-            .state
-            .task(token.task)
-            .filter(|task| task.fence == token.fence);
-        let has_failed = |task: &TaskState| {
-            matches!(
-                task.status,
-                TaskStatus::Backoff | TaskStatus::Ready | TaskStatus::Failed
-            )
-        };
-        let is_same = |known: &Failure| {
-            *known == failure || *known == exceeded_schedule_to_close(failure.clone())
-        };
-        if ended.is_some_and(|task| has_failed(task) && task.failure.as_ref().is_some_and(is_same))
-        {
-            // The worker has sent the same report before.
+        if self.is_repeated_failure(token, &failure) {
             return Err(TransitionError::NoChange);
         }
         self.check_current(token)?;
@@ -323,21 +308,40 @@ impl<'d> SagaMachine<'d> {
         Ok(())
     }
 
+    /// Whether the worker has sent the same report before.
+    fn is_repeated_failure(&self, token: TaskToken, failure: &Failure) -> bool {
+        let Some(task) = self.state.task(token.task) else {
+            return false;
+        };
+        let Some(recorded) = &task.failure else {
+            return false;
+        };
+        let has_failed = matches!(
+            task.status,
+            TaskStatus::Backoff | TaskStatus::Ready | TaskStatus::Failed
+        );
+        if task.fence != token.fence || !has_failed {
+            return false;
+        }
+        recorded == failure || *recorded == exceeded_schedule_to_close(failure.clone())
+    }
+
     /// Ends a failed attempt. The task backs off before the next one, or fails permanently.
-    fn end_attempt(&mut self, at: TaskRef, failure: Failure) {
-        let Some(task_def) = task_definition(self.definition, at) else {
+    fn end_attempt(&mut self, task_ref: TaskRef, failure: Failure) {
+        let Some(task_def) = task_definition(self.definition, task_ref) else {
             return;
         };
-        let is_halted = self.is_halted(at);
+        let is_halted = self.is_halted(task_ref);
         let salt = self.state.created_ms.rotate_left(32) ^ self.state.fence;
         let now_ms = self.now_ms;
         let paused_since_ms = self.state.pause.as_ref().map(|_| self.state.paused_ms);
-        let Some(task) = self.state.task_mut(at) else {
+        let Some(task) = self.state.task_mut(task_ref) else {
             return;
         };
         // A transaction that was not committed had no effect, whatever its worker reports.
-        task.outcome_unknown |=
-            at.kind == TaskKind::Action && !failure.did_nothing && !task_def.is_txn;
+        if task_ref.kind == TaskKind::Action && !failure.did_nothing && !task_def.is_txn {
+            task.outcome_unknown = true;
+        }
 
         // The next attempt is too late if it would begin after `schedule_to_close_ms`, not counting a current pause.
         let attempt_since_retry = task
@@ -357,22 +361,20 @@ impl<'d> SagaMachine<'d> {
             || task_def.retry.final_kinds.contains(&failure.kind)
             || task.is_exhausted(&task_def.retry)
             || is_halted;
-        let failure = if is_late && !is_final {
-            exceeded_schedule_to_close(failure)
-        } else {
-            failure
-        };
-        if is_final || is_late {
-            return self.fail_task(at, failure);
+        if is_final {
+            return self.fail_task(task_ref, failure);
+        }
+        if is_late {
+            return self.fail_task(task_ref, exceeded_schedule_to_close(failure));
         }
 
         task.step(TaskEvent::FailAttempt);
         task.failure = Some(failure.clone());
         task.due_ms = due_ms;
-        let kind = at.kind;
+        let kind = task_ref.kind;
         let attempt = task.attempts;
         self.record(
-            Some(at.step),
+            Some(task_ref.step),
             HistoryEntryKind::AttemptFailed {
                 kind,
                 attempt,
@@ -395,9 +397,13 @@ impl<'d> SagaMachine<'d> {
         if self.state.is_closed() {
             return Err(TransitionError::NoChange);
         }
-        let tasks: Vec<TaskRef> = self.state.all_tasks().map(|(at, _)| at).collect();
-        for at in tasks {
-            self.tick_task(at);
+        let tasks: Vec<TaskRef> = self
+            .state
+            .all_tasks()
+            .map(|(task_ref, _)| task_ref)
+            .collect();
+        for task_ref in tasks {
+            self.tick_task(task_ref);
         }
         if self
             .state
@@ -418,12 +424,12 @@ impl<'d> SagaMachine<'d> {
         }
     }
 
-    fn tick_task(&mut self, at: TaskRef) {
+    fn tick_task(&mut self, task_ref: TaskRef) {
         let is_paused = self.state.pause.is_some();
-        let Some(task) = self.state.task_mut(at) else {
+        let Some(task) = self.state.task_mut(task_ref) else {
             return;
         };
-        let task_def = task_definition(self.definition, at);
+        let task_def = task_definition(self.definition, task_ref);
         let is_due = task.due_ms <= self.now_ms;
         let is_late = task_def
             .and_then(|task_def| task.close_by_ms(&task_def.timeouts))
@@ -433,12 +439,12 @@ impl<'d> SagaMachine<'d> {
         match (task.status, task_def) {
             (TaskStatus::Running, Some(task_def)) if is_due => {
                 let failure = lease_expired(task, task_def, self.now_ms);
-                self.end_attempt(at, failure);
+                self.end_attempt(task_ref, failure);
             }
-            (TaskStatus::Running, None) if is_due && !is_paused => self.end_wait(at),
+            (TaskStatus::Running, None) if is_due && !is_paused => self.end_wait(task_ref),
             (TaskStatus::Ready | TaskStatus::Backoff, Some(_)) if is_late && !is_paused => {
                 let failure = exceeded_schedule_to_close(task.failure.clone().unwrap_or_default());
-                self.fail_task(at, failure);
+                self.fail_task(task_ref, failure);
             }
             (TaskStatus::Backoff, _) if is_due && !is_paused => {
                 task.step(TaskEvent::EndBackoff);
@@ -449,9 +455,9 @@ impl<'d> SagaMachine<'d> {
     }
 
     /// Completes a sleep. Fails a signal step whose signal has not arrived in time.
-    fn end_wait(&mut self, at: TaskRef) {
-        match self.step_kind(at.step) {
-            Some(StepKind::Sleep { .. }) => self.complete_task(at, Bytes::new()),
+    fn end_wait(&mut self, task_ref: TaskRef) {
+        match self.step_kind(task_ref.step) {
+            Some(StepKind::Sleep { .. }) => self.complete_task(task_ref, Bytes::new()),
             Some(StepKind::Signal { signal, .. }) => {
                 let message = format!("timed out waiting for signal {signal}");
                 let failure = Failure {
@@ -460,24 +466,24 @@ impl<'d> SagaMachine<'d> {
                     is_final: true,
                     ..Failure::default()
                 };
-                self.fail_task(at, failure);
+                self.fail_task(task_ref, failure);
             }
             Some(StepKind::Task(_) | StepKind::Child { .. }) | None => {}
         }
     }
 
     /// Fails a task permanently.
-    pub(super) fn fail_task(&mut self, at: TaskRef, failure: Failure) {
-        let Some(task) = self.state.task_mut(at) else {
+    pub(super) fn fail_task(&mut self, task_ref: TaskRef, failure: Failure) {
+        let Some(task) = self.state.task_mut(task_ref) else {
             return;
         };
         if task.step(TaskEvent::Fail) {
             task.failure = Some(failure.clone());
             let attempts = task.attempts;
             self.record(
-                Some(at.step),
+                Some(task_ref.step),
                 HistoryEntryKind::Failed {
-                    kind: at.kind,
+                    kind: task_ref.kind,
                     attempts,
                     failure,
                 },
@@ -489,10 +495,10 @@ impl<'d> SagaMachine<'d> {
     fn taken_over(&mut self) -> Result<(), TransitionError> {
         let now_ms = self.now_ms;
         let running: Vec<_> = self.state.running(self.definition).collect();
-        for (token, task_def) in running
-            .into_iter()
-            .filter(|(_, it)| it.timeouts.heartbeat_ms.is_some())
-        {
+        for (token, task_def) in running {
+            if task_def.timeouts.heartbeat_ms.is_none() {
+                continue;
+            }
             let task = self.task_mut(token.task)?;
             task.due_ms = task
                 .due_ms
@@ -505,16 +511,14 @@ impl<'d> SagaMachine<'d> {
     fn start_committed(&mut self) -> Result<(), TransitionError> {
         let delay_ms = self.now_ms.saturating_sub(self.state.created_ms);
         let postpone = |at_ms: &mut u64| *at_ms = at_ms.saturating_add(delay_ms);
-        self.state.deadline_ms.iter_mut().for_each(postpone);
+        if let Some(deadline_ms) = &mut self.state.deadline_ms {
+            postpone(deadline_ms);
+        }
         let actions = self.state.steps.iter_mut().map(|step| &mut step.action);
         for task in actions.filter(|task| task.status != TaskStatus::Idle) {
-            [
-                &mut task.scheduled_ms,
-                &mut task.started_ms,
-                &mut task.due_ms,
-            ]
-            .into_iter()
-            .for_each(postpone);
+            postpone(&mut task.scheduled_ms);
+            postpone(&mut task.started_ms);
+            postpone(&mut task.due_ms);
         }
         self.change.must_store = true;
         Ok(())
@@ -551,13 +555,16 @@ impl<'d> SagaMachine<'d> {
         }
     }
 
-    fn task_def(&self, at: TaskRef) -> Result<&'d TaskDefinition, TransitionError> {
-        task_definition(self.definition, at)
+    fn task_def(&self, task_ref: TaskRef) -> Result<&'d TaskDefinition, TransitionError> {
+        task_definition(self.definition, task_ref)
             .ok_or_else(|| TransitionError::invalid_state("no worker executes this task"))
     }
 
-    pub(super) fn task_mut(&mut self, at: TaskRef) -> Result<&mut TaskState, TransitionError> {
-        self.state.task_mut(at).ok_or_else(no_such_step)
+    pub(super) fn task_mut(
+        &mut self,
+        task_ref: TaskRef,
+    ) -> Result<&mut TaskState, TransitionError> {
+        self.state.task_mut(task_ref).ok_or_else(no_such_step)
     }
 
     pub(super) fn check_open(&self) -> Result<(), TransitionError> {
@@ -571,8 +578,8 @@ impl<'d> SagaMachine<'d> {
     }
 
     /// Whether the task is an action that gets no further attempt, because the saga is halting.
-    fn is_halted(&self, at: TaskRef) -> bool {
-        at.kind == TaskKind::Action && matches!(self.state.phase, SagaPhase::Halting { .. })
+    fn is_halted(&self, task_ref: TaskRef) -> bool {
+        task_ref.kind == TaskKind::Action && matches!(self.state.phase, SagaPhase::Halting { .. })
     }
 
     pub(super) fn step_kind(&self, step: usize) -> Option<&'d StepKind> {
