@@ -1620,7 +1620,7 @@ pub mod write {
         LeasedPut(super::LeasedPut),
     }
 }
-/// Writes a key that is deleted when a lease ends. A later write of the key without this lease detaches the key.
+/// Writes a key that is deleted when a lease ends. A later put without this lease detaches the key; `add` keeps the lease.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeasedPut {
     #[prost(bytes = "bytes", tag = "1")]
