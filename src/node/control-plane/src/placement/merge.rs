@@ -33,8 +33,7 @@ use kvorum_replica::replica::Replica;
 use kvorum_shard::ShardState;
 use kvorum_types::codec;
 use kvorum_types::{
-    Error, ErrorKind, MergeRefusalReason, NodeId, Operation, Outcome, Refusal, Result, ShardId,
-    Timestamp,
+    Error, ErrorKind, MergeRefusalReason, Operation, Outcome, Refusal, Result, ShardId, Timestamp,
 };
 
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
