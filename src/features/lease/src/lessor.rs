@@ -326,7 +326,8 @@ impl LessorCall<'_> {
 
     async fn get(&self, with_keys: bool) -> Result<v1::LeaseReply> {
         let LeaseSnapshot { at, record, .. } = self.read().await?;
-        let Some(mut lease) = record.and_then(|record| self.running(self.id, &record)) else {
+        let Some(mut lease) = record.and_then(|record| self.describe_running(self.id, &record))
+        else {
             return Ok(reply(None, at));
         };
 
@@ -384,7 +385,7 @@ impl LessorCall<'_> {
                 if let Some(id) = keyspace::lease_of_record(&key)
                     && self.owns(&record)
                 {
-                    leases.extend(self.running(id, &record));
+                    leases.extend(self.describe_running(id, &record));
                 }
             }
             kvorum_memory::charge((leases.len() - listed) * 2 * size_of::<v1::Lease>())?;
@@ -393,7 +394,7 @@ impl LessorCall<'_> {
     }
 
     /// Describes a lease, unless it has expired.
-    fn running(&self, id: u64, record: &LeaseRecord) -> Option<v1::Lease> {
+    fn describe_running(&self, id: u64, record: &LeaseRecord) -> Option<v1::Lease> {
         let remaining_ms = self
             .term
             .timers
@@ -406,17 +407,22 @@ impl LessorCall<'_> {
 /// Returns the ranges of the lease's attachments whose keys the request must not delete.
 fn protected_attachments(request: &v1::LeaseRequest) -> Result<Vec<KeyRange>> {
     validate::bound("revoke_prefix", &request.revoke_prefix)?;
-    let row = |key: &[u8]| keyspace::attachment(request.id, key);
-    let all = KeyRange::prefix(row(b""));
-    let visible = KeyRange::prefix(row(&request.revoke_prefix));
-    let rows = |keys: &v1::KeyRange| {
-        KeyRange::new(row(&keys.start), keys.end.as_deref().map(row)).intersect(&visible)
-    };
-    let allowed = match &request.revoke_ranges[..] {
-        [] => vec![visible.clone()],
-        ranges => KeyRange::merge(ranges.iter().filter_map(rows).collect()),
-    };
-    Ok(all.without(&allowed))
+    let attachment = |key: &[u8]| keyspace::attachment(request.id, key);
+    let all = KeyRange::prefix(attachment(b""));
+
+    // The request may delete the keys that have its prefix, and lie in one of its ranges if it has any.
+    let with_prefix = KeyRange::prefix(attachment(&request.revoke_prefix));
+    if request.revoke_ranges.is_empty() {
+        return Ok(all.without(&[with_prefix]));
+    }
+    let mut allowed = Vec::new();
+    for keys in &request.revoke_ranges {
+        let range = KeyRange::new(attachment(&keys.start), keys.end.as_deref().map(attachment));
+        if let Some(overlap) = range.intersect(&with_prefix) {
+            allowed.push(overlap);
+        }
+    }
+    Ok(all.without(&KeyRange::merge(allowed)))
 }
 
 fn describe(id: u64, record: &LeaseRecord, remaining_ms: u64) -> v1::Lease {

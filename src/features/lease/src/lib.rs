@@ -175,6 +175,8 @@ impl Feature for LeaseFeature {
     ) -> BoxFuture<'_, Result<TxnCommit>> {
         Box::pin(async move {
             let client = self.node.client_until(deadline).await?;
+
+            // Find the timestamp at which each lease must exist.
             let mut leases = BTreeMap::new();
             for write in &commit.part.writes {
                 // The leases of restored keys are not checked.
@@ -186,6 +188,7 @@ impl Feature for LeaseFeature {
                     *at = lease.exists_at.max(*at);
                 }
             }
+
             for (lease, at) in leases {
                 let reply = client
                     .connection()
@@ -195,6 +198,7 @@ impl Feature for LeaseFeature {
                     return Err(missing_lease_error(&client, lease, at).await);
                 }
                 let key = keyspace::lease_record(lease);
+                // The lease may be newer than the transaction, so also require exactly the record that was found.
                 if at > commit.start_ts() {
                     let expect = Expect::CommitTs(Timestamp(reply.ts));
                     commit.part.conditions.push(Condition {

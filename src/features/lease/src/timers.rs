@@ -74,9 +74,11 @@ impl LeaseTimers {
     pub fn track(&mut self, id: u64, record: &LeaseRecord, now_ms: u64) -> Option<u64> {
         let lease = (id, record.grant);
         let timer = match self.timers.get(&lease).copied() {
-            Some(timer) if timer.has_expired || !record.is_ending => timer,
+            Some(timer) if timer.has_expired => timer,
+            // The deletion of the lease has begun, so it is due at once.
             _ if record.is_ending => self.set(lease, now_ms, true),
-            _ => self.set(lease, now_ms + record.ttl_ms, false),
+            Some(timer) => timer,
+            None => self.set(lease, now_ms + record.ttl_ms, false),
         };
         if timer.has_expired {
             return None;

@@ -1,4 +1,8 @@
 //! Limits the memory of the objects that the engines of a node keep between their transitions.
+//!
+//! An *engine* runs the sagas or the workflows of one shard, and an *object* is the copy of one of them in memory. The
+//! node charges all memory to *accounts*. Cached objects are charged to the node's own account, and work in progress to
+//! its caller.
 
 use std::sync::Arc;
 
@@ -20,8 +24,8 @@ pub struct CacheBudget {
 impl CacheBudget {
     /// Uses at most a quarter of the largest share of an account for large objects. Small objects always stay in memory.
     pub fn new(limit: &MemoryLimit) -> Self {
-        // No user can have this name.
         let account = limit.node_account();
+        // No user can have this name.
         let background = limit.user_account("(engines)");
         let max_bytes = account.max_bytes() / 4;
         background.set_quota(max_bytes);
@@ -35,7 +39,7 @@ impl CacheBudget {
 
     /// Returns an empty reservation on the account of the current call, or on the engines' own account.
     pub fn work_memory(&self, kind: WorkKind) -> WorkMemory {
-        // The node's own account has no limit.
+        // Avoid the node's own account, because it has no limit.
         let call = CallMemory::current();
         let account = call
             .account()
@@ -43,8 +47,8 @@ impl CacheBudget {
         WorkMemory::new(kind, account.unwrap_or(&self.background))
     }
 
-    /// Returns a reservation for an object that counts as empty so far. If the object was just read, `loaded` is the memory for
-    /// this. It is kept until the first `CacheReservation::resize`.
+    /// Returns an empty reservation for an object. If the object was just read, `loaded` is the memory that was reserved
+    /// for the read. It is kept until the first `CacheReservation::resize`.
     pub fn reservation(&self, loaded: Option<WorkMemory>) -> CacheReservation {
         CacheReservation {
             budget: self.clone(),

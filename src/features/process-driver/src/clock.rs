@@ -22,7 +22,8 @@ pub struct EngineClock {
 
 impl EngineClock {
     /// Creates a clock. The clock shows a wrong time until [`observe`](Self::observe) is called.
-    /// `reached_unix_ms` returns the time that has been reached if a timestamp was issued.
+    /// `reached_unix_ms` converts an issued timestamp to a time, in milliseconds since 1970, that has already been
+    /// reached.
     pub fn new(
         skips: bool,
         reached_unix_ms: impl Fn(Timestamp) -> u64 + Send + Sync + 'static,

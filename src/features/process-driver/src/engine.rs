@@ -1,4 +1,13 @@
-//! What a type of process must provide to be driven. `key` is always the key of a process's open head.
+//! The interface between the driver and one type of *process*: sagas or workflows.
+//!
+//! | Term | Meaning |
+//! | --- | --- |
+//! | transition | One change of a process, which is committed as one transaction. |
+//! | head | The row that each transition reads and writes. `key` is always the key that it has while the process is open. |
+//! | input | A row that another writer leaves for a process, until a transition consumes it. |
+//! | task | Work for a worker. It is *ready* while it waits in a queue. |
+//! | outbox | The messages to other processes that have not been delivered yet. |
+//! | record | A single row with background work, such as a schedule. |
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +24,7 @@ use kvorum_types::{Result, Timestamp, TxnWrite};
 /// The state with which the first attempt of a transition begins. If it is outdated, the commit fails with a conflict.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Freshness {
+    /// The copy in memory is used as it is.
     Cached,
     /// The copy in memory is compared with the rows first.
     Checked,
@@ -58,7 +68,8 @@ pub trait ProcessEngine: Send + Sync + Sized + 'static {
     const RECORD_KINDS: &[u8] = &[];
     /// Whether a clock that skips waiting times also jumps to the timers of records.
     const SKIPS_TO_RECORDS: bool = false;
-    /// Whether tasks can have finish tags. A new leader then reads the rows of all such tasks in the background.
+    /// Whether tasks can have finish tags, for fair queuing. A new leader then reads the rows of all such tasks in the
+    /// background.
     const HAS_FAIRNESS: bool = false;
     /// How long a commit may wait for others on a busy shard. This saves CPU time, but adds latency.
     const MAX_COMMIT_DELAY: Duration = Duration::ZERO;
@@ -66,7 +77,7 @@ pub trait ProcessEngine: Send + Sync + Sized + 'static {
 
     // Pure functions of the state.
 
-    /// The stored time depends on the result, so a change of this function is a change of the stored format.
+    /// Returns the next timer. Its row depends on the result, so a change of this function changes the stored format.
     fn timer(state: &Self::State) -> Option<ProcessTimer>;
 
     /// Returns the ready tasks among `numbers`, or all of them. The stored rows depend on the result, too.
@@ -79,7 +90,7 @@ pub trait ProcessEngine: Send + Sync + Sized + 'static {
 
     fn size_bytes(state: &Self::State) -> usize;
 
-    /// Frees the memory of a pinned process that exceeds the budget. The rest is only passed to [`resume`](Self::resume).
+    /// Shrinks a pinned process that exceeds the budget. What remains is only used by [`resume`](Self::resume).
     fn shrink(_state: &mut Self::State) {}
 
     /// Adds the information that is not stored to a state that was just read. `before` is the previous copy in memory.

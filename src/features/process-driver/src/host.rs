@@ -1,4 +1,7 @@
 //! Runs an engine and its driver for each shard that this node leads, and gives them access to the shard's rows.
+//!
+//! The *engine* computes the transitions of sagas or of workflows. The *driver* commits them, fires their timers, and
+//! gives their tasks to workers.
 
 use std::sync::{Arc, OnceLock};
 
@@ -198,6 +201,7 @@ impl<E: ProcessEngine> EngineHost<E> {
     }
 }
 
+/// The rows of a shard that this node leads.
 struct LedShardStore {
     rows: InternalRows,
     client: Client,

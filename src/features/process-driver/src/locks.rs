@@ -22,15 +22,16 @@ impl<T> ObjectLocks<T> {
     /// Locks an object until the returned guard is dropped.
     pub async fn lock(&self, key: &Bytes) -> LockedObject<T> {
         loop {
-            let held = self.0.lock().entry(key.clone()).or_default().clone();
-            let guard = held.clone().lock_owned().await;
+            let slot = self.0.lock().entry(key.clone()).or_default().clone();
+            let guard = slot.clone().lock_owned().await;
+
             // The object may have been evicted, and replaced, while this call waited for its lock.
-            if self
+            let is_current = self
                 .0
                 .lock()
                 .get(key)
-                .is_some_and(|now| Arc::ptr_eq(now, &held))
-            {
+                .is_some_and(|current| Arc::ptr_eq(current, &slot));
+            if is_current {
                 return guard;
             }
         }

@@ -79,11 +79,12 @@ struct WaitingPoll<M> {
     /// The total size of the tasks that are being dispatched to this poll.
     taken_bytes: u64,
     call: CallMemory,
-    /// The highest value of `taken_bytes` so far. The call has the memory for this.
+    /// The memory that has been charged to `call`: the highest value of `taken_bytes` so far.
     charged_bytes: u64,
 }
 
 impl<M> WaitingPoll<M> {
+    /// Counts a task that is being dispatched to this poll. Fails if the call has no memory for it.
     fn take(&mut self, size_bytes: u64) -> Result<()> {
         let total_bytes = self.taken_bytes + size_bytes;
         charge_tasks(&self.call, total_bytes.saturating_sub(self.charged_bytes))?;
@@ -143,6 +144,7 @@ impl<M> Pollers<M> {
                 .iter()
                 .position(|poll| poll.has_capacity(size_bytes))?;
             let mut poll = self.polls.remove(position)?;
+            // Drop the poll if its worker has gone, or if it has no memory.
             if poll.send.is_closed() || poll.take(size_bytes).is_err() {
                 continue;
             }

@@ -1,4 +1,7 @@
 //! The rows of the shard that a driver works on.
+//!
+//! Processes are spread over 256 *partitions* by their ids, and a shard holds a range of these. A *list* is a kind of row
+//! that each partition has, such as its timers.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -7,6 +7,10 @@
 //! 03 PARTITION TASK  LENGTH+2^15 QUEUE | !PRIORITY TAG TIME KEY NAME NUMBER       the same with a fairness key
 //! ```
 //!
+//! `03` is the keyspace, and `HEAD`, `TIMER` and `TASK` are one byte for the kind of the row. `NAME` is the name of the
+//! process, `LENGTH` the length of the queue's name, and `NUMBER` the number of the task within its process. `!PRIORITY`
+//! is inverted, so that the highest one sorts first. `TAG` is the [`FinishTag`], and `KEY` the hash of the fairness key.
+//!
 //! The part after the bar is the row's *position*. The rows are in the partition of their process, so they stay with it
 //! in splits and merges. They depend only on its stored state: each writer computes the index entries before and after its
 //! transition, and adds their difference to its transaction.

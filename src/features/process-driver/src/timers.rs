@@ -19,8 +19,8 @@ use kvorum_types::Result;
 
 /// A new leader first reads only the timers that are due within this time.
 const FIRST_READ_MS: u64 = 60_000;
-/// From this number on, due transient timers precede older stored ones. So if all work fails, its retries stop further
-/// rows from piling up in memory.
+/// With this many transient timers, those that are due fire before the stored ones, even before older ones. Otherwise, if
+/// all work failed, each stored timer would become a transient one for its retry, and they would fill the memory.
 pub const MANY_TRANSIENT: usize = 65_536;
 /// The clock can jump ahead during a sleep, for example after the machine was suspended. This limits the delay of timers.
 const MAX_SLEEP: Duration = Duration::from_secs(1);
@@ -39,7 +39,9 @@ pub struct Timers {
 #[derive(Default)]
 struct TimersState {
     stored: PrefetchWindow,
+    /// The transient timers by their times.
     transient: BTreeSet<(u64, Bytes)>,
+    /// The same timers by the keys of their processes.
     transient_ms: HashMap<Bytes, u64>,
 }
 

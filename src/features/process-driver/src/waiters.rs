@@ -18,13 +18,14 @@ pub struct WaitDeadline {
 }
 
 impl WaitDeadline {
-    /// Returns the output of `future`, or `None` at the time limit.
+    /// Returns the output of `future`, or `None` at the time limit. Fails if the wait is cancelled.
     pub async fn wait<T>(&self, future: impl Future<Output = T>) -> Result<Option<T>> {
-        let waited = self
-            .cancelled
-            .run_until_cancelled(tokio::time::timeout_at(self.until, future))
-            .await;
-        waited.map(Result::ok).ok_or_else(stopped)
+        let limited = tokio::time::timeout_at(self.until, future);
+        match self.cancelled.run_until_cancelled(limited).await {
+            Some(Ok(output)) => Ok(Some(output)),
+            Some(Err(_elapsed)) => Ok(None),
+            None => Err(stopped()),
+        }
     }
 }
 
@@ -87,7 +88,7 @@ impl<N: Clone> ChangeWaiters<N> {
 }
 
 impl<N> ChangeSubscription<'_, N> {
-    /// Waits for a change, and returns all notices so far. Returns none at the time limit.
+    /// Waits for a change, and returns all notices so far. The list is empty at the time limit.
     pub async fn next(&mut self, limit: &WaitDeadline) -> Result<Vec<N>> {
         let mut notices = Vec::new();
         if Instant::now() < limit.until {

@@ -1,7 +1,9 @@
-//! The first entries of a stored list, whose rows are spread over the partitions of a shard.
+//! Keeps the first entries of a long, sorted list in memory: a shard's timers, or the tasks of one queue. The list's rows
+//! are spread over the partitions of the shard, and are sorted by their *positions*.
 //!
 //! Each partition has a *cursor*: its rows before the cursor are in memory, or have been taken. An entry can be taken
-//! once it precedes all cursors. Otherwise, the partitions with the lowest cursors must be read first.
+//! once it precedes all cursors. Otherwise, the partitions with the lowest cursors must be read first. In this example,
+//! the bars are the cursors:
 //!
 //! ```text
 //! partition 0    3  8 | 12  20        in memory: 3, 5, 8 and 9
@@ -243,7 +245,7 @@ pub async fn read_pages(
     let at = store.now().await?;
     let read = |(partition, cursor): (u8, Bytes)| async move {
         let all = KeyRange::prefix(row_key(partition, list, &[]));
-        // A copy doesn't keep the whole page in memory.
+        // Copy each position, because its key shares a buffer with the whole page.
         let position = |key: &[u8]| Bytes::copy_from_slice(&key[all.start.len()..]);
         let end = if cursor.is_empty() { first_end } else { None };
         let end_key = match end {

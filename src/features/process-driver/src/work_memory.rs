@@ -25,9 +25,9 @@ const MAX_EXTRA_BYTES: usize = 16 * 1024 * 1024;
 /// What a piece of work does while it holds its memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum WorkKind {
-    /// It only reads and commits, and may exceed its account's share. So it never waits for the other kind.
+    /// The work only reads and commits. It may exceed its account's share, so that it never waits for `Coordination`.
     Transition,
-    /// It may wait for transitions of other objects.
+    /// The work may wait for transitions of other objects, as the delivery of a message does.
     Coordination,
 }
 
@@ -58,8 +58,9 @@ impl WorkMemory {
     pub fn add(&mut self, size_bytes: usize) -> Result<()> {
         self.needed_bytes += size_bytes;
         let missing_bytes = self.needed_bytes.saturating_sub(self.reserved.size_bytes());
-        let added = if self.kind == WorkKind::Transition || self.needed_bytes <= SMALL_OBJECT_BYTES
-        {
+        let may_exceed_share =
+            self.kind == WorkKind::Transition || self.needed_bytes <= SMALL_OBJECT_BYTES;
+        let added = if may_exceed_share {
             self.reserved.overdraw(missing_bytes)
         } else {
             self.reserved.grow(missing_bytes)
@@ -78,10 +79,11 @@ impl WorkMemory {
             return Err(error);
         }
         let needed_bytes = std::mem::take(&mut self.needed_bytes);
+        let extra_bytes = needed_bytes.min(MAX_EXTRA_BYTES);
         self.reserved.shrink_to(0);
         Box::pin(
             self.reserved
-                .grow_within(needed_bytes + needed_bytes.min(MAX_EXTRA_BYTES), TIMEOUT),
+                .grow_within(needed_bytes + extra_bytes, TIMEOUT),
         )
         .await
     }

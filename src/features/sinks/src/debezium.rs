@@ -65,6 +65,7 @@ impl Envelope {
         }
     }
 
+    /// Returns the message for an event of a sink.
     pub(crate) fn message(self, name: &str, event: &SinkEvent) -> String {
         let Change {
             key,
@@ -124,7 +125,7 @@ fn snapshot_row(
     payload
 }
 
-/// `order` is the position of the change in its transaction, from 1.
+/// Returns the event for one change. `order` is the position of the change in its transaction, from 1.
 fn change(name: &str, ts: Timestamp, change: &Change, order: u64, is_last: bool) -> Value {
     let op = match (&change.value, &change.before) {
         (None, _) => "d",

@@ -1,7 +1,7 @@
-//! Ties a checkpoint in the source cluster to the destination that has received the events before it.
+//! Detects that a sink has been pointed at another destination, which lacks the events before the sink's checkpoint.
 //!
-//! A *receipt* describes a target after its last write, and is stored with such a checkpoint. It begins with the
-//! fingerprint of the destination.
+//! For NATS and webhooks, the source cluster stores the checkpoint, together with a *receipt*: a few bytes that describe
+//! the target after its last write. A receipt begins with the *fingerprint* of the destination.
 
 use kvorum_types::Result;
 use xxhash_rust::xxh3::xxh3_64;
@@ -13,7 +13,8 @@ pub fn fingerprint(destination: &str) -> [u8; 4] {
     (xxh3_64(destination.as_bytes()) as u32).to_be_bytes()
 }
 
-/// Returns the rest of a receipt, or `TooOld` if it is from another destination. `options` names what selects one.
+/// Returns the rest of a receipt, or `TooOld` if it is from another destination. `options` names the command-line
+/// options that select the destination, for the error message.
 pub fn check<'a>(receipt: &'a [u8], fingerprint: &[u8], options: &str) -> Result<&'a [u8]> {
     if receipt.is_empty() {
         return Ok(receipt);

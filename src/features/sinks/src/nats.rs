@@ -223,7 +223,7 @@ impl Session {
         )))
     }
 
-    /// Fails if the last event is from another cluster, unless a rebuild replaces it.
+    /// Returns the position of the last event in the stream. Fails if that is from another cluster, except in a rebuild.
     async fn last_position(&self, stream: &Stream, sink: &SinkInfo) -> Result<Option<Position>> {
         let last = match stream.get_last_raw_message_by_subject(&self.subject).await {
             Ok(last) => last,
@@ -266,7 +266,8 @@ impl Session {
             .send_publish(self.subject.clone(), message)
             .await?;
         let acknowledgement = sent.await?;
-        // Older replicated servers report a duplicate of a mere proposal, which an election can still discard.
+        // Older servers with replication also report a duplicate, without a sequence number, if the first copy is not
+        // committed yet. An election can still discard that copy.
         if acknowledgement.sequence == 0 {
             let cause = std::io::Error::other(
                 "an earlier attempt to publish the message is not stored yet",

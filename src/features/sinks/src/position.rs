@@ -5,9 +5,11 @@ use kvorum_client::sink::{SinkEvent, SinkInfo};
 /// The position of an event among all events of a sink, including those of its rebuilds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Position {
+    /// The timestamp of the transaction or the snapshot.
     ts: u64,
     /// A snapshot follows the transaction that has the same timestamp.
     snapshot: bool,
+    /// The number of the event within its transaction or snapshot.
     index: u64,
 }
 

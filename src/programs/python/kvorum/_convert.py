@@ -23,7 +23,9 @@ def value(data: Value, name: str = "a value", expected: str = "str or bytes") ->
 
 
 def key(data: Key) -> bytes:
-    return _native.pack(data) if isinstance(data, tuple) else value(data, "a key", "str, bytes or a tuple")
+    if isinstance(data, tuple):
+        return _native.pack(data)
+    return value(data, "a key", "str, bytes or a tuple")
 
 
 def keys(data: Iterable[Key]) -> list[bytes]:
@@ -89,7 +91,9 @@ def workflow_payload(data: object) -> tuple[str, bytes]:
         return data.encoding, value(data.data)
     if data is None:
         return "binary/null", b""
-    return ("binary/plain", data) if isinstance(data, bytes) else ("json/plain", to_json(data).encode())
+    if isinstance(data, bytes):
+        return "binary/plain", data
+    return "json/plain", to_json(data).encode()
 
 
 def record(native: Any) -> Record | None:
@@ -98,7 +102,7 @@ def record(native: Any) -> Record | None:
 
 def index_progress(fields: dict[str, Any]) -> IndexProgress:
     row = fields.pop("halted_at")
-    return IndexProgress(**fields, halted_at=row and DeadLetter(*row))
+    return IndexProgress(**fields, halted_at=None if row is None else DeadLetter(*row))
 
 
 def event(kind: Any, ts: int, changes: list[Any], cursor: bytes) -> Event:

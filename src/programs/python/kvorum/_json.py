@@ -38,7 +38,8 @@ def simplify(data: object) -> object:
 
 def dumps(data: object) -> str:
     """Returns compact JSON, in which a `Decimal` is a number."""
-    # The standard encoder can't write a Decimal as a number. It writes a string, whose quotes are then removed.
+    # The standard encoder can't write a Decimal as a number. So it writes a string between two random markers, and the
+    # markers are then removed together with the quotes.
     marker = ""
 
     def default(part: object) -> object:

@@ -39,14 +39,16 @@ def with_gate(function: Callable[P, T]) -> Callable[P, T]:
 
     @functools.wraps(function)
     def call_native(*arguments: P.args, **keywords: P.kwargs) -> T:
-        # A thread that is already inside must be able to leave.
-        if _exiting_thread and _exiting_thread != threading.get_native_id() and _depth(sys._getframe()) == 1:
+        is_closed = _exiting_thread and _exiting_thread != threading.get_native_id()
+        # Only stop the outermost call: a thread that is already inside must be able to leave.
+        if is_closed and _depth(sys._getframe()) == 1:
             _stop_thread()
         return function(*arguments, **keywords)
 
     return call_native
 
 
+# All wrappers share this code object, so it identifies them on a stack.
 _GATE_CODE = with_gate(print).__code__
 
 
@@ -75,6 +77,7 @@ class _GateCloser:
         if self.is_exiting:
             _exiting_thread = threading.get_native_id()
             until = time.monotonic() + EXIT_TIMEOUT_S
+            # Wait until no thread is inside a native call.
             while any(map(_depth, sys._current_frames().values())) and time.monotonic() < until:
                 time.sleep(EXIT_POLL_INTERVAL_S)
 
@@ -91,6 +94,7 @@ def install() -> None:
         before=lambda: _pauses.append(_native.pause()), after_in_parent=_pauses.pop, after_in_child=_start_child
     )
     if sys.version_info < (3, 14):
+        # Put the gate in front of each public function of the native module, and each public method of its classes.
         for owner in [_native, *filter(inspect.isclass, vars(_native).values())]:
             for name, member in list(vars(owner).items()):
                 if inspect.isroutine(member) and not name.startswith("_"):

@@ -166,7 +166,10 @@ class Table(Generic[K, V]):
 
     @with_gate
     def _keep_unknown(self, old: Record, known: str, changed: str) -> str:
-        """Returns `changed`, with the fields of the stored value that are not in `known`."""
+        """Returns the new JSON `changed`, with the fields of the stored row that the table's type doesn't have.
+
+        `known` is the stored value after decoding and encoding it again. The module `_update` has an example.
+        """
         if known.encode() == old.value:
             return changed
         stored_fields = _load_fields(old.value)
@@ -180,6 +183,7 @@ class Table(Generic[K, V]):
         intended = reread(changed)
 
         def is_intended(candidate: object) -> bool:
+            """Whether a candidate with unknown fields still decodes to the value that the application has set."""
             try:
                 return _update.agrees(reread(_json.dumps(candidate)), intended, reread(changed))
             except ValueError:

@@ -101,7 +101,9 @@ _BY_KIND = {cls.kind: cls for cls in Error.__subclasses__()} | {"moved": Unavail
 
 
 def _from_native(kind: str, message: str, attributes: dict[str, Any]) -> Error:
-    error = (DuplicateError if "other_key" in attributes else _BY_KIND.get(kind, Error))(message)
+    """Creates the exception for an error of the Rust client. The native module calls this."""
+    error_class = DuplicateError if "other_key" in attributes else _BY_KIND.get(kind, Error)
+    error = error_class(message)
     if attributes.get("value") is not None:
         attributes["value"] = _json.loads(attributes["value"])
     vars(error).update(attributes)

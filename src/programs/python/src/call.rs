@@ -124,6 +124,7 @@ struct EndedCalls {
     writer: UnixStream,
 }
 
+/// Tells an event loop that the call with this token has ended.
 struct LoopWaker {
     queue: Arc<EndedCalls>,
     token: u64,

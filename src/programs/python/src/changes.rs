@@ -17,11 +17,11 @@ use crate::stream::NativeStream;
 
 /// The fields of Python's `Event`: the kind, the timestamp, the changes, and the cursor.
 type EventTuple = (&'static str, u64, Vec<ChangeTuple>, Bytes);
-/// The fields of Python's `Change`.
-/// They are the key, the value (`None` for a deletion), the lease, and the expiry.
+/// The fields of Python's `Change`: the key, the value (`None` for a deletion), the lease, and the expiry.
 type ChangeTuple = (Bytes, Option<Bytes>, Option<u64>, Option<PythonExpiry>);
 
-fn start(since: &Bound<'_, PyAny>) -> PyResult<Since> {
+/// Converts the argument `since`: a cursor, the name of a position, or a timestamp.
+fn parse_since(since: &Bound<'_, PyAny>) -> PyResult<Since> {
     if let Ok(cursor) = since.extract::<&[u8]>() {
         return Cursor::decode(cursor).map(Since::Cursor).map_err(exception);
     }
@@ -38,7 +38,7 @@ fn start(since: &Bound<'_, PyAny>) -> PyResult<Since> {
 
 /// Each range is given by its bounds if it has an end, and by its prefix otherwise.
 pub fn options(ranges: Vec<RangeTuple>, since: &Bound<'_, PyAny>) -> PyResult<SubscribeOptions> {
-    let mut options = SubscribeOptions::all().since(start(since)?);
+    let mut options = SubscribeOptions::all().since(parse_since(since)?);
     for (prefix, start, end) in ranges {
         options = match end {
             Some(end) => {

@@ -78,6 +78,7 @@ struct SharedClient {
 }
 
 impl SharedClient {
+    /// Returns the client. In a child process, first replaces it with one that has its own connections.
     fn in_this_process(&self, runtime: &tokio::runtime::Runtime) -> Result<Arc<InRuntime<Client>>> {
         let mut current = self.current.lock();
         let client = current.as_mut().ok_or_else(closed_error)?;

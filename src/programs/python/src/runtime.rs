@@ -77,6 +77,7 @@ pub fn pause() -> Option<PausedRuntime> {
 
 /// Blocks one thread of the runtime until the result is dropped. Returns `None` if all remain busy.
 fn pause_thread() -> Option<mpsc::Sender<()>> {
+    // The task blocks its thread on purpose. It hands over a sender, and waits until this sender is dropped.
     let (paused, has_paused) = mpsc::channel();
     tokio::spawn(async move {
         let (resume, resumed) = mpsc::channel();

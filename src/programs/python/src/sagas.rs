@@ -38,6 +38,7 @@ struct TaskKeywords {
     outputs: BTreeMap<String, Bytes>,
 }
 
+/// Asks Python to run the handler of a task, and waits for its output.
 async fn execute(python: PythonCallback, task: Task, txn: Option<Txn>) -> Result<Bytes, Failure> {
     let info = task.info().clone();
     let fields = TaskKeywords {

@@ -1,4 +1,7 @@
 //! Streams that Python reads, including streams of requests to run a Python function.
+//!
+//! Rust's threads never run Python code. To call a function, a [`PythonCallback`] puts its arguments and a *responder*
+//! into a stream. Python reads the stream, runs the function, and passes its result to the responder.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -46,11 +49,8 @@ impl StreamItems {
         let first = std::future::poll_fn(|context| self.0.poll_next_unpin(context))
             .await
             .transpose()?;
-        Ok(first
-            .into_iter()
-            .chain(std::iter::from_fn(|| self.next_ready()))
-            .take(max_items)
-            .collect())
+        let further = std::iter::from_fn(|| self.next_ready());
+        Ok(first.into_iter().chain(further).take(max_items).collect())
     }
 }
 
@@ -182,10 +182,12 @@ impl NativeResponder {
         self.respond(Err(failure));
     }
 
+    /// Gives up without a result. The task then sees the function as interrupted.
     fn abandon(&self) {
         *self.sender.lock() = None;
     }
 
+    /// Whether the task still waits for a result.
     fn is_awaited(&self) -> bool {
         self.sender
             .lock()

@@ -1,4 +1,4 @@
-//! Python's tuples as keys.
+//! Converts Python's tuples to keys in the tuple encoding, and back.
 
 use bytes::Bytes;
 use kvorum::tuple::{self, Element, MAX_DEPTH, Uuid};
@@ -9,12 +9,15 @@ use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyString, PyTuple};
 
 use crate::convert::exception;
 
-/// Far more than a key can have. Nested tuples can share their elements, so a small object can have a huge encoding.
+/// The limit for a packed tuple, far above that for a key. It is needed because nested tuples can share their elements, so
+/// that a small object can have a huge encoding.
 const MAX_BYTES: usize = 1 << 20;
 
 #[pyfunction]
 pub fn pack(elements: &Bound<'_, PyTuple>) -> PyResult<Bytes> {
-    Ok(tuple::encode(&from_tuple(elements, 0, &mut 0)?))
+    let mut total_bytes = 0;
+    let elements = from_tuple(elements, 0, &mut total_bytes)?;
+    Ok(tuple::encode(&elements))
 }
 
 #[pyfunction]
@@ -22,6 +25,7 @@ pub fn unpack<'py>(py: Python<'py>, key: &[u8]) -> PyResult<Bound<'py, PyAny>> {
     to_python(py, Element::Tuple(tuple::decode(key).map_err(exception)?))
 }
 
+/// Returns a class of the module `kvorum.tuples`.
 fn class<'py>(py: Python<'py>, name: &str) -> PyResult<Bound<'py, PyAny>> {
     py.import("kvorum.tuples")?.getattr(name)
 }

@@ -1,4 +1,6 @@
-//! Transactions.
+//! The native half of Python's transactions. `run` lets the Rust client retry and commit, and asks Python to run the body
+//! of each attempt. The body reads and writes through a [`NativeTxn`], whose methods convert their arguments for the Rust
+//! client.
 
 use futures::{TryFutureExt, TryStreamExt};
 use kvorum::client::{LeaseId, TransactionBuilder, Txn, WorkflowAction};
@@ -41,6 +43,7 @@ impl NativeTxn {
         Self(InRuntime::new(txn))
     }
 
+    /// Adds an operation on a Temporal workflow, with its arguments, to the transaction.
     fn workflow(
         &self,
         mut action: WorkflowAction,

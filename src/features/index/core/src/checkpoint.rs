@@ -1,4 +1,7 @@
 //! The stored progress of an index version: its checkpoint, and its dead letters.
+//!
+//! An index first reads all existing rows, in the *initial scan*, and then follows the changelog. Its *checkpoint* says
+//! how far it has come. A *dead letter* records a user row that can't be indexed.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -23,7 +23,8 @@ use kvorum_types::{Error, KeyRange, Result, prefix_end};
 /// The maximum number of conditions and values that the search for one query looks at.
 const MAX_SEARCH_STEPS: usize = 200_000;
 
-/// Fails with `Invalid` if the resolved filter of a query may match a row that the index leaves out.
+/// Fails with `Invalid` if the filter of a query may match a row that the index leaves out. `find` returns the field with
+/// a name.
 pub(super) fn check<'d>(
     definition: &'d IndexDefinition,
     query: &FilterExpr,
@@ -82,7 +83,7 @@ pub(super) fn check<'d>(
     Ok(())
 }
 
-/// Whether a partial index leaves out a row with these comparable values in `on`, whatever its other fields are.
+/// Whether a partial index leaves out every row whose indexed fields have these values, whatever its other fields are.
 pub(super) fn leaves_out(definition: &IndexDefinition, values: &[Datum]) -> bool {
     let partial = definition.partial();
     let may_meet = |condition: &FilterCondition| {
@@ -95,6 +96,7 @@ pub(super) fn leaves_out(definition: &IndexDefinition, values: &[Datum]) -> bool
     !partial.filter.matches(may_meet)
 }
 
+/// Whether two fields have the same value in every row.
 fn has_same_value(one: &Field, other: &Field) -> bool {
     one.source.is_same(&other.source) && one.ignores_case == other.ignores_case
 }
@@ -132,7 +134,7 @@ impl RowSearch<'_, '_> {
         }
 
         // When the steps are used up, assume that there is such a row.
-        let steps: usize = chosen.iter().map(|one| 1 + listed(one).len()).sum();
+        let steps: usize = chosen.iter().map(|one| 1 + in_values(one).len()).sum();
         let Some(steps_left) = self.steps_left.checked_sub(steps + 1) else {
             return Ok(true);
         };
@@ -154,6 +156,7 @@ impl RowSearch<'_, '_> {
         Ok(false)
     }
 
+    /// Whether it is certain that no row meets all conditions.
     fn is_contradictory(&self, conditions: &[&FilterCondition]) -> Result<bool> {
         // Fields with different names can have the same value.
         let mut by_value: Vec<(&Field, Vec<&FilterCondition>)> = Vec::new();
@@ -173,6 +176,7 @@ impl RowSearch<'_, '_> {
     }
 }
 
+/// Returns `false` if a field can't meet all conditions.
 fn field_may_meet(field: &Field, conditions: &[&FilterCondition]) -> bool {
     if !field.is_list() {
         return value_may_meet(conditions);
@@ -207,6 +211,8 @@ fn value_may_meet(conditions: &[&FilterCondition]) -> bool {
             None => return false,
         }
     }
+
+    // A value is possible unless the negated conditions exclude the whole allowed range.
     !KeyRange::merge(excluded)
         .iter()
         .any(|range| range.covers(&allowed))
@@ -228,7 +234,8 @@ fn encoded_ranges(condition: &FilterCondition) -> Vec<KeyRange> {
     }
 }
 
-fn listed(condition: &FilterCondition) -> &[Datum] {
+/// Returns the values of an `in` condition. Other conditions have none.
+fn in_values(condition: &FilterCondition) -> &[Datum] {
     if let Predicate::In(values) = &condition.predicate {
         values
     } else {

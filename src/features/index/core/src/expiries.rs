@@ -1,6 +1,10 @@
-//! Lists the user rows of an index that expire, so that its checkpoint can contain the first expiry.
+//! The *expiry list* of an index: the indexed user rows that have an expiry, sorted by this time. The index's checkpoint
+//! contains the earliest one. When that row changes or is deleted, the list provides the next one.
 //!
-//! After the header, a key of the list consists of the expiry's timestamp and the user key. Values are empty.
+//! ```text
+//! key      the index's header, the expiry (8 bytes), the user key
+//! value    empty
+//! ```
 
 use std::collections::BTreeMap;
 
@@ -12,15 +16,16 @@ use kvorum_types::{Error, Expiry, KeyRange, Result, Timestamp, TxnWrite};
 
 const PREFIX_BYTES: usize = INDEX_HEADER_BYTES + size_of::<u64>();
 
-/// Changes of the list.
+/// The changes that one batch makes to the list.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ExpiryChanges {
-    /// Whether the list contains an expiry with its user key afterwards.
+    /// For each changed pair of an expiry and a user key: true to add it to the list, and false to remove it.
     is_listed: BTreeMap<(Timestamp, Bytes), bool>,
     pub size_bytes: usize,
 }
 
 impl ExpiryChanges {
+    /// Records that the expiry of the user row `key` has changed.
     pub fn replace(&mut self, key: &Bytes, before: Expiry, after: Expiry) {
         if before == after {
             return;
@@ -44,6 +49,7 @@ impl ExpiryChanges {
         self.is_listed.len()
     }
 
+    /// Returns the earliest expiry that these changes add.
     pub fn first_added(&self) -> Option<Timestamp> {
         self.is_listed
             .iter()
@@ -51,6 +57,7 @@ impl ExpiryChanges {
             .map(|((ts, _), _)| *ts)
     }
 
+    /// Whether these changes remove a row with this expiry.
     pub fn removes(&self, expiry: Timestamp) -> bool {
         self.is_listed
             .iter()
@@ -66,7 +73,8 @@ impl ExpiryChanges {
             )));
         };
         let ts = Timestamp(u64::from_be_bytes(*ts));
-        let is_removed = self.is_listed.get(&(ts, row.slice(PREFIX_BYTES..))) == Some(&false);
+        let user_key = row.slice(PREFIX_BYTES..);
+        let is_removed = self.is_listed.get(&(ts, user_key)) == Some(&false);
         Ok(if is_removed { None } else { Some(ts) })
     }
 

@@ -16,16 +16,16 @@ impl QueryPlan {
     pub fn explain(&self) -> Vec<String> {
         let spec = self.definition.spec();
         let columns: Vec<_> = self.definition.entry_columns().collect();
+        let fields = if columns.is_empty() {
+            spec.on.iter().join(", ")
+        } else {
+            describe_fields(&columns)
+        };
         let mut lines = vec![format!(
-            "index: {} version {}, {} on {}",
+            "index: {} version {}, {} on {fields}",
             spec.name,
             self.definition.version(),
-            spec.kind.name(),
-            if columns.is_empty() {
-                spec.on.iter().join(", ")
-            } else {
-                describe_fields(&columns)
-            }
+            spec.kind.name()
         )];
         if !spec.filter.is_empty() {
             lines.push(format!("partial: only rows with {}", spec.filter));
@@ -117,11 +117,15 @@ impl QueryPlan {
         } else {
             format!("by {}", shown.join(", "))
         };
-        let read = match (self.definition.spec().kind.has_entries(), grouping.skips) {
-            (true, true) => "one entry read per value",
-            (true, false) => "every entry read",
-            (false, _) if grouping.fields == on.len() => "one index row read per group",
-            (false, _) => "combined from smaller groups",
+        let has_entries = self.definition.spec().kind.has_entries();
+        let read = if has_entries && grouping.skips {
+            "one entry read per value"
+        } else if has_entries {
+            "every entry read"
+        } else if grouping.fields == on.len() {
+            "one index row read per group"
+        } else {
+            "combined from smaller groups"
         };
         let only = if grouping.duplicates {
             "; only groups of several rows, without null"
@@ -135,6 +139,7 @@ impl QueryPlan {
     }
 }
 
+/// Joins conditions with `and`.
 fn conjunction<'c>(parts: impl Iterator<Item = &'c FilterExpr>) -> String {
     let text = FilterExpr::all(parts.cloned()).to_string();
     if text.is_empty() { "none".into() } else { text }

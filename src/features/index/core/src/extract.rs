@@ -244,7 +244,7 @@ impl UserRow<'_> {
         })
     }
 
-    /// Returns an entry for each of the keys' fields.
+    /// Returns the row's entries. Each item of `keys` has the fields of one index key.
     fn entries(&self, keys: impl Iterator<Item = Vec<Datum>>) -> Result<RowContribution, RowError> {
         let mut value = self.entry_value()?;
         let keys = keys.map(|fields| self.index_key(INDEX_ENTRY, &fields, self.key));
@@ -364,8 +364,13 @@ impl UserRow<'_> {
     }
 
     /// Encodes an index key. If it is too long, the error names its longest field.
-    fn index_key(&self, rows: u8, fields: &[Datum], user_key: &[u8]) -> Result<Bytes, RowError> {
-        let key = layout::encode_key(self.definition, rows, fields, user_key);
+    fn index_key(
+        &self,
+        row_kind: u8,
+        fields: &[Datum],
+        user_key: &[u8],
+    ) -> Result<Bytes, RowError> {
+        let key = layout::encode_key(self.definition, row_kind, fields, user_key);
         if key.len() <= MAX_INDEX_KEY_BYTES {
             return Ok(key);
         }
@@ -415,6 +420,7 @@ fn longest<'f>(
     fields: impl Iterator<Item = &'f Field>,
     data: &[Datum],
 ) -> Option<(&'f Field, usize)> {
+    // The first byte of an encoded value is its format.
     let lengths = data
         .iter()
         .map(|datum| layout::entry_value(std::slice::from_ref(datum)).len() - 1);

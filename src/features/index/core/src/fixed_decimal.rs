@@ -16,6 +16,7 @@ const ONE: u128 = 10_u128.pow(DIGITS as u32);
 /// The maximum number of digits before the decimal point of a summand. With this limit, at least 10^11
 /// summands can be added without an overflow.
 const MAX_WHOLE_DIGITS: usize = 27;
+/// Describes the numbers that can be summed, for error messages.
 pub(super) const SUMMAND: &str = "a number below 10^27 with at most 36 decimal places";
 
 /// An exact decimal number with up to 36 decimal places. -1.25 is stored as -2 + 0.75.
@@ -42,19 +43,19 @@ impl FixedDecimal {
     pub fn from_number(number: &Number) -> Option<Self> {
         let [integer, mut fraction] = number.plain_digits([MAX_WHOLE_DIGITS, DIGITS])?;
         fraction.resize(DIGITS, 0);
-        let units = |digits: &[u8]| {
+        let parse = |digits: &[u8]| {
             digits
                 .iter()
-                .fold(0, |units, digit| 10 * units + u128::from(*digit))
+                .fold(0, |value, digit| 10 * value + u128::from(*digit))
         };
-        let sum = Self {
-            integer: i128::try_from(units(&integer)).ok()?,
-            fraction: units(&fraction),
+        let magnitude = Self {
+            integer: i128::try_from(parse(&integer)).ok()?,
+            fraction: parse(&fraction),
         };
         if number.is_negative() {
-            sum.checked_neg()
+            magnitude.checked_neg()
         } else {
-            Some(sum)
+            Some(magnitude)
         }
     }
 
@@ -62,6 +63,7 @@ impl FixedDecimal {
     pub fn checked_add(self, other: Self) -> Option<Self> {
         let fraction = self.fraction + other.fraction;
         let integer = self.integer.checked_add(other.integer)?;
+        // If the fractions add up to 1 or more, carry it.
         match fraction.checked_sub(ONE) {
             Some(fraction) => Some(Self {
                 integer: integer.checked_add(1)?,
@@ -110,9 +112,11 @@ impl FixedDecimal {
 impl fmt::Display for FixedDecimal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let is_negative = self.integer < 0;
-        let (integer, fraction) = match (is_negative, self.fraction) {
-            (true, 1..) => (self.integer.unsigned_abs() - 1, ONE - self.fraction),
-            (_, fraction) => (self.integer.unsigned_abs(), fraction),
+        // -2 + 0.75 is printed as -1.25.
+        let (integer, fraction) = if is_negative && self.fraction > 0 {
+            (self.integer.unsigned_abs() - 1, ONE - self.fraction)
+        } else {
+            (self.integer.unsigned_abs(), self.fraction)
         };
         let sign = if is_negative { "-" } else { "" };
         if fraction == 0 {

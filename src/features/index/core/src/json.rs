@@ -1,7 +1,11 @@
 //! The parsed value of a row, on which JSON paths are evaluated.
 //!
-//! Paths need a `serde_json::Value`, which would round numbers. So the value holds only the indexes of the
-//! [`ExtractedNumbers`].
+//! Paths need a `serde_json::Value`, which would round numbers. So the numbers are kept as text in a list, and the value
+//! has only their positions in this list:
+//!
+//! ```text
+//! {"price": 19.90, "count": 3}   ──>   value: {"price": 0, "count": 1}   numbers: ["19.90", "3"]
+//! ```
 
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -51,26 +55,32 @@ impl JsonDocument {
     /// If the part can't be stored in a secondary index, returns a description of the part and of the values
     /// that are allowed.
     pub(super) fn datum(&self, part: &Value) -> Result<Datum, (String, &'static str)> {
-        let scalar = "a string, a number, a bool or null";
-        let index = match part {
+        match part {
             Value::Array(items) => {
                 let expected =
                     "a string, a number, a bool or null (to index the items, add [*] to the path)";
-                return Err((format!("an array of {} items", items.len()), expected));
+                Err((format!("an array of {} items", items.len()), expected))
             }
             Value::Object(members) => {
-                return Err((format!("an object of {} members", members.len()), scalar));
+                let expected = "a string, a number, a bool or null";
+                Err((format!("an object of {} members", members.len()), expected))
             }
-            Value::Number(index) => index.as_u64().and_then(|index| usize::try_from(index).ok()),
-            _ => return Ok(Datum::from_json(part).unwrap_or(Datum::Null)),
-        };
-        let text = index
-            .and_then(|index| self.numbers.get(index))
-            .map_or("", String::as_str);
-        let expected = "a number with an absolute value from 10^-32767 to 10^32767";
-        Number::parse(text)
-            .map(Datum::Number)
-            .ok_or_else(|| (describe_number(text), expected))
+            Value::Number(index) => {
+                let text = self.number_text(index).unwrap_or_default();
+                let expected = "a number with an absolute value from 10^-32767 to 10^32767";
+                match Number::parse(text) {
+                    Some(number) => Ok(Datum::Number(number)),
+                    None => Err((describe_number(text), expected)),
+                }
+            }
+            _ => Ok(Datum::from_json(part).unwrap_or(Datum::Null)),
+        }
+    }
+
+    /// Returns the original text of the number that `index` has replaced.
+    fn number_text(&self, index: &serde_json::Number) -> Option<&str> {
+        let index = usize::try_from(index.as_u64()?).ok()?;
+        self.numbers.get(index).map(String::as_str)
     }
 }
 

@@ -1,5 +1,9 @@
 //! The encoding of index rows.
 //!
+//! An *entry* stands for one user row, and a *group* for all user rows with the same indexed fields. The *measure* is the
+//! field that an index sums up, or whose minimum or maximum it provides. *Covering* fields are stored with an entry, so
+//! that queries needn't read the user row.
+//!
 //! | row | key, after the header | value |
 //! | --- | --- | --- |
 //! | entry of a `value` or `unique` index | fields, user key | format, covering fields |
@@ -47,12 +51,12 @@ pub(super) struct GroupValue {
 
 /// Returns the prefix of the keys of an index's entries or groups, depending on its kind.
 pub(super) fn header(definition: &IndexDefinition) -> Bytes {
-    let rows = if definition.spec().kind.has_entries() {
+    let row_kind = if definition.spec().kind.has_entries() {
         INDEX_ENTRY
     } else {
         INDEX_GROUP
     };
-    encode_key(definition, rows, &[], b"")
+    encode_key(definition, row_kind, &[], b"")
 }
 
 /// Decodes the fields that follow the [`header`] in a key. In an entry's key, the user key follows the last field.
@@ -78,14 +82,14 @@ pub(super) fn read_key(definition: &IndexDefinition, header: &[u8], key: &[u8]) 
     Ok(RowKey { fields, ends })
 }
 
-/// Encodes the key of an entry or a group, depending on `rows`. A group has no measure in `fields`, and no `user_key`.
+/// Encodes the key of an entry or a group, depending on `row_kind`. A group has no measure in `fields`, and no `user_key`.
 pub(super) fn encode_key(
     definition: &IndexDefinition,
-    rows: u8,
+    row_kind: u8,
     fields: &[Datum],
     user_key: &[u8],
 ) -> Bytes {
-    let mut key = index_prefix(definition.id(), definition.version(), rows);
+    let mut key = index_prefix(definition.id(), definition.version(), row_kind);
     for (datum, field) in fields.iter().zip(definition.entry_columns()) {
         datum.encode(field.order, &mut key);
     }
@@ -93,7 +97,8 @@ pub(super) fn encode_key(
     key.freeze()
 }
 
-/// Returns the key of the value that the entries of a user row share. An index with entries has no groups.
+/// Returns the key of the value that the entries of a user row share. It is in the key range for groups, which an index
+/// with entries doesn't use otherwise.
 pub(super) fn shared_key(definition: &IndexDefinition, user_key: &[u8]) -> Bytes {
     encode_key(definition, INDEX_GROUP, &[], user_key)
 }
@@ -131,13 +136,17 @@ pub(super) fn read_entry_value(definition: &IndexDefinition, value: &[u8]) -> Re
         )
     };
     let mut input = value.strip_prefix(&[FORMAT]).ok_or_else(corrupt)?;
-    let take = |_| Datum::take(SortOrder::Asc, &mut input);
-    let covering: Option<Vec<_>> = value_fields(definition).map(take).collect();
+    let mut covering = Vec::new();
+    for _field in value_fields(definition) {
+        covering.push(Datum::take(SortOrder::Asc, &mut input).ok_or_else(corrupt)?);
+    }
+
+    // Only in a `text` index does something follow the fields: the id of the document.
     let has_id = definition.spec().kind == IndexKind::Text;
     if !has_id && !input.is_empty() {
         return Err(corrupt());
     }
-    covering.ok_or_else(corrupt)
+    Ok(covering)
 }
 
 impl GroupValue {
@@ -164,19 +173,24 @@ impl GroupValue {
     ///
     /// `Corrupt` if the value is malformed, has an unknown format, or lacks a sum although `has_sum` is set.
     pub(super) fn decode(value: &[u8], has_sum: bool) -> Result<Self> {
-        let read = || {
-            let body = value.strip_prefix(&[if has_sum { SUM_FORMAT } else { FORMAT }])?;
-            let (count, sum) = body.split_first_chunk::<8>()?;
-            let sum = match sum {
-                _ if has_sum => Some(FixedDecimal::decode(sum)?),
-                [] => None,
-                _ => return None,
-            };
-            let count = u64::from_be_bytes(*count);
-            // Empty groups are not stored.
-            (count > 0).then_some(Self { count, sum })
+        Self::parse(value, has_sum).ok_or_else(|| malformed("a group row of an index", value.len()))
+    }
+
+    fn parse(value: &[u8], has_sum: bool) -> Option<Self> {
+        let format = if has_sum { SUM_FORMAT } else { FORMAT };
+        let body = value.strip_prefix(&[format])?;
+        let (count, rest) = body.split_first_chunk::<8>()?;
+        let sum = if has_sum {
+            Some(FixedDecimal::decode(rest)?)
+        } else if rest.is_empty() {
+            None
+        } else {
+            return None;
         };
-        read().ok_or_else(|| malformed("a group row of an index", value.len()))
+
+        // Empty groups are not stored.
+        let count = u64::from_be_bytes(*count);
+        (count > 0).then_some(Self { count, sum })
     }
 }
 

@@ -18,12 +18,12 @@ use itertools::Itertools;
 use super::{Datum, FilterCondition, FilterExpr, IndexDefinition, QueryPlan, SortOrder, layout};
 use kvorum_types::{Direction, Error, Result, key_after};
 
-/// A larger value is shared by the entries of its row.
+/// The maximum size of a value that each entry of a row has a copy of. A larger one becomes a shared value.
 pub(super) const MAX_COPIED_BYTES: usize = 512;
-/// Limits the values of one [`ScannedRows`] to 1 MiB of shared values.
+/// The maximum number of entries with a shared value in one [`ScannedRows`]. This limits these values to 1 MiB.
 const MAX_SHARED_ENTRIES: usize = 16;
 
-/// Returns the fields of each index key of a row, in their comparable form. `fields` are its entry columns.
+/// Returns the fields of each index key of a row, in their comparable form. `fields` has the row's values for them.
 pub(super) fn key_fields(
     definition: &IndexDefinition,
     mut fields: Vec<Datum>,
@@ -46,7 +46,8 @@ pub(super) fn key_fields(
     }))
 }
 
-/// Turns a filter of rows into a filter of index keys that selects at least one entry of each matching row.
+/// Turns a filter of rows into a *key filter*: a filter of index keys that selects at least one entry of each matching
+/// row. `list` is the name of the list field. `relaxed` replaces the conditions that its closure rejects with "true".
 ///
 /// Different elements can meet the conditions in `tags = "a" and tags > "b"`, so only the most selective one is kept.
 pub(super) fn key_filter(filter: &FilterExpr, list: &str) -> FilterExpr {

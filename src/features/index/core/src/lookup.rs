@@ -1,4 +1,5 @@
-//! Finds the value of a field in a row.
+//! Finds the value of an index's field in a user row. The field can be a JSON path in the row's value, the row's key, a
+//! part of the key between separators, or an element of a tuple key.
 
 use std::cell::OnceCell;
 
@@ -17,6 +18,7 @@ pub(super) struct RowFields<'r> {
     /// The part of the key after the index's prefix.
     key_suffix: &'r [u8],
     value: &'r [u8],
+    /// The members of the top-level object, or `None` if the fast scan can't handle the value.
     members: OnceCell<Option<JsonMembers<'r>>>,
     /// The parsed value, or the error of the JSON parser. Only needed if `members` can't provide a field.
     document: OnceCell<Result<JsonDocument, String>>,
@@ -42,8 +44,11 @@ impl<'r> RowFields<'r> {
             FieldSource::KeyElement(position) => return self.find_element(*position),
             FieldSource::Key => Some(self.key_suffix),
         };
-        match part.map(str::from_utf8).transpose() {
-            Ok(text) => Ok(text.map(|text| Datum::String(text.to_owned()))),
+        let Some(part) = part else {
+            return Ok(None);
+        };
+        match str::from_utf8(part) {
+            Ok(text) => Ok(Some(Datum::String(text.to_owned()))),
             Err(error) => Err((
                 format!("not UTF-8 at byte {}", error.valid_up_to()),
                 "valid UTF-8",
@@ -51,6 +56,7 @@ impl<'r> RowFields<'r> {
         }
     }
 
+    /// Returns an element of a tuple key.
     fn find_element(&self, position: u16) -> FieldLookup {
         let elements = tuple::decode(self.key_suffix)
             .map_err(|_| ("in a key that is not a tuple".to_owned(), "in a tuple key"))?;
@@ -75,12 +81,15 @@ impl<'r> RowFields<'r> {
     }
 
     fn find_path(&self, path: &FieldPath) -> FieldLookup {
+        // If the path consists only of names, first try the fast scan of the members.
         if let Some(names) = path.names()
             && let Some(members) = self.members.get_or_init(|| JsonMembers::scan(self.value))
             && let Some(found) = members.find(names)
         {
             return Ok(found);
         }
+
+        // Otherwise, parse the whole value.
         let document = match self
             .document
             .get_or_init(|| JsonDocument::parse(self.value))
@@ -107,7 +116,7 @@ impl<'r> RowFields<'r> {
     }
 }
 
-/// An empty list counts as missing.
+/// Returns the elements that a path with `[*]` selects. An empty list counts as missing.
 fn find_list(document: &JsonDocument, path: &FieldPath) -> FieldLookup {
     if let Some(scalar) = path.misplaced_scalar(document.value()) {
         return Err((document.datum(scalar)?.describe(), "a list"));

@@ -30,7 +30,8 @@ impl<'t> JsonMembers<'t> {
             return None;
         }
         let text = str::from_utf8(text).ok()?;
-        // Without an early exit, the compiler can vectorise this loop.
+        // Only a text with a `$` or an escape can have a name that the complete parser rejects. The search has no early
+        // exit, so that the compiler can vectorise it.
         let is_unusual = text.bytes().fold(false, |found, byte| {
             found | (byte == b'$') | (byte == b'\\')
         });
@@ -62,6 +63,8 @@ impl<'t> JsonMembers<'t> {
         let Some((_, value)) = self.0.iter().rfind(|(name, _)| *name == first.as_str()) else {
             return Some(None);
         };
+
+        // Descend into a nested object while names are left, and leave arrays to the complete parser.
         let datum = match value.get() {
             text if !rest.is_empty() && text.starts_with('{') => {
                 return JsonMembers::scan(text.as_bytes())?.find(rest);

@@ -42,8 +42,9 @@ const MAX_COALESCING_WRITES: usize = 20_000;
 /// No further change is staged beyond these limits. They leave room for the largest row in an internal transaction.
 const MAX_PART_WRITES: usize = 20_000;
 const MAX_PART_BYTES: usize = 4 * 1024 * 1024;
+/// The size limits are halved after a batch has taken too long, but at most this many times.
 const MAX_HALVINGS: u32 = 6;
-/// A batch is coalescing if at least one in this number of its rows has changed repeatedly.
+/// A batch is *coalescing* if it saves writes, because at least one in this number of its rows has changed repeatedly.
 const MAX_ROWS_PER_REPEAT: usize = 100;
 /// Ends a batch even if its changes add nothing to write, so that the watermark advances while an index catches up.
 const MAX_BATCH_CHANGES: usize = 50_000;
@@ -316,8 +317,9 @@ impl ProjectionBatch {
         &self.checkpoint
     }
 
-    /// If the batch removes the first stored expiry, forgets it, and returns the range that contains the next one. Pass its
-    /// keys in order to [`offer_expiry`](Self::offer_expiry), before [`into_writes`](Self::into_writes).
+    /// The checkpoint contains the earliest expiry among the indexed rows. If the batch removes that one, returns the
+    /// range of the expiry list in which to look for the next. Pass its keys in order to
+    /// [`offer_expiry`](Self::offer_expiry), before [`into_writes`](Self::into_writes).
     pub fn begin_expiry_search(&mut self) -> Option<KeyRange> {
         let first = self
             .checkpoint
@@ -326,7 +328,8 @@ impl ProjectionBatch {
         Some(expiries::range_from(self.definition.version_id(), first))
     }
 
-    /// Returns whether the batch keeps this stored row, which ends the search.
+    /// Takes a row of the expiry list as the earliest expiry, unless the batch removes it. Returns true if the search is
+    /// over.
     ///
     /// # Errors
     ///

@@ -1,5 +1,8 @@
 //! The catalogue of indexes. It consists of records in the system keyspace, which only the leader of the
 //! system shard changes.
+//!
+//! An index has *versions*. The *active* one serves queries, while a rebuild creates the next one. Users create, rebuild,
+//! swap, cancel and drop. Nodes report when a version is `Built` or `Cleared`, or needs a `Restart`.
 
 use bytes::Bytes;
 
@@ -124,6 +127,7 @@ impl IndexCatalogue<'_> {
         } = rebuild.clone();
         let spec = spec.map(index_spec_from_proto).transpose()?;
         let change = |index: &mut CatalogueEntry| {
+            // With `after_version`, a repeated request doesn't start a second rebuild.
             let is_done =
                 after_version > 0 && index.rebuilt_after(after_version, spec.as_ref()).is_some();
             if !is_done {
@@ -151,7 +155,7 @@ impl IndexCatalogue<'_> {
         let changed = |old: Option<CatalogueEntry>, _| {
             let mut index = old
                 .filter(|index| has_id(index, version))
-                .ok_or_else(|| gone(name))?;
+                .ok_or_else(|| no_such_index(name))?;
             change(&mut index)?;
             Ok(Some(index))
         };
@@ -191,7 +195,12 @@ fn change_existing(
         What::Drop(_) => index.mark_dropped(),
         What::Built(_) => _ = index.mark_built(version.version),
         What::Restart(_) => _ = index.restart(version.version, &reason)?,
-        What::Cleared(_) if index.mark_deleted(version.version) => return Ok(None),
+        What::Cleared(_) => {
+            let is_record_obsolete = index.mark_deleted(version.version);
+            if is_record_obsolete {
+                return Ok(None);
+            }
+        }
         _ => {}
     }
     Ok(record)
@@ -203,11 +212,12 @@ fn has_id(index: &CatalogueEntry, version: &v1::IndexVersionRef) -> bool {
     version.id == 0 || version.id == index.id
 }
 
+/// Names a record in error messages.
 fn record_of(name: &str) -> String {
     format!("the record of index {name}")
 }
 
-fn gone(name: &str) -> Error {
+fn no_such_index(name: &str) -> Error {
     Error::invalid(format!(
         "there is no index {name}; `kvorum index list` shows all of them"
     ))

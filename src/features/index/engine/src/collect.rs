@@ -1,4 +1,7 @@
 //! Combines changes into batches. The projector of an index writes each batch in one transaction.
+//!
+//! An *event* is a row of the initial scan, a transaction, or the progress of the stream. The changes of a transaction are
+//! first *staged*, and then added to the batch all at once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +28,7 @@ pub(super) struct BatchCollector<'a> {
     pub store: &'a IndexStore,
     pub extraction: &'a mut DistributedExtraction,
     /// The checkpoint before the batch.
-    pub from: &'a IndexCheckpoint,
+    pub previous: &'a IndexCheckpoint,
     /// The highest timestamp that the index should reach, because a caller waits for it.
     pub target: watch::Receiver<Timestamp>,
     /// The time until which to wait for more events.
@@ -80,7 +83,7 @@ impl BatchCollector<'_> {
     ) -> Option<Arc<Delivery>> {
         loop {
             let target = *self.target.borrow_and_update();
-            let is_awaited = target > self.from.watermark;
+            let is_awaited = target > self.previous.watermark;
             let until = if batch.prefers_waiting() && !is_awaited {
                 self.until + COALESCING_WAIT
             } else {
@@ -99,7 +102,7 @@ impl BatchCollector<'_> {
         }
     }
 
-    /// Returns false if the next batch must receive the event again.
+    /// Adds an event. Returns false if it doesn't fit completely, so that the next batch must receive it again.
     async fn add_to_batch(&self, batch: &mut ProjectionBatch, delivery: &Delivery) -> Result<bool> {
         match &delivery.event {
             ChangeEvent::Row(row) => {
@@ -115,6 +118,7 @@ impl BatchCollector<'_> {
                     .await;
             }
             ChangeEvent::Changes(changes) => {
+                // A small transaction that has all previous values is staged right here.
                 let lacks_values = changes
                     .changes
                     .iter()
@@ -188,6 +192,7 @@ impl BatchCollector<'_> {
     }
 }
 
+/// Returns the changes of a transaction that the batch has neither written nor staged.
 fn unstaged<'c>(batch: &ProjectionBatch, changes: &'c Changes) -> &'c [Change] {
     changes
         .changes

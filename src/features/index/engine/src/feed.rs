@@ -186,6 +186,7 @@ async fn publish(
 
     let mut position = start;
     let mut previous_bytes = 0;
+    // A second receiver, so that the pause below doesn't consume the notifications of `target`.
     let mut awaited = target.clone();
     loop {
         let first = tokio::select! {

@@ -14,7 +14,7 @@ use kvorum_protocol::convert::indexed_keys;
 use kvorum_protocol::v1;
 use kvorum_types::{Error, ErrorKind, KeyRange, Result};
 
-/// Looks names up with the permissions of the node. All methods also return the errors of the client.
+/// Finds the name of an index by its id, because grants refer to names. It reads with the permissions of the node.
 pub struct NameLookup {
     client: Arc<InternalClient>,
     /// The name and the covered keys of each index version, by id and version. They never change.
@@ -34,6 +34,8 @@ impl NameLookup {
         if let Some(found) = self.indexes.lock().get(&version) {
             return Ok(found.clone());
         }
+
+        // Replace the cache with all current versions.
         let mut all = HashMap::new();
         for index in self.client.get().await?.connection().indexes().await? {
             for version in index.active.into_iter().chain(index.building) {
@@ -108,22 +110,23 @@ pub async fn index_version(
         ) => Read,
         Some(What::Resume(_) | What::Replay(_)) | None => Admin,
     };
-    version(check, lookup, level, (request.id, request.version)).await
+    check_version(check, lookup, level, (request.id, request.version)).await
 }
 
-/// A commit that depends on absent values needs the permissions of their lookups.
+/// A commit can depend on lookups in unique indexes that have found no row. It needs the permissions for these lookups.
 pub async fn commit(
     check: RequestAuthorizer<'_>,
     lookup: &NameLookup,
     commit: &v1::CommitRequest,
 ) -> Result<()> {
     for value in &commit.absent_values {
-        version(check, lookup, Read, (value.index_id, value.version)).await?;
+        check_version(check, lookup, Read, (value.index_id, value.version)).await?;
     }
     Ok(())
 }
 
-async fn version(
+/// Checks that the user has `level` for an index version, and may read the keys that it covers.
+async fn check_version(
     check: RequestAuthorizer<'_>,
     lookup: &NameLookup,
     level: AccessLevel,

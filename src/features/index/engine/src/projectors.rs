@@ -205,6 +205,8 @@ impl Projectors {
             .connection()
             .index_catalogue_request(What::List(true));
         let leads = |id| self.store.check_leads(&checkpoint_key(id)).is_ok();
+
+        // Collect the versions that need a projector, and those whose rows must be deleted.
         let mut projected = HashMap::new();
         let mut deleted = HashMap::new();
         for record in catalogue.get(self.store.replicas(), list).await? {
@@ -330,6 +332,7 @@ fn not_running() -> Error {
     Error::unavailable("the index is not being updated on this node at the moment; try again")
 }
 
+/// Sets the gauges for the lag of an index. NaN means unknown.
 fn set_lag(definition: &IndexDefinition, seconds: f64, entries: f64) {
     let labels = [
         ("index", definition.name().to_owned()),

@@ -1,4 +1,5 @@
-//! Runs full-text searches.
+//! Runs a full-text search: reads the index rows that its [`SearchReader`] asks for, and collects the *hits*, the best
+//! matches, into a page.
 
 use std::collections::BTreeMap;
 

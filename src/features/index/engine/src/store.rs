@@ -248,16 +248,19 @@ impl IndexStore {
             return Ok(Vec::new());
         }
         let shards = self.shards(id).await?;
-        let leaders = shards
-            .chunks(1)
-            .filter_map(|shard| replicas_to_ask(shard, Direction::Forward).first().copied());
-        Ok(leaders
-            .filter(|node| *node != self.node.member.record.id)
-            .sorted()
-            .dedup()
-            .collect())
+        let mut leaders = Vec::new();
+        for shard in &shards {
+            let replicas = replicas_to_ask(std::slice::from_ref(shard), Direction::Forward);
+            if let Some(&leader) = replicas.first()
+                && leader != self.node.member.record.id
+            {
+                leaders.push(leader);
+            }
+        }
+        Ok(leaders.into_iter().sorted().dedup().collect())
     }
 
+    /// Returns the shards that overlap a range. Uses the cached locations if they are younger than `max_age`.
     async fn shards_in(&self, range: &KeyRange, max_age: Duration) -> Result<IndexShards> {
         let cached = self.shards.lock().clone();
         let all = match cached {

@@ -14,7 +14,7 @@ use kvorum_types::Timestamp;
 
 /// An older copy is checked before its use, because a transaction with an old start timestamp may be rejected.
 pub const MAX_CACHE_AGE: Duration = Duration::from_secs(30);
-/// The limit for [`CachePolicy::KeepUnlessFull`].
+/// With more processes in memory, those with [`CachePolicy::KeepUnlessFull`] are evicted.
 const MAX_CACHED: usize = 4_096;
 
 pub struct CachedProcess<S> {
@@ -23,10 +23,11 @@ pub struct CachedProcess<S> {
     pub stored_ts: Option<Timestamp>,
     /// The timestamp at which this copy was last known to match the stored rows.
     pub as_of: Timestamp,
+    /// The stored timer and the ready tasks.
     pub index_entries: IndexEntries,
     /// When `as_of` was determined.
     pub(super) checked_at: Instant,
-    /// Whether the timers and queues know the index entries.
+    /// Whether the timers and queues in memory have received the `index_entries`.
     pub(super) is_published: bool,
     /// `None` if this copy is outdated or incomplete. The process must then be read again.
     pub(super) memory: Option<CacheReservation>,

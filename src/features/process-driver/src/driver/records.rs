@@ -27,7 +27,7 @@ pub struct LoadedRecord<T> {
 }
 
 impl<E: ProcessEngine> Driver<E> {
-    /// Keeps the background work away from a record, which saves conflicts.
+    /// Locks a record against this driver's background work. This only avoids conflicts; it isn't needed for safety.
     pub async fn lock_record(&self, key: &Bytes) -> LockedObject<()> {
         self.records.locks.lock(key).await
     }
@@ -103,6 +103,7 @@ impl<E: ProcessEngine> Driver<E> {
                 .timers
                 .next_due(self.store(), &self.clock)
                 .await;
+            // Start a task, unless one is already waiting for this record.
             if self.records.queued.lock().insert(key.clone()) {
                 self.records
                     .background

@@ -71,7 +71,8 @@ impl<E: ProcessEngine> Driver<E> {
         self.stop();
     }
 
-    /// Returns false if the shard has no rows of processes. This saves the reads of all its partitions.
+    /// Sets the clock, and lets requests proceed. Returns whether the shard may have rows of processes. If it has none,
+    /// the driver needn't read its partitions.
     async fn take_over(&self) -> Result<bool> {
         // The rows of a backup arrive in many transactions, so a process might miss its parent, or repeat a step.
         if self.store().is_restoring().await? {
@@ -103,7 +104,7 @@ impl<E: ProcessEngine> Driver<E> {
                 let mut rest = Some(range);
                 while let Some(rows) = self.store().next_page(&mut rest, at, ROWS_PER_READ).await? {
                     for (key, _) in rows {
-                        // A copy doesn't keep the whole row in memory.
+                        // Copy the key, because it shares its buffer with the whole row.
                         self.wake(Bytes::copy_from_slice(&key)).await;
                     }
                 }

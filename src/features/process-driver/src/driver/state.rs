@@ -1,4 +1,7 @@
 //! The state of a driver, and how it is created, connected to its engine, and stopped.
+//!
+//! A *driver* runs the processes of one shard: its sagas or its workflows. Its *engine* computes their transitions. The
+//! terms *head*, *input* and *record* are defined in `engine.rs`.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock, Weak};
@@ -101,6 +104,8 @@ impl<E: ProcessEngine> Driver<E> {
     pub fn attach(&self, engine: E) -> Arc<E> {
         let engine = Arc::new(engine);
         let weak = self.engine.get_or_init(|| Arc::downgrade(&engine)).clone();
+
+        // The queues ask the engine for the permits of their rate limits.
         let reserve = move |rate: QueueRate| {
             let engine = weak.upgrade();
             async move { engine.ok_or_else(stopped)?.reserve_permits(rate).await }.boxed()

@@ -45,7 +45,7 @@ impl VirtualClock {
         }
     }
 
-    /// Adds a finish tag that a previous leader has assigned.
+    /// Adds a finish tag that a previous leader has assigned. The virtual time starts at the lowest of these tags.
     pub fn recover(&mut self, finish_tag: FinishTag) {
         self.current = if self.current == 0 {
             finish_tag.number
@@ -56,6 +56,7 @@ impl VirtualClock {
         *last = finish_tag.number.max(*last);
     }
 
+    /// Returns the finish tag that the next task without a key competes with.
     pub fn next_unkeyed(&self) -> u64 {
         self.current.max(self.last_unkeyed.saturating_add(STRIDE))
     }

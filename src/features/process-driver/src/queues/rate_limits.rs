@@ -20,6 +20,7 @@ const THROTTLED_TIME: Duration = Duration::from_secs(30);
 const UNKNOWN_DELAY: Duration = Duration::from_secs(10);
 /// A bucket that is not full yet is forgotten if it has been unused for this time.
 const MAX_BUCKET_AGE: Duration = Duration::from_secs(3_600);
+/// A shard reserves enough permits at once to need only about this many reservations per second.
 const RESERVATIONS_PER_S: f64 = 20.0;
 const MAX_BUCKETS: usize = 10_000;
 
@@ -45,6 +46,7 @@ pub type PermitSource =
 #[derive(Default)]
 pub struct QueuePermits {
     rate: Option<QueueRate>,
+    /// The number of permits that are left.
     count: u32,
     /// The rate of the limit when the permits were reserved.
     reserved_per_s: f64,
@@ -74,6 +76,7 @@ impl QueuePermits {
             .filter(|rate| self.count == 0 && rate.tasks_per_s > 0.0)
     }
 
+    /// Records a reservation at the rate `reserved`, whose permits may be used after `wait`.
     pub fn grant(&mut self, reserved: &QueueRate, wait: Duration) {
         self.count = reserved.permits_per_reservation();
         self.reserved_per_s = reserved.tasks_per_s;

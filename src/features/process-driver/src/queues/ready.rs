@@ -46,6 +46,8 @@ impl ReadyQueue {
         if self.unread_subqueue().is_some() {
             return None;
         }
+
+        // Compare the first tasks of the two subqueues.
         let heads = Subqueue::ALL.into_iter().filter_map(|subqueue| {
             let (position, entry) = self.windows[subqueue as usize].first()?;
             Some((subqueue, position, entry))
@@ -84,9 +86,9 @@ impl ReadyQueue {
         self.subqueue(subqueue).remove(position);
         if had_tasks && !self.has_keyed_tasks() {
             // The finish tags of cancelled tasks must not delay the next tasks of their keys.
-            self.virtual_clocks
-                .values_mut()
-                .for_each(|clock| clock.forget(u64::MAX));
+            for clock in self.virtual_clocks.values_mut() {
+                clock.forget(u64::MAX);
+            }
         }
     }
 
@@ -133,9 +135,9 @@ impl ReadyQueue {
         let mut stats = QueueStats::default();
         for subqueue in Subqueue::ALL {
             let positions = self.windows[subqueue as usize].stored_positions();
-            positions
-                .filter_map(|position| subqueue.parse(position))
-                .for_each(|task| stats.count(&task));
+            for task in positions.filter_map(|position| subqueue.parse(position)) {
+                stats.count(&task);
+            }
         }
         Some(stats)
     }

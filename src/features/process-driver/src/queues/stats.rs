@@ -71,12 +71,13 @@ pub enum QueueEvent {
 
 #[derive(Clone, Copy, Default)]
 struct MeterBucket {
+    /// The time of the bucket, in units of `BUCKET_MS` since 1970.
     number: u64,
     added: u32,
     dispatched: u32,
 }
 
-/// Averages over the last 25 to 30 s.
+/// Counts the events of a queue in a ring of buckets of 5 s each. Its rates are averages over the last 25 to 30 s.
 #[derive(Default)]
 pub struct RateMeter([MeterBucket; BUCKETS]);
 
@@ -90,20 +91,27 @@ impl RateMeter {
                 ..MeterBucket::default()
             };
         }
-        bucket.added += u32::from(event != QueueEvent::Dispatched);
-        bucket.dispatched += u32::from(event != QueueEvent::Added);
+        if matches!(event, QueueEvent::Added | QueueEvent::SyncMatched) {
+            bucket.added += 1;
+        }
+        if matches!(event, QueueEvent::Dispatched | QueueEvent::SyncMatched) {
+            bucket.dispatched += 1;
+        }
     }
 
     pub fn rates(&self, now_ms: u64) -> TaskStats {
-        let span_s = ((BUCKETS as u64 - 1) * BUCKET_MS + now_ms % BUCKET_MS) as f32 / 1000.0;
+        // The newest bucket is only partly over.
+        let span_ms = (BUCKETS as u64 - 1) * BUCKET_MS + now_ms % BUCKET_MS;
+        let span_s = span_ms as f32 / 1000.0;
+        let current_number = now_ms / BUCKET_MS;
+
         let mut rates = TaskStats::default();
-        for bucket in self
-            .0
-            .iter()
-            .filter(|bucket| bucket.number + BUCKETS as u64 > now_ms / BUCKET_MS)
-        {
-            rates.added_per_s += bucket.added as f32 / span_s;
-            rates.dispatched_per_s += bucket.dispatched as f32 / span_s;
+        for bucket in &self.0 {
+            let is_recent = bucket.number + BUCKETS as u64 > current_number;
+            if is_recent {
+                rates.added_per_s += bucket.added as f32 / span_s;
+                rates.dispatched_per_s += bucket.dispatched as f32 / span_s;
+            }
         }
         rates
     }

@@ -10,6 +10,7 @@ use super::{Failure, StepKind, TaskToken};
 use kvorum_definitions::saga::limits;
 
 impl SagaMachine<'_> {
+    /// Fails with `NoChange` unless `token` is the running attempt of a step that is a child saga.
     fn check_waits_for_child(&self, token: TaskToken) -> Result<(), TransitionError> {
         let is_child = matches!(
             self.step_kind(token.task.step),

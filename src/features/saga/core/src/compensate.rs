@@ -9,7 +9,8 @@
 //! ```
 //!
 //! A saga halts first, because a task that is still running may take effect and must be compensated too. If
-//! the pivot completes in the meantime, the saga continues forward.
+//! the *pivot*, the step after which a saga can only go forward, completes in the meantime, the saga continues forward.
+//! A *stage* is a step, or several steps that run in parallel.
 //!
 //! [Sagas]: https://doi.org/10.1145/38713.38742
 
@@ -70,6 +71,7 @@ impl SagaMachine<'_> {
         }
     }
 
+    /// Ends a running sleep or signal step, or cancels a running child saga. A worker's task runs on until it ends.
     fn stop_waiting(&mut self, task_ref: TaskRef) {
         match self.step_kind(task_ref.step) {
             Some(StepKind::Sleep { .. } | StepKind::Signal { .. }) => self.withdraw(task_ref),

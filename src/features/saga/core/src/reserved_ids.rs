@@ -50,6 +50,7 @@ fn is_run_id(id: &str) -> bool {
     let Some((name, time)) = id.split_once('@') else {
         return false;
     };
+    // Replace all digits by 0, to compare the time with the two formats.
     let shape = time
         .trim_end_matches('~')
         .replace(|c: char| c.is_ascii_digit(), "0");

@@ -172,7 +172,7 @@ impl Schedule {
     }
 
     /// Prepares a run in the field `starting`, if one is due and the overlap policy allows it. If several
-    /// runs were missed, only one of them is started.
+    /// runs were missed, only one of them is started. `last_is_open` says whether the saga of the last run is still open.
     ///
     /// # Errors
     ///

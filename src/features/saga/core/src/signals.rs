@@ -1,4 +1,6 @@
-//! Signals. A saga accepts only those that one of its steps will consume, so that useless ones can't fill it.
+//! Signals: named messages from clients, for which steps of a saga can wait. A signal that arrives early is stored until
+//! its step consumes it. A saga accepts only signals that one of its steps will consume, so that useless ones can't fill
+//! it.
 
 use std::collections::BTreeSet;
 
@@ -97,7 +99,10 @@ impl SagaMachine<'_> {
             let expected = if names.is_empty() {
                 "it has no signal steps".to_owned()
             } else {
-                format!("expected one of: {}", Vec::from_iter(names).join(", "))
+                format!(
+                    "expected one of: {}",
+                    names.into_iter().collect::<Vec<_>>().join(", ")
+                )
             };
             return Err(TransitionError::invalid_state(format!(
                 "no step of the saga waits for the signal {name:?}; {expected}"

@@ -1,4 +1,8 @@
 //! The copy of a saga that an engine keeps in memory, and the transitions that change it.
+//!
+//! A user's transaction can start a saga or complete one of its steps. It then leaves a row for the engine, an *input*.
+//! Each transition takes two calls: `prepare` applies the inputs and an event to a clone of the state, and `finish`
+//! adopts the result and returns its writes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -86,6 +90,7 @@ impl Transition {
         self.state = state;
         self.change.must_store |= change.must_store;
         self.change.history.extend(change.history);
+        // A later output of a step replaces an earlier one.
         for (step, output) in change.outputs {
             self.change.outputs.retain(|(other, _)| *other != step);
             self.change.outputs.push((step, output));
@@ -106,7 +111,7 @@ pub struct CachedSaga {
     pub id: String,
     pub state: SagaState,
     pub definition: Arc<Definition>,
-    /// Not read for a saga that has settled.
+    /// Not read for a saga that has ended and delivered all its messages.
     pub payloads: Payloads,
     /// The state before the transition that is being committed. If the commit fails, its leases still apply.
     pub replaced: Option<SagaState>,
@@ -228,7 +233,8 @@ impl CachedSaga {
                 &change,
             ));
         }
-        // A copy doesn't keep the whole message of the request in memory.
+
+        // Copy each output, because it shares its buffer with the whole request.
         for (step, output) in &change.outputs {
             self.payloads
                 .outputs

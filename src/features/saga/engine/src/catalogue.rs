@@ -89,13 +89,11 @@ impl SagaCatalogue<'_> {
             match versions.0.get(&version) {
                 Some((stored_json, _)) if *stored_json == json => return Ok(Some(versions)),
                 Some(_) => {
+                    let newest = versions.0.keys().next_back().copied().unwrap_or(0);
                     return Err(Error::invalid(format!(
                         "saga {name} already has a version {version} with another definition, which running \
                          sagas may use; use version {} for the changed definition",
-                        versions
-                            .0
-                            .last_key_value()
-                            .map_or(1, |(last, _)| last.saturating_add(1))
+                        newest.saturating_add(1)
                     )));
                 }
                 None => {}
@@ -149,6 +147,7 @@ fn to_proto(name: &str, versions: DefinitionVersions) -> Vec<v1::SagaDefinition>
     versions.0.into_iter().map(one).collect()
 }
 
+/// Names a record in error messages.
 fn record_of(name: &str) -> String {
     format!("the definitions of saga {name}")
 }

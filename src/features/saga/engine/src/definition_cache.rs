@@ -17,7 +17,7 @@ use kvorum_types::{Error, Result};
 
 /// How long the cache keeps the number of a definition's newest version.
 const NEWEST_TTL: Duration = Duration::from_secs(1);
-/// The cache keeps at most this number of definitions, and this much memory, beyond the sagas that use them.
+/// The limits for the definitions that stay in memory although no saga uses them.
 const MAX_CACHED: usize = 4_096;
 const MAX_CACHED_BYTES: usize = 16 * 1024 * 1024;
 /// The number of child definitions that one start looks up. The starts of the children look up further ones.
@@ -49,7 +49,7 @@ fn definition_bytes(definition: &Definition) -> usize {
     2 * definition.steps().iter().map(step_bytes).sum::<usize>()
 }
 
-/// Returns the part of a definition's memory that one of its users pays for.
+/// Returns the part of a definition's memory that is charged to each of the sagas that share it.
 pub fn share_bytes(definition: &Arc<Definition>) -> usize {
     // The cache and the current request may have references, too.
     let users = Arc::strong_count(definition).saturating_sub(2).max(1);
@@ -127,7 +127,8 @@ pub struct DefinitionCache {
     versions: Mutex<CachedVersions>,
     /// For each name, the number of the newest version, and when this number was read.
     newest: Mutex<HashMap<String, (u32, Instant)>>,
-    /// Hundreds of sagas may miss the same definition at once. All but the first find it in the cache after their wait.
+    /// Limits the concurrent reads of the catalogue. If hundreds of sagas need the same definition at once, most of them
+    /// find it in the cache after waiting here.
     reads: FairSemaphore,
 }
 

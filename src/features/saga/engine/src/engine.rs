@@ -34,7 +34,8 @@ pub struct SagaEngine {
     pub(crate) client: Client,
     pub(crate) definitions: Arc<DefinitionCache>,
     pub(crate) searches: Arc<CronSearches>,
-    /// Callers that wait for the end of a saga. If they read it at its last commit, they don't wait for other writes.
+    /// Callers that wait for the end of a saga. They receive the timestamp of its last commit, because a read at this
+    /// timestamp needn't wait for other writes.
     pub(crate) end_waiters: ChangeWaiters<ReadAt>,
     /// When the closed sagas are to be deleted.
     pub(crate) expiries: Timers,

@@ -34,14 +34,23 @@ impl SagaEngines {
     pub fn new(node: Arc<FeatureContext>) -> Self {
         let definitions = Arc::<DefinitionCache>::default();
         let limits = Arc::<Mutex<QueueRates>>::default();
-        let shared = (node.rows.clone(), definitions.clone(), limits.clone());
+        let rows = node.rows.clone();
+        let shared_definitions = definitions.clone();
+        let shared_limits = limits.clone();
         let searches = Arc::<CronSearches>::default();
+
+        // The host calls this for each shard that this node begins to lead.
         let create = move |driver: Arc<Driver<SagaEngine>>, client| {
-            let (rows, definitions, limits) = shared.clone();
-            for (queue, rate) in &*limits.lock() {
+            for (queue, rate) in &*shared_limits.lock() {
                 driver.queues.set_limit(queue, Some(rate.clone()));
             }
-            SagaEngine::new(driver, rows, client, definitions, searches.clone())
+            SagaEngine::new(
+                driver,
+                rows.clone(),
+                client,
+                shared_definitions.clone(),
+                searches.clone(),
+            )
         };
         Self {
             host: EngineHost::new(node, Box::new(create)),
@@ -89,6 +98,7 @@ impl SagaEngines {
         );
     }
 
+    /// Reads the rate limits from the catalogue, and passes those that have changed to all engines.
     async fn read_limits(&self) -> Result<()> {
         if self.host.drivers().is_empty() {
             return Ok(());

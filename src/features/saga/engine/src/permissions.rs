@@ -102,7 +102,8 @@ impl SagaAuthorizer<'_> {
         }
     }
 
-    /// The position of the next page can refer to a saga of another kind, and would reveal its attributes.
+    /// A user who may read only some definitions must filter by one of their names, and not by attributes. Otherwise, the
+    /// position of the next page could refer to another definition's saga, and reveal its attributes.
     fn list(self, filter: Option<&v1::SagaFilter>) -> Result<()> {
         if self.check.user.permissions.allows_all(Read, Saga) {
             return Ok(());
@@ -158,7 +159,7 @@ impl SagaAuthorizer<'_> {
         let found = schedules.into_iter().find(|schedule| schedule.name == name);
         let name = printable(name.as_bytes());
         match found.map(|schedule| schedule.start.unwrap_or_default().name) {
-            // Otherwise, the request could affect a schedule that another user is creating at this moment.
+            // Fail here, because the request could affect a schedule that another user is creating at this moment.
             None if !may_be_new => Err(Error::invalid(format!("there is no schedule {name}"))),
             Some(saga) if !self.check.user.permissions.allows(Admin, Saga, &saga) => Err(lacks(
                 self.check.user,

@@ -209,6 +209,7 @@ async fn run_request(engine: &SagaEngine, what: What, deadline: Instant) -> Resu
         .map(Reply::Update)
 }
 
+/// Starts, cancels or terminates a child saga on behalf of its parent.
 async fn child_request(
     engine: &SagaEngine,
     child: v1::SagaChildStart,
@@ -237,6 +238,8 @@ async fn child_request(
             )));
         }
     };
+
+    // Only the parent that has started the child may end it.
     let (_, state) = engine
         .reader(deadline)
         .state(&start.id, ReadAt::Latest)
@@ -284,7 +287,7 @@ fn event_from_signal(signal: v1::SagaSignal) -> Result<(String, SagaEvent)> {
     check_name("the signal", &signal.name)?;
     check_payload("the signal", signal.payload.len())?;
     let id = parse_request_id("signal_id", &signal.signal_id)?;
-    // A copy doesn't keep the whole message of the request in memory while the signal waits.
+    // Copy the payload, because it shares its buffer with the whole request, and the signal may wait for a long time.
     let payload = Bytes::copy_from_slice(&signal.payload);
     Ok((
         signal.id,

@@ -17,7 +17,8 @@ use kvorum_saga_core::{
 };
 use kvorum_types::{Error, Result};
 
-/// More than the attempts that a saga can make in a millisecond. Fencing tokens still fit into a double.
+/// A saga's fencing tokens start at its creation time in milliseconds, multiplied by this. No saga makes that many
+/// attempts in a millisecond, so a later saga with the same id has higher tokens. The tokens still fit into a double.
 const FENCES_PER_MS: u64 = 1_000;
 
 /// The result of one attempt to start a saga.
@@ -87,7 +88,7 @@ impl SagaEngine {
             request.input.clone(),
         );
 
-        // A copy doesn't keep the whole message of the request in memory.
+        // Copy the input, because it shares its buffer with the whole request.
         let payloads = Payloads {
             input: request.input.to_vec().into(),
             ..Payloads::default()

@@ -227,7 +227,7 @@ pub(super) fn record_to_proto(
 /// Returns the name of the event, the kind of its task, the attempt (or 0), and a detail.
 fn history_text(what: HistoryEntryKind) -> (&'static str, Option<TaskKind>, u32, String) {
     let plain = |what| (what, None, 0, String::new());
-    let why = |what, reason| (what, None, 0, reason);
+    let with_detail = |what, detail| (what, None, 0, detail);
     match what {
         HistoryEntryKind::Started => plain("started"),
         HistoryEntryKind::Waiting => plain("waiting"),
@@ -255,21 +255,23 @@ fn history_text(what: HistoryEntryKind) -> (&'static str, Option<TaskKind>, u32,
             failure,
         } => ("failed", Some(kind), attempts, failure.message),
         HistoryEntryKind::Withdrawn { kind } => ("withdrawn", Some(kind), 0, String::new()),
-        HistoryEntryKind::Signalled { name } => why("signalled", name),
-        HistoryEntryKind::Compensating { reason } => why("compensating", reason),
-        HistoryEntryKind::CancelRequested { reason } => why("cancel_requested", reason),
+        HistoryEntryKind::Signalled { name } => with_detail("signalled", name),
+        HistoryEntryKind::Compensating { reason } => with_detail("compensating", reason),
+        HistoryEntryKind::CancelRequested { reason } => with_detail("cancel_requested", reason),
         HistoryEntryKind::TooLateToCompensate => plain("too_late_to_compensate"),
         HistoryEntryKind::TimedOut => plain("timed_out"),
-        HistoryEntryKind::Paused { reason } => why("paused", reason),
+        HistoryEntryKind::Paused { reason } => with_detail("paused", reason),
         HistoryEntryKind::Resumed => plain("resumed"),
         HistoryEntryKind::RetryRequested => plain("retry_requested"),
-        HistoryEntryKind::Resolved { is_done } => why(
+        HistoryEntryKind::Resolved { is_done } => with_detail(
             "resolved",
             if is_done { "done" } else { "not done" }.to_owned(),
         ),
         HistoryEntryKind::ResetRequested => plain("reset_requested"),
         HistoryEntryKind::ResetCompleted => plain("reset_completed"),
-        HistoryEntryKind::ChildClosed { outcome } => why("child_closed", outcome.name().to_owned()),
+        HistoryEntryKind::ChildClosed { outcome } => {
+            with_detail("child_closed", outcome.name().to_owned())
+        }
         HistoryEntryKind::Closed {
             outcome,
             not_compensated,
@@ -283,7 +285,7 @@ fn history_text(what: HistoryEntryKind) -> (&'static str, Option<TaskKind>, u32,
                     not_compensated.join(", ")
                 )
             };
-            why("closed", detail)
+            with_detail("closed", detail)
         }
     }
 }

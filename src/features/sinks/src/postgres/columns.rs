@@ -1,7 +1,9 @@
-//! The columns that the sink writes, and their values.
+//! The optional columns that the sink writes, and their values.
 //!
-//! A typed column is an ordinary one, whose comment records its definition. Adding a generated column would rewrite the
-//! table. The sink reads these comments for each batch, so it also maintains the columns that its options no longer list.
+//! A *typed column* holds one field of the JSON value, as in `--column city:text=$.address.city`. A generated column
+//! would do the same, but adding one rewrites the table. So it is an ordinary column, whose comment records its
+//! definition. The sink reads these comments for each batch, so it also maintains the columns that its options no longer
+//! list.
 
 use kvorum_types::{Error, Result};
 
@@ -9,7 +11,7 @@ use super::connection::{Connection, TABLE_TIMEOUT, get, within};
 use super::layout::Column;
 
 const COMMENT_PREFIX: &str = "kvorum: ";
-/// Has the exact value if `value` can't represent it. A table that the user has created may lack this column.
+/// The column with the exact value, if `jsonb` can't represent it. A table that the user has created may lack this column.
 pub const EXACT_VALUE: &str = "value_bytes";
 
 /// The optional columns of a table.
@@ -20,7 +22,8 @@ pub struct TableColumns {
 }
 
 impl TableColumns {
-    /// The `listed` columns are typed even if someone has replaced their comments.
+    /// Reads the columns of a table. `listed` has those in the sink's options. They count as typed even if someone has
+    /// replaced their comments.
     pub async fn read(connection: &Connection, table: &str, listed: &[&Column]) -> Result<Self> {
         let query = "SELECT attname::text, col_description(attrelid, attnum) FROM pg_attribute
                       WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped AND attgenerated = ''";
@@ -91,6 +94,7 @@ pub async fn add(connection: &Connection, table: &str, column: &Column) -> Resul
         })
 }
 
+/// Returns a text as a string constant of SQL.
 fn literal(text: &str) -> String {
     format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }
@@ -99,6 +103,7 @@ fn literal(text: &str) -> String {
 /// the JSON text has none.
 pub fn storable(json: &[u8]) -> Option<Vec<u8>> {
     const ESCAPE_BYTES: usize = 6;
+    // Returns the code of the escape `\uXXXX` at a position, if there is one.
     let code_at = |position: usize| {
         let digits = json
             .get(position..position + ESCAPE_BYTES)?
@@ -115,6 +120,7 @@ pub fn storable(json: &[u8]) -> Option<Vec<u8>> {
     {
         position += offset;
         match code_at(position) {
+            // A complete surrogate pair is valid, so skip its second half too.
             Some(0xd800..=0xdbff)
                 if matches!(code_at(position + ESCAPE_BYTES), Some(0xdc00..=0xdfff)) =>
             {

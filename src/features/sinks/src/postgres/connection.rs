@@ -25,7 +25,7 @@ pub const TABLE_TIMEOUT: Duration = Duration::from_secs(3600);
 const MAX_MESSAGE_CHARS: usize = 300;
 /// Makes the conversion of texts to times independent of the server's settings.
 pub const TIME_FORMAT: &str = "SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = 'ISO, YMD'";
-/// The first half of the keys of kvorum's advisory locks.
+/// The key of an advisory lock consists of two numbers. This is the first one, and the second one identifies the sink.
 pub const LOCK_CLASS: i32 = i32::from_be_bytes(*b"kvrm");
 
 pub struct Server {
@@ -238,6 +238,7 @@ pub fn refusal(error: &tokio_postgres::Error) -> Option<String> {
         .then(|| report(error))
 }
 
+/// Formats an error of the server.
 fn report(error: &DbError) -> String {
     format!(
         "PostgreSQL reports: {:.MAX_MESSAGE_CHARS$} (SQLSTATE {})",

@@ -9,8 +9,12 @@ use kvorum_types::{Error, Result};
 
 use super::connection::{Connection, get};
 
-/// The actions `c`, `n` and `d` are CASCADE, SET NULL and SET DEFAULT, and `a` is NO ACTION. The comparisons have the
-/// collation of the referencing column, so that they can use its index.
+/// Lists the foreign keys that reference the table `$1`, and that lead to a table of a sink, directly or through further
+/// keys with actions. The columns are the fields of [`ForeignKey`], without `parent`.
+///
+/// - `reached` has each such key (`root`), with all tables that a change can reach through it (`id`).
+/// - The actions `c`, `n` and `d` are CASCADE, SET NULL and SET DEFAULT, and `a` is NO ACTION.
+/// - The comparisons in `condition` have the collation of the referencing column, so that they can use its index.
 const KEYS_THAT_REACH_SINKS: &str = "
     WITH RECURSIVE reached (root, id) AS (
         SELECT oid, conrelid FROM pg_constraint WHERE confrelid = to_regclass($1)
@@ -66,7 +70,8 @@ impl ForeignKey {
         Ok(keys)
     }
 
-    /// Returns those rows of `keys` that other rows reference. Other transactions can't add references until the commit.
+    /// Of the rows with these `keys`, returns those that other rows reference. Other transactions can't add references
+    /// until the commit.
     pub async fn referenced_rows(
         &self,
         connection: &Connection,
@@ -105,6 +110,7 @@ impl ForeignKey {
         }
     }
 
+    /// Returns the referenced columns of the rows that have one of the `keys`, and match the SQL condition `filter`.
     async fn values(
         &self,
         connection: &Connection,

@@ -376,7 +376,8 @@ impl<'a> TableWriter<'a> {
             .await
     }
 
-    /// `are_new` means that the table has no row for any of the keys.
+    /// Returns a statement that updates the existing rows, and inserts the others. Its parameters are the five arrays of
+    /// `upsert`. `are_new` means that the table has no row for any of the keys.
     fn upsert_statement(&self, are_new: bool) -> String {
         let table = &self.table;
         let names = self

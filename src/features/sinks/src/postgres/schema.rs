@@ -1,4 +1,8 @@
 //! Creates missing tables and columns, and checks the existing ones.
+//!
+//! The table `kvorum_sinks` has a row for each sink, with its checkpoint and its *layout*: the names of its tables and
+//! their key ranges. If the layout has changed, or a table is missing, the sink needs a *rebuild*, which copies all rows
+//! again.
 
 use kvorum_client::sink::{SinkInfo, TargetState};
 use kvorum_types::{Error, Result};
@@ -46,7 +50,8 @@ pub async fn prepare(
     };
 
     if sink.rebuild {
-        // A rebuild that can't clear the tables must fail before it replaces the checkpoint.
+        // Clear the tables as a test, and undo it. A rebuild that can't clear them must fail before it replaces the
+        // checkpoint.
         connection.run("SAVEPOINT rehearsal").await?;
         clear(connection, layout).await?;
         connection

@@ -1,4 +1,7 @@
 //! Compares the tables with the source.
+//!
+//! `jsonb` changes the text of a value: it sorts members, and removes spaces, for example. So values are compared by a
+//! *digest*, a hash of their meaning.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -37,10 +40,11 @@ pub async fn compare(
         .await?;
 
     let query = all_rows(connection, layout).await?;
+    let no_parameters: [i32; 0] = [];
     let mut rows = pin!(
         within(
             TABLE_TIMEOUT,
-            connection.client.query_raw(&query, [0_i32; 0])
+            connection.client.query_raw(&query, no_parameters)
         )
         .await?
     );
@@ -48,6 +52,7 @@ pub async fn compare(
         let key: Vec<u8> = get(&row, 0)?;
         let text: String = get(&row, 1)?;
         let table: i32 = get(&row, 2)?;
+        // The row must have the right text for its key, and be in the right table.
         let is_in_place = text == key_text(&key) && layout.table_of(&key) == Some(table as usize);
         let value = get::<Option<String>>(&row, 3)?.unwrap_or_default();
         let has_right_columns: bool = get(&row, 4)?;
@@ -92,7 +97,10 @@ fn is_same_json(source: &[u8], stored: &str) -> bool {
 
 type Digest = [u8; 16];
 
-/// Returns a hash of a document's meaning, or `None` if it is not JSON. The work doesn't depend on the depth of nesting.
+/// Returns a hash of a document's meaning, or `None` if it is not JSON.
+///
+/// It uses a stack instead of recursion, because the nesting can be deep. Each scalar pushes its digest. A closing bracket
+/// replaces the digests of its array or object by one digest of them all.
 fn digest(document: &[u8]) -> Option<Digest> {
     let mut rest = serde_json::from_slice::<&RawValue>(document).ok()?.get();
     // The names and values in all open arrays and objects, and the index at which each of these begins.
@@ -105,7 +113,7 @@ fn digest(document: &[u8]) -> Option<Digest> {
             b']' | b'}' => {
                 let mut content: Vec<Digest> = items.drain(starts.pop()?..).collect();
                 if first == b'}' {
-                    // Of several members with the same name, the last one counts.
+                    // Sort the members. Of several with the same name, the last one counts.
                     let mut members = BTreeMap::<Digest, Digest>::new();
                     members.extend(content.into_iter().tuples::<(_, _)>());
                     content = members
@@ -149,7 +157,8 @@ fn hash(kind: u8, content: &[u8]) -> Digest {
     xxh3_128(&[&[kind], content].concat()).to_be_bytes()
 }
 
-/// Returns whether a JSON number is negative, its significant digits, and the exponent of the last one.
+/// Returns whether a JSON number is negative, its significant digits, and the exponent of the last one. For example,
+/// `-1.50e3` is negative, with the digits 15 and the exponent 2.
 fn decimal(number: &str) -> Option<(bool, String, i64)> {
     let (mantissa, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));

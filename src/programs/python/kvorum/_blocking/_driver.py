@@ -21,6 +21,7 @@ def wait(call: Call[T]) -> T:
     while True:
         log_warnings()
         if (ready := _wait_once(call)) is not None:
+            # The result is in a tuple, because it may be None itself.
             return ready[0]
 
 

@@ -99,8 +99,10 @@ class Indexes:
         found = finish(self._native.index_status(name))
         if found is None:
             return None
-        active, building = (fields and _convert.index_progress(fields) for fields in found[:2])
-        return IndexStatus(name, active, building, found[2])
+        active_fields, building_fields, dropped = found
+        active = None if active_fields is None else _convert.index_progress(active_fields)
+        building = None if building_fields is None else _convert.index_progress(building_fields)
+        return IndexStatus(name, active, building, dropped)
 
     def cancel_build(self, name: str) -> None:
         """Cancels a rebuild, and keeps the active version. A call of `ensure` that is still waiting starts it again.

@@ -186,6 +186,7 @@ class SagaWorker:
         except Error:
             raise
         except BaseException:
+            # After Ctrl-C or a cancellation, let the running handlers finish first.
             self.stop()
             wait(running)
             raise
@@ -214,7 +215,8 @@ class SagaWorker:
     def _execute_all(self, tasks: _native.Stream) -> None:
         try:
             while requested := finish(tasks.next(1)):
-                [((name, fields, txn), responder)] = requested
+                [(arguments, responder)] = requested
+                name, fields, txn = arguments
                 try:
                     # The attempt may have timed out while all handlers were busy.
                     if responder.is_awaited():
@@ -241,5 +243,6 @@ class SagaWorker:
         except BaseException as error:
             log.warning("step %s of saga %s was interrupted by %r, so the worker stops", task.step, task.saga_id, error)
             raise
+        # Rust needs valid UTF-8, so replace lone surrogates.
         message = str(failure).encode(errors="replace").decode()
         task._responder.fail(message, failure.kind, failure.final, failure.did_nothing)

@@ -321,6 +321,7 @@ def run_attempts(
 ) -> Committed[T]:
     """Executes the attempts of a transaction. The Rust client commits them, and decides whether to retry."""
     try:
+        # The stream has one item for each attempt. The responder tells the Rust client whether to commit it.
         while requested := finish(attempts.next(1)):
             [(txn, responder)] = requested
             try:
@@ -334,6 +335,7 @@ def run_attempts(
         committed = finish(commit)
     finally:
         attempts.close()
+    # Without a commit or an error of its own, the transaction has ended with the exception of the last attempt.
     if committed is None:
         raise failure
     return Committed(value, *committed)

@@ -52,6 +52,7 @@ class Stream(Generic[T]):
             raise RuntimeError("another task or thread is already reading from this stream")
         try:
             while not self._items:
+                # After an interruption, continue the same fetch, so that its items are not lost.
                 self._fetch = self._fetch or self._native.next(BATCH_ITEMS)
                 self._items.extend(await wait(self._fetch))
                 self._fetch = None

@@ -57,6 +57,7 @@ async def wait(call: Call[T]) -> T:
             await waiters.futures[token]
         finally:
             del waiters.futures[token]
+    # The result is in a tuple, because it may be None itself.
     return ready[0]
 
 

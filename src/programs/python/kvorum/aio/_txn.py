@@ -320,6 +320,7 @@ async def run_attempts(
 ) -> Committed[T]:
     """Executes the attempts of a transaction. The Rust client commits them, and decides whether to retry."""
     try:
+        # The stream has one item for each attempt. The responder tells the Rust client whether to commit it.
         while requested := await finish(attempts.next(1)):
             [(txn, responder)] = requested
             try:
@@ -333,6 +334,7 @@ async def run_attempts(
         committed = await finish(commit)
     finally:
         attempts.close()
+    # Without a commit or an error of its own, the transaction has ended with the exception of the last attempt.
     if committed is None:
         raise failure
     return Committed(value, *committed)

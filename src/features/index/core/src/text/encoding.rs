@@ -1,4 +1,5 @@
-//! Compressed numbers. As in Lucene, a list consists of bit-packed blocks, followed by varints for the remainder.
+//! The encoding of the rows of a full-text index. A single number is a varint. As in Lucene, a list of numbers consists of
+//! bit-packed blocks, followed by varints for the remainder. Each block begins with its number of bits per number.
 
 use bitpacking::{BitPacker, BitPacker1x};
 use integer_encoding::VarInt;
@@ -76,6 +77,7 @@ impl<'v> TextDecoder<'v> {
     }
 
     pub(super) fn numbers(&mut self, count: usize) -> Result<Vec<u32>> {
+        // Each block has at least one byte. Check this first, so that a damaged count can't cause a huge allocation.
         if count / BLOCK_NUMBERS > self.0.len() {
             return Err(malformed());
         }
@@ -97,6 +99,7 @@ impl<'v> TextDecoder<'v> {
         Ok(numbers)
     }
 
+    /// Reverses [`TextEncoder::sorted`].
     pub(super) fn sorted(&mut self) -> Result<Vec<u32>> {
         let count = self.number()?;
         let mut numbers = self.numbers(count)?;

@@ -6,17 +6,22 @@ use std::ops::Range;
 use super::plan::SearchPlan;
 use super::words::Analyser;
 
-/// Returns the first of the excerpts with the most distinct phrases, as HTML. `texts` are the values of one field.
+/// Returns an excerpt of a field as HTML, or `None` if it has no match. A list field has several `texts`. The excerpt is
+/// then from the first one that shows the most distinct phrases.
 pub(super) fn excerpt(analyser: Analyser, search: &SearchPlan, texts: &[String]) -> Option<String> {
-    let excerpts = texts.iter().filter_map(|text| {
+    let mut best_html = None;
+    let mut best_phrase_count = 0;
+    for text in texts {
         let (ranges, words): (Vec<_>, Vec<_>) = analyser.words(text).into_iter().unzip();
         let marks = marks(search, &words);
-        let (phrases, window) = best_window(&marks, search.highlight_words)?;
-        Some((phrases, html(text, &ranges, &marks, window)))
-    });
-    excerpts
-        .min_by_key(|(phrases, _)| Reverse(*phrases))
-        .map(|(_, html)| html)
+        if let Some((phrase_count, window)) = best_window(&marks, search.highlight_words)
+            && phrase_count > best_phrase_count
+        {
+            best_phrase_count = phrase_count;
+            best_html = Some(html(text, &ranges, &marks, window));
+        }
+    }
+    best_html
 }
 
 /// Returns the *mark* of each word: a bit set of the required phrases that it belongs to, or 0 if it doesn't match.
@@ -35,7 +40,8 @@ fn marks(search: &SearchPlan, words: &[String]) -> Vec<u32> {
     marks
 }
 
-/// Returns the number of distinct phrases in the best window, and its words. The matches are in its middle.
+/// Chooses the *window*: the at most `max_words` words that the excerpt shows, with the matches in the middle. Returns
+/// its number of distinct phrases, and the positions of its words.
 fn best_window(marks: &[u32], max_words: usize) -> Option<(u32, Range<usize>)> {
     let size = max_words.min(marks.len());
     let window_at = |start: usize| &marks[start..marks.len().min(start + size)];

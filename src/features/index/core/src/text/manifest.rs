@@ -1,4 +1,12 @@
-//! The manifest: the row that lists the segments of an index, and the policy for merging them.
+//! The *manifest*: the row that lists the segments of a full-text index, and the policy for merging them.
+//!
+//! A *segment* is an immutable part of the index, with a range of its *documents*, the indexed user rows. Each batch adds
+//! a segment. Adjacent segments are merged once they are together three times as large as the oldest of them:
+//!
+//! ```text
+//! sizes, oldest first    9  1  1        nothing to merge
+//!                        9  1  1  1     the last three are merged, which gives 9  3
+//! ```
 
 use std::ops::Range;
 
@@ -117,7 +125,8 @@ impl TextManifest {
         output.0.into()
     }
 
-    /// Returns the runs of segments to replace with one segment each. Together, they cost at most `max_bytes`.
+    /// Returns the runs of adjacent segments to merge, as positions in `segments`. Together, they cost at most
+    /// `max_bytes`.
     pub(super) fn merges(&self, max_bytes: u64) -> Vec<Range<usize>> {
         let mut runs = Vec::new();
         let mut start = 0;
@@ -141,7 +150,8 @@ impl TextManifest {
     }
 }
 
-/// Deleted documents are not written again, but their rows must be read and removed.
+/// Estimates the work of merging a segment. Deleted documents are not written again, but they must be read and removed.
+/// So a segment counts with at least half of its total size.
 fn merge_cost_bytes(segment: &TextSegment) -> u64 {
     segment
         .live_bytes

@@ -50,22 +50,23 @@ fn check(count: usize, unit: &str, max: usize) -> Result<()> {
 
 /// Returns the sorted pages that can contain the terms of a search. `directory` has the lower bound of each page.
 pub(super) fn term_pages(search: &SearchPlan, directory: &[&[u8]]) -> Vec<u32> {
-    let prefixes = search
-        .phrases()
-        .flat_map(|phrase| &phrase.0)
-        .flat_map(SearchWord::term_prefixes);
-    let pages = prefixes.flat_map(|prefix| {
+    let words = search.phrases().flat_map(|phrase| &phrase.0);
+    let mut pages = Vec::new();
+    for prefix in words.flat_map(SearchWord::term_prefixes) {
+        // Terms with the prefix lie in the page that would contain the prefix itself, and in those whose bounds begin
+        // with it.
         let first = directory
             .partition_point(|bound| **bound <= prefix[..])
             .saturating_sub(1);
         let end =
             directory.partition_point(|bound| **bound < prefix[..] || bound.starts_with(&prefix));
-        first as u32..end as u32
-    });
-    pages.sorted_unstable().dedup().collect()
+        pages.extend(first as u32..end as u32);
+    }
+    pages.into_iter().sorted_unstable().dedup().collect()
 }
 
-/// Advances `rest` to the item with a key, and returns this item. The items and the keys of all calls must ascend.
+/// Removes the items before `key` from the front of the sorted list `rest`. Returns the item with this key, if there is
+/// one. Successive calls must have ascending keys.
 pub(super) fn seek<'s, T, K: Ord>(
     rest: &mut &'s [T],
     key: K,

@@ -52,6 +52,7 @@ impl SearchWord {
     pub(super) fn term_prefixes(&self) -> impl Iterator<Item = Vec<u8>> {
         self.whole
             .iter()
+            // In a stored term, a zero byte follows the word.
             .map(|word| format!("{word}\0"))
             .chain(self.prefix.clone())
             .map(String::into_bytes)
@@ -156,6 +157,7 @@ impl SearchPlan {
     }
 }
 
+/// Returns `None` if the text has no words. With `is_prefix`, the last word also matches longer words.
 fn phrase(analyser: Analyser, text: &str, is_prefix: bool) -> Option<Phrase> {
     let mut words: Vec<_> = analyser
         .words(text)
@@ -167,7 +169,7 @@ fn phrase(analyser: Analyser, text: &str, is_prefix: bool) -> Option<Phrase> {
         .collect();
     let last = words.last_mut()?;
     if is_prefix {
-        // The prefix is not stemmed.
+        // The prefix is not stemmed. The stem is only needed as well if the prefix doesn't already match it.
         let (_, prefix) = Analyser::default().words(text).pop()?;
         last.whole.take_if(|stem| stem.starts_with(&prefix));
         last.prefix = Some(prefix);

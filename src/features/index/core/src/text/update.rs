@@ -1,7 +1,13 @@
-//! Turns the changed documents of a batch into writes.
+//! Turns the changed documents of a batch into writes of a full-text index.
 //!
-//! This takes two rounds of reads: first the manifest and the entries with the ids of the removed documents, and then
-//! the lists of deletions to extend, and the segments to merge.
+//! A *document* is one state of a user row. Documents are stored in immutable *segments*, which the *manifest* lists. So a
+//! removed document is only added to the *deletions* of its segment, and the added documents form a new segment. Each user
+//! row also has an *entry*, with the id of its current document.
+//!
+//! This takes two rounds of reads:
+//!
+//! 1. The manifest, and the entries of the removed documents.
+//! 2. The lists of deletions to extend, and the segments to merge.
 
 use std::collections::BTreeMap;
 
@@ -29,9 +35,9 @@ type NewDeletions = BTreeMap<usize, Vec<u32>>;
 pub(crate) struct TextDocument {
     /// The user key.
     pub key: Bytes,
-    /// The result of [`layout::entry_value`].
+    /// The covering fields, encoded by [`layout::entry_value`].
     pub covering: Bytes,
-    /// The result of [`Analyser::row_words`](super::Analyser::row_words).
+    /// The normalised words, from [`Analyser::row_words`](super::Analyser::row_words).
     pub words: String,
     pub word_count: u32,
 }
@@ -122,6 +128,7 @@ impl TextChanges<'_> {
             .collect();
         self.delete_and_merge(&mut manifest, stored, &mut writes)?;
 
+        // The added documents get consecutive ids, and form a new segment.
         let added: Vec<_> = (manifest.next_document..)
             .zip(self.added.iter().copied())
             .collect();

@@ -46,7 +46,8 @@ pub fn normalise_dump(
         };
         for (id, document) in live_documents(&view)? {
             let (key, value) = document.normalised_entry(definition);
-            if rows.insert(key, value) != Some(document.entry_value(id)) {
+            let stored_entry = rows.insert(key, value);
+            if stored_entry != Some(document.entry_value(id)) {
                 return Err(malformed());
             }
             documents += 1;
@@ -69,7 +70,7 @@ pub fn normalise_dump(
 /// Returns the documents that are not deleted. Also builds the segment again, to check its directory and its lengths.
 fn live_documents(view: &SegmentView<'_>) -> Result<Vec<(u64, TextDocument)>> {
     let all = view.restore(&[])?;
-    if !all.is_sorted_by(|a, b| a.0 < b.0) {
+    if !all.is_sorted_by(|(id, _), (next_id, _)| id < next_id) {
         return Err(malformed());
     }
     let all = all

@@ -76,6 +76,7 @@ impl Analyser {
         let mut word_bytes = 0;
         for texts in fields {
             for text in texts {
+                // If an earlier element of the list had words, put the second space before the first word of this one.
                 let mut needs_gap = words.ends_with(' ');
                 self.for_each_word(text, |_, word| {
                     if std::mem::take(&mut needs_gap) {
@@ -98,28 +99,36 @@ impl Analyser {
         words
     }
 
-    fn for_each_word(self, text: &str, mut found: impl FnMut(Range<usize>, &str)) {
+    /// Calls `visit` with the byte range and the normalised form of each word.
+    fn for_each_word(self, text: &str, mut visit: impl FnMut(Range<usize>, &str)) {
         let mut end = 0;
         let mut lower = String::new();
         while let Some(skipped) = text[end..].find(is_in_word) {
+            // Find the next run of letters, numbers and marks.
             let start = end + skipped;
-            end = text[start..]
-                .find(|letter| !is_in_word(letter))
-                .map_or(text.len(), |size| start + size);
+            end = match text[start..].find(|letter| !is_in_word(letter)) {
+                Some(run_bytes) => start + run_bytes,
+                None => text.len(),
+            };
             let run = &text[start..end];
+
+            // A run of ASCII characters is always a single word.
             if run.is_ascii() {
                 run.clone_into(&mut lower);
                 lower.make_ascii_lowercase();
-                found(start..end, &self.stem(&lower));
+                visit(start..end, &self.stem(&lower));
                 continue;
             }
-            for (at, piece) in run.split_word_bound_indices() {
-                let lower = lower_case(piece);
-                let words = lower
-                    .split(|letter| !is_in_word(letter))
-                    .map(|word| without_accents(&self.stem(word)));
-                for word in words.filter(|word| !word.is_empty()) {
-                    found(start + at..start + at + piece.len(), &word);
+
+            for (offset, piece) in run.split_word_bound_indices() {
+                let piece_range = start + offset..start + offset + piece.len();
+                // Normalisation can split a piece again: `½` becomes 1, a fraction slash, and 2.
+                let normalised = lower_case(piece);
+                for part in normalised.split(|letter| !is_in_word(letter)) {
+                    let word = without_accents(&self.stem(part));
+                    if !word.is_empty() {
+                        visit(piece_range.clone(), &word);
+                    }
                 }
             }
         }

@@ -1,4 +1,5 @@
-//! Reads the checkpoint of an index version, or creates the first one.
+//! Reads the checkpoint of an index version, or creates the first one. The *checkpoint* is the row that says up to which
+//! position in the changelog the index is complete. The *projector* is the task that advances it.
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -67,6 +68,7 @@ impl Projector {
     /// version. If the version is deleted after the start timestamp, the commit fails, because the deletion
     /// writes a tombstone for the checkpoint.
     async fn create_checkpoint(&mut self) -> Result<CurrentCheckpoint, StopReason> {
+        // Keep the old versions of rows that the initial scan is going to read.
         self.protection.begin().await?;
         let start = self.store.now().await?;
         let key = self.checkpoint_key();

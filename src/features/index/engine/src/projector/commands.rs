@@ -1,4 +1,7 @@
 //! The commands with which an operator handles rows that can't be indexed.
+//!
+//! Such a row either *halts* the index, or is left out and recorded as a *dead letter*. The commands run in the
+//! *projector*, the task that updates the index.
 
 use bytes::Bytes;
 use tokio::sync::oneshot;

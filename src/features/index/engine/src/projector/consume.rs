@@ -56,7 +56,7 @@ impl Projector {
                 client: &self.client,
                 store: &self.store,
                 extraction: &mut extraction,
-                from: &current.checkpoint,
+                previous: &current.checkpoint,
                 target: self.target.clone(),
                 until: collect_until,
             };

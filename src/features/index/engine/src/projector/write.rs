@@ -1,4 +1,6 @@
 //! Writes a batch and the next checkpoint in one transaction.
+//!
+//! The transaction reads the stored checkpoint, so it fails if another projector has written one since.
 
 use std::time::Duration;
 
@@ -16,7 +18,7 @@ use kvorum_types::{
 /// How long the commit timestamp of the last checkpoint can serve as the start timestamp of the next
 /// transaction. A transaction with an older start timestamp may be rejected.
 const MAX_START_AGE: Duration = Duration::from_secs(30);
-/// The maximum age of the timestamp that is used otherwise.
+/// If that commit timestamp can't be used, the start timestamp is at most this old.
 const RECENT_START_AGE: Duration = Duration::from_secs(1);
 /// The number of rows per read in the search for the next expiry.
 const EXPIRY_PAGE_ROWS: usize = 256;

@@ -37,7 +37,8 @@ impl WriteCheck for UniqueCheck {
     }
 }
 
-/// Returns the reads and writes that the index version in `rule` adds to a commit. Fails if it would create a duplicate.
+/// Returns the reads and writes that a unique index adds to a commit. Fails if the commit would create a duplicate. `rule`
+/// is the key of the index version's state.
 async fn check_commit(
     store: &IndexStore,
     rule: &Bytes,
@@ -83,7 +84,7 @@ async fn check_part(
     let mut written = ValuesByKey::new();
     let mut reads = Vec::new();
     let is_partial = !snapshot.definition.spec().filter.is_empty();
-    let mut count = 0;
+    let mut value_count = 0;
     for write in &part.writes {
         let key = write.key();
         if !covered.contains(key) {
@@ -98,11 +99,12 @@ async fn check_part(
             rows.clear();
         }
 
-        count += rows.len();
-        check_count(snapshot.definition.name(), count)?;
+        value_count += rows.len();
+        check_count(snapshot.definition.name(), value_count)?;
 
-        // An addition must read its key if its unique values depend on the stored number. They don't if this sum has
-        // none, because then no sum has one, unless a filter decides. Concurrent additions then don't conflict.
+        // The result of an `Add` depends on the stored number, so the transaction must read the key. The exception is an
+        // index without a filter in which this number has no unique value: no other number has one either. Concurrent
+        // additions then don't conflict.
         let depends_on_stored = is_partial || !rows.is_empty() || value.is_none();
         if matches!(write, TxnWrite::Add { .. }) && depends_on_stored {
             reads.push(key.clone());
@@ -138,7 +140,7 @@ async fn check_part(
     Ok(added)
 }
 
-/// Returns `None` for a deletion, and for an addition that the shard will refuse.
+/// Returns the content of a row after a write. `None` for a deletion, and for an addition that the shard will refuse.
 async fn new_value(snapshot: &UniqueSnapshot<'_>, write: &TxnWrite) -> Result<Option<Bytes>> {
     let TxnWrite::Add { key, delta, .. } = write else {
         return Ok(write.value().cloned());
@@ -164,6 +166,7 @@ fn unreadable_error(index: &str, error: &RowError) -> Error {
     ))
 }
 
+/// Returns an `Invalid` error, with details that mark the outcome of the commit as final.
 fn refusal(message: String) -> Error {
     let details = Conflict {
         reason: ConflictReason::Other,

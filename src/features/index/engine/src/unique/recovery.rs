@@ -1,7 +1,10 @@
-//! Protects a unique index that a recovered cluster builds again. Applications already rely on it.
+//! Protects a unique index that a recovered cluster builds again.
 //!
-//! Such a version has a [marker](recovery_marker_key), and refuses writes until it has scanned its keys. If it is
-//! replaced before it becomes active, it keeps checking writes until its successor has the marker.
+//! Normally, duplicates can exist until a unique index has been built. But applications already rely on this index. So its
+//! version has a [*marker*](recovery_marker_key), and rejects all writes of its keys until it has scanned the existing
+//! rows.
+//!
+//! If the version is replaced before it becomes active, it keeps checking writes until its successor has the marker.
 
 use std::time::Duration;
 
@@ -27,6 +30,8 @@ pub(super) async fn check_writable(
     if !is_unscanned(state) || !has_marker(store, id, ReadAt::Snapshot(at), deadline).await? {
         return Ok(());
     }
+
+    // The index was not ready when the transaction started. If it is ready by now, a new attempt can succeed.
     let current = read_state(store, id, store.now().await?, deadline).await?;
     if is_unscanned(current.as_ref()) {
         return Err(Error::unavailable(

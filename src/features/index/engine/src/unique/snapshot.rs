@@ -36,6 +36,7 @@ pub struct UniqueSnapshot<'a> {
 }
 
 impl UniqueSnapshot<'_> {
+    /// Returns the value of a row.
     pub async fn get(&self, key: &Bytes) -> Result<Option<Bytes>> {
         let (_, found) = self
             .store
@@ -71,7 +72,7 @@ impl UniqueSnapshot<'_> {
             .await
     }
 
-    /// Returns the duplicate among the values in `value`, which is the row of `duplicate.key`.
+    /// Returns the unique value that is duplicated. `value` is the content of the row `duplicate.key`.
     pub async fn duplicate_value(
         &self,
         duplicate: &DuplicateKeys,
@@ -97,8 +98,8 @@ impl UniqueSnapshot<'_> {
             .contains(row))
     }
 
-    /// Reads `keys`, and returns those of their unique values that `owners` assigns to them. Has about 1 MiB of rows in
-    /// memory at a time.
+    /// Reads the user rows `keys`, and returns the unique values that each of them has and also owns. `owners` maps owner
+    /// rows to user keys. Only about 1 MiB of rows is in memory at a time.
     pub async fn values(
         &self,
         mut keys: &[Bytes],
