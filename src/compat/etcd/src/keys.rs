@@ -8,7 +8,9 @@ use kvorum_types::{KeyRange, Record, key_after, prefix_end};
 /// Returns the keys that `key` and `range_end` select in a request. The range may be empty.
 pub fn selected(key: &Bytes, range_end: &Bytes) -> KeyRange {
     let end = match &range_end[..] {
+        // Only the key itself.
         [] => Some(key_after(key)),
+        // All keys from `key` on.
         [0] => None,
         _ => Some(range_end.max(key).clone()),
     };
@@ -27,7 +29,9 @@ pub fn all_keys() -> KeyRange {
 
 /// Returns whether a range contains only its first key.
 pub fn is_single(range: &KeyRange) -> bool {
-    range.end.as_ref().and_then(|end| end.strip_suffix(&[0])) == Some(&range.start[..])
+    // The key that directly follows another one has an additional zero byte.
+    let Some(end) = &range.end else { return false };
+    end.strip_suffix(&[0]) == Some(&range.start[..])
 }
 
 #[derive(Clone, Default)]
@@ -43,11 +47,10 @@ impl KeyPrefix {
     }
 
     pub fn stored_range(&self, range: &KeyRange) -> KeyRange {
-        let end = range
-            .end
-            .as_ref()
-            .map(|end| self.stored(end))
-            .or_else(|| prefix_end(&self.0));
+        let end = match &range.end {
+            Some(end) => Some(self.stored(end)),
+            None => prefix_end(&self.0),
+        };
         KeyRange::new(self.stored(&range.start), end)
     }
 
@@ -58,9 +61,10 @@ impl KeyPrefix {
 
     /// Removes the prefix, or returns `None` if the key doesn't have it.
     pub fn strip(&self, stored: &Bytes) -> Option<Bytes> {
-        stored
-            .starts_with(&self.0)
-            .then(|| stored.slice(self.0.len()..))
+        if !stored.starts_with(&self.0) {
+            return None;
+        }
+        Some(stored.slice(self.0.len()..))
     }
 
     /// Converts a row that was read from a [`stored_range`](Self::stored_range).
@@ -83,6 +87,7 @@ pub fn memory_bytes(kv: &KeyValue) -> usize {
 
 /// Copies a key and its value. They are often slices of a much larger page, which they would keep in memory.
 pub fn detached(kv: &KeyValue) -> KeyValue {
+    // One allocation holds both.
     let mut value = Bytes::from([&kv.key[..], &kv.value].concat());
     KeyValue {
         key: value.split_to(kv.key.len()),
@@ -92,10 +97,10 @@ pub fn detached(kv: &KeyValue) -> KeyValue {
 }
 
 /// Returns the later of two ends of ranges. `None` is later than all keys.
-pub fn later_end<'a>(a: &'a Option<Bytes>, b: &'a Option<Bytes>) -> &'a Option<Bytes> {
-    if a.is_none() || (b.is_some() && a >= b) {
-        a
-    } else {
-        b
+pub fn later_end<'a>(first: &'a Option<Bytes>, second: &'a Option<Bytes>) -> &'a Option<Bytes> {
+    match (first, second) {
+        (None, _) => first,
+        (Some(first_key), Some(second_key)) if first_key >= second_key => first,
+        _ => second,
     }
 }

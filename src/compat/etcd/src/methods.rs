@@ -26,6 +26,7 @@ const MAX_STREAMED_BYTES: usize = 32 * 1024;
 /// The memory for an operation of a transaction, from its decoding to its execution.
 const TXN_OPERATION_BYTES: usize = 1536;
 
+/// How the gateway, which all ports share, behaves on etcd's port: mainly, which errors it returns.
 pub static DIALECT: GrpcDialect = GrpcDialect {
     refused: |rejection| match rejection {
         Rejection::Unauthenticated(error, problem) => {
@@ -67,23 +68,26 @@ pub struct EtcdMethod {
 }
 
 impl EtcdMethod {
+    /// Returns the method in the form that the gateway calls.
     pub(crate) fn bind(&self, api: Arc<EtcdApi>) -> GrpcMethod {
         let handler = match self.handler {
             EtcdHandler::Single(handler) => {
                 MethodHandler::Single(Box::new(move |admitted, request| {
                     let api = api.clone();
-                    Box::pin(
-                        async move { handler(&EtcdCall::new(api, admitted).await?, request).await },
-                    )
+                    Box::pin(async move {
+                        let call = EtcdCall::new(api, admitted).await?;
+                        handler(&call, request).await
+                    })
                 }))
             }
             EtcdHandler::Duplex(handler) => {
                 MethodHandler::Streaming(Box::new(move |admitted, requests| {
                     let api = api.clone();
                     let requests = requests.into_stream(&admitted.head.connection);
-                    Box::pin(
-                        async move { Ok(handler(EtcdCall::new(api, admitted).await?, requests?)) },
-                    )
+                    Box::pin(async move {
+                        let call = EtcdCall::new(api, admitted).await?;
+                        Ok(handler(call, requests?))
+                    })
                 }))
             }
         };
@@ -123,8 +127,8 @@ async fn decode_txn(call: &EtcdCall, message: Bytes) -> Result<pb::TxnRequest, S
 
 /// Encodes responses until the node stops.
 fn encode_all<T: Message + 'static>(call: EtcdCall, responses: MessageStream<T>) -> GrpcReplies {
-    let mut responses =
-        Box::pin(responses.take_until(call.admitted.node.stopping().clone().cancelled_owned()));
+    let stopping = call.admitted.node.stopping().clone().cancelled_owned();
+    let mut responses = Box::pin(responses.take_until(stopping));
     GrpcReplies::Stream(Box::pin(async_stream::try_stream! {
         while let Some(response) = responses.next().await {
             yield call.encode(response?).await?;
@@ -135,6 +139,7 @@ fn encode_all<T: Message + 'static>(call: EtcdCall, responses: MessageStream<T>)
     }))
 }
 
+/// Adapts a handler that takes one request, and returns one response.
 macro_rules! unary {
     ($handler:path) => {
         unary!($handler, decode)
@@ -149,6 +154,7 @@ macro_rules! unary {
     };
 }
 
+/// Adapts a handler that takes one request, and returns a stream of responses.
 macro_rules! responses {
     ($handler:path) => {
         EtcdHandler::Single(|call, request| {
@@ -162,7 +168,7 @@ macro_rules! responses {
     };
 }
 
-// The requests of these streams are small.
+/// Adapts a handler with a stream in each direction. Its requests are small, so they are decoded in place.
 macro_rules! duplex {
     ($handler:path) => {
         EtcdHandler::Duplex(|call, requests| {
@@ -186,6 +192,7 @@ macro_rules! unsupported {
     };
 }
 
+// These two handlers encode their responses themselves, because they may send a large one in pieces.
 const RANGE: EtcdHandler = EtcdHandler::Single(|call, request| {
     Box::pin(async move { range::respond(call, decode(call, request).await?).await })
 });
@@ -193,6 +200,7 @@ const WATCH: EtcdHandler = EtcdHandler::Duplex(|call, requests| {
     let requests = requests.map(|request| Message::decode(request?).map_err(errors::malformed));
     GrpcReplies::Stream(watch::frames(call, requests.boxed()))
 });
+
 const MEMBERS: EtcdHandler = unsupported!(
     "add nodes with `kvorum serve --join`, and remove them with `kvorum cluster decommission`"
 );

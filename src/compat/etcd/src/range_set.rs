@@ -23,10 +23,11 @@ impl RangeEndpoint {
 }
 
 fn endpoints(range: KeyRange) -> Range<RangeEndpoint> {
-    RangeEndpoint::Key(range.start)
-        ..range
-            .end
-            .map_or(RangeEndpoint::Infinity, RangeEndpoint::Key)
+    let end = match range.end {
+        Some(key) => RangeEndpoint::Key(key),
+        None => RangeEndpoint::Infinity,
+    };
+    RangeEndpoint::Key(range.start)..end
 }
 
 /// Returns `None` for a range that begins after all keys.

@@ -1,6 +1,9 @@
 //! Converts an encoded protobuf message to JSON without decoding it, so that only the output needs memory.
 //!
 //! The input must come from prost, which omits default values and writes the elements of a list next to each other.
+//!
+//! Two types implement serde's `Serialize`, and call each other: [`WireJson`] writes one value, and `WireJsonField` writes
+//! all values of one field of a message, as a map, a list or a single value.
 
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 
@@ -127,16 +130,17 @@ impl<'m> WireJson<'m> {
         match self.shorthand.and_then(|find| find(message, bytes)) {
             Some(Shorthand::Json(short)) => return short.serialize(json),
             Some(Shorthand::Field(field)) => {
-                return WireJsonField {
+                let only_field = WireJsonField {
                     parent: self,
                     field: &field,
                     encoded: bytes,
-                }
-                .serialize(json);
+                };
+                return only_field.serialize(json);
             }
             None => {}
         }
 
+        // Times, durations and the like have their own forms, which `prost_reflect` knows.
         let is_any = name == "google.protobuf.Any";
         if is_well_known(message) && !is_any {
             return DynamicMessage::decode(message.clone(), bytes)
@@ -146,21 +150,32 @@ impl<'m> WireJson<'m> {
 
         let mut object = json.serialize_map(None)?;
         if is_any {
-            let url = String::from_utf8_lossy(value_of(bytes, 1).bytes);
-            let content = value_of(bytes, 2);
-            object.serialize_entry("@type", &url)?;
-            let inner = url
-                .rsplit('/')
-                .next()
-                .and_then(|name| message.parent_pool().get_message_by_name(name));
-            match inner.filter(|inner| !is_well_known(inner)) {
-                Some(inner) => self.write_fields(&inner, content.bytes, &mut object)?,
-                None => object.serialize_entry("value", &self.nested(Kind::Bytes, content))?,
-            }
+            self.write_any(message, &mut object)?;
         } else {
             self.write_fields(message, bytes, &mut object)?;
         }
         object.end()
+    }
+
+    /// Writes the type of an `Any`, and then the fields of its content. Unknown and well-known types are written as bytes.
+    fn write_any<M: SerializeMap>(
+        &self,
+        any: &MessageDescriptor,
+        object: &mut M,
+    ) -> Result<(), M::Error> {
+        const TYPE_URL_FIELD: u32 = 1;
+        const VALUE_FIELD: u32 = 2;
+        let url = String::from_utf8_lossy(value_of(self.value.bytes, TYPE_URL_FIELD).bytes);
+        let content = value_of(self.value.bytes, VALUE_FIELD);
+        object.serialize_entry("@type", &url)?;
+
+        let type_name = url.rsplit('/').next().unwrap_or_default();
+        match any.parent_pool().get_message_by_name(type_name) {
+            Some(inner) if !is_well_known(&inner) => {
+                self.write_fields(&inner, content.bytes, object)
+            }
+            _ => object.serialize_entry("value", &self.nested(Kind::Bytes, content)),
+        }
     }
 
     fn write_fields<M: SerializeMap>(
@@ -173,8 +188,10 @@ impl<'m> WireJson<'m> {
             let start = rest;
             let (tag, _) =
                 next_field(&mut rest).ok_or_else(|| M::Error::custom("a message is malformed"))?;
+
+            // The further elements of a list or a map follow directly.
             let mut ahead = rest;
-            while next_field(&mut ahead).is_some_and(|next| next.0 == tag) {
+            while next_field(&mut ahead).is_some_and(|(next_tag, _)| next_tag == tag) {
                 rest = ahead;
             }
 
@@ -184,14 +201,12 @@ impl<'m> WireJson<'m> {
                     FieldNames::Proto => field.name(),
                     FieldNames::CamelCase => field.json_name(),
                 };
-                object.serialize_entry(
-                    name,
-                    &WireJsonField {
-                        parent: self,
-                        field: &field,
-                        encoded,
-                    },
-                )?;
+                let values = WireJsonField {
+                    parent: self,
+                    field: &field,
+                    encoded,
+                };
+                object.serialize_entry(name, &values)?;
             }
         }
         Ok(())
@@ -200,12 +215,14 @@ impl<'m> WireJson<'m> {
 
 impl Serialize for WireJson<'_> {
     fn serialize<S: Serializer>(&self, json: S) -> Result<S::Ok, S::Error> {
+        if self.depth > MAX_DEPTH {
+            return Err(S::Error::custom("the messages are nested too deeply"));
+        }
+
+        // The types `sint32` and `sint64` have their sign in the lowest bit. Integers of 64 bits are written as strings.
         let WireValue { number, bytes } = self.value;
         let zigzag = (number >> 1).cast_signed() ^ -(number & 1).cast_signed();
         match &self.kind {
-            _ if self.depth > MAX_DEPTH => {
-                Err(S::Error::custom("the messages are nested too deeply"))
-            }
             Kind::Message(message) => self.write_message(message, json),
             Kind::String => json.serialize_str(&String::from_utf8_lossy(bytes)),
             Kind::Bytes if self.has_base64_formatter => json.serialize_bytes(bytes),
@@ -243,6 +260,7 @@ impl Serialize for WireJsonField<'_, '_> {
         } = *self;
         let values = values_of(encoded, field.number());
         match field.kind() {
+            // A map is encoded as a list of messages, each with a key and a value.
             Kind::Message(entry) if field.is_map() => json.collect_map(values.map(|pair| {
                 let part = |part: FieldDescriptor| {
                     parent.nested(part.kind(), value_of(pair.bytes, part.number()))
@@ -252,6 +270,7 @@ impl Serialize for WireJsonField<'_, '_> {
                     part(entry.map_entry_value_field()),
                 )
             })),
+            // A packed list of numbers is encoded as a single sequence of bytes.
             kind if field.is_packed() => {
                 let mut packed = value_of(encoded, field.number()).bytes;
                 let values = std::iter::from_fn(|| next_value(kind.wire_type(), &mut packed));

@@ -34,8 +34,8 @@ pub fn next_field<'m>(rest: &mut &'m [u8]) -> Option<(u32, WireValue<'m>)> {
 /// Returns all values of a field.
 pub fn values_of(mut message: &[u8], tag: u32) -> impl Iterator<Item = WireValue<'_>> {
     std::iter::from_fn(move || next_field(&mut message))
-        .filter(move |field| field.0 == tag)
-        .map(|field| field.1)
+        .filter(move |(field_tag, _)| *field_tag == tag)
+        .map(|(_, value)| value)
 }
 
 /// Returns the last value of a field, or the default value.

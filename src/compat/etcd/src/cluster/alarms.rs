@@ -19,16 +19,15 @@ use kvorum_types::ErrorKind;
 pub async fn active(call: &EtcdCall, status: &GetStatusReply) -> BTreeSet<MemberAlarm> {
     let node = &*call.api.node;
     let mut alarms = call.api.alarms.get(node).await;
-    alarms.extend(
-        node.full_disks()
-            .into_iter()
-            .map(|member| (member, i32::from(AlarmType::Nospace))),
-    );
-    if status
+    for member in node.full_disks() {
+        alarms.insert((member, i32::from(AlarmType::Nospace)));
+    }
+
+    let has_corrupt_data = status
         .problems
         .iter()
-        .any(|problem| problem.kind == ProblemKind::CorruptData.name())
-    {
+        .any(|problem| problem.kind == ProblemKind::CorruptData.name());
+    if has_corrupt_data {
         alarms.insert((node.identity().member_id, AlarmType::Corrupt.into()));
     }
     alarms
@@ -46,17 +45,18 @@ pub async fn alarm(
 ) -> Result<pb::AlarmResponse, Status> {
     // Unlike the node's copy of the alarms, this fails if they are unknown.
     let (record, now) = call.api.node.record().await.or_status()?;
-    let alarms = if request.action() == AlarmAction::Get {
-        let mut alarms = active(call, &call.admitted.node.status()).await;
+    let mut alarms = BTreeSet::new();
+    if request.action() == AlarmAction::Get {
+        alarms = active(call, &call.admitted.node.status()).await;
         alarms.extend(record.alarms);
-        alarms.retain(|(_, kind)| request.alarm() == AlarmType::None || *kind == request.alarm);
-        alarms
-    } else {
-        change(call, &request, &record.alarms)
-            .await?
-            .into_iter()
-            .collect()
-    };
+        // The type `None` selects all alarms.
+        if request.alarm() != AlarmType::None {
+            alarms.retain(|(_, kind)| *kind == request.alarm);
+        }
+    } else if let Some(changed) = change(call, &request, &record.alarms).await? {
+        alarms.insert(changed);
+    }
+
     let alarms = alarms
         .into_iter()
         .map(|(member_id, alarm)| pb::AlarmMember { member_id, alarm })
@@ -79,9 +79,13 @@ async fn change(
             .check(&call.admitted.caller.principal, user)
     })
     .await?;
+
     let alarm = (request.member_id, request.alarm);
     let activates = request.action() == AlarmAction::Activate;
-    if request.alarm() == AlarmType::None || !(activates || stored.contains(&alarm)) {
+    if request.alarm() == AlarmType::None {
+        return Ok(None);
+    }
+    if !activates && !stored.contains(&alarm) {
         return Ok(None);
     }
 
@@ -103,6 +107,8 @@ async fn change(
         // The change may have been stored.
         _ => errors::with_details(errors::timed_out(), &error.message),
     })?;
+
+    // Wait until the copies of the alarms on all nodes have expired.
     tokio::time::sleep(ALARM_DELAY).await;
     Ok(Some(alarm))
 }

@@ -143,13 +143,10 @@ impl WatchHub {
             .listen_for_lists(Box::new(move |prefix: &Bytes, revision| {
                 let Some(hub) = hub.upgrade() else { return };
                 let stored = hub.prefix.stored(prefix);
-                for feed in hub
-                    .feeds
-                    .lock()
-                    .values()
-                    .filter(|feed| feed.shards.keys.contains(&stored))
-                {
-                    feed.cache().announce_list(prefix, revision);
+                for feed in hub.feeds.lock().values() {
+                    if feed.shards.keys.contains(&stored) {
+                        feed.cache().announce_list(prefix, revision);
+                    }
                 }
             }));
     }
@@ -182,8 +179,10 @@ impl WatchHub {
     /// Returns when a feed has had no streams for [`LINGER`], or when its shards were split or merged.
     async fn wait_until_obsolete(&self, client: &Client, feed: &ShardFeed) {
         let mut used_at = Instant::now();
-        while used_at.elapsed() < LINGER && self.shards_of(client, &feed.shards.keys) == feed.shards
-        {
+        while used_at.elapsed() < LINGER {
+            if self.shards_of(client, &feed.shards.keys) != feed.shards {
+                return;
+            }
             sleep(CHECK_INTERVAL).await;
             if feed.cache().has_streams() {
                 used_at = Instant::now();
@@ -217,22 +216,25 @@ impl WatchHub {
     /// reserved memory.
     fn update<T>(&self, feed: &ShardFeed, change: impl FnOnce(&mut WatchCache) -> T) -> T {
         let mut cache = feed.cache();
-        let position = cache.position;
-        let size_bytes = cache.size_bytes;
+        let old_position = cache.position;
+        let old_bytes = cache.size_bytes;
         let result = change(&mut cache);
-        if cache.position > position {
+
+        if cache.position > old_position {
             *feed.advanced_at.lock() = Some(Instant::now());
             cache.wake_waiting();
         }
+
         let mut memory = self.memory.lock();
-        let total_bytes = memory.size_bytes() + cache.size_bytes - size_bytes;
+        let total_bytes = memory.size_bytes() + cache.size_bytes - old_bytes;
         memory.force_size(total_bytes);
         result
     }
 
     fn publish(&self, feed: &ShardFeed, new: RevisionEvents) {
         self.update(feed, |cache| cache.publish(new));
-        // All caches share one limit. The largest gives up its oldest revisions.
+
+        // All caches share one limit. The largest gives up the oldest sixteenth of its revisions.
         while self.memory.lock().size_bytes() > self.max_cache_bytes {
             let largest = self
                 .feeds
@@ -241,7 +243,9 @@ impl WatchHub {
                 .max_by_key(|feed| feed.cache().size_bytes)
                 .cloned();
             let shrink = |cache: &mut WatchCache| cache.shrink_to(cache.size_bytes / 16 * 15);
-            if largest.is_none_or(|largest| self.update(&largest, shrink).is_empty()) {
+            let Some(largest) = largest else { return };
+            let removed = self.update(&largest, shrink);
+            if removed.is_empty() {
                 return;
             }
         }
@@ -275,8 +279,9 @@ impl WatchHub {
 
     /// Converts a transaction, on another thread if it is large. Each subscription converts one at a time.
     async fn convert(&self, changes: Changes) -> Result<RevisionEvents> {
+        const CHANGE_OVERHEAD_BYTES: usize = 256;
         let prefix = self.prefix.clone();
-        let size_bytes = changes.size_bytes() + 256 * changes.changes.len();
+        let size_bytes = changes.size_bytes() + CHANGE_OVERHEAD_BYTES * changes.changes.len();
         let convert = move || RevisionEvents::from_changes(&prefix, changes).detached();
         if size_bytes <= LIGHT_WORK_BYTES {
             return Ok(convert());
@@ -320,10 +325,13 @@ impl WatchHub {
         let mut through = after;
         let began = Instant::now();
         let mut until = began + CATCH_UP_STEP;
-        while size_bytes < BATCH_BYTES
-            && revisions.len() < max_revisions
-            && (through == after || through < target)
-        {
+        loop {
+            let is_full = size_bytes >= BATCH_BYTES || revisions.len() >= max_revisions;
+            let has_reached_feed = through != after && through >= target;
+            if is_full || has_reached_feed {
+                break;
+            }
+
             let Ok(delivery) = timeout_at(until, changes.recv()).await else {
                 // Wait longer for the first result of a slow shard, but don't keep the permit for an unavailable one.
                 if through > after || !feed.is_live() || began.elapsed() >= CATCH_UP_TIMEOUT {
@@ -349,12 +357,12 @@ impl WatchHub {
             return Err(no_progress());
         }
 
-        let found = CaughtUp {
+        let caught_up = CaughtUp {
             revisions,
             size_bytes,
             through,
         };
-        Ok((found, permit))
+        Ok((caught_up, permit))
     }
 }
 

@@ -29,13 +29,9 @@ pub fn event_key(event: &Event) -> &[u8] {
 
 /// Estimates the memory for an event.
 pub fn event_bytes(event: &Event) -> usize {
-    size_of::<Event>()
-        + event
-            .kv
-            .iter()
-            .chain(&event.prev_kv)
-            .map(memory_bytes)
-            .sum::<usize>()
+    let current_bytes = event.kv.as_ref().map_or(0, memory_bytes);
+    let previous_bytes = event.prev_kv.as_ref().map_or(0, memory_bytes);
+    size_of::<Event>() + current_bytes + previous_bytes
 }
 
 /// Whether the key existed before the event, but its previous value has not been read.
@@ -62,10 +58,13 @@ impl RevisionEvents {
         }
     }
 
-    pub fn from_changes(prefix: &KeyPrefix, Changes { commit_ts, changes }: Changes) -> Self {
+    /// Converts a transaction from the changelog. It arrives without changes if it has too many.
+    pub fn from_changes(prefix: &KeyPrefix, transaction: Changes) -> Self {
+        let Changes { commit_ts, changes } = transaction;
         let is_omitted = changes.is_empty();
         let mut events = Vec::with_capacity(changes.len());
         for change in changes {
+            // `before` has the previous value of the key, and `replaced` has its metadata.
             let prev_kv = match (change.before, change.replaced) {
                 (BeforeImage::Absent | BeforeImage::NotRequested, _) => None,
                 // The put has created the key again, before the expired version was deleted.
@@ -86,12 +85,14 @@ impl RevisionEvents {
                 // An empty placeholder: see `lacks_previous`.
                 (BeforeImage::TooLarge | BeforeImage::Value(_), _) => Some(KeyValue::default()),
             };
+
             let kind = match (&change.value, &prev_kv) {
                 (Some(_), _) => EventType::Put,
                 (None, Some(_)) => EventType::Delete,
                 // kvorum's transactions can delete keys that don't exist.
                 (None, None) => continue,
             };
+
             let record = Record {
                 value: change.value.unwrap_or_default(),
                 commit_ts: change.original_ts.unwrap_or(commit_ts),

@@ -14,6 +14,12 @@ const MAX_EXAMINED_BYTES: usize = 256 * 1024 * 1024;
 /// prost's limit for nested messages.
 const MAX_DEPTH: usize = 100;
 
+// The numbers of the fields of `TxnRequest`.
+const SUCCESS_FIELD: u32 = 2;
+const FAILURE_FIELD: u32 = 3;
+/// The number of the field of `RequestOp` that contains a nested transaction.
+const NESTED_TXN_FIELD: u32 = 4;
+
 /// The work that a transaction has done, and the size of its response.
 #[derive(Clone, Copy, Debug)]
 pub struct TxnCost {
@@ -86,7 +92,10 @@ fn count_in_txn(txn: &[u8], depth: usize, count: &mut usize) -> Result<(), Statu
     }
 
     for_each_message(txn, |field, element| {
-        *count += usize::from(field <= 3);
+        // The fields up to `failure` contain the comparisons and the operations.
+        if field <= FAILURE_FIELD {
+            *count += 1;
+        }
         let advice = "split it into several transactions";
         check_budget(
             "operations in a transaction",
@@ -94,14 +103,15 @@ fn count_in_txn(txn: &[u8], depth: usize, count: &mut usize) -> Result<(), Statu
             MAX_TXN_OPERATIONS,
             advice,
         )?;
-        match field {
-            // `success` and `failure` contain operations, whose field 4 is `request_txn`.
-            2 | 3 => for_each_message(element, |field, nested| match field {
-                4 => count_in_txn(nested, depth + 2, count),
-                _ => Ok(()),
-            }),
-            _ => Ok(()),
+        if field != SUCCESS_FIELD && field != FAILURE_FIELD {
+            return Ok(());
         }
+
+        // A nested transaction is two messages deeper: the operation, and the transaction itself.
+        for_each_message(element, |field, nested| match field {
+            NESTED_TXN_FIELD => count_in_txn(nested, depth + 2, count),
+            _ => Ok(()),
+        })
     })
 }
 
@@ -114,11 +124,11 @@ fn for_each_message(
         match decode_key(&mut message).map_err(errors::malformed)? {
             (field, WireType::LengthDelimited) => {
                 let length = decode_varint(&mut message).map_err(errors::malformed)?;
-                let content = message.split_off(..usize::try_from(length).unwrap_or(usize::MAX));
-                visit(
-                    field,
-                    content.ok_or_else(|| errors::malformed("a field is incomplete"))?,
-                )?;
+                let length = usize::try_from(length).unwrap_or(usize::MAX);
+                let Some(content) = message.split_off(..length) else {
+                    return Err(errors::malformed("a field is incomplete"));
+                };
+                visit(field, content)?;
             }
             (field, kind) => {
                 skip_field(kind, field, &mut message, DecodeContext::default())

@@ -1,4 +1,5 @@
-//! One step of catching up, for the watchers of a group that are behind.
+//! One step of catching up: reads the next revisions from the changelog, for watchers that need older events than the
+//! node has in its cache.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use kvorum_types::{ErrorKind, Result};
 
 /// Revisions from the changelog. They count towards the memory of the caller.
 pub struct ReservedRevisions {
-    pub found: CaughtUp,
+    pub caught_up: CaughtUp,
     /// The memory for the revisions, and for one response with all of them. Without the second part, streams that each
     /// hold revisions could use up the caller's share, and none could send them.
     pub memory: Reservation,
@@ -34,19 +35,22 @@ pub async fn step(
             .hub
             .catch_up(&call.memory, &feed, &keys, after, max_revisions)
             .await;
-        if read
-            .as_ref()
-            .is_err_and(|error| error.kind == ErrorKind::Unavailable)
+
+        // The stream starts its next step at once, so wait here during an outage.
+        if let Err(error) = &read
+            && error.kind == ErrorKind::Unavailable
         {
             tokio::time::sleep(Backoff::REQUEST.steady_delay()).await;
         }
 
-        let (found, permit) = read?;
-        let needed_bytes = found.size_bytes + call.encoding_bytes(found.size_bytes);
+        let (caught_up, permit) = read?;
+        let needed_bytes = caught_up.size_bytes + call.encoding_bytes(caught_up.size_bytes);
         if memory.resize(needed_bytes).is_ok() {
-            return Ok(ReservedRevisions { found, memory });
+            return Ok(ReservedRevisions { caught_up, memory });
         }
-        drop((found, permit));
+
+        // The memory is not free. Give up the revisions and the permit, wait for the memory, and read again.
+        drop((caught_up, permit));
         memory.shrink_to(0);
         memory.grow_within(needed_bytes, MEMORY_TIMEOUT).await?;
     }

@@ -38,7 +38,8 @@ pub async fn find(
         revision == watcher.after || revision == watcher.after + 1
     };
 
-    // The key may have changed since the changelog's beginning, but that revision can be collected at any moment.
+    // Try the current state first. If the key has changed recently, its state at the changelog's beginning still helps,
+    // unless garbage collection has removed it.
     let now: Timestamp = call.client.timestamp().await?;
     for at in [now, timestamp(oldest)] {
         let record = match call.client.get_at(&key, at).await {
@@ -49,14 +50,14 @@ pub async fn find(
             continue;
         };
 
+        // A watcher that begins at the key's own revision must receive the event of that write.
         let kv = detached(&call.prefix().key_value(&key, record));
-        let written = RevisionEvents::new(
-            kv.mod_revision,
-            vec![Event {
-                kv: Some(kv),
-                ..Event::default()
-            }],
-        );
+        let revision = kv.mod_revision;
+        let put = Event {
+            kv: Some(kv),
+            ..Event::default()
+        };
+        let written = RevisionEvents::new(revision, vec![put]);
         let events = if written.revision > watcher.after {
             watcher.events(&written).collect()
         } else {

@@ -1,4 +1,7 @@
 //! The watchers of one stream, grouped by their feeds.
+//!
+//! A *feed* is the node's subscription to the changelog of some shards. It *retires* when these shards are split or
+//! merged, and its watchers then move to new feeds. A watcher is *behind* if it needs older events than its feed has.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -48,7 +51,8 @@ impl StreamWatchers {
     }
 
     pub fn get(&self, id: i64) -> Option<&EtcdWatcher> {
-        self.groups.get(self.feed_of.get(&id)?)?.by_id.get(&id)
+        let feed = self.feed_of.get(&id)?;
+        self.groups.get(feed)?.by_id.get(&id)
     }
 
     pub fn get_mut(&mut self, id: i64) -> Option<&mut EtcdWatcher> {
@@ -105,6 +109,8 @@ impl StreamWatchers {
             }
             !group.by_id.is_empty()
         });
+
+        // The watchers of retired feeds join the feeds of the current shards.
         for (watchers, position) in moved {
             let now = position.max(self.hub.newest_seen());
             for (id, watcher) in watchers {

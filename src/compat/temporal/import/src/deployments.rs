@@ -1,4 +1,4 @@
-//! Reads worker deployments.
+//! Reads the worker deployments of the *source*, which is the Temporal server.
 
 use crate::report::{CopyError, CopyResult, ImportedNamespace};
 use crate::schedules::wall_time_ms;
@@ -14,18 +14,22 @@ pub async fn read_deployments(
     skipped: &mut ImportedNamespace,
 ) -> CopyResult<Vec<DeploymentRequest>> {
     const KIND: &str = "worker deployment";
+
+    // Forget the obstacles that an earlier call has found.
     skipped.obstacles.retain(|finding| finding.kind != KIND);
     let mut requests = Vec::new();
     for name in skipped.deployment_names(source).await? {
         match read_deployment(source, &name, &mut existing).await {
-            Ok(request) => requests.extend(request),
+            Ok(Some(request)) => requests.push(request),
+            Ok(None) => {}
             Err(error) => skipped.refuse(KIND, &name, &error.into_reason()?),
         }
     }
     Ok(requests)
 }
 
-/// Also applies the request to `trial`. Returns `None` if the deployment has been deleted.
+/// Returns the request that imports a deployment, or `None` if it has been deleted. Applies the request to `trial`, a copy
+/// of the namespace's deployments, to find out whether it would succeed.
 #[expect(deprecated, reason = "older servers only name a version as text")]
 async fn read_deployment(
     source: &TemporalSource,

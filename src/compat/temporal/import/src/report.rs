@@ -94,8 +94,9 @@ impl From<Error> for CopyError {
 /// Outside of a single workflow or schedule, every error is fatal.
 impl From<CopyError> for Error {
     fn from(error: CopyError) -> Self {
-        error
-            .into_reason()
-            .map_or_else(|error| error, Self::invalid)
+        match error.into_reason() {
+            Ok(reason) => Self::invalid(reason),
+            Err(fatal) => fatal,
+        }
     }
 }

@@ -51,11 +51,14 @@ impl Feature for WorkflowFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
         let namespaces = Arc::<NamespaceCache>::default();
         let metrics = Arc::<WorkflowMetrics>::default();
-        let shared = (namespaces.clone(), metrics.clone());
         let limits = Arc::<EngineLimits>::default();
+
+        // The host creates an engine for each shard that this node leads. They share the cache, the metrics and the limits.
+        let shared_namespaces = namespaces.clone();
+        let shared_metrics = metrics.clone();
         let create = move |driver, client| {
-            let router = EngineRouter::with_cache(client, shared.0.clone());
-            WorkflowEngine::new(driver, router, shared.1.clone(), limits.clone())
+            let router = EngineRouter::with_cache(client, shared_namespaces.clone());
+            WorkflowEngine::new(driver, router, shared_metrics.clone(), limits.clone())
         };
         Self {
             namespaces,
@@ -108,14 +111,14 @@ impl Feature for WorkflowFeature {
         commit: &'a v1::CommitRequest,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let mut operations = commit.workflow_operations.iter();
-            operations.try_for_each(|operation| {
+            for operation in &commit.workflow_operations {
                 check.named(
                     AccessLevel::Write,
                     GrantScope::Namespace,
                     &operation.namespace,
-                )
-            })
+                )?;
+            }
+            Ok(())
         })
     }
 

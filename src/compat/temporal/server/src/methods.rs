@@ -20,6 +20,7 @@ use kvorum_types::{Error, ErrorKind};
 
 /// The largest message that gRPC libraries accept.
 const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
+/// After a read or a poll that takes longer, the caller's permission is checked again.
 const MAX_PERMISSION_AGE: Duration = Duration::from_millis(100);
 
 pub struct TemporalMethod {
@@ -51,6 +52,7 @@ impl IntoFrame for Encoded {
     }
 }
 
+// Each line has the name of a method, the `NamespaceAccess` that its caller needs, and its handler.
 macro_rules! methods {
     ($($service:literal { $($name:literal $access:ident $handler:path;)* })*) => {
         &[$($(TemporalMethod {
@@ -250,6 +252,7 @@ async fn audited(
     call: &TemporalCall,
     run: impl Future<Output = ApiResult<Bytes>>,
 ) -> ApiResult<Bytes> {
+    // The audit log works with kvorum's own errors. Keep the API's error for the caller.
     let mut failure: Option<ApiError> = None;
     let run = async {
         run.await.map_err(|error| {
@@ -258,7 +261,9 @@ async fn audited(
             } else {
                 ErrorKind::Invalid
             };
-            Error::new(kind, &failure.insert(error).message)
+            let logged = Error::new(kind, &error.message);
+            failure = Some(error);
+            logged
         })
     };
     let caller = &call.admitted.caller;

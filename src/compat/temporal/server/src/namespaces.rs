@@ -24,7 +24,8 @@ struct CachedNamespace {
 pub struct NamespaceCache(Mutex<HashMap<String, CachedNamespace>>);
 
 impl NamespaceCache {
-    /// Returns a namespace, and whether the caller must read it again. The others keep using the previous settings.
+    /// Returns a namespace, and whether the caller must read it again. Only one caller is told so. Until its read ends, other
+    /// callers keep using the cached settings.
     pub fn get(&self, name: &str) -> Option<(Arc<Namespace>, bool)> {
         let mut all = self.0.lock();
         let cached = all.get_mut(name)?;
@@ -38,19 +39,18 @@ impl NamespaceCache {
     pub fn insert(&self, name: &str, namespace: Arc<Namespace>, requested_at: Instant) {
         let mut all = self.0.lock();
         // The reply to an earlier read may arrive late.
-        if all
-            .get(name)
-            .is_none_or(|cached| cached.requested_at <= requested_at)
+        if let Some(cached) = all.get(name)
+            && cached.requested_at > requested_at
         {
-            all.insert(
-                name.to_owned(),
-                CachedNamespace {
-                    namespace,
-                    requested_at,
-                    read_at: Instant::now(),
-                },
-            );
+            return;
         }
+
+        let cached = CachedNamespace {
+            namespace,
+            requested_at,
+            read_at: Instant::now(),
+        };
+        all.insert(name.to_owned(), cached);
     }
 
     /// Lets this node see a change of a namespace immediately.

@@ -46,9 +46,14 @@ impl Searchable for WorkflowExecutionInfo {
         let time = |time: Option<Timestamp>| {
             time.map(|time| AttributeValue::nanoseconds(time.seconds, time.nanos))
         };
+
+        // An open run doesn't have these attributes.
         let once_closed = |number: i64| {
-            self.close_time
-                .map(|_| AttributeValue::Integer(number.into()))
+            if self.close_time.is_some() {
+                Some(AttributeValue::Integer(number.into()))
+            } else {
+                None
+            }
         };
         let value = match name {
             "WorkflowId" => workflow_id(&self.execution),

@@ -21,6 +21,7 @@ pub(crate) enum ListFilter {
     And(Vec<Self>),
     Or(Vec<Self>),
     Not(Box<Self>),
+    /// A comparison of one attribute, such as `A > 1`.
     Test(AttributePredicate),
 }
 
@@ -133,16 +134,18 @@ impl ListFilter {
     /// If the filter restricts the attribute to a fixed set of strings, returns those strings.
     pub(crate) fn required_values(&self, name: &str) -> Option<Vec<&str>> {
         match self {
+            // Each part alone restricts the attribute, so take the smallest set.
             Self::And(parts) => parts
                 .iter()
                 .filter_map(|part| part.required_values(name))
                 .min_by_key(Vec::len),
             Self::Or(parts) => {
-                let lists: Option<Vec<_>> = parts
-                    .iter()
-                    .map(|part| part.required_values(name))
-                    .collect();
-                lists.map(|lists| lists.concat())
+                // Every part must restrict the attribute.
+                let mut values = Vec::new();
+                for part in parts {
+                    values.extend(part.required_values(name)?);
+                }
+                Some(values)
             }
             Self::Test(test)
                 if test.name == name
@@ -197,33 +200,41 @@ impl AttributePredicate {
 
     /// Returns whether the comparison is true for one value of the attribute.
     pub(crate) fn accepts(&self, value: &AttributeValue) -> bool {
-        let is = |index: usize, expected: fn(Ordering) -> bool| {
-            self.operands
-                .get(index)
-                .and_then(|operand| value.compare(operand))
-                .is_some_and(expected)
+        // Compares the value with the operand at an index.
+        let compares = |index: usize, is_expected: fn(Ordering) -> bool| {
+            let Some(operand) = self.operands.get(index) else {
+                return false;
+            };
+            value.compare(operand).is_some_and(is_expected)
         };
-        let strings = as_str(value).zip(self.operands.first().and_then(as_str));
         match self.operator {
+            // A text matches if it contains one of the words.
             QueryOperator::Equal if self.value_type == Text => {
-                strings.is_some_and(|(text, wanted)| {
-                    let present: BTreeSet<String> = words(text).collect();
-                    words(wanted).any(|word| present.contains(&word))
-                })
+                let Some((text, wanted)) = self.with_first_operand(value) else {
+                    return false;
+                };
+                let present: BTreeSet<String> = words(text).collect();
+                words(wanted).any(|word| present.contains(&word))
             }
             QueryOperator::Equal | QueryOperator::In => {
-                (0..self.operands.len()).any(|index| is(index, Ordering::is_eq))
+                (0..self.operands.len()).any(|index| compares(index, Ordering::is_eq))
             }
-            QueryOperator::Less => is(0, Ordering::is_lt),
-            QueryOperator::LessOrEqual => is(0, Ordering::is_le),
-            QueryOperator::Greater => is(0, Ordering::is_gt),
-            QueryOperator::GreaterOrEqual => is(0, Ordering::is_ge),
-            QueryOperator::Between => is(0, Ordering::is_ge) && is(1, Ordering::is_le),
-            QueryOperator::StartsWith => {
-                strings.is_some_and(|(text, prefix)| text.starts_with(prefix))
-            }
+            QueryOperator::Less => compares(0, Ordering::is_lt),
+            QueryOperator::LessOrEqual => compares(0, Ordering::is_le),
+            QueryOperator::Greater => compares(0, Ordering::is_gt),
+            QueryOperator::GreaterOrEqual => compares(0, Ordering::is_ge),
+            QueryOperator::Between => compares(0, Ordering::is_ge) && compares(1, Ordering::is_le),
+            QueryOperator::StartsWith => self
+                .with_first_operand(value)
+                .is_some_and(|(text, prefix)| text.starts_with(prefix)),
             QueryOperator::Like | QueryOperator::IsNull => false,
         }
+    }
+
+    /// Returns a value and the first operand, if both are strings.
+    fn with_first_operand<'a>(&'a self, value: &'a AttributeValue) -> Option<(&'a str, &'a str)> {
+        let operand = self.operands.first()?;
+        Some((as_str(value)?, as_str(operand)?))
     }
 }
 
@@ -252,6 +263,7 @@ fn operand(
         )),
         (literal, _) if name == EXECUTION_STATUS => status_operand(&literal),
         (QueryLiteral::String(text), _) if name == "ExecutionDuration" => {
+            // A duration is written in nanoseconds, with units, or as on a clock.
             let ns = text
                 .parse()
                 .ok()

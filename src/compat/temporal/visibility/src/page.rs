@@ -45,9 +45,9 @@ impl ListPage {
 
         // Drop the last entry until the page fits, but always keep one.
         while self.is_overfull()
-            && let Some(position) = self.entries.keys().nth_back(1)
+            && let Some(second_to_last) = self.entries.keys().nth_back(1)
         {
-            self.end_at(position.clone());
+            self.end_at(second_to_last.clone());
         }
     }
 
@@ -57,10 +57,8 @@ impl ListPage {
 
     /// Leaves everything after a position to the next page.
     pub fn end_at(&mut self, position: Bytes) {
-        while let Some(entry) = self
-            .entries
-            .last_entry()
-            .filter(|entry| *entry.key() > position)
+        while let Some(entry) = self.entries.last_entry()
+            && *entry.key() > position
         {
             self.size_bytes -= entry.remove().len();
         }

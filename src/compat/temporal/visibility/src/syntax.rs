@@ -1,4 +1,4 @@
-//! Parses a query into a tree. The meaning of names and values is not checked here.
+//! Parses a query into a tree, with the parser combinators of `winnow`. The meaning of names and values is not checked here.
 //!
 //! ```text
 //! query        [disjunction] [GROUP BY name, ...] [ORDER BY name [ASC | DESC], ...]
@@ -87,14 +87,20 @@ pub(crate) fn parse(text: &str) -> Result<QuerySyntax, String> {
 fn query(input: &mut &str) -> SyntaxResult<QuerySyntax> {
     let group_by = || (keyword("group"), keyword("by"));
     let order_by = || (keyword("order"), keyword("by"));
+
+    // There is no condition if the query begins with one of the clauses.
+    let no_clause = not(alt((group_by(), order_by())));
     let condition = |input: &mut &str| disjunction(input, 0);
-    let condition =
-        opt(preceded(not(alt((group_by(), order_by()))), condition)).parse_next(input)?;
+    let condition = opt(preceded(no_clause, condition)).parse_next(input)?;
+
     let group_by =
         opt(preceded(group_by(), separated(1.., name, symbol(",")))).parse_next(input)?;
+
+    // `ORDER BY` is only parsed so that it can be refused with a clear error.
     let sort_key = (name, opt(alt((keyword("asc"), keyword("desc")))));
     let order: Option<()> =
         opt(preceded(order_by(), separated(1.., sort_key, symbol(",")))).parse_next(input)?;
+
     Ok(QuerySyntax {
         condition,
         group_by: group_by.unwrap_or_default(),
@@ -126,6 +132,7 @@ fn factor(input: &mut &str, depth: usize) -> SyntaxResult<ConditionSyntax> {
         return cut_err(terminated(inner, symbol(")"))).parse_next(input);
     }
 
+    // After a name, only a comparison can follow. `cut_err` reports an error here, instead of trying other rules.
     let name = name(input)?;
     let (is_negated, (operator, operands)) = cut_err(alt((
         null_test,
@@ -165,10 +172,8 @@ fn symbolic_comparison(input: &mut &str) -> SyntaxResult<(bool, OperatorSyntax)>
         symbol(">").value((false, QueryOperator::Greater)),
     ))
     .parse_next(input)?;
-    Ok((
-        is_negated,
-        (operator, vec![cut_err(operand).parse_next(input)?]),
-    ))
+    let value = cut_err(operand).parse_next(input)?;
+    Ok((is_negated, (operator, vec![value])))
 }
 
 fn named_comparison(input: &mut &str) -> SyntaxResult<OperatorSyntax> {

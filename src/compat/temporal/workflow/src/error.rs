@@ -45,14 +45,13 @@ macro_rules! require {
     };
 }
 
+/// Converts the error `NotFound` to `None`.
 pub fn ignore_not_found<T>(result: ApiResult<T>) -> ApiResult<Option<T>> {
-    result.map(Some).or_else(|error| {
-        if error.code == ApiCode::NotFound {
-            Ok(None)
-        } else {
-            Err(error)
-        }
-    })
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if error.code == ApiCode::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 impl ApiError {

@@ -57,10 +57,12 @@ impl ExecutionKind {
 
     /// Splits a stored id into its kind and the id that clients use.
     pub fn split(stored_id: &str) -> (Self, &str) {
-        [Self::Activity, Self::NexusOperation]
-            .into_iter()
-            .find_map(|kind| Some((kind, stored_id.strip_prefix(kind.prefix())?)))
-            .unwrap_or((Self::Workflow, stored_id))
+        for kind in [Self::Activity, Self::NexusOperation] {
+            if let Some(id) = stored_id.strip_prefix(kind.prefix()) {
+                return (kind, id);
+            }
+        }
+        (Self::Workflow, stored_id)
     }
 }
 
@@ -95,6 +97,7 @@ impl ObjectName {
 
     /// The inverse of [`key`](Self::key).
     pub fn from_key(key: &[u8]) -> Result<Self> {
+        // The namespace follows the keyspace, the partition and the kind of row.
         let text = key.get(3..).and_then(|text| str::from_utf8(text).ok());
         let parts = text.and_then(|text| text.split_once('\0'));
         let (namespace, id) = parts
@@ -179,6 +182,6 @@ pub fn namespace_key(namespace: &str) -> Bytes {
 
 /// Returns the run id at the end of a workflow's listing key.
 pub fn listed_run_id<'k>(name: &ObjectName, key: &'k [u8]) -> &'k [u8] {
-    key.get(name.listing_key("", false, 0).len()..)
-        .unwrap_or_default()
+    let prefix_bytes = name.listing_key("", false, 0).len();
+    key.get(prefix_bytes..).unwrap_or_default()
 }

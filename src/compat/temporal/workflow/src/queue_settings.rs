@@ -24,7 +24,10 @@ pub struct QueueSettings(BTreeMap<String, BTreeMap<i32, Proto<TaskQueueConfig>>>
 
 /// An unspecified type stands for workflow tasks.
 fn type_number(kind: TaskQueueType) -> i32 {
-    kind.max(TaskQueueType::Workflow).into()
+    match kind {
+        TaskQueueType::Unspecified => TaskQueueType::Workflow.into(),
+        kind => kind.into(),
+    }
 }
 
 fn rate_in(config: &TaskQueueConfig) -> Option<f64> {
@@ -52,10 +55,8 @@ impl QueueSettings {
     /// Applies a request that [`check_queue_update`] has accepted. After an error, discard the settings.
     pub fn update(&mut self, request: &UpdateTaskQueueConfigRequest, now_ms: u64) -> ApiResult<()> {
         let types = self.0.entry(request.task_queue.clone()).or_default();
-        let config = &mut types
-            .entry(type_number(request.task_queue_type()))
-            .or_default()
-            .0;
+        let kind = type_number(request.task_queue_type());
+        let Proto(config) = types.entry(kind).or_default();
         if let Some(update) = &request.update_queue_rate_limit {
             let metadata = ConfigMetadata {
                 reason: update.reason.clone(),
@@ -127,17 +128,13 @@ pub fn check_queue_update(request: &UpdateTaskQueueConfigRequest) -> ApiResult<(
         }
     }
 
-    if request
-        .update_fairness_key_rate_limit_default
-        .as_ref()
-        .is_some_and(|update| update.rate_limit.is_some())
+    if let Some(update) = &request.update_fairness_key_rate_limit_default
+        && update.rate_limit.is_some()
     {
         return Err(ApiError::unimplemented("rate limits for fairness keys"));
     }
-    if request
-        .update_queue_concurrency_limit
-        .as_ref()
-        .is_some_and(|update| update.concurrency_limit.is_some())
+    if let Some(update) = &request.update_queue_concurrency_limit
+        && update.concurrency_limit.is_some()
     {
         return Err(ApiError::unimplemented(
             "concurrency limits for task queues",

@@ -45,9 +45,9 @@ impl WorkerToken {
         require!(!token.is_empty(), "Task token not set on request.")?;
         let token: Self =
             codec::decode_message(token, "the task token").map_err(|_| malformed())?;
-        checks::id("WorkflowId", token.workflow.public_id())
-            .and(checks::run_id(&token.run_id))
-            .map_err(|_| malformed())?;
+        checks::id("WorkflowId", token.workflow.public_id()).map_err(|_| malformed())?;
+        checks::run_id(&token.run_id).map_err(|_| malformed())?;
+
         let is_same = namespace.is_empty() || namespace == token.workflow.namespace;
         require!(
             is_same,

@@ -1,6 +1,13 @@
 //! Turns revisions into the responses of a stream's watchers, and sends progress notifications.
 //!
-//! An entry of the outbox is replaced with its next stage at the *front*, so each watcher's events stay in order.
+//! The *outbox* is the stream's queue of responses, and of the work that produces them. An entry is replaced with its next
+//! stage at the front of this queue, so each watcher's events stay in order:
+//!
+//! ```text
+//! take_from_feeds ──▶ Events ── select_events ──▶ Unsent ── send ──▶ Response
+//! ```
+//!
+//! A *feed* is the node's subscription to some shards, and a *group* consists of the stream's watchers at one feed.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -99,7 +106,7 @@ impl WatchStream {
         // Get the memory for the response. A step of catching up may have reserved more than it needs.
         if let Some(PendingResponse::EndOfStep { reserved, .. }) = self.outbox.back_mut() {
             let reserved_bytes = reserved.memory.size_bytes();
-            let spare_bytes = reserved_bytes.saturating_sub(reserved.found.size_bytes);
+            let spare_bytes = reserved_bytes.saturating_sub(reserved.caught_up.size_bytes);
             self.call
                 .add_response_memory(reserved.memory.split_off(spare_bytes));
         }

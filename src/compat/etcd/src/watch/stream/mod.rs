@@ -242,7 +242,7 @@ impl WatchStream {
                     feed,
                     watchers,
                     reserved,
-                } => self.end_step(feed, &watchers, reserved.found.through),
+                } => self.end_step(feed, &watchers, reserved.caught_up.through),
                 PendingResponse::Truncated { id, oldest } => {
                     self.skip_truncated(id, oldest).await?
                 }

@@ -1,4 +1,5 @@
-//! Lets the watchers catch up that are behind the cache of their feed. A stream runs one step at a time:
+//! Catching up, for watchers that need older events than their *feed*, the node's subscription to the changelog, has in
+//! its cache. Each *step* reads one batch of revisions. A stream runs one step at a time:
 //!
 //! ```text
 //! start_step ──▶ a task reads the changelog ──▶ finish_step ──▶ the events are sent ──▶ end_step
@@ -23,7 +24,7 @@ use crate::watch::watcher::UnsentEvents;
 use kvorum_types::ErrorKind;
 
 impl WatchStream {
-    /// Lets the group catch up that is furthest behind, unless its shards are unavailable.
+    /// Starts a step for the group of watchers that is furthest behind. Skips groups whose shards are unavailable.
     pub(super) fn start_step(&mut self) {
         if self.step.is_some() {
             return;
@@ -71,7 +72,8 @@ impl WatchStream {
         let failing_since = self.failing_since.take().unwrap_or_else(Instant::now);
         match result {
             Ok(reserved) => {
-                let entries = distribute(group, &reserved.found.revisions, Some(&step.watchers));
+                let entries =
+                    distribute(group, &reserved.caught_up.revisions, Some(&step.watchers));
                 self.outbox.extend(entries);
                 self.outbox.push_back(PendingResponse::EndOfStep {
                     feed: step.feed,

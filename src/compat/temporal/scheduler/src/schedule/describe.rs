@@ -28,7 +28,7 @@ impl ScheduleRecord {
             buffer_dropped: self.counters.dropped,
             state_size_bytes: kvorum_types::codec::encode(self).len() as i64,
             buffer_size: (self.waiting.len() + self.starting.len()) as i64,
-            running_workflows: Vec::from_iter(self.tracked_run()),
+            running_workflows: self.tracked_run().into_iter().collect(),
             recent_actions: self.latest_actions(DESCRIBED_ACTIONS),
             future_action_times: self.future_times(now_ms, DESCRIBED_ACTIONS),
             create_time: timestamp(self.created_ms),

@@ -1,5 +1,8 @@
 //! Imports a schedule from the description that another server gives. The schedule is *held* until it is released: it
 //! starts nothing, and rejects changes.
+//!
+//! An *action* is one start of the schedule's workflow. Its *nominal* time comes from the specification, and its *due* time
+//! adds the jitter. Temporal calls an action *buffered* while it waits for the running workflow.
 
 use super::effects::{MAX_RECENT_ACTIONS, ScheduledRunProgress};
 use super::record::{
@@ -45,8 +48,11 @@ impl ScheduleRecord {
             skipped: info.overlap_skipped,
             dropped: info.buffer_dropped,
         };
+
+        // The original has handled all times before its next action.
         if let Some(next) = info.future_action_times.first() {
-            record.handled_until_ms = record.nominal_ms(unix_ms(&Some(*next))).saturating_sub(1);
+            let next_due_ms = unix_ms(&Some(*next));
+            record.handled_until_ms = record.nominal_ms(next_due_ms).saturating_sub(1);
         }
 
         let older = info.recent_actions.len().saturating_sub(MAX_RECENT_ACTIONS);
@@ -60,10 +66,8 @@ impl ScheduleRecord {
             .running_workflows
             .pop()
             .map(|run| TrackedWorkflow::new(run.workflow_id, run.run_id));
-        record.restore_buffer(
-            usize::try_from(info.buffer_size).unwrap_or(0),
-            previous_closed_ms,
-        )?;
+        let buffered = usize::try_from(info.buffer_size).unwrap_or(0);
+        record.restore_buffer(buffered, previous_closed_ms)?;
 
         // The original has already asked its running workflow to make way for the buffered starts.
         record.finish_stop();
@@ -72,10 +76,10 @@ impl ScheduleRecord {
 
     /// Removes the other server's jitter from a time. Jitter never reaches the next nominal time.
     fn nominal_ms(&self, due_ms: u64) -> u64 {
+        let max_jitter_ms = duration_ms(&self.definition.spec.jitter);
         let compiled_spec = self.compiled_spec();
-        let times = compiled_spec
-            .after(due_ms.saturating_sub(duration_ms(&self.definition.spec.jitter) + 1));
-        times
+        compiled_spec
+            .after(due_ms.saturating_sub(max_jitter_ms + 1))
             .map(|time| time.nominal_ms)
             .take_while(|ms| *ms <= due_ms)
             .last()
@@ -90,27 +94,7 @@ impl ScheduleRecord {
             "it has {count} buffered starts, over the limit of {MAX_WAITING_ACTIONS}"
         )?;
         let policy = self.definition.policies.overlap_policy();
-        let running = self.tracked_run();
-
-        // `BufferOne` has skipped the times that were due while an action waited for the previous workflow.
-        let skipped_ms = if policy == BufferOne {
-            previous_closed_ms.unwrap_or(u64::MAX)
-        } else {
-            0
-        };
-
-        // Find the last time that was handled before the buffered starts.
-        let mut last_ms = self.created_ms;
-        for action in &self.recent_actions {
-            let waited_until_ms = unix_ms(&action.actual_time).min(skipped_ms);
-            last_ms = last_ms
-                .max(waited_until_ms)
-                .max(unix_ms(&action.schedule_time));
-            // Actions after that of the running workflow have bypassed the buffer.
-            if action.start_workflow_result == running {
-                break;
-            }
-        }
+        let last_ms = self.last_unbuffered_ms(previous_closed_ms);
 
         // The policy limits how many of the following times can be in the buffer.
         let capacity = match policy {
@@ -144,6 +128,29 @@ impl ScheduleRecord {
             });
         }
         Ok(())
+    }
+
+    /// Returns the last time that was handled before the buffered starts.
+    fn last_unbuffered_ms(&self, previous_closed_ms: Option<u64>) -> u64 {
+        let running = self.tracked_run();
+        let skips_while_waiting = self.definition.policies.overlap_policy() == BufferOne;
+        let mut last_ms = self.created_ms;
+        for action in &self.recent_actions {
+            last_ms = last_ms.max(unix_ms(&action.schedule_time));
+
+            // `BufferOne` has skipped the times that were due while this action waited for the previous workflow.
+            if skips_while_waiting {
+                let started_ms = unix_ms(&action.actual_time);
+                let waited_until_ms = started_ms.min(previous_closed_ms.unwrap_or(u64::MAX));
+                last_ms = last_ms.max(waited_until_ms);
+            }
+
+            // Actions after that of the running workflow have bypassed the buffer.
+            if action.start_workflow_result == running {
+                break;
+            }
+        }
+        last_ms
     }
 
     /// Adds what has become of one of the schedule's workflows. Call this from the oldest to the latest.

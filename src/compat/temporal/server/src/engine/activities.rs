@@ -19,23 +19,21 @@ impl WorkflowEngine {
         name: &ObjectName,
         control: &ActivityControl,
     ) -> ApiResult<ActivityOptions> {
-        match self
-            .change(name, |transition| transition.control_activities(control))
-            .await
-        {
-            Ok((options, _)) => Ok(options),
-            Err(error)
-                if error.code == ApiCode::NotFound && name.kind() == ExecutionKind::Activity =>
-            {
-                // A standalone activity that has closed is refused because of its state.
-                let run = self.find_run(name, &control.run_id).await?.run;
-                if run.is_running() {
-                    return Err(error);
-                }
-                Err(control.action.refusal(&format!("{:?}", run.status())))
-            }
-            Err(error) => Err(self.explain(name, &control.run_id, error).await),
+        let change = self.change(name, |transition| transition.control_activities(control));
+        let error = match change.await {
+            Ok((options, _)) => return Ok(options),
+            Err(error) => error,
+        };
+        if error.code != ApiCode::NotFound || name.kind() != ExecutionKind::Activity {
+            return Err(self.explain(name, &control.run_id, error).await);
         }
+
+        // A standalone activity that has closed is refused because of its state.
+        let run = self.find_run(name, &control.run_id).await?.run;
+        if run.is_running() {
+            return Err(error);
+        }
+        Err(control.action.refusal(&format!("{:?}", run.status())))
     }
 
     /// With a token, first waits for a change. The response is empty if there is none before the time limit.
@@ -52,18 +50,26 @@ impl WorkflowEngine {
                 !run_id.is_empty(),
                 "run id is required when long poll token is provided"
             )?;
-            let invalid = || ApiError::invalid("invalid long poll token");
-            let (id, seen): (String, u64) =
-                codec::decode_message(token, "the token").map_err(|_| invalid())?;
-            require!(id == *run_id, "long poll token does not match execution")?;
-            let mut changes = self.waiters.subscribe(workflow_key(name), false);
-            while self.find_run(name, run_id).await?.run.transitions == seen {
+
+            // The token names a run, and the number of its transitions that the caller has seen.
+            let (token_run_id, seen_transitions): (String, u64) =
+                codec::decode_message(token, "the token")
+                    .map_err(|_| ApiError::invalid("invalid long poll token"))?;
+            require!(
+                token_run_id == *run_id,
+                "long poll token does not match execution"
+            )?;
+
+            let only_close = false;
+            let mut changes = self.waiters.subscribe(workflow_key(name), only_close);
+            while self.find_run(name, run_id).await?.run.transitions == seen_transitions {
                 if changes.next(limit).await?.is_empty() {
                     return Ok(Description::default());
                 }
             }
         }
 
+        // Only the latest run has state outside of its history.
         let (mut description, mut run) = self
             .change(name, |transition| {
                 Ok(transition.workflow().describe_standalone_activity())
@@ -119,20 +125,18 @@ impl WorkflowEngine {
         run_id: &str,
         limit: &WaitDeadline,
     ) -> ApiResult<PollActivityExecutionResponse> {
-        let mut changes = self.waiters.subscribe(workflow_key(name), true);
+        let only_close = true;
+        let mut changes = self.waiters.subscribe(workflow_key(name), only_close);
         let run = self.find_run(name, run_id).await?;
         let run_id = run.run.id.clone();
-        let mut description = Description::default();
-        let Some(event) = self
-            .wait_for_close(run, &mut changes, limit)
-            .await?
-            .events
-            .pop()
-        else {
+        let mut history = self.wait_for_close(run, &mut changes, limit).await?;
+        let Some(close_event) = history.events.pop() else {
             return Ok(PollActivityExecutionResponse::default());
         };
 
-        add_to_description(&mut description, event)?;
+        // The outcome of a cancelled or terminated activity is not in the last event.
+        let mut description = Description::default();
+        add_to_description(&mut description, close_event)?;
         if description.outcome.is_none() {
             let run = self.find_run(name, &run_id).await?;
             self.complete_description(&run, &mut description).await?;

@@ -1,5 +1,8 @@
 //! Publishes the changes of workflows in the changelog.
 //!
+//! A *listing row* describes one run in the lists of its namespace. A *mark* tells the index of these lists that some rows
+//! have changed.
+//!
 //! If a namespace has a changelog prefix, each run has a user key `PREFIX WORKFLOW-ID / RUN-ID`. The transaction that
 //! changes the run's listing row also writes this key. So subscribers, consumers and indexes need nothing new.
 
@@ -25,9 +28,8 @@ impl WorkflowEngine {
         name: &ObjectName,
         writes: &mut Vec<TxnWrite>,
     ) -> ApiResult<()> {
-        let is_listing =
-            |write: &&TxnWrite| matches!(write.key()[..], [SAGA, _, WORKFLOW_LISTING, ..]);
-        if !mark_buckets(writes) {
+        let has_listing_rows = mark_buckets(writes);
+        if !has_listing_rows {
             return Ok(());
         }
         self.unindexed_changes[usize::from(name.partition())].fetch_add(1, Ordering::Relaxed);
@@ -37,17 +39,24 @@ impl WorkflowEngine {
 
         // The remaining workflows of a deleted namespace must still be able to close.
         let namespace = ignore_not_found(self.router.namespace(&name.namespace).await)?;
-        let prefix = namespace
-            .as_ref()
-            .and_then(|namespace| namespace.data.get(CHANGELOG_PREFIX));
-        let Some(prefix) = prefix.filter(|prefix| !prefix.is_empty()) else {
+        let Some(namespace) = namespace else {
             return Ok(());
+        };
+        let prefix = match namespace.data.get(CHANGELOG_PREFIX) {
+            Some(prefix) if !prefix.is_empty() => prefix,
+            _ => return Ok(()),
         };
 
         // With a user key, the transaction spans several shards.
         unshare_marks(writes, &name.id);
+
+        // The new value of each user key, or `None` if it is deleted.
         let mut summaries = BTreeMap::new();
-        for write in writes.iter().filter(is_listing) {
+        for write in writes.iter() {
+            let is_listing = matches!(write.key()[..], [SAGA, _, WORKFLOW_LISTING, ..]);
+            if !is_listing {
+                continue;
+            }
             let key = [
                 prefix.as_bytes(),
                 name.id.as_bytes(),

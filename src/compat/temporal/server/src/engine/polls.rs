@@ -13,10 +13,11 @@ use kvorum_temporal_workflow::namespace::Namespace;
 use kvorum_temporal_workflow::{ApiResult, ObjectName};
 use kvorum_types::codec::keyspace::SAGA_PARTITIONS;
 
+/// The kinds of queues that can have a rate limit.
 const LIMITED_KINDS: [QueueKind; 2] = [QueueKind::Activity, QueueKind::Nexus];
 
 impl WorkflowEngine {
-    /// Returns the key of the queue.
+    /// Remembers the worker of a poll, and updates the queue's rate limit. Returns the key of the queue.
     async fn record_poll(&self, poll: &TaskPoll) -> ApiResult<String> {
         let key = key_of(&poll.queue);
         self.workers.record(&key, poll);
@@ -44,11 +45,10 @@ impl WorkflowEngine {
     /// Reads the settings of a namespace, and applies its rate limits to the polls that are already waiting.
     pub(super) async fn refresh_namespace(&self, name: &str) -> ApiResult<()> {
         let namespace = self.router.current_namespace(name).await?;
-        for queue in LIMITED_KINDS
-            .into_iter()
-            .flat_map(|kind| self.workers.queues(name, kind))
-        {
-            self.update_limit(&key_of(&queue), &queue, &namespace);
+        for kind in LIMITED_KINDS {
+            for queue in self.workers.queues(name, kind) {
+                self.update_limit(&key_of(&queue), &queue, &namespace);
+            }
         }
         Ok(())
     }
@@ -65,6 +65,8 @@ impl WorkflowEngine {
         if self.partitions.len() < SAGA_PARTITIONS {
             limit.until = Instant::now();
         }
+
+        // While the poll waits, `CancelPoll` can find it by its id.
         self.polls.lock().insert(poll.id, limit.cancelled.clone());
         let tasks = self.driver.poll(&key, worker, 1, &limit).await;
         self.polls.lock().remove(&poll.id);
@@ -89,10 +91,10 @@ impl WorkflowEngine {
         offer: TaskOffer<DispatchedTask>,
     ) -> ApiResult<()> {
         if let WorkflowTaskId::Query(query) = task {
-            if let Some(task) = self
+            let query_task = self
                 .query_task(name, query, is_sticky(offer.queue()))
-                .await?
-            {
+                .await?;
+            if let Some(task) = query_task {
                 self.driver.send_task(task, offer);
             }
             return Ok(());

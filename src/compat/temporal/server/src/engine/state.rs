@@ -1,4 +1,7 @@
 //! The fields of an engine, and the copy of a workflow in memory.
+//!
+//! The *driver* is the generic part that workflows share with sagas: it locks, caches and commits them, and runs their
+//! timers and queues. A workflow is stored as one *head* row, and a *part* row for each pending item, such as an activity.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -89,6 +92,7 @@ pub struct WorkflowMemory {
 impl WorkflowMemory {
     /// Records the value of the head or of a part. `None` stands for a deleted row.
     pub fn set_row(&mut self, key: &[u8], value: Option<&[u8]>) {
+        // The head has two possible keys, depending on whether the workflow is open.
         let key = if WORKFLOW_ROWS.is_head(key) { &[] } else { key };
         self.size_bytes -= self.row_bytes.remove(key).unwrap_or(0);
         if let Some(value) = value {
@@ -205,7 +209,8 @@ impl WorkflowEngine {
     /// Returns the partitions of this shard, beginning with `first`.
     pub(super) fn partitions_from(&self, first: u8) -> impl Iterator<Item = u8> + use<> {
         let Range { start, end } = self.partitions;
-        (start.max(first.into())..end).filter_map(|partition| u8::try_from(partition).ok())
+        let start = start.max(first.into());
+        (start..end).filter_map(|partition| u8::try_from(partition).ok())
     }
 
     /// Offers a query to the workers of a queue. Does nothing if its caller no longer waits.

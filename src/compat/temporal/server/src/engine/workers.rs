@@ -25,7 +25,8 @@ const MAX_WORKERS_PER_QUEUE: usize = 1_000;
 const MAX_RECENT_BYTES: usize = 8 * 1024 * 1024;
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
-/// Returns the key that identifies a queue in the engine's `TaskQueues`. It begins with one digit for the kind.
+/// Returns the key that identifies a queue in the engine's `TaskQueues`: one digit for the kind, the namespace, a zero byte,
+/// and the name.
 pub fn queue_key(namespace: &str, kind: QueueKind, name: &str) -> String {
     format!("{}{namespace}\0{name}", kind as u8)
 }
@@ -34,16 +35,20 @@ pub fn key_of(queue: &QueueName) -> String {
     queue_key(&queue.namespace, queue.kind, &queue.name)
 }
 
+fn has_kind(queue_key: &str, kind: QueueKind) -> bool {
+    let digit = char::from(b'0' + kind as u8);
+    queue_key.starts_with(digit)
+}
+
+/// Whether a queue belongs to a single worker, which has the workflow in its cache.
 pub fn is_sticky(queue_key: &str) -> bool {
-    queue_key.as_bytes().first() == Some(&(b'0' + QueueKind::Sticky as u8))
+    has_kind(queue_key, QueueKind::Sticky)
 }
 
 /// Returns the labels for the backlog of a queue. The empty key stands for many queues.
 pub fn queue_labels(queue_key: &str) -> MetricLabels {
     let kinds = [QueueKind::Workflow, QueueKind::Activity, QueueKind::Nexus];
-    let kind = kinds
-        .into_iter()
-        .find(|kind| queue_key.starts_with(char::from(b'0' + *kind as u8)));
+    let kind = kinds.into_iter().find(|kind| has_kind(queue_key, *kind));
     let names = queue_key.get(1..).and_then(|names| names.split_once('\0'));
     let (namespace, queue) = names.unwrap_or((OTHER_LABEL, OTHER_LABEL));
     MetricLabels {
@@ -85,9 +90,8 @@ impl RecentWorkers {
             workers: HashMap::new(),
         };
         let queue = queues.entry(key.to_owned()).or_insert_with(new);
-        queue.active_until = queue
-            .active_until
-            .max(now + Duration::from_millis(poll.wait_ms) + GRACE);
+        let poll_end = now + Duration::from_millis(poll.wait_ms);
+        queue.active_until = queue.active_until.max(poll_end + GRACE);
         if let Some(rate_per_s) = poll.rate_per_s {
             queue.rate_per_s = Some((rate_per_s, now));
         }
@@ -121,7 +125,10 @@ impl RecentWorkers {
     /// Returns the latest rate limit that a worker has asked for.
     pub fn rate_per_s(&self, key: &str) -> Option<f64> {
         let (rate_per_s, set_at) = self.queues.lock().get(key)?.rate_per_s?;
-        (set_at.elapsed() < RATE_TIME).then_some(rate_per_s)
+        if set_at.elapsed() >= RATE_TIME {
+            return None;
+        }
+        Some(rate_per_s)
     }
 
     /// Returns the queues of one kind in a namespace.
@@ -145,11 +152,14 @@ impl RecentWorkers {
     /// Returns each worker of a queue with the time of its last poll.
     pub fn list(&self, key: &str, now_ms: u64) -> BTreeMap<String, u64> {
         let queues = self.queues.lock();
-        let workers = queues.get(key).into_iter().flat_map(|queue| &queue.workers);
-        let unix_ms = |at: &Instant| now_ms.saturating_sub(at.elapsed().as_millis() as u64);
-        workers
-            .map(|(identity, polled_at)| (identity.clone(), unix_ms(polled_at)))
-            .collect()
+        let mut polled_ms = BTreeMap::new();
+        if let Some(queue) = queues.get(key) {
+            for (identity, polled_at) in &queue.workers {
+                let age_ms = polled_at.elapsed().as_millis() as u64;
+                polled_ms.insert(identity.clone(), now_ms.saturating_sub(age_ms));
+            }
+        }
+        polled_ms
     }
 
     /// Forgets workers that have stopped. Returns the queues that have no workers left.
@@ -164,13 +174,16 @@ impl RecentWorkers {
         let unused = queues
             .extract_if(|_, queue| queue.workers.is_empty() && queue.active_until < Instant::now());
         let unused = unused.map(|(key, _)| key).collect();
-        let names = queues
-            .iter()
-            .flat_map(|(key, queue)| queue.workers.keys().chain([key]));
-        self.size_bytes.store(
-            names.map(|name| name.len() + ENTRY_OVERHEAD_BYTES).sum(),
-            Ordering::Relaxed,
-        );
+
+        // Recompute the size of what remains.
+        let mut size_bytes = 0;
+        for (key, queue) in queues.iter() {
+            size_bytes += key.len() + ENTRY_OVERHEAD_BYTES;
+            for identity in queue.workers.keys() {
+                size_bytes += identity.len() + ENTRY_OVERHEAD_BYTES;
+            }
+        }
+        self.size_bytes.store(size_bytes, Ordering::Relaxed);
         unused
     }
 }

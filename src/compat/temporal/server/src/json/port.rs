@@ -87,11 +87,8 @@ impl TemporalPort {
 
         // The gateway reads this stream after it has admitted the call.
         let request = futures::stream::once(read_request(route, url, body).map_ok(Frame::data));
-        let GrpcReplies::One(reply) = self
-            .0
-            .call(head, Body::new(StreamBody::new(request)))
-            .await?
-        else {
+        let grpc_body = Body::new(StreamBody::new(request));
+        let GrpcReplies::One(reply) = self.0.call(head, grpc_body).await? else {
             return Err(Status::internal(
                 "the call has returned a stream: report this",
             ));
@@ -133,21 +130,11 @@ impl TemporalPort {
             ));
         }
 
-        let is_local = |name: &str| {
-            name == "localhost" || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
-        };
-        let names_other_host = head.header(header::HOST).is_some_and(|host| {
-            !host
-                .parse::<Authority>()
-                .is_ok_and(|authority| is_local(authority.host()))
-        });
-        let is_from_loopback = head
-            .connection
-            .peer
-            .addr()
-            .ip()
-            .to_canonical()
-            .is_loopback();
+        let names_other_host = head
+            .header(header::HOST)
+            .is_some_and(|host| !is_localhost_or_ip(host));
+        let peer_ip = head.connection.peer.addr().ip();
+        let is_from_loopback = peer_ip.to_canonical().is_loopback();
         if is_from_loopback && names_other_host && !self.0.node.uses_tls() {
             return Err(Status::permission_denied(
                 "without TLS, a request from the node's own machine must have localhost or an IP address as its host",
@@ -155,6 +142,15 @@ impl TemporalPort {
         }
         Ok(())
     }
+}
+
+/// Whether the value of the header `Host` names `localhost` or an IP address.
+fn is_localhost_or_ip(host: &str) -> bool {
+    let Ok(authority) = host.parse::<Authority>() else {
+        return false;
+    };
+    let name = authority.host();
+    name == "localhost" || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
 }
 
 fn exhausted(error: Error) -> Status {
@@ -199,10 +195,11 @@ async fn read_request(
         memory.grow(more_bytes).map_err(exhausted)
     };
     reserve(size_bytes)?;
+
     let convert = move || {
         let parameters = route.parameters(url.path(), url.query().unwrap_or_default())?;
-        to_protobuf(&route.method()?.input(), &json, parameters, &mut reserve)
-            .map(|request| frame(&request))
+        let input = route.method()?.input();
+        to_protobuf(&input, &json, parameters, &mut reserve).map(|request| frame(&request))
     };
     run_work(&call, size_bytes, convert)
         .await
@@ -218,6 +215,7 @@ struct JsonStyle {
 
 impl JsonStyle {
     fn of(head: &CallHead) -> Self {
+        // A client selects a style with a parameter of the URL, or with a suffix in the header `Accept`.
         let has = |parameter: &str, suffix: &str| {
             let mut parameters = head.http.uri.query().unwrap_or_default().split('&');
             parameters.any(|pair| pair.split('=').next() == Some(parameter))
@@ -241,17 +239,14 @@ impl JsonStyle {
 
     /// Returns the JSON for an error: with its details if it has any, and otherwise only its code and message.
     fn error(self, status: &Status) -> Bytes {
-        let mut text = Vec::new();
         if !status.details().is_empty()
             && let Some(message) = message_type("google.rpc.Status")
-            && self
-                .write(
-                    &response_json(message, status.details(), self.has_shorthand),
-                    &mut text,
-                )
-                .is_ok()
         {
-            return text.into();
+            let json = response_json(message, status.details(), self.has_shorthand);
+            let mut text = Vec::new();
+            if self.write(&json, &mut text).is_ok() {
+                return text.into();
+            }
         }
 
         let json = serde_json::json!({ "code": status.code() as i32, "message": status.message() });

@@ -1,7 +1,12 @@
 //! Converts the body and the URL of a request to protobuf.
 //!
 //! The body may use Temporal's *shorthand*, in which a payload is written as its plain JSON value. The parser rewrites
-//! it into the *long form* of protobuf's standard JSON, with metadata and Base64 data.
+//! it into the *long form* of protobuf's standard JSON, with metadata and Base64 data:
+//!
+//! ```text
+//! shorthand   "input": [42]
+//! long form   "input": {"payloads": [{"metadata": {"encoding": "anNvbi9wbGFpbg=="}, "data": "NDI="}]}
+//! ```
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use prost::Message;
@@ -96,23 +101,35 @@ fn set_parameter(
         .as_object_mut()?
         .entry(field.json_name())
         .or_insert(Value::Null);
-    let value = match field.kind() {
-        kind if !rest.is_empty() => return set_parameter(kind.as_message()?, slot, rest, text),
-        Kind::Bool if ["1", "t", "true"].contains(&text.to_lowercase().as_str()) => {
-            Value::Bool(true)
-        }
-        Kind::Bool if ["0", "f", "false"].contains(&text.to_lowercase().as_str()) => {
-            Value::Bool(false)
-        }
-        Kind::Enum(_) => text.parse::<i32>().map_or(Value::String(text), Value::from),
-        _ => Value::String(text),
-    };
-    match slot {
-        Value::Array(values) if field.is_list() => values.push(value),
-        _ if field.is_list() => *slot = Value::Array(vec![value]),
-        _ => *slot = value,
+    if !rest.is_empty() {
+        return set_parameter(field.kind().as_message()?, slot, rest, text);
+    }
+
+    let value = parameter_value(&field.kind(), text);
+    if !field.is_list() {
+        *slot = value;
+    } else if let Value::Array(values) = slot {
+        values.push(value);
+    } else {
+        *slot = Value::Array(vec![value]);
     }
     Some(())
+}
+
+/// Converts the text of a URL's parameter to JSON. Protobuf's JSON accepts other numbers as strings.
+fn parameter_value(kind: &Kind, text: String) -> Value {
+    match kind {
+        Kind::Bool => match text.to_lowercase().as_str() {
+            "1" | "t" | "true" => Value::Bool(true),
+            "0" | "f" | "false" => Value::Bool(false),
+            _ => Value::String(text),
+        },
+        Kind::Enum(_) => match text.parse::<i32>() {
+            Ok(number) => Value::from(number),
+            Err(_) => Value::String(text),
+        },
+        _ => Value::String(text),
+    }
 }
 
 /// The place that a value has in its message.
@@ -159,10 +176,12 @@ impl<'de> DeserializeSeed<'de> for ShorthandParser<'_> {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Value, D::Error> {
+        // `deserialize_any` calls `visit_seq` or `visit_map` below, which parse the nested values.
+        if matches!(self.shape, SlotShape::List | SlotShape::Map) {
+            return json.deserialize_any(self);
+        }
+
         match self.kind.clone() {
-            _ if matches!(self.shape, SlotShape::List | SlotShape::Map) => {
-                json.deserialize_any(self)
-            }
             Kind::Message(message) if message.full_name() == PAYLOAD => {
                 let text = <&RawValue>::deserialize(json)?.get();
                 if self.shape == SlotShape::Field && text == "null" {
@@ -282,6 +301,7 @@ fn long_payload(mut value: Value, original: &str) -> Value {
         return json!({ "metadata": { "encoding": encode("binary/null") } });
     }
 
+    // A value that names its type is a protobuf message. The name moves to the metadata.
     if let Some(message_type) = value[MESSAGE_TYPE].as_str().map(encode) {
         if let Some(fields) = value.as_object_mut() {
             fields.remove(MESSAGE_TYPE);

@@ -1,4 +1,7 @@
-//! Converts a response to JSON, with the shorthand for payloads.
+//! Converts a response to JSON. In Temporal's *shorthand*, a payload that contains JSON is written as this JSON, and a
+//! `Payloads` message as a list. The *long form* has the payload's metadata, and its data in Base64.
+//!
+//! The payloads are read in their protobuf encoding, without decoding them.
 
 use std::borrow::Cow;
 
@@ -7,6 +10,18 @@ use serde_json::value::RawValue;
 
 use super::routes::{MESSAGE_TYPE, PAYLOAD, PAYLOADS};
 use kvorum_protobuf_json::{FieldNames, Shorthand, WireJson, value_of, values_of};
+
+/// The number of the list in `Payloads`.
+const PAYLOADS_FIELD: u32 = 1;
+
+// The numbers of the fields of `Payload`.
+const METADATA_FIELD: u32 = 1;
+const DATA_FIELD: u32 = 2;
+const EXTERNAL_PAYLOADS_FIELD: u32 = 3;
+
+// The numbers of the fields in an entry of a map.
+const KEY_FIELD: u32 = 1;
+const VALUE_FIELD: u32 = 2;
 
 pub fn response_json(
     message: MessageDescriptor,
@@ -24,22 +39,27 @@ pub fn response_json(
 fn find_shorthand<'m>(message: &MessageDescriptor, encoded: &'m [u8]) -> Option<Shorthand<'m>> {
     match message.full_name() {
         PAYLOAD => shorthand(encoded).map(Shorthand::Json),
-        PAYLOADS
-            if values_of(encoded, 1)
-                .all(|value| is_null(value.bytes) || shorthand(value.bytes).is_some()) =>
-        {
-            message.get_field(1).map(Shorthand::Field)
+        PAYLOADS => {
+            let are_all_short = values_of(encoded, PAYLOADS_FIELD)
+                .all(|payload| is_null(payload.bytes) || shorthand(payload.bytes).is_some());
+            if !are_all_short {
+                return None;
+            }
+            message.get_field(PAYLOADS_FIELD).map(Shorthand::Field)
         }
         _ => None,
     }
 }
 
-/// Returns the first entries of a payload's metadata, sorted by name.
+/// Returns the names and values of a payload's metadata, sorted by name. A payload with a shorthand has at most two
+/// entries, so this stops after the third.
 fn metadata(payload: &[u8]) -> Vec<[&[u8]; 2]> {
-    let entries = values_of(payload, 1)
-        .take(3)
-        .map(|entry| [1, 2].map(|tag| value_of(entry.bytes, tag).bytes));
-    let mut metadata: Vec<[&[u8]; 2]> = entries.collect();
+    let mut metadata = Vec::new();
+    for entry in values_of(payload, METADATA_FIELD).take(3) {
+        let name = value_of(entry.bytes, KEY_FIELD).bytes;
+        let value = value_of(entry.bytes, VALUE_FIELD).bytes;
+        metadata.push([name, value]);
+    }
     metadata.sort_unstable();
     metadata
 }
@@ -51,18 +71,21 @@ fn is_null(payload: &[u8]) -> bool {
 
 /// Returns the JSON that stands for a payload, if it has a shorthand.
 fn shorthand(payload: &[u8]) -> Option<Cow<'_, RawValue>> {
-    let data = || serde_json::from_slice::<&RawValue>(value_of(payload, 2).bytes).ok();
+    let has_external_data = values_of(payload, EXTERNAL_PAYLOADS_FIELD).next().is_some();
+    if has_external_data {
+        return None;
+    }
+
+    let data = || serde_json::from_slice::<&RawValue>(value_of(payload, DATA_FIELD).bytes).ok();
     match metadata(payload)[..] {
-        // The payload refers to external data.
-        _ if values_of(payload, 3).next().is_some() => None,
         [[b"encoding", b"json/plain"]] => data().map(Cow::Borrowed),
         [[b"encoding", b"json/protobuf"], [b"messageType", name]] => {
+            // Insert the name of the type as the first field of the object.
             let name = serde_json::to_string(str::from_utf8(name).ok()?).ok()?;
             let fields = data()?.get().strip_prefix('{')?.trim_start();
             let separator = if fields == "}" { "" } else { "," };
-            RawValue::from_string(format!("{{\"{MESSAGE_TYPE}\":{name}{separator}{fields}"))
-                .ok()
-                .map(Cow::Owned)
+            let object = format!("{{\"{MESSAGE_TYPE}\":{name}{separator}{fields}");
+            RawValue::from_string(object).ok().map(Cow::Owned)
         }
         _ => None,
     }

@@ -119,14 +119,16 @@ impl WorkerRegistry {
         scan: &WorkerScan,
     ) -> ApiResult<(ListPage, i64)> {
         let query = ListQuery::for_workers(&scan.query)?;
-        let all = self
-            .0
-            .lock()
-            .get(namespace)
-            .map(|known| Vec::from_iter(known.workers.values().cloned()));
+
+        // Copy the heartbeats, so that the query is evaluated without the lock.
+        let heartbeats: Vec<(Bytes, Instant)> = match self.0.lock().get(namespace) {
+            Some(own) => own.workers.values().cloned().collect(),
+            None => Vec::new(),
+        };
+
         let mut page = ListPage::new(scan.max_entries);
         let mut count = 0;
-        for (encoded, _) in all.unwrap_or_default() {
+        for (encoded, _) in heartbeats {
             tokio::task::coop::consume_budget().await;
             let worker = WorkerHeartbeat::decode(&encoded[..])
                 .map_err(|error| Error::corrupt(error.to_string()))?;

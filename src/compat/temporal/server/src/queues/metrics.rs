@@ -62,14 +62,14 @@ struct TaskSeries {
 }
 
 impl TaskSeries {
-    fn register(
-        MetricLabels {
+    fn register(labels: &MetricLabels) -> Self {
+        let MetricLabels {
             namespace,
             queue,
             kind,
             type_name,
-        }: &MetricLabels,
-    ) -> Self {
+        } = labels;
+
         // Only workflows have runs that close.
         let statuses: &[_] = if *kind == TaskQueueType::Workflow {
             &CLOSE_STATUSES
@@ -102,14 +102,13 @@ struct BacklogSeries {
 }
 
 impl BacklogSeries {
-    fn register(
-        MetricLabels {
+    fn register(labels: &MetricLabels) -> Self {
+        let MetricLabels {
             namespace,
             queue,
             kind,
             ..
-        }: &MetricLabels,
-    ) -> Self {
+        } = labels;
         Self {
             tasks: metrics::gauge!("kvorum_workflow_backlog_tasks", "namespace" => namespace.clone(),
                 "queue" => queue.clone(), "kind" => kind_name(*kind)),
@@ -153,10 +152,8 @@ impl WorkflowMetrics {
         for (labels, stats) in backlogs {
             // Queues that never have a backlog must not use up the series.
             if stats.count > 0 || all.contains_key(&labels) {
-                series_of(&mut all, labels, BacklogSeries::register)
-                    .sum
-                    .get_or_insert_default()
-                    .add(stats);
+                let series = series_of(&mut all, labels, BacklogSeries::register);
+                series.sum.get_or_insert_default().add(stats);
             }
         }
 

@@ -10,17 +10,16 @@ use kvorum_temporal_workflow::{ApiResult, ObjectName, Proto, checks, require};
 /// Authorizes the call, and checks the job's id.
 async fn check(call: &TemporalCall, namespace: &str, job_id: &str) -> ApiResult<ObjectName> {
     call.namespace(namespace).await?;
-    checks::id("JobId", job_id).map(|()| ObjectName::new(namespace, job_id))
+    checks::id("JobId", job_id)?;
+    Ok(ObjectName::new(namespace, job_id))
 }
 
 pub async fn start(call: &TemporalCall, request: rpc::StartBatchOperationRequest) -> ApiResult<()> {
     let name = check(call, &request.namespace, &request.job_id).await?;
     let namespace = Namespace::clone(&*call.current_namespace(&request.namespace).await?);
-    let start = BatchOperationCall::Start(
-        Box::new(Proto(request)),
-        Box::new(namespace),
-        rand::random(),
-    );
+    // The random id lets the engine recognize a repetition of this call.
+    let call_id = rand::random();
+    let start = BatchOperationCall::Start(Box::new(Proto(request)), Box::new(namespace), call_id);
     call.router.batch(name, start).await
 }
 
@@ -42,15 +41,10 @@ pub async fn list(
     call: &TemporalCall,
     request: rpc::ListBatchOperationsRequest,
 ) -> ApiResult<rpc::ListBatchOperationsResponse> {
-    let scan = ListScan::new(
-        ListKind::Batches,
-        &*call.namespace(&request.namespace).await?,
-        "",
-    );
-    let (operation_info, next_page_token) = call
-        .router
-        .list(scan.page(request.next_page_token, page_entries(request.page_size)))
-        .await?;
+    let namespace = call.namespace(&request.namespace).await?;
+    let scan = ListScan::new(ListKind::Batches, &namespace, "")
+        .page(request.next_page_token, page_entries(request.page_size));
+    let (operation_info, next_page_token) = call.router.list(scan).await?;
     Ok(rpc::ListBatchOperationsResponse {
         operation_info,
         next_page_token,

@@ -98,14 +98,14 @@ impl TaskMatcher {
 }
 
 impl WatchedQueue {
-    /// Claims a task of the first shard after the last one that has any.
+    /// Claims a task, and returns its shard. The shards with tasks take turns, beginning after `last_shard`.
     fn next_shard(&mut self) -> Option<u8> {
         let ready = self
             .shards
             .iter_mut()
             .filter(|(_, tasks)| tasks.backlog > 0);
-        let (shard, tasks) =
-            ready.min_by_key(|(shard, _)| shard.wrapping_sub(self.last_shard).wrapping_sub(1))?;
+        let first_choice = self.last_shard.wrapping_add(1);
+        let (shard, tasks) = ready.min_by_key(|(shard, _)| shard.wrapping_sub(first_choice))?;
         tasks.backlog -= 1;
         tasks.calls += 1;
         self.last_shard = *shard;
@@ -119,10 +119,13 @@ impl PendingPoll {
         self.matcher.change(&self.poll.queue, |queue| {
             queue.workers.remove(&self.poll.id)
         });
+
         // If the worker has gone, its task returns to the queue.
-        if let Err(Ok(Some(task))) = self.caller.send(task)
-            && let Err(error) = return_task(&self.router, &task).await
-        {
+        let Err(undelivered) = self.caller.send(task) else {
+            return;
+        };
+        let Ok(Some(task)) = undelivered else { return };
+        if let Err(error) = return_task(&self.router, &task).await {
             // No retry is needed: the task is attempted again after its timeout.
             tracing::debug!(%error, "can't return a task that didn't reach its worker");
         }
@@ -185,16 +188,19 @@ impl PendingPoll {
     /// Starts a peek at each shard that has no known tasks and no call in progress.
     fn start_peeks(&self, queue: &mut WatchedQueue, shards: &[u8]) {
         for (index, &shard) in shards.iter().enumerate() {
-            let end = shards
-                .get(index + 1)
-                .map_or(SAGA_PARTITIONS as u16, |next| u16::from(*next));
+            // The partition at which the next shard begins.
+            let end = match shards.get(index + 1) {
+                Some(next) => u16::from(*next),
+                None => SAGA_PARTITIONS as u16,
+            };
             let tasks = queue.shards.entry(shard).or_default();
             if tasks.backlog > 0 || tasks.calls > 0 {
                 continue;
             }
 
+            // The peek stands for all workers that wait on this node.
             tasks.calls += 1;
-            let mut identities = Vec::from_iter(queue.workers.values().cloned());
+            let mut identities: Vec<String> = queue.workers.values().cloned().collect();
             identities.sort_unstable();
             identities.dedup();
             let peek = TaskPoll {

@@ -12,7 +12,8 @@ use kvorum_temporal_workflow::{ApiResult, ObjectName, Proto};
 /// Authorizes the call, and checks the schedule's id.
 async fn check(call: &TemporalCall, namespace: &str, id: &str) -> ApiResult<ObjectName> {
     call.namespace(namespace).await?;
-    check_schedule_id(id).map(|()| ObjectName::new(namespace, id))
+    check_schedule_id(id)?;
+    Ok(ObjectName::new(namespace, id))
 }
 
 pub async fn create(
@@ -21,12 +22,9 @@ pub async fn create(
 ) -> ApiResult<rpc::CreateScheduleResponse> {
     let name = check(call, &request.namespace, &request.schedule_id).await?;
     let namespace = Namespace::clone(&*call.current_namespace(&request.namespace).await?);
-    Ok(rpc::CreateScheduleResponse {
-        conflict_token: call
-            .router
-            .schedule(name, ScheduleCall::Create(Proto(request), namespace))
-            .await?,
-    })
+    let create = ScheduleCall::Create(Proto(request), namespace);
+    let conflict_token = call.router.schedule(name, create).await?;
+    Ok(rpc::CreateScheduleResponse { conflict_token })
 }
 
 pub async fn update(call: &TemporalCall, mut request: rpc::UpdateScheduleRequest) -> ApiResult<()> {
@@ -74,14 +72,10 @@ pub async fn list(
     request: rpc::ListSchedulesRequest,
 ) -> ApiResult<rpc::ListSchedulesResponse> {
     let namespace = call.current_namespace(&request.namespace).await?;
-    let scan = ListScan::new(ListKind::Schedules, &namespace, &request.query);
-    let (schedules, next_page_token) = call
-        .router
-        .list(scan.page(
-            request.next_page_token,
-            page_entries(request.maximum_page_size),
-        ))
-        .await?;
+    let max_entries = page_entries(request.maximum_page_size);
+    let scan = ListScan::new(ListKind::Schedules, &namespace, &request.query)
+        .page(request.next_page_token, max_entries);
+    let (schedules, next_page_token) = call.router.list(scan).await?;
     Ok(rpc::ListSchedulesResponse {
         schedules,
         next_page_token,

@@ -29,13 +29,17 @@ pub async fn add_to_commit(router: &EngineRouter, builder: &mut CommitBuilder) -
     let operations = std::mem::take(&mut builder.operations.workflows);
 
     // The request was within the limits for users. The rows of its workflows may exceed them.
-    builder.has_internal_limits |= !operations.is_empty();
+    if !operations.is_empty() {
+        builder.has_internal_limits = true;
+    }
+
     let mut by_workflow: BTreeMap<ObjectName, Vec<TxnOperation>> = BTreeMap::new();
     for operation in operations {
         let (name, operation) = convert(router, operation).await.map_err(to_error)?;
         by_workflow.entry(name).or_default().push(operation);
     }
 
+    // The engine of each workflow computes the reads and writes, without committing them.
     for (number, (name, operations)) in (0_u128..).zip(by_workflow) {
         // The seed determines new run ids. It is the same for each attempt to commit, and differs between workflows.
         let seed = id.unique ^ (u128::from(id.seen_ts.0) << 64) ^ (number << 120);
@@ -71,7 +75,13 @@ async fn convert(
     let empty = "a workflow operation is empty: set one of start, signal, complete_activity";
     let operation = match operation.what.ok_or_else(|| ApiError::invalid(empty))? {
         What::Start(start) => {
-            let options = rpc::StartWorkflowExecutionRequest::decode(start.options);
+            // The options are an encoded request, in which these fields are replaced.
+            let options =
+                rpc::StartWorkflowExecutionRequest::decode(start.options).map_err(|error| {
+                    ApiError::invalid(format!(
+                        "the options of the workflow are malformed: {error}"
+                    ))
+                })?;
             let mut request = rpc::StartWorkflowExecutionRequest {
                 workflow_id: name.id.clone(),
                 workflow_type: Some(WorkflowType {
@@ -80,11 +90,7 @@ async fn convert(
                 task_queue: normal_queue(&start.task_queue),
                 input: Some(input),
                 request_eager_execution: false,
-                ..options.map_err(|error| {
-                    ApiError::invalid(format!(
-                        "the options of the workflow are malformed: {error}"
-                    ))
-                })?
+                ..options
             };
             checks::start(&mut request)?;
             router

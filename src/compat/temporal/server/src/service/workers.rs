@@ -202,11 +202,10 @@ pub async fn complete_task(
 
     // An invalid search attribute doesn't fail this call. The workflow's shard records it as a failure of the task.
     let mut rejection = None;
-    for command in request
-        .commands
-        .iter_mut()
-        .filter_map(|command| command.attributes.as_mut())
-    {
+    for command in &mut request.commands {
+        let Some(command) = &mut command.attributes else {
+            continue;
+        };
         let attributes = match command {
             Command::UpsertWorkflowSearchAttributesCommandAttributes(attributes) => {
                 &mut attributes.search_attributes
@@ -370,7 +369,8 @@ pub async fn reset_sticky_queue(
 /// Closes a stopping worker's sticky queue on all shards.
 pub async fn shut_down(call: &TemporalCall, request: rpc::ShutdownWorkerRequest) -> ApiResult<()> {
     let namespace = call.namespace(&request.namespace).await?;
-    record_attached(call, &namespace, Vec::from_iter(request.worker_heartbeat)).await;
+    let heartbeats = request.worker_heartbeat.into_iter().collect();
+    record_attached(call, &namespace, heartbeats).await;
     let queue = QueueName {
         namespace: request.namespace,
         kind: QueueKind::Sticky,

@@ -1,8 +1,11 @@
 //! Computes the transaction that indexes marked buckets.
 //!
 //! A *bucket* holds the runs of about 16 seconds of a list, and has a *mark* if it has changed since it was indexed.
-//! The transaction rebuilds its *postings* (the runs with each term) from the listing rows, writes those that differ,
-//! corrects the totals of the partition, and deletes the mark.
+//! A *term* is a value of an attribute, or a *group* such as all runs with one status. A *posting* lists the runs of a
+//! bucket that have one term. The *totals* count the runs in each group.
+//!
+//! The transaction rebuilds a bucket's postings from its listing rows, writes those that differ, corrects the totals of
+//! the partition, and deletes the mark.
 
 use std::collections::BTreeMap;
 

@@ -102,8 +102,11 @@ pub fn duration_ns(text: &str) -> Option<i64> {
     let mut rest = text;
     let mut total_ns = 0_i64;
     loop {
-        let (number, after) = rest.split_at(rest.find(|c| !is_numeric(c))?);
-        let (unit, after) = after.split_at(after.find(is_numeric).unwrap_or(after.len()));
+        // Each part is a number, followed by its unit.
+        let number_bytes = rest.find(|c| !is_numeric(c))?;
+        let (number, after) = rest.split_at(number_bytes);
+        let unit_bytes = after.find(is_numeric).unwrap_or(after.len());
+        let (unit, after) = after.split_at(unit_bytes);
         let unit_ns = match unit {
             "ns" => 1.0,
             "us" | "µs" => 1e3,
@@ -115,7 +118,8 @@ pub fn duration_ns(text: &str) -> Option<i64> {
             _ => return None,
         };
         let part_ns = (number.parse::<f64>().ok()? * unit_ns).round();
-        total_ns = total_ns.checked_add(i64::try_from(part_ns as i128).ok()?)?;
+        let part_ns = i64::try_from(part_ns as i128).ok()?;
+        total_ns = total_ns.checked_add(part_ns)?;
         if after.is_empty() {
             return Some(total_ns);
         }

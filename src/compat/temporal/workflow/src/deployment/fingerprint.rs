@@ -1,5 +1,8 @@
 //! `Fingerprint32` of Google's [FarmHash](https://github.com/google/farmhash), with which Temporal selects the workflow ids
 //! of a ramp. The crate `farmhash` gives other results for short texts that aren't ASCII.
+//!
+//! This is a port of `farmhashmk::Hash32`, which has one formula for each range of lengths. The constants only scramble
+//! bits, and have no further meaning.
 
 use std::num::Wrapping;
 
@@ -31,6 +34,7 @@ fn finalize(state: HashWord) -> HashWord {
 }
 
 pub fn fingerprint32(bytes: &[u8]) -> u32 {
+    // Reads the four bytes from `start` on as a word.
     let at = |start: usize| {
         Wrapping(u32::from_le_bytes(std::array::from_fn(|index| {
             bytes[start + index]

@@ -1,7 +1,8 @@
 //! What a run remembers about the versions of its workers, and what its children and successors inherit.
 //!
 //! A *pinned* run stays on one version. Any other run follows the routing of its deployment. The worker reports which
-//! of the two applies, and an *override* from a client takes precedence.
+//! of the two applies, and an *override* from a client takes precedence. A *successor* is the run that follows after a
+//! retry or a continue-as-new. With the latter, a pinned run can ask for an *upgrade* to a newer version.
 
 use serde::{Deserialize, Serialize};
 
@@ -154,9 +155,10 @@ impl RunVersions {
         if upgrade == Upgrade::Unspecified {
             inherited.pinned = self.pinned();
         }
-        if inherited.pinned.is_none()
-            && (self.revision_number > 0 || upgrade == Upgrade::UseRampingVersion)
-        {
+
+        // Without a pin, the new run follows the routing, and begins with what this run knows about it.
+        let has_routing_state = self.revision_number > 0 || upgrade == Upgrade::UseRampingVersion;
+        if inherited.pinned.is_none() && has_routing_state {
             inherited.upgrading = Some(Proto(InheritedAutoUpgradeInfo {
                 source_deployment_version: Some(version.message()),
                 source_deployment_revision_number: self.revision_number,

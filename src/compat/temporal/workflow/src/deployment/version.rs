@@ -93,10 +93,9 @@ pub fn dotted_or_unversioned(version: &Option<WorkerVersion>) -> String {
 }
 
 fn check_name(what: &str, name: &str) -> ApiResult<()> {
+    let has_valid_length = (1..=MAX_NAME_BYTES).contains(&name.len());
     require!(
-        (1..=MAX_NAME_BYTES).contains(&name.len())
-            && !name.starts_with("__")
-            && !name.contains('\0'),
+        has_valid_length && !name.starts_with("__") && !name.contains('\0'),
         "the {what} must have 1 to {MAX_NAME_BYTES} bytes, contain no zero byte, and not start with '__'"
     )
 }
@@ -115,7 +114,10 @@ pub fn check_deployment_name(name: &str) -> ApiResult<()> {
 
 /// Returns the name of the internal queue from which only one version takes tasks.
 pub fn versioned_queue(name: &str, version: Option<&WorkerVersion>) -> String {
-    version.map_or_else(|| name.to_owned(), |version| format!("{name}\0{version}"))
+    match version {
+        Some(version) => format!("{name}\0{version}"),
+        None => name.to_owned(),
+    }
 }
 
 /// The inverse of [`versioned_queue`].
@@ -123,7 +125,8 @@ pub fn base_queue(name: &str) -> &str {
     name.split_once('\0').map_or(name, |(base, _)| base)
 }
 
-/// Checks an override, and converts its older fields.
+/// Checks an override, with which a client chooses the version of a run. Older SDKs set `behavior` and `pinned_version`
+/// instead of `override`, and these fields are converted.
 #[expect(deprecated, reason = "older SDKs only send these fields")]
 pub fn check_override(overriding: &mut VersioningOverride) -> ApiResult<()> {
     let checked = match (overriding.r#override.take(), overriding.behavior()) {

@@ -157,6 +157,8 @@ impl Workflow {
             .activities
             .iter()
             .map(|(id, activity)| self.activity_info(*id, activity));
+
+        // Add the event that each known request has caused. A buffered event has no id yet.
         let mut description = self.run().describe(&self.name, self.details.get(&()));
         let requests = &mut description
             .workflow_extended_info
@@ -177,7 +179,7 @@ impl Workflow {
             pending_nexus_operations: self
                 .operations
                 .iter()
-                .map(|(id, it)| it.info(*id))
+                .map(|(id, operation)| operation.info(*id))
                 .collect(),
             callbacks: self
                 .callbacks

@@ -28,7 +28,8 @@ impl WorkflowTransition<'_> {
         }
 
         self.check_running(&run_id, "")?;
-        let event: Event = match (self.run().is_paused(), is_paused) {
+        let was_paused = self.run().is_paused();
+        let event: Event = match (was_paused, is_paused) {
             (true, true) => return Err(ApiError::precondition("workflow is already paused.")),
             (false, false) => return Err(ApiError::precondition("workflow is not paused.")),
             (false, true) => history::WorkflowExecutionPausedEventAttributes {
@@ -45,6 +46,8 @@ impl WorkflowTransition<'_> {
             .into(),
         };
         self.record_request(&unique_id)?;
+
+        // Withdraw a workflow task that no worker has taken yet.
         if !self.run().is_task_running() {
             let cause = WorkflowTaskFailedCause::WorkflowPauseRequestedBeforeTaskStarted;
             self.fail_task(cause.into(), SERVER_IDENTITY, None);
@@ -54,6 +57,8 @@ impl WorkflowTransition<'_> {
             worker_may_ignore: true,
             ..self.event(event)
         });
+
+        // Marking the ready activities as changed makes them leave or enter their queues.
         self.workflow
             .activities
             .touch(|activity| activity.phase == ActivityPhase::Ready);

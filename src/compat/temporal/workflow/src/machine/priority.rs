@@ -106,12 +106,17 @@ impl Workflow {
     /// Removes the finish tags of those `tasks` that have left their place in a queue.
     pub(super) fn remove_old_finish_tags(&mut self, tasks: &[WorkflowTaskId]) {
         for &task in tasks {
-            if let Some(key) = finish_tag_key(task)
-                && self.finish_tags.contains_key(&key)
-                && self
-                    .fairness(task)
-                    .is_none_or(|fairness| fairness.finish_tag.is_none())
-            {
+            let Some(key) = finish_tag_key(task) else {
+                continue;
+            };
+            if !self.finish_tags.contains_key(&key) {
+                continue;
+            }
+
+            let is_valid = self
+                .fairness(task)
+                .is_some_and(|fairness| fairness.finish_tag.is_some());
+            if !is_valid {
                 self.finish_tags.remove(&key);
             }
         }

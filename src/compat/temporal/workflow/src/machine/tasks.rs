@@ -8,6 +8,8 @@
 //!
 //! The events of a *recorded* task are in the history. Those of a *transient* task (a retry) and of a *speculative*
 //! task (which only delivers updates) are only shown to the worker, until the task turns out to have an effect.
+//!
+//! A *sticky* queue belongs to the worker that has completed the previous task, and has the workflow in its cache.
 
 use super::state::{
     PendingWorkflowTask, UpdateProgress, WorkflowTaskId, WorkflowTaskKind, WorkflowTaskStart,
@@ -43,9 +45,10 @@ impl WorkflowTransition<'_> {
     /// Schedules a workflow task, unless there is one already. This ends the start delay, unless the task is dropped.
     pub(super) fn schedule_task_of_kind(&mut self, kind: WorkflowTaskKind) {
         let now_ms = self.now_ms;
-        let has_code = self.workflow.name.kind() == ExecutionKind::Workflow;
+        // A standalone activity or Nexus operation has no workflow tasks.
+        let is_workflow = self.workflow.name.kind() == ExecutionKind::Workflow;
         let run = self.run_mut();
-        if run.task.is_some() || !run.is_running() || run.is_paused() || !has_code {
+        if run.task.is_some() || !run.is_running() || run.is_paused() || !is_workflow {
             return;
         }
 
@@ -286,11 +289,8 @@ impl WorkflowTransition<'_> {
     /// Removes the pending task. `event` creates the event for this, from the ids of the events that have scheduled and
     /// started the task.
     fn abort_task(&mut self, event: impl FnOnce(i64, i64) -> Event) {
-        if self
-            .run()
-            .task
-            .as_ref()
-            .is_some_and(|task| task.kind == WorkflowTaskKind::Speculative)
+        if let Some(task) = &self.run().task
+            && task.kind == WorkflowTaskKind::Speculative
         {
             self.record_task();
         }

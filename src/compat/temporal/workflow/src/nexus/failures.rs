@@ -108,12 +108,12 @@ pub fn from_nexus(old: nexus::Failure) -> Failure {
         }
     };
 
-    // Each cause has details of its own.
+    // Free the parsed details before the recursion, because each cause has details of its own.
     drop(details);
-    let cause = old
-        .cause
-        .map(|cause| Box::new(from_nexus(*cause)))
-        .or(base.cause);
+    let cause = match old.cause {
+        Some(cause) => Some(Box::new(from_nexus(*cause))),
+        None => base.cause,
+    };
     let stack_trace = if old.stack_trace.is_empty() {
         base.stack_trace
     } else {

@@ -88,12 +88,14 @@ impl WorkflowEngine {
         name: &str,
     ) -> ApiResult<Result<NexusTarget, Failure>> {
         let endpoint = self.router.find_endpoint(id, name).await?;
-        let Some((name, worker)) = endpoint
-            .as_ref()
-            .and_then(|endpoint| Some((name_of(endpoint), target_of(endpoint)?)))
-        else {
-            return Ok(Err(handler_failure("NOT_FOUND", "endpoint not registered")));
+        let not_registered = || handler_failure("NOT_FOUND", "endpoint not registered");
+        let Some(endpoint) = &endpoint else {
+            return Ok(Err(not_registered()));
         };
+        let Some(worker) = target_of(endpoint) else {
+            return Ok(Err(not_registered()));
+        };
+        let name = name_of(endpoint);
 
         let namespace = match self.routed_namespace(&worker.namespace).await {
             Err(error) if !error.is_temporary() => {
@@ -102,7 +104,7 @@ impl WorkflowEngine {
                     "the endpoint's target namespace doesn't exist",
                 )));
             }
-            found => found?,
+            result => result?,
         };
         if let Some(key) = refusing_list(&namespace.data, name, &caller.namespace) {
             let message = format!(
@@ -162,6 +164,7 @@ impl WorkflowEngine {
         request.namespace = namespace.to_owned();
         request.request_id = request_id.to_owned();
         request.links = vec![link.clone()];
+
         let (mut start, signal) = checks::signal_with_start(request)?;
         let namespace = self.router.namespace(namespace).await?;
         self.router
@@ -169,6 +172,7 @@ impl WorkflowEngine {
             .await?;
         let response = self.router.signal_with_start(start, signal).await?;
 
+        // The result of the operation is the encoded response.
         let metadata = [
             ("encoding".to_owned(), b"binary/protobuf".to_vec()),
             (
@@ -182,9 +186,7 @@ impl WorkflowEngine {
             ..Payload::default()
         };
         let outcome = NexusOutcome::Completed(Some(Proto(result)));
-        Ok(NexusAnswer::Finished(
-            outcome,
-            Vec::from_iter(response.signal_link),
-        ))
+        let links = response.signal_link.into_iter().collect();
+        Ok(NexusAnswer::Finished(outcome, links))
     }
 }

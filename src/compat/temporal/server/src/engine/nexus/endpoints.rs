@@ -14,6 +14,7 @@ use kvorum_types::{Error, ErrorKind, KeyRange, ReadAt, Timestamp, TxnWrite};
 
 /// Creating an endpoint and deleting a namespace read all endpoints.
 const MAX_ENDPOINTS: usize = 500;
+const MAX_PAGE_BYTES: usize = 2 * 1024 * 1024;
 
 fn decode(row: &[u8]) -> ApiResult<Endpoint> {
     Endpoint::decode(row)
@@ -39,7 +40,10 @@ impl WorkflowEngine {
         at: ReadAt,
     ) -> ApiResult<(Timestamp, Option<Endpoint>)> {
         let (at, row) = self.store.find(keys, at).await?;
-        Ok((at, row.map(|row| decode(&row.value)).transpose()?))
+        match row {
+            Some(row) => Ok((at, Some(decode(&row.value)?))),
+            None => Ok((at, None)),
+        }
     }
 
     pub(crate) async fn list_endpoints(
@@ -61,7 +65,6 @@ impl WorkflowEngine {
             .await?
         {
             for (_, row) in rows {
-                const MAX_PAGE_BYTES: usize = 2 * 1024 * 1024;
                 let endpoint = decode(&row.value)?;
                 size_bytes += row.value.len();
                 if page.endpoints.len() == max_entries || size_bytes > MAX_PAGE_BYTES {

@@ -74,8 +74,8 @@ impl WorkflowEngine {
         run: &RunSnapshot,
         task: &mut PollNexusTaskQueueResponse,
     ) -> ApiResult<()> {
-        let TokenTask::Nexus { scheduled_id, .. } = WorkerToken::decode(&task.task_token, "")?.task
-        else {
+        let token = WorkerToken::decode(&task.task_token, "")?;
+        let TokenTask::Nexus { scheduled_id, .. } = token.task else {
             return Ok(());
         };
         let request = task

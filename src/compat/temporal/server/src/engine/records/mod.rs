@@ -1,4 +1,4 @@
-//! The driver's records: single rows with background work.
+//! Namespaces, schedules and batch operations. Each is a *record*: a single row, for which the engine does background work.
 
 mod batches;
 mod namespaces;

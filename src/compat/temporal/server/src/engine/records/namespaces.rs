@@ -29,7 +29,10 @@ const CONCURRENT_DELETIONS: usize = 16;
 
 /// The default namespace exists even if it has never been stored.
 fn or_implicit(stored: Option<Namespace>, name: &str) -> Option<Namespace> {
-    stored.or_else(|| (name == DEFAULT_NAMESPACE).then(Namespace::default_namespace))
+    if stored.is_none() && name == DEFAULT_NAMESPACE {
+        return Some(Namespace::default_namespace());
+    }
+    stored
 }
 
 /// Returns an existing namespace after a change.
@@ -44,6 +47,7 @@ fn changed(mut namespace: Namespace, change: NamespaceChange, now_ms: u64) -> Ap
             return Err(ApiError::unavailable(message));
         }
         _ if deleted_ms.is_some() => return Err(namespace_not_found(name)),
+        // A repetition of the call that has registered the namespace.
         NamespaceChange::Register(new) if new.registration_id == namespace.registration_id => {}
         NamespaceChange::Register(_) => return Err(namespace_already_exists(name)),
         NamespaceChange::Deployment(request) => {
@@ -95,7 +99,7 @@ impl WorkflowEngine {
         }
 
         let prefix = saga_prefix(0, WORKFLOW_NAMESPACE);
-        // In a key, a zero byte follows the name.
+        // In a key, a zero byte follows the name. So the byte 1 skips the row of `after` itself.
         let start = Bytes::from([&prefix[..], after, &[1]].concat());
         let mut range = Some(KeyRange::new(start, KeyRange::prefix(prefix).end));
         while let Some(rows) = self
@@ -138,10 +142,10 @@ impl WorkflowEngine {
             .driver
             .load_record::<Namespace>(namespace_key(&name.namespace))
             .await?;
-        if let Some(namespace) = loaded
+        let undeleted = loaded
             .value
-            .take_if(|namespace| namespace.deleted_ms.is_none())
-        {
+            .take_if(|namespace| namespace.deleted_ms.is_none());
+        if let Some(namespace) = undeleted {
             // The next step reserves the record's memory again.
             drop(loaded);
             return self.tick_deployments(&namespace).await;

@@ -94,12 +94,8 @@ impl WorkflowEngine {
         deadline: Instant,
     ) -> ApiResult<Bytes> {
         // If abandoned calls stayed in the queues, the retries behind them would time out, too.
-        let _lock = until_abandoned(
-            limit,
-            deadline,
-            self.driver.lock_record(&name.key(WORKFLOW_SCHEDULE)),
-        )
-        .await?;
+        let key = name.key(WORKFLOW_SCHEDULE);
+        let _lock = until_abandoned(limit, deadline, self.driver.lock_record(&key)).await?;
         let mut loaded: LoadedSchedule =
             self.driver.load_record(name.key(WORKFLOW_SCHEDULE)).await?;
 
@@ -140,9 +136,12 @@ impl WorkflowEngine {
         loaded: &mut LoadedSchedule,
     ) -> ApiResult<()> {
         let began = Instant::now();
-        let Some(schedule) = loaded.value.as_mut().filter(|schedule| !schedule.is_held()) else {
+        let Some(schedule) = &mut loaded.value else {
             return Ok(());
         };
+        if schedule.is_held() {
+            return Ok(());
+        }
 
         // The overlap policy needs the current state of the workflow, even if it has continued as new.
         while let Some(progress) = self.progress_of_run(schedule).await? {
@@ -176,6 +175,7 @@ impl WorkflowEngine {
             }
         }
 
+        // Set the timer for the next work.
         let find_due_ms = || loaded.value.as_ref()?.due_ms(now_ms);
         if let Some(due_ms) = self.limits.action_searches.run(find_due_ms).await {
             self.driver
@@ -269,6 +269,7 @@ impl WorkflowEngine {
         Ok(())
     }
 
+    /// Calls a workflow with the short time limit [`WORKFLOW_CALL_TIMEOUT`].
     async fn call_briefly<R: DeserializeOwned>(
         &self,
         name: &ObjectName,

@@ -56,8 +56,12 @@ impl WorkflowEngine {
 
     /// Reads the settings of a namespace without the cache, and adopts their routing.
     pub(super) async fn read_routing(&self, name: &str) -> ApiResult<Arc<Namespace>> {
-        let read = self.router.current_namespace(name).await;
-        Ok(self.follow(read.inspect_err(|error| self.forget_deleted(name, error))?))
+        let current = self
+            .router
+            .current_namespace(name)
+            .await
+            .inspect_err(|error| self.forget_deleted(name, error))?;
+        Ok(self.follow(current))
     }
 
     fn forget_deleted(&self, name: &str, error: &ApiError) {
@@ -78,11 +82,13 @@ impl WorkflowEngine {
             .is_some_and(|routing| routing.applied_revision >= revision))
     }
 
-    /// Returns the settings with the newest routing that this engine has seen.
+    /// Adopts the routing of `namespace` unless a newer one is known, and begins to move the waiting tasks if necessary.
+    /// Returns the settings with the newest routing.
     fn follow(&self, namespace: Arc<Namespace>) -> Arc<Namespace> {
         let mut routings = self.routings.lock();
         let routing = match routings.get_mut(&namespace.name) {
             Some(known) if known.namespace.registration_id == namespace.registration_id => known,
+            // The namespace is new to this engine, or has been deleted and registered again.
             _ => {
                 let new = ShardRouting {
                     namespace: namespace.clone(),
@@ -123,8 +129,9 @@ impl WorkflowEngine {
                 .map(|(queue, kind)| queue_key(&namespace.name, QueueKind::from(kind), &queue))
                 .collect();
             for keys in keys.chunks(CONCURRENT_QUEUES) {
-                let wakes = Vec::from_iter(keys.iter().map(|key| self.wake_queue(key)));
-                if join_all(wakes).await.contains(&false) {
+                let wakes: Vec<_> = keys.iter().map(|key| self.wake_queue(key)).collect();
+                let has_stopped = join_all(wakes).await.contains(&false);
+                if has_stopped {
                     return;
                 }
             }

@@ -1,4 +1,4 @@
-//! Operators' changes of pending activities.
+//! Operators' changes of pending activities. A *standalone* activity has no workflow.
 //!
 //! Temporal has two implementations of activities, and kvorum follows their differences:
 //!
@@ -100,6 +100,8 @@ impl ActivityAction {
     /// Fails if the state of a standalone activity doesn't allow the action.
     fn check_standalone(&self, activity: &PendingActivity, now_ms: u64) -> ApiResult<()> {
         let is_running = activity.started_ms().is_some();
+
+        // The first arm that matches decides. It either allows the action, or names the state that forbids it.
         let state = match self {
             Self::Terminate => return Ok(()),
             _ if activity.cancel_event_id > 0 => "CancelRequested",
@@ -245,6 +247,7 @@ impl WorkflowTransition<'_> {
             extras.restores_options |= restart.restores_options && is_deferred;
         });
 
+        // The remainder is `None` if the request has no jitter.
         let jitter_ms = (self.random() as u64)
             .checked_rem(restart.jitter_ms)
             .unwrap_or(0);
@@ -290,8 +293,12 @@ impl WorkflowTransition<'_> {
         let is_standalone = self.workflow.is_standalone_activity();
         let has_new_policy = old.retry_policy != new.retry_policy;
         let first_ms = self.run().started_ms + duration_ms(&new.start_delay);
+
+        // The first update saves the original options, so that they can be restored.
         self.change_extras(id, |extras| {
-            _ = extras.original_options.get_or_insert(Proto(old))
+            if extras.original_options.is_none() {
+                extras.original_options = Some(Proto(old));
+            }
         });
         self.change_activity(id, |activity| {
             activity.set_options(&new);

@@ -133,9 +133,8 @@ impl WorkflowTransition<'_> {
             _ => return,
         };
 
-        if let Some(failure) = failure
-            .as_ref()
-            .filter(|failure| belongs_to_attempt(failure))
+        if let Some(failure) = &failure
+            && belongs_to_attempt(failure)
         {
             self.change_activity(SCHEDULED_ID, |activity| {
                 activity.record_failure(failure, now_ms)
@@ -299,16 +298,21 @@ pub fn add_to_description(description: &mut Description, event: HistoryEvent) ->
     info.links.extend(event.links);
     info.links.truncate(MAX_DESCRIBED_LINKS);
     match event.attributes {
-        Some(Event::WorkflowExecutionStartedEventAttributes(it)) => {
-            info.search_attributes = Some(it.search_attributes.unwrap_or_default());
+        Some(Event::WorkflowExecutionStartedEventAttributes(started)) => {
+            info.search_attributes = Some(started.search_attributes.unwrap_or_default());
             info.user_metadata = event.user_metadata;
         }
-        Some(Event::ActivityTaskScheduledEventAttributes(it)) => {
-            description.input = it.input;
-            info.header = it.header;
+        Some(Event::ActivityTaskScheduledEventAttributes(scheduled)) => {
+            description.input = scheduled.input;
+            info.header = scheduled.header;
         }
-        Some(Event::MarkerRecordedEventAttributes(it)) => {
-            for payload in it.details.values().flat_map(|details| &details.payloads) {
+        // The marker contains the final description in protobuf's encoding.
+        Some(Event::MarkerRecordedEventAttributes(marker)) => {
+            for payload in marker
+                .details
+                .values()
+                .flat_map(|details| &details.payloads)
+            {
                 description.merge(&payload.data[..]).map_err(|error| {
                     Error::corrupt(format!(
                         "the description of an activity is damaged: {error}"
@@ -316,14 +320,13 @@ pub fn add_to_description(description: &mut Description, event: HistoryEvent) ->
                 })?;
             }
         }
-        Some(Event::WorkflowExecutionCompletedEventAttributes(it)) => {
-            description.outcome = outcome(Value::Result(it.result.unwrap_or_default()), 0);
+        Some(Event::WorkflowExecutionCompletedEventAttributes(completed)) => {
+            let result = completed.result.unwrap_or_default();
+            description.outcome = outcome(Value::Result(result), 0);
         }
-        Some(Event::WorkflowExecutionFailedEventAttributes(it)) => {
-            description.outcome = outcome(
-                Value::Failure(it.failure.unwrap_or_default()),
-                it.retry_state,
-            );
+        Some(Event::WorkflowExecutionFailedEventAttributes(failed)) => {
+            let failure = failed.failure.unwrap_or_default();
+            description.outcome = outcome(Value::Failure(failure), failed.retry_state);
         }
         _ => {}
     }

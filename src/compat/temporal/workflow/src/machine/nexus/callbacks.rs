@@ -142,20 +142,21 @@ impl WorkflowTransition<'_> {
 
     /// Gives the run that a reset has created the waiting callbacks of the run that it replaces.
     pub(crate) fn adopt_callbacks(&mut self, waiting: Vec<AttachedCallback>) {
-        for AttachedCallback {
-            info, update_id, ..
-        } in waiting
-        {
-            if !self
+        for attached in waiting {
+            let callback = attached.info.0.callback;
+            if self
                 .workflow
-                .has_callback(info.callback.as_ref(), &update_id)
+                .has_callback(callback.as_ref(), &attached.update_id)
             {
-                let event = self.event(attachment(&update_id, "", Vec::from_iter(info.0.callback)));
-                self.append(HistoryEvent {
-                    worker_may_ignore: true,
-                    ..event
-                });
+                continue;
             }
+
+            let callbacks = callback.into_iter().collect();
+            let event = self.event(attachment(&attached.update_id, "", callbacks));
+            self.append(HistoryEvent {
+                worker_may_ignore: true,
+                ..event
+            });
         }
 
         // The new run doesn't know some of the updates, so their callbacks would wait forever.
@@ -234,7 +235,7 @@ impl WorkflowTransition<'_> {
             return;
         };
 
-        // The positions of all other messages are positive.
+        // The position is part of the message's key in the outbox. Those of all other messages are positive.
         let position = -first.number.cast_signed();
         for receiver in &receivers {
             if let Some(callback) = self.workflow.callbacks.get_mut(&receiver.number) {
@@ -253,11 +254,10 @@ impl WorkflowTransition<'_> {
     /// Removes receivers from the message `key`. `receipts` contains the number of each callback, and its final result.
     pub fn confirm_callbacks(&mut self, key: MessageKey, receipts: &[(u64, ApiResult<()>)]) {
         let workflow = &mut *self.workflow;
-        let Some(MessageBody::Nexus(message)) = workflow
-            .outbox
-            .get_mut(&key)
-            .map(|message| &mut message.body)
-        else {
+        let Some(entry) = workflow.outbox.get_mut(&key) else {
+            return;
+        };
+        let MessageBody::Nexus(message) = &mut entry.body else {
             return;
         };
         let NexusMessage::Callbacks { receivers, .. } = &mut **message else {

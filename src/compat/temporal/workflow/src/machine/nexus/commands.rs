@@ -14,6 +14,7 @@ use crate::nexus::endpoint::SYSTEM_ENDPOINT;
 use crate::nexus::operation::ENDPOINT_ID_HEADER;
 use crate::time::{duration, duration_ms};
 
+/// The service and the name of the only operation of the *system endpoint*, which the server handles itself.
 const SYSTEM_OPERATION: (&str, &str) = (
     "temporal.api.workflowservice.v1.WorkflowService",
     "SignalWithStartWorkflowExecution",
@@ -28,6 +29,8 @@ impl WorkflowTransition<'_> {
         checks::length("Endpoint", &attributes.endpoint)?;
         checks::length("Service", &attributes.service)?;
         checks::length("Operation", &attributes.operation)?;
+
+        // The API has looked up the endpoint, and passes its id in a header.
         let endpoint_id = attributes
             .nexus_header
             .remove(ENDPOINT_ID_HEADER)
@@ -66,6 +69,7 @@ impl WorkflowTransition<'_> {
             checks::not_negative("operation timeout", &timeout)?;
         }
 
+        // The run's timeout limits the total time of the operation, and that limits the other two timeouts.
         let total_ms = capped(
             duration_ms(&attributes.schedule_to_close_timeout),
             self.run().run_timeout_ms.unwrap_or(0),
@@ -99,6 +103,7 @@ impl WorkflowTransition<'_> {
     }
 
     pub(crate) fn cancel_operation(&self, id: i64, task_id: i64) -> ApiResult<Event> {
+        // The operation may have closed during this workflow task, which the workflow's code could not know.
         let mut closed = self.workflow.buffered_events().filter_map(closed_operation);
         let has_just_closed = closed.any(|(closed_id, _)| closed_id == id);
         match self.workflow.operations.get(&id) {
@@ -119,12 +124,19 @@ impl WorkflowTransition<'_> {
     /// Copies an event from after a reset point, if it starts or closes an operation that the new run waits for. A
     /// callback is sent only once, so the operation would otherwise never end.
     pub(crate) fn copy_operation_result(&mut self, event: &HistoryEvent) {
-        if let Some(attributes) = &event.attributes
-            && let Some((id, request_id)) = operation_result(attributes)
-            && let Some(operation) = self.workflow.operations.get(&id)
-            && operation.scheduled.request_id == request_id
-            && (operation.started_ms.is_none() || closed_operation(attributes).is_some())
-        {
+        let Some(attributes) = &event.attributes else {
+            return;
+        };
+        let Some((id, request_id)) = operation_result(attributes) else {
+            return;
+        };
+        let Some(operation) = self.workflow.operations.get(&id) else {
+            return;
+        };
+
+        let is_same_operation = operation.scheduled.request_id == request_id;
+        let is_awaited = operation.started_ms.is_none() || closed_operation(attributes).is_some();
+        if is_same_operation && is_awaited {
             self.append(HistoryEvent {
                 links: event.links.clone(),
                 ..self.event(attributes.clone())

@@ -11,6 +11,8 @@
 //!
 //! The *original* is the run on the other server. Its *description* supplies the state that no event shows, such as the
 //! attempts of activities, and is compared with the state that the events have rebuilt.
+//!
+//! `Workflow::hold` is a map with the single key `()`. It has an entry while the run is held.
 
 use serde::{Deserialize, Serialize};
 
@@ -78,18 +80,22 @@ impl WorkflowTransition<'_> {
             .events
             .last()
             .is_some_and(|last| last.event_id > self.run().last_event_id);
+        let adds_nothing = !has_new_events && part.description.is_none();
         if self.run().id != part.run_id {
             self.begin_import(part)?;
-        } else if !self.workflow.is_held() || !(has_new_events || part.description.is_some()) {
+        } else if adds_nothing || !self.workflow.is_held() {
             return Ok(self.workflow.import_progress());
         }
 
         // The hold stores the last event that a description has confirmed. New events invalidate that, and any task that
         // only the description has shown.
         self.workflow.hold.insert((), 0);
-        self.run_mut()
-            .task
-            .take_if(|task| task.kind != WorkflowTaskKind::Recorded);
+        if let Some(task) = &self.run().task
+            && task.kind != WorkflowTaskKind::Recorded
+        {
+            self.run_mut().task = None;
+        }
+
         let known_id = self.run().last_event_id;
         for event in part.events.iter().filter(|event| event.event_id > known_id) {
             self.import_event(part, event.0.clone())?;
@@ -119,6 +125,8 @@ impl WorkflowTransition<'_> {
         let run = self.run();
         let is_free = run.id.is_empty() || (run.id == part.previous_run_id && !run.is_running());
         require!(is_free, "kvorum has another workflow with this id")?;
+
+        // Only the request ids of the previous run are still needed.
         let previous = self.workflow.head.runs;
         self.workflow.request_ids.retain(|run| *run == previous);
         self.replace_run(part.run_id.clone(), part.request_id.clone());
@@ -211,12 +219,10 @@ impl WorkflowTransition<'_> {
 
     /// Copies an activity's current options and attempt from its description.
     fn restore_activity(&mut self, original: &PendingActivityInfo) -> ApiResult<()> {
-        let found = self
-            .workflow
-            .activities
-            .iter()
-            .find(|(_, activity)| activity.id == original.activity_id);
-        let (&id, scheduled) = found.ok_or_else(|| disagreement("pending activities"))?;
+        let mut activities = self.workflow.activities.iter();
+        let (&id, scheduled) = activities
+            .find(|(_, activity)| activity.id == original.activity_id)
+            .ok_or_else(|| disagreement("pending activities"))?;
         let mut activity = scheduled.clone();
         if let Some(options) = &original.activity_options {
             activity.set_options(options);
@@ -265,6 +271,7 @@ impl WorkflowTransition<'_> {
             run.history_bytes
         )?;
 
+        // Compare the rebuilt state with the description, part by part.
         let versioning = |info: &WorkflowExecutionInfo| {
             let versioning = info.versioning_info.clone().unwrap_or_default();
             (
@@ -332,7 +339,9 @@ impl WorkflowTransition<'_> {
 
     /// Fails if an operation other than the import has changed a held run. Call this after each operation.
     pub fn check_hold(&mut self) -> ApiResult<()> {
-        if self.workflow.is_held() && !self.workflow.hold.has_changed(&()) && self.has_changes() {
+        // Each step of the import writes the hold.
+        let is_import = self.workflow.hold.has_changed(&());
+        if self.workflow.is_held() && !is_import && self.has_changes() {
             let message = "the workflow is being imported. Nothing was done: retry when the import has finished";
             return Err(ApiError::new(ApiCode::ResourceExhausted, message));
         }

@@ -1,4 +1,8 @@
-//! The versions with which children and successors begin.
+//! The worker versions with which new runs begin: children, and *successors*, which follow a run after a retry, a cron
+//! interval or a continue-as-new.
+//!
+//! A *pinned* run stays on one version. It is *offered* an upgrade when there is a newer one, and *declines* the offer if
+//! its successor stays pinned.
 
 use crate::api::enums::{
     ContinueAsNewInitiator as Initiator, ContinueAsNewVersioningBehavior as Upgrade,
@@ -15,16 +19,17 @@ impl Workflow {
         queue: &Option<TaskQueue>,
         upgrade: Upgrade,
     ) -> InheritedVersions {
-        let other_queue = queue
-            .as_ref()
-            .map(|queue| &*queue.name)
-            .filter(|name| *name != self.run().queue);
+        let other_queue = match queue {
+            Some(queue) if queue.name != self.run().queue => Some(queue.name.as_str()),
+            _ => None,
+        };
         self.run()
             .versions
             .inherited(&self.settings.deployments, other_queue, upgrade)
     }
 
-    /// Sets the versioning fields of a successor's first event. For a retry, it has those of the previous attempt.
+    /// Sets the versioning fields of `next`, the first event of a successor. For a retry, `next` arrives with the fields of the
+    /// previous attempt.
     pub(crate) fn pass_on_versions(
         &self,
         next: &mut StartedAttributes,
@@ -33,13 +38,15 @@ impl Workflow {
     ) {
         let versions = &self.run().versions;
         let inherited = self.inherited_versions(&next.task_queue, upgrade);
-        let (keeps_version, offered) = match next.initiator() {
-            Initiator::CronSchedule => (false, None),
+
+        // A retry inherits a version only if the previous attempt has inherited one of the same kind.
+        let keeps_version = match next.initiator() {
+            Initiator::CronSchedule => false,
             Initiator::Retry if versions.pinned().is_some() => {
-                (next.inherited_pinned_version.is_some(), None)
+                next.inherited_pinned_version.is_some()
             }
-            Initiator::Retry => (next.inherited_auto_upgrade_info.is_some(), None),
-            _ => (true, versions.offered.as_deref()),
+            Initiator::Retry => next.inherited_auto_upgrade_info.is_some(),
+            _ => true,
         };
         next.versioning_override = None;
         if keeps_version {
@@ -48,15 +55,20 @@ impl Workflow {
             inherited.without_version().add_to(next);
         }
 
-        // Only a run that stays pinned has declined an upgrade.
+        // Only the workflow's own code can answer an offer, and only a run that stays pinned has declined it.
+        let offered = match next.initiator() {
+            Initiator::CronSchedule | Initiator::Retry => None,
+            _ => versions.offered.as_deref(),
+        };
         next.declined_target_version_upgrade = None;
         if next.inherited_pinned_version.is_some()
             && let Some(declined) = offered.or(versions.declined.as_deref())
         {
             next.declined_target_version_upgrade = Some(declined.0.clone());
         }
-        next.prev_auto_reset_points = self
-            .run()
-            .auto_reset_points(Some(now_ms + self.settings.retention_ms));
+
+        // The reset points of this run expire together with its history.
+        let expires_ms = now_ms + self.settings.retention_ms;
+        next.prev_auto_reset_points = self.run().auto_reset_points(Some(expires_ms));
     }
 }
