@@ -56,6 +56,7 @@ impl<Id: Copy + Ord + Hash> RangeIndex<Id> {
     }
 
     pub fn remove(&mut self, id: Id, range: &KeyRange) {
+        // Cut the node out with two splits, and join the parts before and after it.
         let (before, rest) = split(self.root.take(), &|node| {
             node.position() < (&range.start, id)
         });
@@ -63,15 +64,20 @@ impl<Id: Copy + Ord + Hash> RangeIndex<Id> {
         self.root = join(before, after);
     }
 
-    /// Calls `found` for each range that contains the key of an item. The items must be sorted by key. Returns the
+    /// Calls `on_match` for each range that contains the key of an item. The items must be sorted by key. Returns the
     /// number of ranges that were examined.
-    pub fn search<T>(&self, items: &[T], key: fn(&T) -> &[u8], mut found: impl FnMut(Id)) -> usize {
-        search(&self.root, items, key, &mut found)
+    pub fn search<T>(
+        &self,
+        items: &[T],
+        key: fn(&T) -> &[u8],
+        mut on_match: impl FnMut(Id),
+    ) -> usize {
+        search(&self.root, items, key, &mut on_match)
     }
 
-    /// Calls `found` for each range that contains a key.
-    pub fn containing(&self, key: &Bytes, found: impl FnMut(Id)) {
-        self.search(std::slice::from_ref(key), |key| key, found);
+    /// Calls `on_match` for each range that contains a key.
+    pub fn containing(&self, key: &Bytes, on_match: impl FnMut(Id)) {
+        self.search(std::slice::from_ref(key), |key| key, on_match);
     }
 }
 
@@ -132,7 +138,7 @@ fn search<Id: Copy, T>(
     tree: &IntervalTree<Id>,
     items: &[T],
     key: fn(&T) -> &[u8],
-    found: &mut impl FnMut(Id),
+    on_match: &mut impl FnMut(Id),
 ) -> usize {
     let Some(node) = tree else {
         return 0;
@@ -148,13 +154,15 @@ fn search<Id: Copy, T>(
     // The ranges of this node and of its right subtree start at or after this node's start.
     let before_start = items.partition_point(|item| key(item) < &node.range.start[..]);
     let from_start = &items[before_start..];
-    if from_start
-        .first()
-        .is_some_and(|item| node.range.contains(key(item)))
+    if let Some(item) = from_start.first()
+        && node.range.contains(key(item))
     {
-        found(node.id);
+        on_match(node.id);
     }
-    1 + search(&node.left, items, key, found) + search(&node.right, from_start, key, found)
+
+    let examined_left = search(&node.left, items, key, on_match);
+    let examined_right = search(&node.right, from_start, key, on_match);
+    1 + examined_left + examined_right
 }
 
 #[cfg(test)]

@@ -48,10 +48,8 @@ pub fn check_description(run: &SourceRun) -> CopyResult<()> {
         return unmovable("its description is larger than 8 MiB");
     }
 
-    if description
-        .pending_workflow_task
-        .as_ref()
-        .is_some_and(|task| task.state() == PendingWorkflowTaskState::Started)
+    if let Some(task) = &description.pending_workflow_task
+        && task.state() == PendingWorkflowTaskState::Started
     {
         return Err(CopyError::Unsettled(
             "a worker has its workflow task, and Temporal hides new signals and results until the task ends: stop the \
@@ -73,7 +71,7 @@ pub struct HistoryInspection {
     /// The events that have initiated children in other namespaces.
     foreign_children: BTreeSet<i64>,
     /// Whether an event since the last completed workflow task needs another task.
-    has_news: bool,
+    needs_task: bool,
 }
 
 impl HistoryInspection {
@@ -81,11 +79,11 @@ impl HistoryInspection {
         use EventType::*;
         let is_foreign = |other: &str| !other.is_empty() && other != namespace;
         match &event.attributes {
-            Some(Event::WorkflowExecutionStartedEventAttributes(it)) => {
-                self.has_foreign_parent = is_foreign(&it.parent_workflow_namespace);
+            Some(Event::WorkflowExecutionStartedEventAttributes(started)) => {
+                self.has_foreign_parent = is_foreign(&started.parent_workflow_namespace);
             }
-            Some(Event::StartChildWorkflowExecutionInitiatedEventAttributes(it))
-                if is_foreign(&it.namespace) =>
+            Some(Event::StartChildWorkflowExecutionInitiatedEventAttributes(child))
+                if is_foreign(&child.namespace) =>
             {
                 self.foreign_children.insert(event.event_id);
             }
@@ -94,7 +92,7 @@ impl HistoryInspection {
 
         // The events of workflow tasks, and the others that are listed here, need no further task.
         match event.event_type() {
-            WorkflowTaskCompleted => self.has_news = false,
+            WorkflowTaskCompleted => self.needs_task = false,
             WorkflowTaskScheduled
             | WorkflowTaskStarted
             | WorkflowTaskTimedOut
@@ -108,7 +106,7 @@ impl HistoryInspection {
             | WorkflowPropertiesModified
             | WorkflowExecutionOptionsUpdated => {}
             WorkflowExecutionUpdateAccepted | WorkflowExecutionUpdateCompleted => {}
-            _ => self.has_news = true,
+            _ => self.needs_task = true,
         }
     }
 
@@ -128,7 +126,7 @@ impl HistoryInspection {
 
         // A pending task that no event explains may be a speculative one, which delivers an update.
         let mut warnings = Vec::new();
-        if description.pending_workflow_task.is_some() && !self.has_news {
+        if description.pending_workflow_task.is_some() && !self.needs_task {
             warnings.push(
                 "an update may be waiting for a worker. Temporal doesn't reveal it: send it again"
                     .to_owned(),
@@ -155,11 +153,15 @@ pub fn shows_use(event: &HistoryEvent) -> bool {
         identity != "history-service" && !identity.starts_with("temporal-scheduler-")
     };
     match &event.attributes {
-        Some(Event::WorkflowExecutionStartedEventAttributes(it)) => {
-            it.continued_execution_run_id.is_empty() && is_client(&it.identity)
+        Some(Event::WorkflowExecutionStartedEventAttributes(started)) => {
+            started.continued_execution_run_id.is_empty() && is_client(&started.identity)
         }
-        Some(Event::WorkflowExecutionTerminatedEventAttributes(it)) => is_client(&it.identity),
-        Some(Event::WorkflowExecutionCancelRequestedEventAttributes(it)) => is_client(&it.identity),
+        Some(Event::WorkflowExecutionTerminatedEventAttributes(terminated)) => {
+            is_client(&terminated.identity)
+        }
+        Some(Event::WorkflowExecutionCancelRequestedEventAttributes(request)) => {
+            is_client(&request.identity)
+        }
         _ => matches!(
             event.event_type(),
             WorkflowTaskStarted

@@ -78,12 +78,10 @@ pub fn find_reset_event(
     let completed = events
         .iter()
         .filter(|event| event.event_type() == EventType::WorkflowTaskCompleted);
-    let mut ids = earlier
-        .into_iter()
-        .chain(completed.map(|event| event.event_id));
+    let mut ids = completed.map(|event| event.event_id);
     match target {
-        Target::FirstWorkflowTask(()) => ids.next(),
-        Target::LastWorkflowTask(()) => ids.next_back(),
+        Target::FirstWorkflowTask(()) => earlier.or(ids.next()),
+        Target::LastWorkflowTask(()) => ids.next_back().or(earlier),
         Target::WorkflowTaskId(id) => Some(*id),
         Target::BuildId(_) => None,
     }
@@ -115,12 +113,12 @@ impl BatchOperationRecord {
         now_ms: u64,
     ) -> ApiResult<Self> {
         // Exactly one of these must select the workflows.
-        let sources = [
+        let lengths = [
             request.visibility_query.len(),
             request.executions.len(),
             request.target_executions.len(),
         ];
-        let sources = sources.iter().filter(|length| **length > 0).count();
+        let sources = lengths.iter().filter(|length| **length > 0).count();
         require!(
             sources > 0 && !request.reason.is_empty() && request.operation.is_some(),
             "must provide required parameters: BatchType,Reason,Namespace, AND one of (Query OR Executions OR \
@@ -132,13 +130,14 @@ impl BatchOperationRecord {
         )?;
 
         // Convert the deprecated list.
-        request
-            .target_executions
-            .extend(request.executions.drain(..).map(|run| Execution {
+        for run in request.executions.drain(..) {
+            request.target_executions.push(Execution {
                 r#type: ExecutionType::Workflow.into(),
                 business_id: run.workflow_id,
                 run_id: run.run_id,
-            }));
+            });
+        }
+
         let listed = request.target_executions.len();
         require!(
             listed <= MAX_LISTED_TARGETS,
@@ -165,14 +164,13 @@ impl BatchOperationRecord {
         let query = &record.request.visibility_query;
         if !query.is_empty() {
             ListQuery::for_kind(record.target_kind(), query, namespace)?;
-            // A query without a condition, such as a single space, would select all workflows.
-            ListQuery::for_kind(record.target_kind(), &format!("({query})"), namespace).map_err(
-                |_| {
-                    ApiError::invalid(
-                        "the query of a batch operation must be a condition. Nothing was done",
-                    )
-                },
-            )?;
+            // A query without a condition, such as a single space, would select all workflows. It is malformed in parentheses.
+            let condition = format!("({query})");
+            if ListQuery::for_kind(record.target_kind(), &condition, namespace).is_err() {
+                return Err(ApiError::invalid(
+                    "the query of a batch operation must be a condition. Nothing was done",
+                ));
+            }
         }
 
         // Check the request that each workflow is going to receive.
@@ -206,7 +204,7 @@ impl BatchOperationRecord {
     /// Returns whether the operation applies to workflows or to standalone activities.
     pub fn target_kind(&self) -> ExecutionKind {
         use BatchOperationType::{CancelActivity, DeleteActivity, TerminateActivity};
-        match self.kind().0 {
+        match self.operation_type() {
             CancelActivity | TerminateActivity | DeleteActivity => ExecutionKind::Activity,
             _ => ExecutionKind::Workflow,
         }
@@ -221,7 +219,7 @@ impl BatchOperationRecord {
         }
 
         // Only deletions and resets apply to closed runs.
-        Some(match self.kind().0 {
+        Some(match self.operation_type() {
             DeleteWorkflow | DeleteActivity | ResetWorkflow => query.clone(),
             _ => format!("({query}) AND ExecutionStatus IN ('Running', 'Paused')"),
         })
@@ -274,7 +272,8 @@ impl BatchOperationRecord {
     }
 
     fn rate_per_s(&self) -> Option<f32> {
-        Some(self.request.max_operations_per_second).filter(|rate| *rate > 0.0)
+        let rate = self.request.max_operations_per_second;
+        if rate > 0.0 { Some(rate) } else { None }
     }
 
     /// Returns the request for one workflow, or an error if the operation is not supported.
@@ -282,7 +281,7 @@ impl BatchOperationRecord {
         let namespace = self.name.namespace.clone();
         let reason = self.request.reason.clone();
         let workflow_execution = Some(run.clone());
-        let identity = self.kind().1.to_owned();
+        let identity = self.identity().to_owned();
         let request_id = derived_uuid(&format!(
             "batch {} {} {}",
             self.name.id, self.started_ms, run.run_id
@@ -333,14 +332,14 @@ impl BatchOperationRecord {
                 };
                 BatchOperationEffect::Reset(request, reset_target(reset)?)
             }
-            Some(Operation::UpdateWorkflowOptionsOperation(it)) => {
+            Some(Operation::UpdateWorkflowOptionsOperation(update)) => {
                 BatchOperationEffect::UpdateOptions(
                     service::UpdateWorkflowExecutionOptionsRequest {
                         namespace,
                         workflow_execution,
                         identity,
-                        workflow_execution_options: it.workflow_execution_options.clone(),
-                        update_mask: it.update_mask.clone(),
+                        workflow_execution_options: update.workflow_execution_options.clone(),
+                        update_mask: update.update_mask.clone(),
                     },
                 )
             }
@@ -388,7 +387,7 @@ impl BatchOperationRecord {
     }
 
     /// Records the results of a page. A workflow that has closed or disappeared counts as a success.
-    /// `time_ms` is the time that the page took.
+    /// `time_ms` is the range from the start of the page to its end.
     pub fn finish_page(
         &mut self,
         results: &[ApiResult<()>],
@@ -428,8 +427,16 @@ impl BatchOperationRecord {
         Ok(())
     }
 
-    /// Returns the type of the operation, and the identity of the client that started it.
-    fn kind(&self) -> (BatchOperationType, &str) {
+    fn operation_type(&self) -> BatchOperationType {
+        self.type_and_identity().0
+    }
+
+    /// Returns the identity of the client that has started the operation.
+    fn identity(&self) -> &str {
+        self.type_and_identity().1
+    }
+
+    fn type_and_identity(&self) -> (BatchOperationType, &str) {
         let Some(operation) = &self.request.operation else {
             return (BatchOperationType::Unspecified, "");
         };
@@ -486,7 +493,7 @@ impl BatchOperationRecord {
             state: state.into(),
             start_time: timestamp(self.started_ms),
             close_time: self.closed_ms.and_then(timestamp),
-            operation_type: self.kind().0.into(),
+            operation_type: self.operation_type().into(),
         }
     }
 
@@ -514,7 +521,7 @@ impl BatchOperationRecord {
             total_operation_count: total.cast_signed(),
             complete_operation_count: self.succeeded.cast_signed(),
             failure_operation_count: self.failed.cast_signed(),
-            identity: self.kind().1.to_owned(),
+            identity: self.identity().to_owned(),
             reason: self.request.reason.clone(),
             query: self.request.visibility_query.clone(),
             executions: self.request.target_executions.clone(),
@@ -533,9 +540,9 @@ fn activity_control(
 
     // The field `activity` has a different type in each operation.
     macro_rules! selector {
-        ($it:ident, $module:ident) => {{
+        ($operation:ident, $module:ident) => {{
             use kvorum_temporal_workflow::api::batch::$module::Activity;
-            match $it.activity {
+            match $operation.activity {
                 Some(Activity::Type(name)) if !name.is_empty() => ActivitySelector::Type(name),
                 Some(Activity::MatchAll(true)) => ActivitySelector::All,
                 _ => return Err(unselected()),
@@ -543,41 +550,41 @@ fn activity_control(
         }};
     }
     match operation {
-        Some(Operation::UnpauseActivitiesOperation(it)) => {
-            base.selector = selector!(it, batch_operation_unpause_activities);
+        Some(Operation::UnpauseActivitiesOperation(unpause)) => {
+            base.selector = selector!(unpause, batch_operation_unpause_activities);
             base.action = ActivityAction::Unpause(ActivityRestart {
-                resets_attempts: it.reset_attempts,
-                resets_heartbeat: it.reset_heartbeat,
-                jitter_ms: duration_ms(&it.jitter),
+                resets_attempts: unpause.reset_attempts,
+                resets_heartbeat: unpause.reset_heartbeat,
+                jitter_ms: duration_ms(&unpause.jitter),
                 ..ActivityRestart::default()
             });
         }
-        Some(Operation::ResetActivitiesOperation(it)) => {
-            base.selector = selector!(it, batch_operation_reset_activities);
+        Some(Operation::ResetActivitiesOperation(reset)) => {
+            base.selector = selector!(reset, batch_operation_reset_activities);
             base.action = ActivityAction::Reset(ActivityRestart {
                 resets_attempts: true,
-                resets_heartbeat: it.reset_heartbeat,
-                restores_options: it.restore_original_options,
-                keeps_paused: it.keep_paused,
-                jitter_ms: duration_ms(&it.jitter),
+                resets_heartbeat: reset.reset_heartbeat,
+                restores_options: reset.restore_original_options,
+                keeps_paused: reset.keep_paused,
+                jitter_ms: duration_ms(&reset.jitter),
             });
         }
-        Some(Operation::UpdateActivityOptionsOperation(it)) => {
-            base.selector = selector!(it, batch_operation_update_activity_options);
-            let paths = it.update_mask.map(|mask| mask.paths);
+        Some(Operation::UpdateActivityOptionsOperation(update)) => {
+            base.selector = selector!(update, batch_operation_update_activity_options);
+            let paths = update.update_mask.map(|mask| mask.paths);
             base.action = ActivityAction::Update(OptionsUpdate::new(
-                it.activity_options,
+                update.activity_options,
                 paths,
-                it.restore_original,
+                update.restore_original,
             )?);
         }
-        Some(Operation::CancelActivitiesOperation(it)) => {
+        Some(Operation::CancelActivitiesOperation(cancel)) => {
             base.action = ActivityAction::Cancel;
-            base.reason = it.reason;
+            base.reason = cancel.reason;
         }
-        Some(Operation::TerminateActivitiesOperation(it)) => {
+        Some(Operation::TerminateActivitiesOperation(terminate)) => {
             base.action = ActivityAction::Terminate;
-            base.reason = it.reason;
+            base.reason = terminate.reason;
         }
         _ => return Err(ApiError::unimplemented("this type of batch operation")),
     }

@@ -210,16 +210,15 @@ impl WorkflowTransition<'_> {
         event: &HistoryEvent,
     ) {
         let initiated_event_id = from.initiated_id;
-        // After a reset, the child still names the previous run as its parent.
-        let is_expected = self
-            .workflow
-            .children
-            .get(&initiated_event_id)
-            .is_some_and(|child| {
-                child.run_id == first_run_id
-                    || (child.run_id.is_empty() && self.run().id == parent_run_id)
-            });
-        if !is_expected {
+        let Some(pending) = self.workflow.children.get(&initiated_event_id) else {
+            return;
+        };
+
+        // After a reset, the child still names the previous run as its parent. So the parent's run id only counts while the
+        // child's is unknown.
+        let is_same_child = pending.run_id == first_run_id;
+        let is_unconfirmed_child = pending.run_id.is_empty() && self.run().id == parent_run_id;
+        if !is_same_child && !is_unconfirmed_child {
             return;
         }
 
@@ -251,23 +250,25 @@ impl WorkflowTransition<'_> {
             };
         }
         let closed = match event.attributes.clone() {
-            Some(Event::WorkflowExecutionCompletedEventAttributes(it)) => {
-                closed!(ChildWorkflowExecutionCompletedEventAttributes { result: it.result })
+            Some(Event::WorkflowExecutionCompletedEventAttributes(completed)) => {
+                closed!(ChildWorkflowExecutionCompletedEventAttributes {
+                    result: completed.result
+                })
             }
-            Some(Event::WorkflowExecutionFailedEventAttributes(it)) => {
+            Some(Event::WorkflowExecutionFailedEventAttributes(failed)) => {
                 closed!(ChildWorkflowExecutionFailedEventAttributes {
-                    failure: it.failure,
-                    retry_state: it.retry_state
+                    failure: failed.failure,
+                    retry_state: failed.retry_state
                 })
             }
-            Some(Event::WorkflowExecutionCanceledEventAttributes(it)) => {
+            Some(Event::WorkflowExecutionCanceledEventAttributes(canceled)) => {
                 closed!(ChildWorkflowExecutionCanceledEventAttributes {
-                    details: it.details
+                    details: canceled.details
                 })
             }
-            Some(Event::WorkflowExecutionTimedOutEventAttributes(it)) => {
+            Some(Event::WorkflowExecutionTimedOutEventAttributes(timed_out)) => {
                 closed!(ChildWorkflowExecutionTimedOutEventAttributes {
-                    retry_state: it.retry_state
+                    retry_state: timed_out.retry_state
                 })
             }
             _ => closed!(ChildWorkflowExecutionTerminatedEventAttributes {}),
@@ -278,8 +279,10 @@ impl WorkflowTransition<'_> {
     /// Removes a delivered message from the outbox, and records its outcome. `message` is what was delivered.
     pub fn confirm(&mut self, key: MessageKey, message: &OutboxMessage, receipt: &MessageReceipt) {
         // Ignore a repeated confirmation, and one for another message that had the same key.
-        let stored = self.workflow.outbox.get(&key);
-        if stored.is_none_or(|stored| stored.from != message.from || stored.nexus().is_some()) {
+        let Some(stored) = self.workflow.outbox.get(&key) else {
+            return;
+        };
+        if stored.from != message.from || stored.nexus().is_some() {
             return;
         }
         self.workflow.outbox.remove(&key);
@@ -315,6 +318,8 @@ fn outcome(namespace: &str, message: &OutboxMessage, error: Option<&ApiError>) -
     let namespace_id = namespace_id(namespace);
     let namespace = namespace.to_owned();
     let initiated_event_id = message.from.initiated_id;
+
+    // Builds an event from the fields that all outcomes share, and further ones.
     macro_rules! event {
         ($kind:ident { $($field:ident: $value:expr),* }) => {
             Some(history::$kind { namespace, namespace_id, initiated_event_id, $($field: $value,)* ..Default::default() }.into())

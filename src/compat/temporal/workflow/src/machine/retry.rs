@@ -121,6 +121,7 @@ pub fn cut_causes(failure: &mut Failure) {
     *cause = None;
 }
 
+/// Returns the failure that an event contains, if any.
 pub fn failure_in(event: &mut Event) -> Option<&mut Failure> {
     match event {
         Event::WorkflowExecutionStartedEventAttributes(it) => it.continued_failure.as_mut(),

@@ -2,6 +2,8 @@
 //! search attributes that the server sets.
 //!
 //! New events and the events that a reset or an import copies take the same path, which rebuilds the state from the history.
+//!
+//! `details` and `restart` are maps with the single key `()`, because each is stored in one row.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -71,7 +73,7 @@ impl Workflow {
             }
             Event::WorkflowExecutionUnpausedEventAttributes(_) => self.track_pause(None),
             Event::ActivityTaskScheduledEventAttributes(scheduled) => {
-                self.activities.insert(id, activity(scheduled, at_ms))
+                self.activities.insert(id, new_activity(scheduled, at_ms))
             }
             Event::ActivityTaskCancelRequestedEventAttributes(request) => {
                 if let Some(activity) = self.activities.get_mut(&request.scheduled_event_id) {
@@ -89,7 +91,9 @@ impl Workflow {
                 );
             }
             Event::TimerFiredEventAttributes(timer) => self.track_fired_timer(timer),
-            Event::TimerCanceledEventAttributes(timer) => _ = self.timers.remove(&timer.timer_id),
+            Event::TimerCanceledEventAttributes(timer) => {
+                self.timers.remove(&timer.timer_id);
+            }
             Event::UpsertWorkflowSearchAttributesEventAttributes(upsert) => {
                 self.details.change((), |details| {
                     details.upsert_attributes(&upsert.search_attributes)
@@ -163,10 +167,8 @@ impl Workflow {
     /// If a timer fires during a workflow task, this task can start another timer with the same id. The history then
     /// has the start of the second timer before the end of the first one.
     fn track_fired_timer(&mut self, fired: &history::TimerFiredEventAttributes) {
-        if self
-            .timers
-            .get(&fired.timer_id)
-            .is_some_and(|timer| timer.started_id == fired.started_event_id)
+        if let Some(timer) = self.timers.get(&fired.timer_id)
+            && timer.started_id == fired.started_event_id
         {
             self.timers.remove(&fired.timer_id);
         }
@@ -362,7 +364,8 @@ impl Workflow {
         let root = run.root.clone().unwrap_or_else(own);
         let versions = self.inherited_versions(&request.task_queue, Default::default());
         let request = Box::new(Proto(request));
-        let start = if versions == Default::default() {
+        let inherits_nothing = versions == Default::default();
+        let start = if inherits_nothing {
             MessageBody::StartChild { request, root }
         } else {
             MessageBody::StartVersionedChild {
@@ -424,7 +427,7 @@ impl RunDetails {
     }
 }
 
-fn activity(
+fn new_activity(
     scheduled: &history::ActivityTaskScheduledEventAttributes,
     at_ms: u64,
 ) -> PendingActivity {

@@ -1,4 +1,7 @@
-//! The answers of handlers, and the outcomes of operations.
+//! The answers of Nexus handlers, and the outcomes of operations.
+//!
+//! A *handler* is the worker that serves an operation. Its *answer* to the request either contains the *outcome*, or says
+//! that the operation has started, and that a callback will deliver the outcome.
 
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -28,12 +31,8 @@ pub enum NexusOutcome {
 impl NexusOutcome {
     /// An operation has only one result, so further payloads are dropped.
     fn completed(result: Option<&Payloads>) -> Self {
-        Self::Completed(
-            result
-                .and_then(|result| result.payloads.first())
-                .cloned()
-                .map(Proto),
-        )
+        let first = result.and_then(|result| result.payloads.first());
+        Self::Completed(first.cloned().map(Proto))
     }
 
     pub fn failed(failure: Failure) -> Self {
@@ -43,15 +42,19 @@ impl NexusOutcome {
     /// Returns the outcome of an operation whose run has closed with this event.
     pub fn of_run(close_event: Option<&Event>) -> Self {
         match close_event {
-            Some(Event::WorkflowExecutionCompletedEventAttributes(it)) => {
-                Self::completed(it.result.as_ref())
+            Some(Event::WorkflowExecutionCompletedEventAttributes(completed)) => {
+                Self::completed(completed.result.as_ref())
             }
-            Some(Event::WorkflowExecutionFailedEventAttributes(it)) => {
-                Self::failed(it.failure.clone().unwrap_or_default())
+            Some(Event::WorkflowExecutionFailedEventAttributes(failed)) => {
+                Self::failed(failed.failure.clone().unwrap_or_default())
             }
-            Some(Event::WorkflowExecutionCanceledEventAttributes(it)) => Self::unsuccessful(
-                canceled_failure("operation canceled", it.details.clone(), String::new()),
-            ),
+            Some(Event::WorkflowExecutionCanceledEventAttributes(canceled)) => {
+                Self::unsuccessful(canceled_failure(
+                    "operation canceled",
+                    canceled.details.clone(),
+                    String::new(),
+                ))
+            }
             Some(Event::WorkflowExecutionTimedOutEventAttributes(_)) => Self::failed(failure(
                 "operation exceeded internal timeout",
                 FailureInfo::TimeoutFailureInfo(Default::default()),
@@ -108,26 +111,28 @@ impl NexusAnswer {
         };
         let failure = match start {
             None => return Ok(Self::handler_failed("INTERNAL", "empty outcome")),
-            Some(Variant::SyncSuccess(it)) => {
-                let outcome = NexusOutcome::Completed(it.payload.map(Proto));
-                return Ok(Self::Finished(outcome, from_urls(&it.links)));
+            Some(Variant::SyncSuccess(success)) => {
+                let outcome = NexusOutcome::Completed(success.payload.map(Proto));
+                return Ok(Self::Finished(outcome, from_urls(&success.links)));
             }
-            Some(Variant::AsyncSuccess(it)) => {
-                let token = if it.operation_token.is_empty() {
-                    it.operation_id
+            Some(Variant::AsyncSuccess(started)) => {
+                let token = if started.operation_token.is_empty() {
+                    started.operation_id
                 } else {
-                    it.operation_token
+                    started.operation_token
                 };
                 return match token.len() {
                     0 => Err(ApiError::invalid("missing operation token in response")),
-                    1..=MAX_OPERATION_TOKEN_BYTES => Ok(Self::Started(token, from_urls(&it.links))),
+                    1..=MAX_OPERATION_TOKEN_BYTES => {
+                        Ok(Self::Started(token, from_urls(&started.links)))
+                    }
                     bytes => Err(ApiError::invalid(format!(
                         "operation token length exceeds allowed limit ({bytes}/{MAX_OPERATION_TOKEN_BYTES})"
                     ))),
                 };
             }
             Some(Variant::Failure(failure)) => failure,
-            Some(Variant::OperationError(it)) => operation_error(it),
+            Some(Variant::OperationError(error)) => operation_error(error),
         };
         Ok(Self::Finished(
             NexusOutcome::unsuccessful(failure),
@@ -177,6 +182,7 @@ fn is_handler_failure(failure: &Failure) -> bool {
     )
 }
 
+/// Converts the error with which an older SDK reports a failed or cancelled operation.
 fn operation_error(error: nexus::UnsuccessfulOperationError) -> Failure {
     let mut failure = from_nexus(error.failure.unwrap_or_default());
     if error.operation_state == "canceled" {

@@ -296,6 +296,7 @@ impl Workflow {
                     None => Some(&options.attached_request_id),
                 }
             }
+            // Only signals and updates with links are remembered.
             _ if event.links.is_empty() => None,
             Some(Event::WorkflowExecutionSignaledEventAttributes(it)) => Some(&it.request_id),
             Some(Event::WorkflowExecutionUpdateAcceptedEventAttributes(it)) => it
