@@ -41,7 +41,10 @@ impl SlowNodeLists {
     /// Returns the nodes that the server reports as slow at the time `now_us`.
     pub(super) fn at(&self, now_us: u64) -> &[NodeId] {
         let next = self.0.partition_point(|(from_us, _)| *from_us <= now_us);
-        next.checked_sub(1).map_or(&[], |last| &self.0[last].1)
+        match self.0[..next].last() {
+            Some((_, slow)) => slow.as_slice(),
+            None => &[],
+        }
     }
 }
 
@@ -53,16 +56,24 @@ struct GossipMessage {
     permille: u64,
 }
 
-/// Returns the pauses that the watchdog of `server` detects. Each entry contains the end and the duration of
-/// a pause.
-fn stalls(server: &SimServer, until_us: u64) -> Vec<(u64, u64)> {
+/// A pause that a watchdog has detected.
+struct Stall {
+    end_us: u64,
+    duration_us: u64,
+}
+
+/// Returns the pauses that the watchdog of `server` detects.
+fn stalls(server: &SimServer, until_us: u64) -> Vec<Stall> {
     let mut stalls = Vec::new();
     let mut last_us = 0;
     while last_us < until_us {
         let now_us = server.work(last_us + TICK_US, 0);
         let late_us = now_us - last_us - TICK_US;
         if late_us > LATE_US {
-            stalls.push((now_us, late_us));
+            stalls.push(Stall {
+                end_us: now_us,
+                duration_us: late_us,
+            });
         }
         last_us = now_us;
     }
@@ -70,17 +81,17 @@ fn stalls(server: &SimServer, until_us: u64) -> Vec<(u64, u64)> {
 }
 
 /// Returns the share of the last two seconds during which a server was paused, in thousandths.
-fn permille(stalls: &[(u64, u64)], now_us: u64) -> u64 {
-    let first = stalls.partition_point(|stall| stall.0 + WINDOW_US < now_us);
+fn permille(stalls: &[Stall], now_us: u64) -> u64 {
+    let first = stalls.partition_point(|stall| stall.end_us + WINDOW_US < now_us);
     let paused_us: u64 = stalls[first..]
         .iter()
-        .take_while(|stall| stall.0 <= now_us)
-        .map(|stall| stall.1)
+        .take_while(|stall| stall.end_us <= now_us)
+        .map(|stall| stall.duration_us)
         .sum();
     paused_us.min(WINDOW_US) * 1_000 / WINDOW_US
 }
 
-fn gossip(servers: &[SimServer], stalls: &[Vec<(u64, u64)>], until_us: u64) -> Vec<GossipMessage> {
+fn gossip(servers: &[SimServer], stalls: &[Vec<Stall>], until_us: u64) -> Vec<GossipMessage> {
     let mut messages = Vec::new();
     for (from, server) in servers.iter().enumerate() {
         // Each server starts to send at a different time.
@@ -110,6 +121,7 @@ pub(super) fn lists(servers: &[SimServer], until_us: u64) -> Vec<SlowNodeLists> 
         .iter()
         .map(|server| stalls(server, until_us))
         .collect();
+    // `known[a][b]` is the share of paused time of server `b`, as far as server `a` knows.
     let mut known = vec![vec![0; servers.len()]; servers.len()];
     let mut lists: Vec<SlowNodeLists> = servers.iter().map(|_| SlowNodeLists(Vec::new())).collect();
     for report in gossip(servers, &stalls, until_us) {

@@ -159,6 +159,12 @@ fn queue_bound(queue: f64) -> f64 {
     part + part.min(MAX_QUEUE_EXCESS) + QUEUE_EXCESS
 }
 
+/// Returns the node that a random number selects, or `None` if there are no nodes.
+fn pick(mut nodes: impl Iterator<Item = NodeId> + Clone, random: usize) -> Option<NodeId> {
+    let index = random.checked_rem(nodes.clone().count())?;
+    nodes.nth(index)
+}
+
 /// The load balancer of one client: statistics about the nodes, and the choice of a replica based on them.
 #[derive(Clone, Debug, Default)]
 pub struct Balancer {
@@ -194,9 +200,9 @@ impl Balancer {
     /// even if its list of slow nodes is empty.
     pub fn slow_nodes_reported(&mut self, slow: &[NodeId], now_us: u64) {
         let reports = self.reports.add(now_us);
-        self.nodes
-            .iter_mut()
-            .for_each(|(id, node)| node.update_slow_reports(now_us, slow.contains(id), reports));
+        for (id, node) in &mut self.nodes {
+            node.update_slow_reports(now_us, slow.contains(id), reports);
+        }
     }
 
     /// Removes the statistics of all nodes that are not in `nodes`. If the result of a read at a removed node
@@ -235,15 +241,7 @@ impl Balancer {
         let probe = if policy == ReadPolicy::Leader || !tried.is_empty() {
             None
         } else {
-            let mut others = candidates
-                .iter()
-                .map(|candidate| candidate.node)
-                .filter(|other| *other != node);
-            others.find(|other| {
-                self.nodes
-                    .get_mut(other)
-                    .is_some_and(|stats| stats.take_probe(now_us, random))
-            })
+            self.take_probe(candidates, node, now_us, random)
         };
         Some(Selection {
             node,
@@ -251,6 +249,25 @@ impl Balancer {
             pool,
             rule,
         })
+    }
+
+    /// Returns the first candidate other than `chosen` for which a probe is due.
+    fn take_probe(
+        &mut self,
+        candidates: &[Candidate],
+        chosen: NodeId,
+        now_us: u64,
+        random: u64,
+    ) -> Option<NodeId> {
+        for candidate in candidates {
+            if candidate.node != chosen
+                && let Some(stats) = self.nodes.get_mut(&candidate.node)
+                && stats.take_probe(now_us, random)
+            {
+                return Some(candidate.node);
+            }
+        }
+        None
     }
 
     fn count_read(&mut self, now_us: u64) {
@@ -371,40 +388,42 @@ impl Balancer {
     /// Draws two nodes and chooses the first one, unless it is clearly worse. If possible, the second node is
     /// a node that is not reported as slow, so that there is an alternative to a slow first node.
     fn draw(&self, pool: &[NodeId], now_us: u64, random: u64) -> Option<(NodeId, SelectionRule)> {
-        let high = (random >> 32) as usize;
-        let low = (random & 0xffff_ffff) as usize;
-        let index = high.checked_rem(pool.len())?;
+        if pool.is_empty() {
+            return None;
+        }
+        let high_bits = (random >> 32) as usize;
+        let low_bits = (random & 0xffff_ffff) as usize;
+
+        let index = high_bits % pool.len();
         let first = pool[index];
-        let others = || (1..pool.len()).map(|step| pool[(index + step) % pool.len()]);
-        let fast = || others().filter(|node| !self.is_reported_slow(*node, now_us));
-        let second = low
-            .checked_rem(fast().count())
-            .and_then(|index| fast().nth(index));
-        let any = || {
-            low.checked_rem(others().count())
-                .and_then(|index| others().nth(index))
-        };
-        let Some(second) = second.or_else(any) else {
+        let others = (1..pool.len()).map(|step| pool[(index + step) % pool.len()]);
+        let fast_others = others
+            .clone()
+            .filter(|node| !self.is_reported_slow(*node, now_us));
+        let Some(second) = pick(fast_others, low_bits).or_else(|| pick(others, low_bits)) else {
             return Some((first, SelectionRule::OnlyCandidate));
         };
-        let (Some(a), Some(b)) = (self.nodes.get(&first), self.nodes.get(&second)) else {
+        let (Some(first_stats), Some(second_stats)) =
+            (self.nodes.get(&first), self.nodes.get(&second))
+        else {
             return Some((first, SelectionRule::Random { other: second }));
         };
 
-        let slow = pool
+        // The first criterion that shows a clear difference decides.
+        let slow_count = pool
             .iter()
             .filter(|node| self.is_reported_slow(**node, now_us))
             .count();
-        let mostly_slow = slow > pool.len() / 2;
-        for by in if mostly_slow {
+        let criteria = if slow_count > pool.len() / 2 {
             Criterion::MOSTLY_SLOW
         } else {
             Criterion::ALL
-        } {
-            if by.is_worse(a, b, now_us) {
+        };
+        for by in criteria {
+            if by.is_worse(first_stats, second_stats, now_us) {
                 return Some((second, SelectionRule::Better { than: first, by }));
             }
-            if by.is_worse(b, a, now_us) {
+            if by.is_worse(second_stats, first_stats, now_us) {
                 return Some((first, SelectionRule::Better { than: second, by }));
             }
         }

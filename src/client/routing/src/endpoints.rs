@@ -42,31 +42,29 @@ pub async fn choose_cluster(
     endpoints: &[Arc<str>],
     until: Instant,
 ) -> Result<ChosenCluster> {
-    let distinct = endpoints
-        .iter()
-        .enumerate()
-        .filter(|(at, addr)| !endpoints[..*at].contains(addr));
-    let endpoints: Vec<Arc<str>> = distinct.map(|(_, addr)| addr.clone()).collect();
+    let endpoints = without_duplicates(endpoints);
     let majority = endpoints.len() / 2 + 1;
     let mut rest = endpoints.iter();
     let mut requests = FuturesUnordered::new();
     let mut replies = EndpointReplies::default();
     let mut failures = Vec::new();
     while replies.most_votes() < majority {
+        // Ask only as many endpoints as could complete a majority.
         while replies.most_votes() + requests.len() < majority
             && let Some(addr) = rest.next()
         {
             requests.push(fetch_map(dialer, addr.clone(), until));
         }
+        // Wait for a reply. If none arrives in time, ask one more endpoint, or accept the winner so far.
         let has_asked_all = rest.as_slice().is_empty();
-        let hedge_delay = if has_asked_all && !replies.cover(&endpoints) {
+        let hedge_delay = if has_asked_all && !replies.winner_covers(&endpoints) {
             STRANGER_TIMEOUT
         } else {
             HEDGE_DELAY
         };
         tokio::select! {
             reply = requests.next() => match reply {
-                Some((addr, Ok(map))) => replies.0.push((addr, map)),
+                Some((addr, Ok(map))) => replies.maps.push((addr, map)),
                 Some((addr, Err(error))) => failures.push((addr, error)),
                 None => break,
             },
@@ -78,50 +76,65 @@ pub async fn choose_cluster(
         }
     }
 
-    if replies.0.is_empty() {
+    if replies.maps.is_empty() {
         return Err(no_map_error(failures));
     }
     replies
-        .0
+        .maps
         .sort_by_key(|(addr, _)| endpoints.iter().position(|endpoint| endpoint == addr));
     replies.decide()
 }
 
+fn without_duplicates(endpoints: &[Arc<str>]) -> Vec<Arc<str>> {
+    let mut distinct = Vec::new();
+    for addr in endpoints {
+        if !distinct.contains(addr) {
+            distinct.push(addr.clone());
+        }
+    }
+    distinct
+}
+
+/// The replies so far. Each is a vote for the cluster of its endpoint.
 #[derive(Default)]
-struct EndpointReplies(Vec<(Arc<str>, GetMapReply)>);
+struct EndpointReplies {
+    /// The address of each endpoint that has replied, with its map.
+    maps: Vec<(Arc<str>, GetMapReply)>,
+}
 
 impl EndpointReplies {
     fn members(&self, cluster: &str) -> impl Iterator<Item = &Arc<str>> {
-        self.0
+        self.maps
             .iter()
             .filter(move |(_, map)| map.cluster_id == cluster)
             .map(|(addr, _)| addr)
     }
 
     fn most_votes(&self) -> usize {
-        self.0
+        self.maps
             .iter()
             .map(|(_, map)| self.members(&map.cluster_id).count())
             .max()
             .unwrap_or(0)
     }
 
+    /// Returns a map of the cluster that has a majority of the replies so far.
     fn winner(&self) -> Option<&GetMapReply> {
-        self.0
+        self.maps
             .iter()
             .map(|(_, map)| map)
-            .find(|map| 2 * self.members(&map.cluster_id).count() > self.0.len())
+            .find(|map| 2 * self.members(&map.cluster_id).count() > self.maps.len())
     }
 
     /// Whether the winning cluster has enough nodes to account for all endpoints.
-    fn cover(&self, endpoints: &[Arc<str>]) -> bool {
+    fn winner_covers(&self, endpoints: &[Arc<str>]) -> bool {
         self.winner()
             .is_some_and(|map| map.nodes.len() >= endpoints.len())
     }
 
     fn decide(&self) -> Result<ChosenCluster> {
         let clusters: Vec<_> = self
-            .0
+            .maps
             .iter()
             .map(|(addr, map)| format!("{addr}: {}", map.cluster_id))
             .collect();
@@ -136,7 +149,7 @@ impl EndpointReplies {
             ))
         })?;
         let endpoints: Vec<_> = self.members(&map.cluster_id).cloned().collect();
-        if endpoints.len() < self.0.len() {
+        if endpoints.len() < self.maps.len() {
             tracing::warn!("{disagreement}: using the cluster of the majority");
         }
 
@@ -169,10 +182,13 @@ pub async fn fetch_map(
 pub fn no_map_error(failures: Vec<(Arc<str>, Error)>) -> Error {
     let all_are =
         |kind| !failures.is_empty() && failures.iter().all(|(_, error)| error.kind == kind);
-    let kind = [ErrorKind::Denied, ErrorKind::Invalid]
-        .into_iter()
-        .find(|kind| all_are(*kind));
-    let kind = kind.unwrap_or(ErrorKind::Unavailable);
+    let kind = if all_are(ErrorKind::Denied) {
+        ErrorKind::Denied
+    } else if all_are(ErrorKind::Invalid) {
+        ErrorKind::Invalid
+    } else {
+        ErrorKind::Unavailable
+    };
     let details: Vec<_> = failures
         .iter()
         .map(|(addr, error)| format!("{addr}: {error}"))

@@ -12,15 +12,20 @@ pub fn parse(text: &str) -> Result<Definition, Error> {
             limits::MAX_SAGA_DEFINITION_BYTES
         )));
     }
-    let document: SagaSpec = serde_saphyr::from_str(text).map_err(|error| {
-        let needs_quotes = serde_saphyr::from_str(text)
-            .ok()
-            .and_then(|value| needs_quotes("", false, &value));
-        Error::invalid(needs_quotes.unwrap_or_else(|| {
-            format!("invalid definition: {error}; see docs/guides/sagas.md for the format")
-        }))
-    })?;
-    document.check()
+    match serde_saphyr::from_str::<SagaSpec>(text) {
+        Ok(document) => document.check(),
+        Err(error) => {
+            // Missing quotes are a likely cause, and get their own message.
+            if let Ok(value) = serde_saphyr::from_str::<Value>(text)
+                && let Some(message) = needs_quotes("", false, &value)
+            {
+                return Err(Error::invalid(message));
+            }
+            Err(Error::invalid(format!(
+                "invalid definition: {error}; see docs/guides/sagas.md for the format"
+            )))
+        }
+    }
 }
 
 /// Fields whose values are strings.
@@ -36,14 +41,14 @@ const STRING_FIELDS: [&str; 7] = [
 
 /// Finds a string that needs quotes, because YAML parses it as a boolean or a number. Returns a message that
 /// explains how to write it.
-fn needs_quotes(path: &str, is_string: bool, value: &Value) -> Option<String> {
+fn needs_quotes(path: &str, must_be_string: bool, value: &Value) -> Option<String> {
     let kind = match value {
-        Value::Bool(_) => "a boolean",
-        Value::Number(_) => "a number",
-        Value::Array(all) => {
-            let mut each = all.iter().enumerate();
-            return each
-                .find_map(|(at, value)| needs_quotes(&format!("{path}[{at}]"), is_string, value));
+        Value::Bool(_) if must_be_string => "a boolean",
+        Value::Number(_) if must_be_string => "a number",
+        Value::Array(elements) => {
+            return elements.iter().enumerate().find_map(|(index, element)| {
+                needs_quotes(&format!("{path}[{index}]"), must_be_string, element)
+            });
         }
         Value::Object(members) => {
             return members.iter().find_map(|(name, value)| {
@@ -55,14 +60,12 @@ fn needs_quotes(path: &str, is_string: bool, value: &Value) -> Option<String> {
                 needs_quotes(&path, STRING_FIELDS.contains(&name.as_str()), value)
             });
         }
-        Value::Null | Value::String(_) => return None,
+        _ => return None,
     };
-    is_string.then(|| {
-        format!(
-            "{path} must be a string, but YAML reads it as {kind} ({value}): write it in quotes, such as \
-             \"yes\" or \"5\". Without quotes, yes, no, on, off, true and false are booleans"
-        )
-    })
+    Some(format!(
+        "{path} must be a string, but YAML reads it as {kind} ({value}): write it in quotes, such as \
+         \"yes\" or \"5\". Without quotes, yes, no, on, off, true and false are booleans"
+    ))
 }
 
 #[cfg(test)]

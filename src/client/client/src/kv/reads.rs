@@ -200,7 +200,7 @@ impl Client {
             purpose,
             until,
             at,
-            found: vec![None; keys.len()],
+            results: vec![None; keys.len()],
             read_bytes: 0,
             read_info: Vec::new(),
         };
@@ -233,7 +233,7 @@ struct KeyReadResult {
     at: Timestamp,
     /// The node that served the read. If the key must be read again at another timestamp, this node is
     /// preferred.
-    by: Option<NodeId>,
+    served_by: Option<NodeId>,
 }
 
 /// The state of a `get_many` call.
@@ -252,7 +252,8 @@ struct MultiGet<'a> {
     purpose: ReadPurpose,
     until: Instant,
     at: ReadAt,
-    found: Vec<Option<KeyReadResult>>,
+    /// The result for each of `keys`, or `None` until it was read. The methods identify keys by their positions.
+    results: Vec<Option<KeyReadResult>>,
     read_bytes: usize,
     read_info: Vec<ReadInfo>,
 }
@@ -290,7 +291,9 @@ impl MultiGet<'_> {
         let mut reads = Vec::with_capacity(groups.len());
         for group in groups {
             // A second round returns to the node of the first one.
-            let earlier_node = self.found[group[0]].as_ref().and_then(|found| found.by);
+            let earlier_node = self.results[group[0]]
+                .as_ref()
+                .and_then(|result| result.served_by);
             reads.push((earlier_node.or(one_node), group));
         }
 
@@ -365,19 +368,23 @@ impl MultiGet<'_> {
         self.read_info.extend(read_info);
 
         // Only a bounded read returns to the same node.
-        let by = self.read_info.get(before).map(|info| info.node);
+        let served_by = self.read_info.get(before).map(|info| info.node);
         for (index, record) in group.iter().zip(reply.records) {
             let record = record.record.map(convert::record_from_proto);
             let value_bytes =
                 |record: &Option<Record>| record.as_ref().map_or(0, |record| record.value.len());
             // If the key was already read in an earlier round, subtract the size of the old value, so that
             // the key counts only once.
-            match &self.found[*index] {
+            match &self.results[*index] {
                 Some(old) => self.read_bytes -= value_bytes(&old.record),
                 None => self.read_bytes += self.keys[*index].len(),
             }
             self.read_bytes += value_bytes(&record);
-            self.found[*index] = Some(KeyReadResult { record, at, by });
+            self.results[*index] = Some(KeyReadResult {
+                record,
+                at,
+                served_by,
+            });
         }
         validate::read_bytes(self.read_bytes)
     }
@@ -386,33 +393,29 @@ impl MultiGet<'_> {
     /// the smallest of these timestamps, which all shards can serve. Returns the keys that were read at a
     /// higher timestamp and must be read again.
     fn settle_timestamp(&mut self) -> Vec<usize> {
-        let least = self
-            .found
-            .iter()
-            .flatten()
-            .map(|found| found.at)
-            .min()
-            .unwrap_or_default();
-        let differs =
-            |found: &Option<KeyReadResult>| found.as_ref().is_some_and(|found| found.at != least);
-        self.at = ReadAt::Snapshot(least);
-        (0..self.found.len())
-            .filter(|index| differs(&self.found[*index]))
-            .collect()
+        let min_ts = self.min_read_ts();
+        self.at = ReadAt::Snapshot(min_ts);
+
+        let mut left = Vec::new();
+        for (index, result) in self.results.iter().enumerate() {
+            if result.as_ref().is_some_and(|result| result.at != min_ts) {
+                left.push(index);
+            }
+        }
+        left
+    }
+
+    fn min_read_ts(&self) -> Timestamp {
+        let results = self.results.iter().flatten();
+        results.map(|result| result.at).min().unwrap_or_default()
     }
 
     fn into_result(self) -> GetManyResult {
-        let at_ts = self
-            .found
-            .iter()
-            .flatten()
-            .map(|found| found.at)
-            .min()
-            .unwrap_or_default();
+        let at_ts = self.min_read_ts();
         let records = self
-            .found
+            .results
             .into_iter()
-            .map(|found| found.and_then(|found| found.record))
+            .map(|result| result.and_then(|result| result.record))
             .collect();
         GetManyResult {
             at_ts,

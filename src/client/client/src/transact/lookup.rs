@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::buffer::apply_write;
+use super::buffer::{BufferedWrite, apply_write};
 use super::txn::Txn;
 use crate::Row;
 use crate::index::lookup::{request, stored_row};
@@ -18,7 +18,7 @@ use kvorum_routing::calls::query::ActiveIndex;
 use kvorum_routing::request::unexpected_reply;
 use kvorum_types::{ErrorKind, KeyRange, Result};
 
-/// The uncommitted rows that were sent to each index version, by key.
+/// The uncommitted rows that were sent to each index version (the index's id and the version's number), by key.
 pub(super) type HashedRows = HashMap<(u64, u32), HashMap<Bytes, HashedRow>>;
 
 pub(super) struct HashedRow {
@@ -52,30 +52,13 @@ impl Txn {
     }
 
     async fn lookup_in(&self, index: ActiveIndex, lookup: v1::UniqueLookup) -> Result<Option<Row>> {
-        // Compute the rows that the transaction has written under the index's prefix.
-        let writes = self
-            .inner
-            .buffer
-            .lock()
-            .writes_in(&KeyRange::prefix(index.prefix));
-        let mut own = Vec::new();
-        for (key, write) in &writes {
-            let record = if write.needs_base() {
-                self.get(key).await?
-            } else {
-                apply_write(key, Some(write), None)?
-            };
-            if let Some(record) = record {
-                own.push(Row {
-                    key: key.clone(),
-                    record,
-                });
-            }
-        }
+        let prefix = KeyRange::prefix(index.prefix);
+        let writes = self.inner.buffer.lock().writes_in(&prefix);
+        let mut own_rows = self.rows_after(&writes).await?;
+        let (mut result, hashes) = self.send_with_rows(index.id, lookup, &own_rows).await?;
 
-        // One of these rows takes precedence over the stored one.
-        let (mut found, hashes) = self.send_with_rows(index.id, lookup, &own).await?;
-        let value = found
+        // An uncommitted row with the value takes precedence over the stored one.
+        let value = result
             .value
             .take()
             .filter(|value| !value.hash.is_empty())
@@ -86,21 +69,40 @@ impl Txn {
                 .any(|hash| hash == &value.hash[..])
         };
         if let Some(position) = hashes.iter().position(has_value) {
-            return Ok(Some(own.swap_remove(position)));
+            return Ok(Some(own_rows.swap_remove(position)));
         }
 
         // The commit must check that the row is unchanged, or that the value is still free.
         let mut buffer = self.inner.buffer.lock();
-        if !found.key.is_empty() {
-            buffer.record_reads(std::slice::from_ref(&found.key))?;
+        if !result.key.is_empty() {
+            buffer.record_reads(std::slice::from_ref(&result.key))?;
         }
-        if found.record.is_none() {
+        if result.record.is_none() {
             buffer.record_absent_value(value)?;
         }
 
         // If the transaction has written the stored row, this row no longer has the value.
         let is_written = |row: &Row| writes.iter().any(|(key, _)| *key == row.key);
-        Ok(stored_row(found).filter(|row| !is_written(row)))
+        Ok(stored_row(result).filter(|row| !is_written(row)))
+    }
+
+    /// Returns the rows that result from the transaction's `writes`.
+    async fn rows_after(&self, writes: &[(Bytes, BufferedWrite)]) -> Result<Vec<Row>> {
+        let mut rows = Vec::new();
+        for (key, write) in writes {
+            let record = if write.needs_base() {
+                self.get(key).await?
+            } else {
+                apply_write(key, Some(write), None)?
+            };
+            if let Some(record) = record {
+                rows.push(Row {
+                    key: key.clone(),
+                    record,
+                });
+            }
+        }
+        Ok(rows)
     }
 
     /// Executes a lookup, and also returns the hashes of each row. Repeats it if the new rows don't fit into one request.
@@ -112,45 +114,43 @@ impl Txn {
     ) -> Result<(v1::UniqueLookupResult, Vec<Bytes>)> {
         let mut hashes: Vec<Option<Bytes>> =
             rows.iter().map(|row| self.known_hashes(id, row)).collect();
+        let connection = &self.inner.reader.client.connection;
         loop {
-            let (sent, uncommitted): (Vec<_>, Vec<_>) =
-                next_rows(rows, &hashes).into_iter().unzip();
-            let request = v1::UniqueLookup {
-                uncommitted,
-                ..lookup.clone()
-            };
-            let found = self
-                .inner
-                .reader
-                .client
-                .connection
-                .lookup_in(id, request)
-                .await?;
-            for (number, position) in sent.into_iter().enumerate() {
-                let row = &rows[position];
-                let received = found
-                    .uncommitted_hashes
-                    .get(number)
-                    .ok_or_else(unexpected_reply)?;
-                let hashed = HashedRow {
-                    value: row.record.value.clone(),
-                    hashes: Bytes::copy_from_slice(received),
-                };
-                self.inner
-                    .hashed_rows
-                    .lock()
-                    .entry(id)
-                    .or_default()
-                    .insert(row.key.clone(), hashed);
-                hashes[position] = Some(received.clone());
+            let positions = next_positions(rows, &hashes);
+            let mut request = lookup.clone();
+            request.uncommitted = positions
+                .iter()
+                .map(|&position| v1::StoredRow {
+                    key: rows[position].key.clone(),
+                    value: rows[position].record.value.clone(),
+                })
+                .collect();
+            let result = connection.lookup_in(id, request).await?;
+
+            // The reply has the hashes in the order of the rows in the request.
+            let mut received = result.uncommitted_hashes.iter();
+            for position in positions {
+                let row_hashes = received.next().ok_or_else(unexpected_reply)?;
+                self.remember_hashes(id, &rows[position], row_hashes);
+                hashes[position] = Some(row_hashes.clone());
             }
 
             if hashes.iter().all(Option::is_some) {
-                return Ok((found, hashes.into_iter().flatten().collect()));
+                return Ok((result, hashes.into_iter().flatten().collect()));
             }
         }
     }
 
+    fn remember_hashes(&self, id: (u64, u32), row: &Row, hashes: &[u8]) {
+        let hashed = HashedRow {
+            value: row.record.value.clone(),
+            hashes: Bytes::copy_from_slice(hashes),
+        };
+        let mut all = self.inner.hashed_rows.lock();
+        all.entry(id).or_default().insert(row.key.clone(), hashed);
+    }
+
+    /// Returns the hashes from an earlier lookup, unless the row has been written again since then.
     fn known_hashes(&self, id: (u64, u32), row: &Row) -> Option<Bytes> {
         let all = self.inner.hashed_rows.lock();
         let known = all.get(&id)?.get(&row.key)?;
@@ -158,8 +158,8 @@ impl Txn {
     }
 }
 
-/// Returns the first rows without hashes that fit into a request, with their positions.
-fn next_rows(rows: &[Row], hashes: &[Option<Bytes>]) -> Vec<(usize, v1::StoredRow)> {
+/// Returns the positions of the first rows without hashes that fit into a request.
+fn next_positions(rows: &[Row], hashes: &[Option<Bytes>]) -> Vec<usize> {
     let mut next = Vec::new();
     let mut size_bytes = 0;
     for (position, row) in rows.iter().enumerate() {
@@ -170,13 +170,7 @@ fn next_rows(rows: &[Row], hashes: &[Option<Bytes>]) -> Vec<(usize, v1::StoredRo
         if size_bytes > MAX_LOOKUP_ROWS_BYTES && !next.is_empty() {
             break;
         }
-        next.push((
-            position,
-            v1::StoredRow {
-                key: row.key.clone(),
-                value: row.record.value.clone(),
-            },
-        ));
+        next.push(position);
     }
     next
 }

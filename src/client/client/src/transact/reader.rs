@@ -1,5 +1,8 @@
 //! The reads of one attempt from the store: chooses the start timestamp, and locks keys.
 //!
+//! A *provisional* value is one that the previous holder of its lock is still committing. The *planned* keys are those
+//! that the attempt locks before its first read, because of earlier attempts.
+//!
 //! A further lock also compares its key with the attempt's timestamp, so the earlier keys are usually not read again. If
 //! the key has changed, and the attempt has made only locking reads, the timestamp moves forward after a *read refresh*:
 //! a check that the earlier values are still current (rule R17 in docs/architecture/rules.md). Any other read fixes it.
@@ -35,6 +38,13 @@ struct RefreshableReads {
     values: BTreeMap<Bytes, Option<Record>>,
     /// A timestamp at which the keys had these values. `None` if there is no value, or only a provisional one.
     at: Option<Timestamp>,
+}
+
+/// The result of fixing the start timestamp.
+struct Start {
+    ts: Timestamp,
+    /// The records of the requested keys, if they were read together with the timestamp.
+    records: Option<Vec<Option<Record>>>,
 }
 
 /// The sorted keys that one call has locked and read.
@@ -108,8 +118,7 @@ impl TxnReader {
     }
 
     pub(super) async fn start_ts(&self) -> Result<Timestamp> {
-        let (start, _) = self.begin(&[], false).await?;
-        Ok(start)
+        Ok(self.begin(&[], false).await?.ts)
     }
 
     /// Reads keys at the start timestamp.
@@ -118,24 +127,24 @@ impl TxnReader {
         keys: &[Bytes],
         may_write: bool,
     ) -> Result<Vec<Option<Record>>> {
-        match self.begin(keys, may_write).await? {
-            (_, Some(records)) => Ok(records),
-            (start, None) => Ok(self.client.get_many_at(keys, start).await?.records),
+        let start = self.begin(keys, may_write).await?;
+        match start.records {
+            Some(records) => Ok(records),
+            None => Ok(self.client.get_many_at(keys, start.ts).await?.records),
         }
     }
 
     /// Fixes the start timestamp. The first read gets it together with the records of `keys`, which saves a request.
-    async fn begin(
-        &self,
-        keys: &[Bytes],
-        may_write: bool,
-    ) -> Result<(Timestamp, Option<Vec<Option<Record>>>)> {
-        let mut refreshable = match self.start.get() {
-            Some(start) => return Ok((*start, None)),
-            None => self.refreshable.lock().await,
-        };
-        if let Some(at) = self.confirm(&mut refreshable).await? {
-            return Ok((*self.start.get_or_init(|| at), None));
+    async fn begin(&self, keys: &[Bytes], may_write: bool) -> Result<Start> {
+        if let Some(&ts) = self.start.get() {
+            return Ok(Start { ts, records: None });
+        }
+
+        // Earlier locking reads determine the timestamp.
+        let mut refreshable = self.refreshable.lock().await;
+        if let Some(read_ts) = self.confirm(&mut refreshable).await? {
+            let ts = *self.start.get_or_init(|| read_ts);
+            return Ok(Start { ts, records: None });
         }
 
         // Before the first read, lock the keys for which a conflict is likely.
@@ -163,7 +172,10 @@ impl TxnReader {
             };
             (read.at_ts, read.records)
         };
-        Ok((*self.start.get_or_init(|| at), Some(records)))
+        Ok(Start {
+            ts: *self.start.get_or_init(|| at),
+            records: Some(records),
+        })
     }
 
     /// Locks sorted keys that the closure has not asked for, and returns the read of the last call. If that fails, the
@@ -207,15 +219,14 @@ impl TxnReader {
             return Err(error);
         }
         self.locks.keep_alive();
-        self.locks
-            .acquire(keys, options)
-            .await
-            .inspect_err(|error| {
-                if error.kind == ErrorKind::Conflict {
-                    self.hints.lock().restart = Some(error.clone());
-                    self.locks.release();
-                }
-            })
+        let result = self.locks.acquire(keys, options).await;
+        if let Err(error) = &result
+            && error.kind == ErrorKind::Conflict
+        {
+            self.hints.lock().restart = Some(error.clone());
+            self.locks.release();
+        }
+        result
     }
 
     /// Locks keys in ascending order, and returns their records without timestamps and versions.
@@ -229,7 +240,9 @@ impl TxnReader {
         unread.sort_unstable();
         unread.dedup();
         if !unread.is_empty() {
-            unread.iter().try_for_each(|key| self.count_lock(key))?;
+            for key in &unread {
+                self.count_lock(key)?;
+            }
             self.lock_and_read(&mut refreshable, &unread).await?;
         }
         Ok(keys
@@ -247,30 +260,18 @@ impl TxnReader {
         let is_first = self.confirm(refreshable).await?.is_none();
         // The planned keys are locked before the first read, unless this call locks all of them anyway.
         if is_first && self.planned.iter().any(|planned| !keys.contains(planned)) {
-            for planned in &self.planned {
-                match self
-                    .lock(std::slice::from_ref(planned), LockedReadOptions::default())
-                    .await
-                {
-                    Err(error) if error.kind != ErrorKind::Denied => return Err(error),
-                    Ok(_) | Err(_) => {}
-                }
-            }
+            self.lock_planned().await?;
         }
 
         let allow_provisional = is_first && self.planned.is_empty() && keys.len() == 1;
         let mut read_bytes = 0;
         while !keys.is_empty() {
             let read_ts = self.start.get().copied().or(refreshable.at);
-            let read = self
-                .lock(
-                    keys,
-                    LockedReadOptions {
-                        allow_provisional,
-                        read_ts,
-                    },
-                )
-                .await?;
+            let options = LockedReadOptions {
+                allow_provisional,
+                read_ts,
+            };
+            let read = self.lock(keys, options).await?;
             if read_ts.is_none() {
                 refreshable.at = read.at;
             } else if let (Some(key), Some(at)) = (&read.changed_key, read.at)
@@ -295,11 +296,25 @@ impl TxnReader {
         Ok(())
     }
 
+    /// Locks the planned keys one by one. Keys that the user may not write are skipped.
+    async fn lock_planned(&self) -> Result<()> {
+        for key in &self.planned {
+            let keys = std::slice::from_ref(key);
+            if let Err(error) = self.lock(keys, LockedReadOptions::default()).await
+                && error.kind != ErrorKind::Denied
+            {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
     /// Reads the keys that a scan has just locked, and returns those that still exist.
     pub(super) async fn read_scanned(&self, keys: Vec<Bytes>) -> Result<Vec<Row>> {
         let mut refreshable = self.refreshable.lock().await;
         self.confirm(&mut refreshable).await?;
         let latest = self.client.get_many(&keys[..]).await?;
+        // If the timestamp is fixed, the rows must be unchanged since then. Otherwise, it moves forward.
         if let Some(start) = self.start.get() {
             let earlier = self.client.get_many_at(&keys[..], *start).await?.records;
             for ((key, record), earlier) in keys.iter().zip(&latest.records).zip(earlier) {
@@ -413,42 +428,40 @@ impl TxnReader {
             return Ok(None);
         }
 
-        let refreshable = tokio::time::timeout_at(
-            self.client.connection.deadline.until()?,
-            self.refreshable.lock(),
-        )
-        .await;
-        let mut refreshable = refreshable.map_err(|_| {
-            Error::unavailable("a read has outlived the transaction's closure; nothing was written")
-        })?;
-        match (commit, refreshable.values.first_key_value()) {
+        let until = self.client.connection.deadline.until()?;
+        let Ok(mut refreshable) = tokio::time::timeout_at(until, self.refreshable.lock()).await
+        else {
+            return Err(Error::unavailable(
+                "a read has outlived the transaction's closure; nothing was written",
+            ));
+        };
+        let Some(commit) = commit else {
+            return self.confirm(&mut refreshable).await;
+        };
+        let Some((key, seen)) = refreshable.values.first_key_value() else {
             // The attempt only writes, so no read has locked the planned keys yet.
-            (Some(_), None) => {
-                let planned = Vec::from_iter(self.planned.iter().cloned());
-                Ok(self
-                    .try_lock_all(&planned)
-                    .await
-                    .and_then(|locked| locked.read.at))
-            }
-            (Some(commit), Some((key, value)))
-                if refreshable.values.len() == 1
-                    && commit.read_keys == [key.clone()]
-                    && writes.contains(key)
-                    && value.as_ref().is_none_or(is_only_a_small_value) =>
-            {
-                let expect = value
-                    .clone()
-                    .map_or(Expect::Absent, |seen| Expect::PermanentValue(seen.value));
-                let expect = convert::expect_to_proto(expect);
-                commit.read_keys.clear();
-                commit.conditions.push(v1::Condition {
-                    key: key.clone(),
-                    expect: Some(expect),
-                });
-                Ok(refreshable.at)
-            }
-            _ => self.confirm(&mut refreshable).await,
+            let planned: Vec<Bytes> = self.planned.iter().cloned().collect();
+            let locked = self.try_lock_all(&planned).await;
+            return Ok(locked.and_then(|locked| locked.read.at));
+        };
+
+        let is_only_read = refreshable.values.len() == 1 && commit.read_keys == [key.clone()];
+        let can_be_condition =
+            is_only_read && writes.contains(key) && seen.as_ref().is_none_or(is_only_a_small_value);
+        if !can_be_condition {
+            return self.confirm(&mut refreshable).await;
         }
+
+        let expect = match seen {
+            Some(record) => Expect::PermanentValue(record.value.clone()),
+            None => Expect::Absent,
+        };
+        commit.read_keys.clear();
+        commit.conditions.push(v1::Condition {
+            key: key.clone(),
+            expect: Some(convert::expect_to_proto(expect)),
+        });
+        Ok(refreshable.at)
     }
 }
 

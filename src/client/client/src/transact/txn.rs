@@ -170,29 +170,34 @@ impl Txn {
         let own = self.inner.buffer.lock().own_writes(&keys)?;
         let needs_read =
             |own: &Option<BufferedWrite>| own.as_ref().is_none_or(BufferedWrite::needs_base);
-        let to_read: Vec<Bytes> = keys
-            .iter()
-            .zip(&own)
-            .filter(|(_, own)| needs_read(own))
-            .map(|(key, _)| key.clone())
-            .collect();
+
+        // Read only the keys whose values don't follow from the transaction's own writes.
+        let mut to_read = Vec::new();
+        for (key, own) in keys.iter().zip(&own) {
+            if needs_read(own) {
+                to_read.push(key.clone());
+            }
+        }
         let may_write = self.inner.buffer.lock().may_write();
-        let mut found = if to_read.is_empty() {
+        let stored = if to_read.is_empty() {
             Vec::new()
         } else {
             self.inner.reader.read(&to_read, may_write).await?
-        }
-        .into_iter();
+        };
         self.inner.buffer.lock().record_reads(&to_read)?;
-        let show = |(key, own): (&Bytes, &Option<BufferedWrite>)| {
+
+        // Apply the own writes to the stored records.
+        let mut stored = stored.into_iter();
+        let mut records = Vec::with_capacity(keys.len());
+        for (key, own) in keys.iter().zip(&own) {
             let base = if needs_read(own) {
-                found.next().flatten()
+                stored.next().flatten()
             } else {
                 None
             };
-            buffer::apply_write(key, own.as_ref(), base)
-        };
-        keys.iter().zip(&own).map(show).collect()
+            records.push(buffer::apply_write(key, own.as_ref(), base)?);
+        }
+        Ok(records)
     }
 
     /// Writes a value when the transaction is committed.
@@ -348,57 +353,34 @@ impl Txn {
         let reader = &self.inner.reader;
         let (reads, writes) = self.inner.buffer.lock().keys();
         let mut commit = self.inner.buffer.lock().end();
-        let started = reader.end(commit.as_mut(), &writes).await?;
+        let read_ts = reader.end(commit.as_mut(), &writes).await?;
         let Some(mut commit) = commit else {
-            return Ok(started.unwrap_or_default());
+            return Ok(read_ts.unwrap_or_default());
         };
 
-        let shared = &reader.client.connection.shared;
-        let has_lease =
-            |write: &v1::Write| matches!(write.write, Some(v1::write::Write::LeasedPut(_)));
-        let seen_ts = match started {
-            Some(seen) => seen,
-            // Leases are read at the start timestamp, so it must be later than their grants. Workflows are read then, too.
-            None if commit.writes.iter().any(has_lease)
-                || !commit.workflow_operations.is_empty() =>
-            {
-                reader.client.timestamp().await?
-            }
-            // The commit checks whether the data that was read has changed since the start timestamp. Nothing
-            // was read here, so any recent timestamp will do.
-            None => shared.new_id(until).await?.seen_ts,
-        };
-        if started.is_some() && commit.writes.iter().any(has_lease) {
-            // The closure may have been granted the lease after its first read.
-            let now = reader.client.timestamp().await?;
-            for write in &mut commit.writes {
-                if let Some(v1::write::Write::LeasedPut(put)) = &mut write.write {
-                    put.lease_ts = now.0;
-                }
-            }
-        }
-
-        commit.start_ts = seen_ts.0;
+        self.set_timestamps(&mut commit, read_ts, until).await?;
         commit.can_lock = reader.is_automatic
             && commit.absent_values.is_empty()
             && reads.len() + writes.len() + commit.read_ranges.len() <= limits::MAX_TXN_LOCKS;
         validate::commit(&commit)?;
-        let is_provisional = started.is_none() && !commit.conditions.is_empty();
+        let is_provisional = read_ts.is_none() && !commit.conditions.is_empty();
         let ranges = commit
             .read_ranges
             .iter()
             .map(|range| KeyRange::new(range.start.clone(), range.end.clone()))
             .collect();
-        let result = shared
-            .commit(
-                commit,
-                RequestId {
-                    seen_ts,
-                    unique: reader.locks.owner,
-                },
-                until,
-            )
+        let id = RequestId {
+            seen_ts: Timestamp(commit.start_ts),
+            unique: reader.locks.owner,
+        };
+        let result = reader
+            .client
+            .connection
+            .shared
+            .commit(commit, id, until)
             .await;
+
+        // After a failure, the next attempt needs to know which keys this one has used.
         if result.is_ok() {
             reader.locks.committed(&reads, &writes);
         } else {
@@ -408,13 +390,46 @@ impl Txn {
             hints.ranges = ranges;
         }
 
-        result.map_err(|error| {
-            if is_provisional {
-                after_provisional_read(error)
-            } else {
-                error
+        match result {
+            Err(error) if is_provisional => Err(after_provisional_read(error)),
+            result => result,
+        }
+    }
+
+    /// Sets the start timestamp of a commit, and the timestamp at which its leases are read.
+    async fn set_timestamps(
+        &self,
+        commit: &mut v1::CommitRequest,
+        read_ts: Option<Timestamp>,
+        until: Instant,
+    ) -> Result<()> {
+        let client = &self.inner.reader.client;
+        let has_leases = commit
+            .writes
+            .iter()
+            .any(|write| matches!(write.write, Some(v1::write::Write::LeasedPut(_))));
+        let start_ts = match read_ts {
+            Some(read_ts) => read_ts,
+            // Leases are read at the start timestamp, so it must be later than their grants. Workflows are read then, too.
+            None if has_leases || !commit.workflow_operations.is_empty() => {
+                client.timestamp().await?
             }
-        })
+            // The commit checks whether the data that was read has changed since the start timestamp. Nothing
+            // was read here, so any recent timestamp will do.
+            None => client.connection.shared.new_id(until).await?.seen_ts,
+        };
+        commit.start_ts = start_ts.0;
+
+        if read_ts.is_some() && has_leases {
+            // The closure may have been granted the lease after its first read.
+            let now = client.timestamp().await?;
+            for write in &mut commit.writes {
+                if let Some(v1::write::Write::LeasedPut(put)) = &mut write.write {
+                    put.lease_ts = now.0;
+                }
+            }
+        }
+        Ok(())
     }
 }
 

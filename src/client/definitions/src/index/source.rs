@@ -46,6 +46,7 @@ pub struct FieldPath {
     containers: Vec<JsonPath>,
     /// The parts of the path in which it looks up a name.
     objects: Vec<JsonPath>,
+    /// The steps of the path, if all of them are plain names.
     names: Option<Vec<String>>,
 }
 
@@ -172,15 +173,27 @@ impl FieldPath {
 
 /// Returns `$.a` and `$.a[*].b` for the valid path `$.a[*].b[1:3]`.
 fn containers(path: &str) -> Vec<JsonPath> {
-    let before = path.match_indices(['*', ':']).map(|(at, _)| &path[..at]);
-    let unquoted = before.filter(|before| without_quoted_names(before).1.is_none());
-    let containers =
-        unquoted.filter_map(|before| Some(before[..before.rfind(['.', '['])?].trim_end()));
-    // A wildcard after `..` applies to values of all types.
+    let mut containers = Vec::new();
+    for (position, _) in path.match_indices(['*', ':']) {
+        let before = &path[..position];
+        let (_, open_quote) = without_quoted_names(before);
+        if open_quote.is_some() {
+            // The character is part of a quoted name.
+            continue;
+        }
+        let Some(step_start) = before.rfind(['.', '[']) else {
+            continue;
+        };
+
+        // A wildcard after `..` applies to values of all types.
+        let container = before[..step_start].trim_end();
+        if !container.ends_with('.')
+            && let Ok(compiled) = compile(container)
+        {
+            containers.push(compiled);
+        }
+    }
     containers
-        .filter(|text| !text.ends_with('.'))
-        .filter_map(|text| compile(text).ok())
-        .collect()
 }
 
 /// Returns `$.a` and `$.a.b[*].c` for the valid path `$.a.b[*].c['d']`.
@@ -222,46 +235,53 @@ fn with_quoted_names(text: &str) -> Option<String> {
     let mut is_changed = false;
     let mut rest = text.strip_prefix('$')?;
     while !rest.is_empty() {
-        let (name, behind) =
-            if let Some(steps) = rest.strip_prefix("..").or_else(|| rest.strip_prefix('.')) {
-                if rest.starts_with("..") {
-                    quoted.push_str("..");
-                }
-                steps.split_at(steps.find(['.', '[']).unwrap_or(steps.len()))
-            } else {
-                let (inner, behind) = rest.strip_prefix('[')?.split_once(']')?;
-                if inner.starts_with(['\'', '"', '*', '?'])
-                    || inner.parse::<i64>().is_ok()
-                    || inner.contains([':', ','])
-                {
-                    quoted.push_str(&rest[..rest.len() - behind.len()]);
-                    rest = behind;
-                    continue;
-                }
-                (inner, behind)
-            };
-        rest = behind;
-        let is_plain = name
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || c == '_' || !c.is_ascii())
-            && !name.starts_with(|c: char| c.is_ascii_digit());
-        match name {
-            // In `..[`, no name follows the dots.
-            "" => {}
-            _ if is_plain || name == "*" => {
-                quoted.push_str(if quoted.ends_with("..") { "" } else { "." });
-                quoted.push_str(name);
+        // Take the name of the next step, which is `.name`, `..name` or `[name]`.
+        let name;
+        if let Some(after_dots) = rest.strip_prefix("..").or_else(|| rest.strip_prefix('.')) {
+            if rest.starts_with("..") {
+                quoted.push_str("..");
             }
-            _ => {
-                quoted.push_str(&format!(
-                    "['{}']",
-                    name.replace('\\', "\\\\").replace('\'', "\\'")
-                ));
-                is_changed = true;
+            let name_end = after_dots.find(['.', '[']).unwrap_or(after_dots.len());
+            (name, rest) = after_dots.split_at(name_end);
+        } else {
+            (name, rest) = rest.strip_prefix('[')?.split_once(']')?;
+            if is_selector(name) {
+                quoted.push_str(&format!("[{name}]"));
+                continue;
             }
+        }
+
+        // In `..[`, no name follows the dots.
+        if name.is_empty() {
+            continue;
+        }
+        if needs_quotes(name) {
+            let escaped = name.replace('\\', "\\\\").replace('\'', "\\'");
+            quoted.push_str(&format!("['{escaped}']"));
+            is_changed = true;
+        } else {
+            if !quoted.ends_with("..") {
+                quoted.push('.');
+            }
+            quoted.push_str(name);
         }
     }
     (is_changed && compile(&quoted).is_ok()).then_some(quoted)
+}
+
+/// Whether the text between brackets is a quoted name, a wildcard, a filter, an index, a slice or a list.
+fn is_selector(text: &str) -> bool {
+    text.starts_with(['\'', '"', '*', '?'])
+        || text.parse::<i64>().is_ok()
+        || text.contains([':', ','])
+}
+
+fn needs_quotes(name: &str) -> bool {
+    if name == "*" {
+        return false;
+    }
+    let is_special = |c: char| c.is_ascii() && !c.is_ascii_alphanumeric() && c != '_';
+    name.contains(is_special) || name.starts_with(|c: char| c.is_ascii_digit())
 }
 
 /// Parses a path with `serde_json_path`. Version 0.7.2 panics on some malformed paths, so the quotes are checked first.

@@ -45,7 +45,10 @@ pub fn indexed_keys(spec: &v1::IndexSpec) -> KeyRange {
 }
 
 fn parse_if_set<T: std::str::FromStr>(text: &str) -> Result<Option<T>, T::Err> {
-    (!text.is_empty()).then(|| text.parse()).transpose()
+    if text.is_empty() {
+        return Ok(None);
+    }
+    text.parse().map(Some)
 }
 
 /// Returns whether a requested definition equals that of an existing index. The field `on_error` is compared
@@ -54,12 +57,12 @@ fn parse_if_set<T: std::str::FromStr>(text: &str) -> Result<Option<T>, T::Err> {
 /// # Errors
 ///
 /// The same as for [`index_spec_from_proto`].
-pub fn is_same_index(asked: &v1::IndexSpec, found: &ParsedIndexSpec) -> Result<bool> {
-    let mut asked = asked.clone();
-    if asked.on_error.is_empty() {
-        found.on_error.name().clone_into(&mut asked.on_error);
+pub fn is_same_index(requested: &v1::IndexSpec, existing: &ParsedIndexSpec) -> Result<bool> {
+    let mut requested = requested.clone();
+    if requested.on_error.is_empty() {
+        existing.on_error.name().clone_into(&mut requested.on_error);
     }
-    Ok(index_spec_from_proto(asked)? == *found)
+    Ok(index_spec_from_proto(requested)? == *existing)
 }
 
 pub fn index_spec_to_proto(spec: &ParsedIndexSpec) -> v1::IndexSpec {

@@ -91,10 +91,10 @@ impl Connection {
     /// Drops an index, and returns whether it existed. The rows of the index are deleted in the background.
     /// After that, the name can be used again.
     pub async fn drop_index(&self, name: &str) -> Result<bool> {
-        let Some(found) = self.find_index(name).await? else {
+        let Some(record) = self.find_index(name).await? else {
             return Ok(false);
         };
-        self.index_catalogue_request(CatalogueRequest::Drop(version_ref(name, &found, 0)))
+        self.index_catalogue_request(CatalogueRequest::Drop(version_ref(name, &record, 0)))
             .await?;
         Ok(true)
     }
@@ -108,11 +108,11 @@ impl Connection {
         spec: Option<IndexSpec>,
         hold: bool,
     ) -> Result<IndexRecord> {
-        let found = self.require_index(name).await?;
-        let after_version = found
+        let record = self.require_index(name).await?;
+        let after_version = record
             .active
             .iter()
-            .chain(&found.building)
+            .chain(&record.building)
             .map(|version| version.number)
             .max();
         let after_version = after_version.unwrap_or_default();
@@ -132,24 +132,24 @@ impl Connection {
 
     /// Switches queries to the new version of an index that was rebuilt with `hold`.
     pub async fn swap_index(&self, name: &str) -> Result<IndexRecord> {
-        let found = self.require_index(name).await?;
+        let record = self.require_index(name).await?;
         // The request names the version, so that a retry doesn't swap again.
-        let version = found
+        let version = record
             .building
             .as_ref()
             .map_or(0, |building| building.number);
-        self.change_index(CatalogueRequest::Swap(version_ref(name, &found, version)))
+        self.change_index(CatalogueRequest::Swap(version_ref(name, &record, version)))
             .await
     }
 
     /// Cancels the build of a new version of an index.
     pub async fn cancel_index_build(&self, name: &str) -> Result<IndexRecord> {
-        let found = self.require_index(name).await?;
-        let version = found
+        let record = self.require_index(name).await?;
+        let version = record
             .building
             .as_ref()
             .map_or(0, |building| building.number);
-        self.change_index(CatalogueRequest::Cancel(version_ref(name, &found, version)))
+        self.change_index(CatalogueRequest::Cancel(version_ref(name, &record, version)))
             .await
     }
 
@@ -187,24 +187,24 @@ impl Connection {
         name: &str,
         from: Bytes,
     ) -> Result<(Vec<DeadLetter>, Option<Bytes>)> {
-        let found = self.require_index(name).await?;
-        let version = found
+        let record = self.require_index(name).await?;
+        let version = record
             .active
             .as_ref()
-            .or(found.building.as_ref())
+            .or(record.building.as_ref())
             .map_or(0, |version| version.number);
         let reply = self
-            .index_version_request((found.id, version), RequestKind::DeadLettersFrom(from))
+            .index_version_request((record.id, version), RequestKind::DeadLettersFrom(from))
             .await?;
         expect_reply!(reply, ReplyKind::DeadLetters).map(|page| (page.letters, page.next))
     }
 
     /// Returns all stored rows of the active version at a single timestamp.
     pub async fn dump_index(&self, name: &str) -> Result<IndexDump> {
-        let found = self.require_index(name).await?;
-        let version = found.active.clone().ok_or_else(|| not_built(name))?;
+        let record = self.require_index(name).await?;
+        let version = record.active.clone().ok_or_else(|| not_built(name))?;
         let mut rows = IndexDump {
-            id: found.id,
+            id: record.id,
             version: version.number,
             spec: version.spec.unwrap_or_default(),
             read_ts: Timestamp::ZERO,
@@ -238,17 +238,17 @@ impl Connection {
         name: &str,
         request: impl Fn(&IndexProgress) -> Option<RequestKind>,
     ) -> Result<IndexProgress> {
-        let found = self.require_index(name).await?;
+        let record = self.require_index(name).await?;
         let mut changed = None;
         let mut unchanged = IndexProgress::default();
-        for version in found.building.iter().chain(&found.active) {
-            let progress = self.index_progress(found.id, version.number).await?;
+        for version in record.building.iter().chain(&record.active) {
+            let progress = self.index_progress(record.id, version.number).await?;
             let Some(request) = request(&progress) else {
                 unchanged = progress;
                 continue;
             };
             let reply = self
-                .index_version_request((found.id, version.number), request)
+                .index_version_request((record.id, version.number), request)
                 .await?;
             changed.get_or_insert(expect_reply!(reply, ReplyKind::Progress)?);
         }
@@ -353,10 +353,10 @@ fn first_index(indexes: Vec<IndexRecord>) -> Result<IndexRecord> {
         .ok_or_else(|| Error::corrupt("a node replied without the requested index"))
 }
 
-fn version_ref(name: &str, found: &IndexRecord, version: u32) -> v1::IndexVersionRef {
+fn version_ref(name: &str, record: &IndexRecord, version: u32) -> v1::IndexVersionRef {
     v1::IndexVersionRef {
         name: name.to_owned(),
-        id: found.id,
+        id: record.id,
         version,
         reason: String::new(),
     }

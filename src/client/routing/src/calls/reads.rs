@@ -34,13 +34,11 @@ impl Connection {
         let at = snapshot_level(at)?;
         let until = self.deadline.until()?;
         let reading = self.routing();
-        let value_bytes =
-            |record: &Option<Record>| record.as_ref().map_or(0, |record| record.value.len());
-        let mut found = vec![None; keys.len()];
+        let mut slots: Vec<RecordSlot> = vec![None; keys.len()];
         let mut read_bytes = 0;
         while read_bytes <= max_bytes {
             let left: Vec<usize> = (0..keys.len())
-                .filter(|index| found[*index].is_none())
+                .filter(|index| slots[*index].is_none())
                 .collect();
             if left.is_empty() {
                 break;
@@ -59,29 +57,17 @@ impl Connection {
                 for (index, entry) in group.iter().zip(reply.records) {
                     let record = entry.record.map(convert::record_from_proto);
                     read_bytes += value_bytes(&record);
-                    found[*index] = Some(record);
+                    slots[*index] = Some(record);
                 }
             }
 
-            if found[0].is_none() {
+            if slots[0].is_none() {
                 // The shard of the first key was split. Forget the other records, so that the key is read again.
-                found = vec![None; keys.len()];
+                slots = vec![None; keys.len()];
                 read_bytes = 0;
             }
         }
-
-        // Return the records before the first gap, as far as they fit.
-        let mut records = Vec::new();
-        let mut size_bytes = 0;
-        for record in found {
-            let Some(record) = record else { break };
-            size_bytes += value_bytes(&record);
-            if size_bytes > max_bytes && !records.is_empty() {
-                break;
-            }
-            records.push(record);
-        }
-        Ok(records)
+        Ok(leading_records(slots, max_bytes))
     }
 
     /// Sends `payload` to a node. The node ignores the payload and sends an empty reply. Used to measure the
@@ -133,11 +119,11 @@ impl ConnectionState {
         until: Instant,
     ) -> Result<Option<v1::GetManyReply>> {
         let check_target = |target: &RequestTarget| {
-            if let Some((_, range)) = &target.shard
-                && !group
-                    .iter()
-                    .all(|index| range.contains(&user_key(&keys[*index])))
-            {
+            let Some((_, range)) = &target.shard else {
+                return Ok(());
+            };
+            let is_in_shard = |index: &usize| range.contains(&user_key(&keys[*index]));
+            if !group.iter().all(is_in_shard) {
                 return Err(Error::moved(
                     "the keys are no longer in one shard",
                     Default::default(),
@@ -208,6 +194,28 @@ impl ConnectionState {
         }
         Ok(reply)
     }
+}
+
+/// `None` until a key was read, and `Some(None)` if it doesn't exist.
+type RecordSlot = Option<Option<Record>>;
+
+/// Returns the records before the first unread key, as far as they fit into `max_bytes`. The first record always fits.
+fn leading_records(slots: Vec<RecordSlot>, max_bytes: usize) -> Vec<Option<Record>> {
+    let mut records = Vec::new();
+    let mut size_bytes = 0;
+    for slot in slots {
+        let Some(record) = slot else { break };
+        size_bytes += value_bytes(&record);
+        if size_bytes > max_bytes && !records.is_empty() {
+            break;
+        }
+        records.push(record);
+    }
+    records
+}
+
+fn value_bytes(record: &Option<Record>) -> usize {
+    record.as_ref().map_or(0, |record| record.value.len())
 }
 
 /// Returns the read level for a timestamp that the caller chose. Rejects 0, which means "latest" in the

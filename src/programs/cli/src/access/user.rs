@@ -106,15 +106,15 @@ impl PasswordArgs {
             ))
         };
         let ask = |prompt| rpassword::prompt_password(prompt).map_err(unreadable);
-        let password = if self.no_password {
+        if self.no_password {
             return Ok(String::new());
-        } else if self.password_stdin {
-            std::io::stdin()
-                .lines()
-                .next()
-                .transpose()
-                .map_err(unreadable)?
-                .unwrap_or_default()
+        }
+
+        let password = if self.password_stdin {
+            match std::io::stdin().lines().next() {
+                Some(line) => line.map_err(unreadable)?,
+                None => String::new(),
+            }
         } else {
             let password = ask("New password: ")?;
             if ask("Repeat the password: ")? != password {
@@ -132,9 +132,9 @@ impl PasswordArgs {
 }
 
 pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliError> {
-    let (done, what, name) = match command {
-        Command::List => return list(context).await,
-        Command::Whoami => return whoami(context).await,
+    match command {
+        Command::List => list(context).await,
+        Command::Whoami => whoami(context).await,
         Command::Create {
             name,
             role,
@@ -150,33 +150,29 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
                 roles: role,
                 grants,
             };
-            let and_role = if grant.is_empty() {
-                String::new()
+            let done = if grant.is_empty() {
+                format!("created user {name}")
             } else {
-                format!(" and role {name}")
+                format!("created user {name} and role {name}")
             };
-            (
-                format!("created user {name}{and_role}"),
-                What::CreateUser(user),
-                name,
-            )
+            super::change(context, name, What::CreateUser(user), done).await
         }
-        Command::Drop { name } => (format!("dropped user {name}"), What::DropUser(true), name),
-        Command::SetPassword { name, password } => (
-            format!("changed the password of user {name}"),
-            What::SetPassword(password.read()?),
-            name,
-        ),
-        Command::AddRole { name, role } => (
-            format!("user {name} now has the role {role}"),
-            What::AddRole(role),
-            name,
-        ),
-        Command::RemoveRole { name, role } => (
-            format!("user {name} no longer has the role {role}"),
-            What::RemoveRole(role),
-            name,
-        ),
+        Command::Drop { name } => {
+            let done = format!("dropped user {name}");
+            super::change(context, name, What::DropUser(true), done).await
+        }
+        Command::SetPassword { name, password } => {
+            let done = format!("changed the password of user {name}");
+            super::change(context, name, What::SetPassword(password.read()?), done).await
+        }
+        Command::AddRole { name, role } => {
+            let done = format!("user {name} now has the role {role}");
+            super::change(context, name, What::AddRole(role), done).await
+        }
+        Command::RemoveRole { name, role } => {
+            let done = format!("user {name} no longer has the role {role}");
+            super::change(context, name, What::RemoveRole(role), done).await
+        }
         Command::SetQuota {
             name,
             connections,
@@ -188,14 +184,10 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
                 requests_per_s,
                 memory_mib,
             };
-            (
-                format!("changed the quota of user {name}"),
-                What::SetQuota(quota),
-                name,
-            )
+            let done = format!("changed the quota of user {name}");
+            super::change(context, name, What::SetQuota(quota), done).await
         }
-    };
-    super::change(context, name, what, done).await
+    }
 }
 
 async fn list(context: &CliContext) -> Result<Exit, CliError> {
@@ -237,13 +229,11 @@ async fn whoami(context: &CliContext) -> Result<Exit, CliError> {
     let text = if caller.user.is_empty() {
         "the cluster doesn't use TLS: everyone may do everything".into()
     } else {
-        let grants = caller
-            .grants
-            .iter()
-            .map(|grant| super::grant_text(context, grant));
-        grants.fold(caller.user.clone(), |text, grant| {
-            format!("{text}\n  {grant}")
-        })
+        let mut text = caller.user.clone();
+        for grant in &caller.grants {
+            text += &format!("\n  {}", super::grant_text(context, grant));
+        }
+        text
     };
     context.finish(
         text,

@@ -124,9 +124,15 @@ pub enum Command {
 
 /// Parses a timestamp of the cluster, or a time in UTC.
 fn timestamp(text: &str) -> Result<Timestamp, String> {
-    text.parse().map(Timestamp).or_else(|_| humantime::parse_rfc3339_weak(text).map(timestamp_at)).map_err(|error| {
-        format!("{error}; give a timestamp from `kvorum timestamp`, or a time in UTC, such as 2026-12-24T18:00:00Z")
-    })
+    if let Ok(number) = text.parse() {
+        return Ok(Timestamp(number));
+    }
+    match humantime::parse_rfc3339_weak(text) {
+        Ok(time) => Ok(timestamp_at(time)),
+        Err(error) => Err(format!(
+            "{error}; give a timestamp from `kvorum timestamp`, or a time in UTC, such as 2026-12-24T18:00:00Z"
+        )),
+    }
 }
 
 fn timestamp_at(time: SystemTime) -> Timestamp {
@@ -134,11 +140,8 @@ fn timestamp_at(time: SystemTime) -> Timestamp {
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default()
         .as_millis() as u64;
-    Timestamp::from_ms(
-        unix_ms
-            .saturating_sub(Timestamp::UNIX_OFFSET_MS)
-            .min(Timestamp::MAX.ms()),
-    )
+    let cluster_ms = unix_ms.saturating_sub(Timestamp::UNIX_OFFSET_MS);
+    Timestamp::from_ms(cluster_ms.min(Timestamp::MAX.ms()))
 }
 
 pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliError> {

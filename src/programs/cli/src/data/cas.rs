@@ -117,15 +117,13 @@ fn describe(result: &CasResult, hex: bool) -> (String, Value) {
             json!({ "commit_ts": commit_ts.0 }),
         ),
         CasResult::Mismatch { commit_ts, current } => {
-            let state = current
-                .as_ref()
-                .map_or("does not exist".to_owned(), |found| {
-                    format!(
-                        "has version {} and value {}",
-                        found.version,
-                        output::line_bytes(&found.value, hex)
-                    )
-                });
+            let state = match current {
+                Some(record) => {
+                    let value = output::line_bytes(&record.value, hex);
+                    format!("has version {} and value {value}", record.version)
+                }
+                None => "does not exist".to_owned(),
+            };
             let found = current
                 .as_ref()
                 .map(|record| objects::record(record, false, hex));

@@ -120,17 +120,17 @@ async fn without_map(
     Ok((map, statuses.into_iter().map(Ok).collect()))
 }
 
-/// No node reports a shard whose replicas are all down.
+/// Returns a problem if shards have no leader. No node reports a shard whose replicas are all down.
 fn of_shards(map: &GetMapReply) -> Option<ReportedProblem> {
-    let mut unled = map
+    let mut leaderless = map
         .shards
         .iter()
         .filter(|placed| placed.leader == 0)
         .filter_map(|placed| placed.shard.as_ref());
-    let first = unled.next()?;
+    let first = leaderless.next()?;
     let message = format!(
         "{} of {} shards are unavailable, such as shard {} on nodes {:?}",
-        unled.count() + 1,
+        leaderless.count() + 1,
         map.shards.len(),
         first.id,
         first.replicas

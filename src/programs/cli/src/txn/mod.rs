@@ -178,9 +178,10 @@ async fn execute(txn: Txn, statements: &[Statement]) -> Result<Vec<StatementResu
                 });
             }
             Command::Lookup(args) => {
-                let rows = Vec::from_iter(txn.lookup(&args.name, &args.values).await?);
-                for row in &rows {
+                let mut rows = Vec::new();
+                if let Some(row) = txn.lookup(&args.name, &args.values).await? {
                     add_size(&mut bytes, &row.key, Some(&row.record), line)?;
+                    rows.push(row);
                 }
                 results.push(StatementResult::Scan {
                     line,
