@@ -230,9 +230,17 @@ fn of_placement(placement: &v1::GetPlacementReply) -> Vec<FoundProblem> {
 
 fn of_backup(age_ms: u64) -> Option<FoundProblem> {
     let hours = age_ms / 3_600_000;
+    if hours < MAX_BACKUP_AGE_HOURS {
+        return None;
+    }
     let message = format!("the last backup is {hours} hours old");
-    (hours >= MAX_BACKUP_AGE_HOURS)
-        .then(|| FoundProblem::warning("backup_old", "nodes", message, "backup create", NEW_BACKUP))
+    Some(FoundProblem::warning(
+        "backup_old",
+        "nodes",
+        message,
+        "backup create",
+        NEW_BACKUP,
+    ))
 }
 
 fn of_consumer(name: &str, lag: Lag) -> Option<FoundProblem> {
@@ -244,12 +252,12 @@ fn of_consumer(name: &str, lag: Lag) -> Option<FoundProblem> {
             format!("consumer {name} has missed changes that the changelog no longer contains");
         return Some(problem("consumer_truncated", message).critical());
     }
-    let message = format!(
-        "consumer {name} is more than {} minutes behind",
-        MAX_CONSUMER_LAG_MS / 60_000
-    );
-    lag.exceeds(MAX_CONSUMER_LAG_MS)
-        .then(|| problem("consumer_lags", message))
+    if lag.exceeds(MAX_CONSUMER_LAG_MS) {
+        let minutes = MAX_CONSUMER_LAG_MS / 60_000;
+        let message = format!("consumer {name} is more than {minutes} minutes behind");
+        return Some(problem("consumer_lags", message));
+    }
+    None
 }
 
 fn of_sink(name: &str, sink: &SinkReport) -> Option<FoundProblem> {
@@ -273,13 +281,13 @@ fn of_sink(name: &str, sink: &SinkReport) -> Option<FoundProblem> {
     }
 }
 
-fn of_index(
-    IndexFacts {
+/// Returns the most serious problem of an index.
+fn of_index(facts: &IndexFacts) -> Option<FoundProblem> {
+    let IndexFacts {
         name,
         lag,
         progress,
-    }: &IndexFacts,
-) -> Option<FoundProblem> {
+    } = facts;
     let status = format!("index status {name}");
     let problem = |kind, message, document| {
         FoundProblem::warning(kind, "indexes", message, &status, document)
@@ -311,6 +319,10 @@ fn of_index(
         );
         return Some(problem("index_lags", message, INDEX_LAG));
     }
+    if progress.dead_letters == 0 {
+        return None;
+    }
+
     let rows = if progress.dead_letters == 1 {
         "row"
     } else {
@@ -321,7 +333,7 @@ fn of_index(
         progress.dead_letters
     );
     let command = format!("index dead-letters {name}");
-    (progress.dead_letters > 0).then(|| FoundProblem {
+    Some(FoundProblem {
         command,
         ..problem("index_dead_letters", message, BAD_ROWS)
     })

@@ -348,10 +348,12 @@ struct ReadSimulation {
     balancers: Vec<Balancer>,
     candidates: Vec<Candidate>,
     lists: Vec<SlowNodeLists>,
+    /// For each scheduled event: its time, its sequence number, and its index in `store`.
     events: BinaryHeap<Reverse<(u64, u64, usize)>>,
-    /// The scheduled events. `events` contains their times and their indexes in this list.
     store: Vec<Option<SimEvent>>,
+    /// The unused indexes of `store`.
     free: Vec<usize>,
+    /// The sequence number of the last event. It orders events with the same time.
     count: u64,
     report: ReadSimReport,
 }
@@ -365,16 +367,12 @@ impl ReadSimulation {
         let mut random = SimRng(config.seed);
         let end_us = config.seconds * SECOND;
         for server in &mut config.servers {
-            let mut own = random.clone();
-            server.stall(
-                config.stalls_us,
-                end_us,
-                if config.stalls_together {
-                    &mut own
-                } else {
-                    &mut random
-                },
-            );
+            if config.stalls_together {
+                // Each server draws the same numbers from its copy of the generator.
+                server.stall(config.stalls_us, end_us, &mut random.clone());
+            } else {
+                server.stall(config.stalls_us, end_us, &mut random);
+            }
         }
 
         let candidates = config
@@ -415,7 +413,7 @@ impl ReadSimulation {
         }
     }
 
-    fn at(&mut self, time_us: u64, event: SimEvent) {
+    fn schedule(&mut self, time_us: u64, event: SimEvent) {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.store.push(None);
             self.store.len() - 1
@@ -428,13 +426,15 @@ impl ReadSimulation {
     fn run(mut self) -> ReadSimReport {
         for client in 0..self.config.clients {
             match self.config.load {
-                ReadLoad::Closed(reads) => (0..reads).for_each(|_| {
-                    let at_us = self.random.next() % MS;
-                    self.at(at_us, SimEvent::Begin(client));
-                }),
+                ReadLoad::Closed(reads) => {
+                    for _ in 0..reads {
+                        let at_us = self.random.next() % MS;
+                        self.schedule(at_us, SimEvent::Begin(client));
+                    }
+                }
                 ReadLoad::Open(mean_us) => {
                     let at_us = self.random.gap_us(mean_us as f64);
-                    self.at(at_us, SimEvent::Begin(client));
+                    self.schedule(at_us, SimEvent::Begin(client));
                 }
             }
         }
@@ -476,7 +476,7 @@ impl ReadSimulation {
             SimEvent::Begin(client) => {
                 if let ReadLoad::Open(mean_us) = self.config.load {
                     let next_us = now_us + self.random.gap_us(mean_us as f64);
-                    self.at(next_us, SimEvent::Begin(client));
+                    self.schedule(next_us, SimEvent::Begin(client));
                 }
                 let begun_us = now_us;
                 let tried = Vec::new();
@@ -501,7 +501,7 @@ impl ReadSimulation {
                 };
                 server.in_flight -= 1;
                 let reply_us = now_us + server.rtt_us / 2;
-                self.at(reply_us, SimEvent::Reply(read, Ok(load)));
+                self.schedule(reply_us, SimEvent::Reply(read, Ok(load)));
             }
             SimEvent::Reply(read, result) if read.is_probe => {
                 self.probe_ended(now_us, &read, result)
@@ -515,10 +515,9 @@ impl ReadSimulation {
         let variant = self.config.variant;
         let balancer = &mut self.balancers[read.client];
         if variant == BalancerVariant::NoEjection {
-            balancer
-                .nodes
-                .values_mut()
-                .for_each(|node| node.ejected = None);
+            for stats in balancer.nodes.values_mut() {
+                stats.ejected = None;
+            }
         }
 
         let selection = balancer
@@ -568,16 +567,15 @@ impl ReadSimulation {
 
     fn dispatch(&mut self, now_us: u64, read: SimRead) {
         let arrives_us = now_us + self.config.servers[read.server].rtt_us / 2;
-        self.at(arrives_us, SimEvent::Arrive(read));
+        self.schedule(arrives_us, SimEvent::Arrive(read));
     }
 
     fn arrive(&mut self, now_us: u64, read: SimRead) {
         let slot = (now_us / (10 * MS)) as usize;
         let count = |slots: &mut Vec<Vec<u32>>| {
-            slots
-                .get_mut(slot)
-                .into_iter()
-                .for_each(|slot| slot[read.server] += 1);
+            if let Some(counts) = slots.get_mut(slot) {
+                counts[read.server] += 1;
+            }
         };
         count(&mut self.report.arrived);
         if !read.is_probe {
@@ -599,11 +597,11 @@ impl ReadSimulation {
                 } else {
                     server.rtt_us / 2
                 };
-                self.at(now_us + wait_us, SimEvent::Reply(read, Err(kind)));
+                self.schedule(now_us + wait_us, SimEvent::Reply(read, Err(kind)));
             }
             None => {
                 let done_us = server.accept(now_us, &mut self.random);
-                self.at(done_us, SimEvent::Done(read));
+                self.schedule(done_us, SimEvent::Done(read));
             }
         }
     }
@@ -645,18 +643,24 @@ impl ReadSimulation {
                 }
                 self.report.latencies[second].push(now_us - read.begun_us);
                 if let ReadLoad::Closed(_) = self.config.load {
-                    self.at(now_us, SimEvent::Begin(read.client));
+                    self.schedule(now_us, SimEvent::Begin(read.client));
                 }
             }
             Err(kind) => {
                 balancer.read_ended(node(read.server), now_us, ReadOutcome::Failed(kind));
                 self.report.failed[second] += 1;
                 read.tried.push(node(read.server));
-                let all = read.tried.len() >= self.config.servers.len();
+                let mut retry_us = now_us;
+                if read.tried.len() >= self.config.servers.len() {
+                    // All servers were tried: start again after a pause.
+                    read.tried.clear();
+                    retry_us += 20 * MS;
+                }
+                self.schedule(retry_us, SimEvent::Retry(read));
                 if all {
                     read.tried.clear();
                 }
-                self.at(
+                self.schedule(
                     now_us + if all { 20 * MS } else { 0 },
                     SimEvent::Retry(read),
                 );

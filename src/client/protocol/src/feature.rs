@@ -48,7 +48,8 @@ pub fn is_wait(request: &Request) -> bool {
             matches!(request.what, Some(index_version_request::What::ReachTs(_)))
         }
         Request::Saga(request) => matches!(request.what, Some(Poll(_) | Wait(_))),
-        other => matches!(other, Request::Feature(_)),
+        Request::Feature(_) => true,
+        _ => false,
     }
 }
 
@@ -57,14 +58,10 @@ pub fn effect(request: &Request) -> RequestEffect {
     use index_version_request::What::{DeadLettersFrom, Dump, Lookup, Query};
     use saga_request::What::{Get, History, List, Schedules, Wait};
     match request {
-        Request::IndexVersion(it)
-            if matches!(
-                it.what,
-                Some(Query(_) | Lookup(_) | Dump(_) | DeadLettersFrom(_))
-            ) =>
-        {
-            ReadsPage
-        }
+        Request::IndexVersion(request) => match request.what {
+            Some(Query(_) | Lookup(_) | Dump(_) | DeadLettersFrom(_)) => ReadsPage,
+            _ => MayChange,
+        },
         Request::IndexCatalogue(request) => match request.what {
             Some(index_catalogue_request::What::Find(_)) => Reads,
             Some(index_catalogue_request::What::List(_)) => ReadsPage,

@@ -67,35 +67,38 @@ impl ObservedTimestamp {
     /// Records the timestamp that a reply contains. `fresh` is true if the cluster issued the timestamp for
     /// this request, and false if the timestamp was part of the request.
     pub fn observe_reply(&self, reply: &Reply, fresh: bool) {
-        let ts = match reply {
-            Reply::Put(put) => self.record_write(put.commit_ts),
-            Reply::Delete(delete) => self.record_write(delete.commit_ts),
-            Reply::CompareAndSwap(swap) => self.record_write(swap.commit_ts),
-            Reply::Add(add) => self.record_write(add.commit_ts),
-            Reply::Batch(batch) => self.record_write(batch.commit_ts),
-            Reply::Commit(commit) => self.record_write(commit.commit_ts),
-            Reply::GetMany(many) => many.at_ts,
-            Reply::Lock(lock) => return self.observe_fresh(lock.at_ts),
-            Reply::ScanPage(page) => page.at_ts,
-            Reply::Lease(lease) if fresh => self.record_write(lease.ts),
-            Reply::Lease(lease) => lease.ts,
-            Reply::Timestamp(timestamp) => timestamp.ts,
+        let observe_ts = |ts: u64| {
+            if fresh {
+                self.observe_fresh(ts)
+            } else {
+                self.observe(ts)
+            }
+        };
+        match reply {
+            Reply::Put(put) => observe_ts(self.record_write(put.commit_ts)),
+            Reply::Delete(delete) => observe_ts(self.record_write(delete.commit_ts)),
+            Reply::CompareAndSwap(swap) => observe_ts(self.record_write(swap.commit_ts)),
+            Reply::Add(add) => observe_ts(self.record_write(add.commit_ts)),
+            Reply::Batch(batch) => observe_ts(self.record_write(batch.commit_ts)),
+            Reply::Commit(commit) => observe_ts(self.record_write(commit.commit_ts)),
+            Reply::Lease(lease) if fresh => observe_ts(self.record_write(lease.ts)),
+            Reply::Lease(lease) => observe_ts(lease.ts),
+            Reply::GetMany(many) => observe_ts(many.at_ts),
+            Reply::ScanPage(page) => observe_ts(page.at_ts),
+            Reply::Timestamp(timestamp) => observe_ts(timestamp.ts),
+            Reply::Lock(lock) => self.observe_fresh(lock.at_ts),
             Reply::Get(get) => {
-                return self.observe(get.record.as_ref().map_or(0, |record| record.commit_ts));
+                if let Some(record) = &get.record {
+                    self.observe(record.commit_ts);
+                }
             }
             // Ignore the timestamp of a page without `read_info`. This timestamp may be copied from the
             // request, and the node has not checked that the cluster has already issued it.
             Reply::ChangesPage(page) => {
-                return self.observe(page.read_info.as_ref().map_or(0, |_| page.through_ts));
+                if page.read_info.is_some() {
+                    self.observe(page.through_ts);
+                }
             }
-            Reply::Error(_)
-            | Reply::Empty(_)
-            | Reply::Backup(_)
-            | Reply::Feature(_)
-            | Reply::Consumer(_)
-            | Reply::IndexCatalogue(_)
-            | Reply::IndexVersion(_)
-            | Reply::SagaCatalogue(_) => return,
             // The worker may execute a task in a transaction, which must not start before the task's lease. A
             // transaction without reads starts at the newest observed timestamp, so observe the start of the
             // lease.
@@ -109,13 +112,16 @@ impl ObservedTimestamp {
                     }
                     _ => None,
                 };
-                return self.observe(newest.unwrap_or_default());
+                self.observe(newest.unwrap_or_default());
             }
-        };
-        if fresh {
-            self.observe_fresh(ts)
-        } else {
-            self.observe(ts)
+            Reply::Error(_)
+            | Reply::Empty(_)
+            | Reply::Backup(_)
+            | Reply::Feature(_)
+            | Reply::Consumer(_)
+            | Reply::IndexCatalogue(_)
+            | Reply::IndexVersion(_)
+            | Reply::SagaCatalogue(_) => {}
         }
     }
 

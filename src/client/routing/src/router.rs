@@ -100,20 +100,25 @@ impl ShardRouter {
         }
 
         for route in &old.routes {
-            let is_outdated = |new: &ShardRoute| new.shard.epoch < route.shard.epoch;
-            let overlaps =
-                |new: &&ShardRoute| new.shard.range.intersect(&route.shard.range).is_some();
-            // After a split, some nodes don't know the new shard yet. Its epoch is higher than the old one of
-            // the shard that was split.
-            let is_newest = match router.route(route.shard.id) {
-                Some(new) => is_outdated(new),
-                None => router.routes.iter().filter(overlaps).all(is_outdated),
-            };
-            if is_newest {
+            if router.is_older_than(&route.shard) {
                 router.insert(route.clone());
             }
         }
         Ok(router)
+    }
+
+    /// Whether `shard` is newer than what this map has for the same shard, or else for the same keys.
+    fn is_older_than(&self, shard: &ShardDescriptor) -> bool {
+        if let Some(route) = self.route(shard.id) {
+            return route.shard.epoch < shard.epoch;
+        }
+
+        // After a split, some nodes don't know the new shard yet. Its epoch is higher than the old one of
+        // the shard that was split.
+        self.routes
+            .iter()
+            .filter(|route| route.shard.range.intersect(&shard.range).is_some())
+            .all(|route| route.shard.epoch < shard.epoch)
     }
 
     pub fn leader_of(&self, destination: Destination<'_>) -> Option<NodeId> {
@@ -209,9 +214,8 @@ impl ShardRouter {
             _ => Some(self.locate(destination)?),
         };
         let shard = route.map(|route| (route.shard.id, route.shard.range.clone()));
-        if let Some(leader) = route
-            .and_then(|route| route.leader)
-            .filter(|leader| !tried.contains(leader))
+        if let Some(leader) = route.and_then(|route| route.leader)
+            && !tried.contains(&leader)
             && let Some(addr) = self.nodes.get(&leader)
         {
             return Some(RequestTarget {
@@ -221,15 +225,22 @@ impl ShardRouter {
             });
         }
 
-        let mut known = route.map_or_else(|| self.nodes(), |route| route.shard.replicas.clone());
+        let mut known = match route {
+            Some(route) => route.shard.replicas.clone(),
+            None => self.nodes(),
+        };
         known.retain(|node| self.nodes.contains_key(node));
-        let fresh: Vec<NodeId> = known
+        if known.is_empty() {
+            return None;
+        }
+
+        let untried: Vec<NodeId> = known
             .iter()
             .copied()
             .filter(|node| !tried.contains(node))
             .collect();
-        let among = if fresh.is_empty() { &known } else { &fresh };
-        let node = *among.get(salt.checked_rem(among.len())?)?;
+        let choices = if untried.is_empty() { &known } else { &untried };
+        let node = choices[salt % choices.len()];
         Some(RequestTarget {
             node,
             addr: Arc::clone(self.nodes.get(&node)?),
@@ -240,15 +251,15 @@ impl ShardRouter {
     /// Updates the map with the information that a node returned when it rejected a request for `shard`.
     /// Returns whether this information names the leader.
     pub fn apply_hint(&mut self, shard: Option<ShardId>, moved: &Moved) -> bool {
-        let mut about = shard;
+        let mut shard_id = shard;
         // A shard with an empty range is being merged. Its keys may already belong to another shard.
-        if let Some(hinted) = moved.shard.as_ref().filter(|shard| !shard.range.is_empty()) {
-            about = Some(hinted.id);
-            let known = self
-                .route(hinted.id)
-                .map(|route| (route.shard.epoch, route.leader));
-            if known.is_none_or(|(epoch, _)| epoch < hinted.epoch) {
-                let leader = known.and_then(|(_, leader)| leader);
+        if let Some(hinted) = &moved.shard
+            && !hinted.range.is_empty()
+        {
+            shard_id = Some(hinted.id);
+            let known = self.route(hinted.id);
+            if known.is_none_or(|known| known.shard.epoch < hinted.epoch) {
+                let leader = known.and_then(|known| known.leader);
                 self.insert(ShardRoute {
                     shard: hinted.clone(),
                     leader,
@@ -260,7 +271,7 @@ impl ShardRouter {
             return false;
         };
         self.nodes.insert(hint.node, hint.grpc_addr.as_str().into());
-        let Some(route) = about.and_then(|about| self.route_mut(about)) else {
+        let Some(route) = shard_id.and_then(|id| self.route_mut(id)) else {
             return false;
         };
         route.leader = Some(hint.node);
@@ -293,20 +304,22 @@ impl ShardRouter {
     /// Returns the user keys of all shards that overlap a range of user keys, and the number of these shards.
     pub fn covering_shards(&self, range: &KeyRange) -> (KeyRange, usize) {
         let KeyRange { start, end } = user_range(range);
-        let first = self
-            .routes
-            .partition_point(|route| route.shard.range.start <= start);
-        let (before, rest) = self.routes.split_at(first);
-        let inside = rest.partition_point(|route| {
+        // The last shard of `before` contains the start. The first `further` shards of `rest` also overlap the range.
+        let starts_before = |route: &ShardRoute| route.shard.range.start <= start;
+        let starts_inside = |route: &ShardRoute| {
             end.as_ref()
                 .is_none_or(|end| route.shard.range.start < *end)
-        });
+        };
+        let (before, rest) = self
+            .routes
+            .split_at(self.routes.partition_point(starts_before));
+        let further = rest.partition_point(starts_inside);
+
         let start_of = |route: &ShardRoute| route.shard.range.start.clone();
-        let keys = KeyRange::new(
-            before.last().map(start_of).unwrap_or_default(),
-            rest.get(inside).map(start_of),
-        );
-        (convert::user_range_of(&keys), 1 + inside)
+        let keys_start = before.last().map(start_of).unwrap_or_default();
+        let keys_end = rest.get(further).map(start_of);
+        let keys = KeyRange::new(keys_start, keys_end);
+        (convert::user_range_of(&keys), 1 + further)
     }
 
     /// Splits `range` at the shard boundaries in the map, and returns the start of each part. All keys
@@ -329,13 +342,11 @@ impl ShardRouter {
 
     fn locate(&self, destination: Destination<'_>) -> Option<&ShardRoute> {
         match destination {
+            // Compares the bound with the internal key, without allocating that key.
             Destination::Key(key) => self.find(|bound| bound.split_first() <= Some((&USER, key))),
             Destination::Below(end) => {
-                let end = user_range(&KeyRange::new(
-                    Bytes::new(),
-                    end.map(Bytes::copy_from_slice),
-                ))
-                .end?;
+                let below = KeyRange::new(Bytes::new(), end.map(Bytes::copy_from_slice));
+                let end = user_range(&below).end?;
                 self.find(|bound| *bound < end)
             }
             Destination::Internal(key) => self.find(|bound| *bound <= key),
@@ -350,9 +361,11 @@ impl ShardRouter {
         let count = self
             .routes
             .partition_point(|route| is_reached(&route.shard.range.start));
-        self.routes[..count]
-            .last()
-            .filter(|route| !route.shard.range.end.as_ref().is_some_and(&is_reached))
+        let route = self.routes[..count].last()?;
+        match &route.shard.range.end {
+            Some(end) if is_reached(end) => None,
+            _ => Some(route),
+        }
     }
 
     /// Inserts a shard. The new entry replaces the previous entry with the same id. The shard's range is
@@ -360,11 +373,10 @@ impl ShardRouter {
     fn insert(&mut self, new: ShardRoute) {
         let range = new.shard.range.clone();
         let mut routes = Vec::with_capacity(self.routes.len() + 1);
-        for route in self
-            .routes
-            .drain(..)
-            .filter(|route| route.shard.id != new.shard.id)
-        {
+        for route in self.routes.drain(..) {
+            if route.shard.id == new.shard.id {
+                continue;
+            }
             if route.shard.range.intersect(&range).is_none() {
                 routes.push(route);
                 continue;

@@ -152,11 +152,11 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let at = args.reads.read_at(None)?;
     let run = Arc::new(BenchRun { client, args, at });
     let args = &run.args;
-    if matches!(
+    let needs_keys = matches!(
         args.load,
         BenchLoad::Get | BenchLoad::Scan | BenchLoad::Mixed | BenchLoad::Rmw
-    ) && !args.no_load
-    {
+    );
+    if needs_keys && !args.no_load {
         run.write_all_keys().await?;
     }
     let started = Instant::now();

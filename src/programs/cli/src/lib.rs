@@ -316,16 +316,16 @@ fn minus_tip(error: &clap::Error, arguments: &[OsString]) -> Option<String> {
     let Some(ContextValue::String(invalid)) = error.get(ContextKind::InvalidArg) else {
         return None;
     };
-    let mut texts = arguments
+    let mut pairs = arguments
         .windows(2)
         .filter_map(|pair| Some((pair[0].to_str()?, pair[1].to_str()?)));
     // For `-xyz`, clap reports only `-x`.
-    let (option, value) = texts.find(|(_, value)| value.starts_with(invalid.as_str()))?;
-    let wants_value =
-        value.starts_with('-') && takes_value(&Cli::command(), option.strip_prefix("--")?);
-    wants_value.then(|| {
-        format!("a value that begins with a minus sign needs an equals sign: {option}={value}")
-    })
+    let (option, value) = pairs.find(|(_, value)| value.starts_with(invalid.as_str()))?;
+    let name = option.strip_prefix("--")?;
+    if !value.starts_with('-') || !takes_value(&Cli::command(), name) {
+        return None;
+    }
+    Some(format!("a value that begins with a minus sign needs an equals sign: {option}={value}"))
 }
 
 /// Whether a command or one of its subcommands has an option with this name that takes a value.

@@ -32,43 +32,50 @@ impl ArrayScanner {
             let first = input.peek()?;
             // `input.line` is the number of the last complete line, so the current line is the next one.
             let line = input.line + 1;
-            let reason = match (&self, first) {
+            match (&self, first) {
                 (Self::Done, _) | (Self::After, None) => return Ok(None),
-                (Self::After, Some(_)) => "there is text after the end of the JSON array",
-                (_, None) => "the JSON array is not closed: the file may be incomplete",
-                (Self::Start, Some(_)) => {
-                    input.consume(1);
-                    *self = Self::Inside;
-                    continue;
+                (Self::After, Some(_)) => {
+                    return Ok(Some(
+                        self.fail(line, "there is text after the end of the JSON array"),
+                    ));
                 }
-                (Self::Inside, Some(b']')) => {
-                    input.consume(1);
-                    *self = Self::After;
-                    continue;
+                (_, None) => {
+                    let reason = "the JSON array is not closed: the file may be incomplete";
+                    return Ok(Some(self.fail(line, reason)));
                 }
-                (Self::Inside, Some(_)) => {
-                    let mut element = PartialElement::default();
-                    match element.read(input)? {
-                        None => "the file ends within this element: it may be incomplete",
-                        Some(end) => {
-                            *self = if end == b',' {
-                                Self::Inside
-                            } else {
-                                Self::After
-                            };
-                            return Ok(Some(ArrayElement {
-                                line,
-                                text: element.finish(),
-                            }));
-                        }
-                    }
-                }
-            };
-            *self = Self::Done;
-            return Ok(Some(ArrayElement {
-                line,
-                text: Err(reason.to_owned()),
-            }));
+                (Self::Start, Some(_)) => *self = Self::Inside,
+                (Self::Inside, Some(b']')) => *self = Self::After,
+                (Self::Inside, Some(_)) => return self.read_element(input, line).map(Some),
+            }
+            // Skip the bracket.
+            input.consume(1);
+        }
+    }
+
+    fn read_element(&mut self, input: &mut LineReader, line: u64) -> io::Result<ArrayElement> {
+        let mut element = PartialElement::default();
+        match element.read(input)? {
+            Some(b',') => *self = Self::Inside,
+            Some(_) => *self = Self::After,
+            None => {
+                return Ok(self.fail(
+                    line,
+                    "the file ends within this element: it may be incomplete",
+                ));
+            }
+        }
+        Ok(ArrayElement {
+            line,
+            text: element.finish(),
+        })
+    }
+
+    /// Ends the scan, and returns an element that reports the reason.
+    fn fail(&mut self, line: u64, reason: &str) -> ArrayElement {
+        *self = Self::Done;
+        ArrayElement {
+            line,
+            text: Err(reason.to_owned()),
         }
     }
 }
@@ -76,7 +83,9 @@ impl ArrayScanner {
 #[derive(Default)]
 struct PartialElement {
     text: Vec<u8>,
+    /// The number of bytes so far. `text` stops growing if that exceeds the limit.
     length: usize,
+    /// The number of open arrays and objects.
     depth: usize,
     strings: StringTracker,
 }

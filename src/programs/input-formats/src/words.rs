@@ -52,14 +52,16 @@ pub fn split(line: &[u8]) -> Result<Vec<Word>> {
         if matches!(rest.first(), None | Some(b'#')) {
             return Ok(words);
         }
+        // In the options of a scan, a quoted value can follow `--name=`. That part is kept as it is.
         let has_options = words.first().is_some_and(|word| word.text == b"scan");
-        let option = if has_options { option_name(rest) } else { 0 };
-        let (text, length) = match json_length(rest) {
+        let name_length = if has_options { option_name(rest) } else { 0 };
+        let (value, value_length) = match json_length(rest) {
             Some(length) => (rest[..length].to_vec(), length),
-            None => unquote(&rest[option..])?,
+            None => unquote(&rest[name_length..])?,
         };
-        let end = start + option + length;
-        let text = [&rest[..option], &text].concat();
+
+        let end = start + name_length + value_length;
+        let text = [&rest[..name_length], &value].concat();
         words.push(Word {
             text,
             quoted: matches!(rest[0], b'\'' | b'"'),
@@ -104,9 +106,10 @@ fn json_length(text: &[u8]) -> Option<usize> {
     let mut values = serde_json::Deserializer::from_slice(text).into_iter::<IgnoredAny>();
     values.next()?.ok()?;
     let length = values.byte_offset();
-    text.get(length)
-        .is_none_or(|next| is_space(*next))
-        .then_some(length)
+    match text.get(length) {
+        Some(next) if !is_space(*next) => None,
+        _ => Some(length),
+    }
 }
 
 /// Returns the length of the `--name=` at the start of `text` if a quoted value follows it, and 0 otherwise.
@@ -130,43 +133,48 @@ fn unquote(text: &[u8]) -> Result<(Vec<u8>, usize)> {
     }
     let quoted = matches!(text.first(), Some(b'\'' | b'"'));
     let mut word = Vec::new();
-    let mut at = 0;
-    while let Some(byte) = text.get(at).copied().filter(|byte| !is_space(*byte)) {
+    let mut offset = 0;
+    while let Some(byte) = text.get(offset).copied().filter(|byte| !is_space(*byte)) {
         match byte {
             b'\'' | b'"' if !quoted => return Err(ambiguous(text, "has quotes in the middle")),
-            b'\'' | b'"' => at += quoted_part(&text[at..], &mut word)?,
-            b'\\' => match text.get(at + 1) {
+            b'\'' | b'"' => offset += quoted_part(&text[offset..], &mut word)?,
+            b'\\' => match text.get(offset + 1) {
                 Some(next) if ESCAPABLE.contains(next) => {
                     word.push(*next);
-                    at += 2;
+                    offset += 2;
                 }
                 Some(_) | None => return Err(ambiguous(text, "has a backslash outside quotes")),
             },
             _ if quoted => return Err(ambiguous(text, "continues after its closing quote")),
             _ => {
                 word.push(byte);
-                at += 1;
+                offset += 1;
             }
         }
     }
-    Ok((word, at))
+    Ok((word, offset))
 }
 
 /// Reads the quoted string at the start of `text`, and appends its content to `word`. Returns the length of
 /// the string, including the quotes.
 fn quoted_part(text: &[u8], word: &mut Vec<u8>) -> Result<usize> {
     let quote = text[0];
-    let mut at = 1;
-    while let Some(byte) = text.get(at) {
+    let mut offset = 1;
+    while let Some(byte) = text.get(offset) {
         if *byte == quote {
-            return Ok(at + 1);
+            return Ok(offset + 1);
         }
-        let escaped = match (quote, byte, text.get(at + 1)) {
-            (b'"', b'\\', Some(next @ (b'"' | b'\\' | b'$' | b'`'))) => Some(next),
-            _ => None,
-        };
-        word.push(*escaped.unwrap_or(byte));
-        at += if escaped.is_some() { 2 } else { 1 };
+        // A backslash is special only in double quotes, and only before these characters.
+        if quote == b'"'
+            && *byte == b'\\'
+            && let Some(escaped @ (b'"' | b'\\' | b'$' | b'`')) = text.get(offset + 1)
+        {
+            word.push(*escaped);
+            offset += 2;
+        } else {
+            word.push(*byte);
+            offset += 1;
+        }
     }
     Err(Error::invalid(
         "a quote is not closed: close it on the same line. For values with line breaks, write the script in \

@@ -589,15 +589,14 @@ impl Client {
                 .changes_up_to(part.clone(), commit_ts, before_images)
                 .await?;
             if page.through >= commit_ts {
-                let changes = page
-                    .transactions
-                    .pop()
-                    .map(|found| found.changes)
-                    .unwrap_or_default();
-                let rest = page
-                    .range
-                    .end
-                    .and_then(|end| part.range.intersect(&KeyRange::new(end, None)));
+                let changes = match page.transactions.pop() {
+                    Some(transaction) => transaction.changes,
+                    None => Vec::new(),
+                };
+                let rest = match page.range.end {
+                    Some(end) => part.range.intersect(&KeyRange::new(end, None)),
+                    None => None,
+                };
                 return Ok((Changes { commit_ts, changes }, rest));
             }
             locked.wait().await;

@@ -100,8 +100,12 @@ impl Client {
             };
 
             options.start = key_after(&last.key);
-            let existed = |row: Row| (row.record.create_ts <= began).then_some(row.key);
-            let keys: Vec<Bytes> = rows.into_iter().filter_map(existed).collect();
+            // Keep the keys that were created after the call began.
+            let keys: Vec<Bytes> = rows
+                .into_iter()
+                .filter(|row: &Row| row.record.create_ts <= began)
+                .map(|row| row.key)
+                .collect();
             let mut left = keys.as_slice();
             while !left.is_empty() {
                 let count = self.in_one_shard(left);
@@ -132,9 +136,10 @@ impl Client {
 
     /// Deletes keys in one shard and returns how many of them existed.
     async fn delete_batch(&self, keys: &[Bytes]) -> Result<Written<u64>> {
-        let batch = keys
-            .iter()
-            .fold(Batch::new(), |batch, key| batch.then_delete(key));
+        let mut batch = Batch::new();
+        for key in keys {
+            batch = batch.then_delete(key);
+        }
         let outcome = self.batch_in_one_shard(&batch).await?;
         let existed =
             |result: &&BatchResult| matches!(result, BatchResult::Delete { existed: true });

@@ -194,7 +194,7 @@ struct ScanCursor {
     at: ReadAt,
     /// The node that served the previous page. This node can serve the next page at the same timestamp
     /// without contacting the leader.
-    by: Option<NodeId>,
+    served_by: Option<NodeId>,
 }
 
 struct FetchedPage {
@@ -271,7 +271,7 @@ impl Client {
             lock_owner: Bytes::copy_from_slice(&owner.to_be_bytes()),
             limits: RowBudget::new(&ScanOptions::all().limit_rows(max_keys as u64)),
             at: ReadAt::Latest,
-            by: None,
+            served_by: None,
         });
         let page = Box::pin(cursor.page()).await?;
         Ok((
@@ -284,7 +284,8 @@ impl Client {
     pub(crate) fn scan_as_of(&self, options: ScanOptions, at: ReadAt) -> Scan {
         let range = match checked_level(at).and_then(|_| options.key_range()) {
             Ok(Some(range)) => range,
-            empty_or_invalid => return Scan::new(ScanStage::Done(empty_or_invalid.err())),
+            Ok(None) => return Scan::new(ScanStage::Done(None)),
+            Err(error) => return Scan::failed(error),
         };
         Scan::new(ScanStage::Ready(Box::new(ScanCursor {
             client: self.clone(),
@@ -296,7 +297,7 @@ impl Client {
             lock_owner: Bytes::new(),
             limits: RowBudget::new(&options),
             at,
-            by: None,
+            served_by: None,
         })))
     }
 }
@@ -389,6 +390,7 @@ impl ScanCursor {
         AbortOnDropHandle::new(tokio::spawn(kvorum_memory::inherit(self.page())))
     }
 
+    /// Fetches the next page, and moves the cursor past it.
     async fn page(mut self: Box<Self>) -> Result<FetchedPage> {
         // The range that the latest attempt requested. It is the part of the remaining range that is in one
         // shard.
@@ -425,33 +427,34 @@ impl ScanCursor {
         let is_latest = self.at == ReadAt::Latest;
         let mode = if self.lock_owner.is_empty() {
             SendMode::ReplicaRead(ReadRouting {
-                prefer: self.by,
+                prefer: self.served_by,
                 is_latest,
                 ..connection.routing()
             })
         } else {
             SendMode::LeaderRead
         };
-        let reply = expect_reply!(
-            connection.send_with(mode, destination, &build).await?,
-            Reply::ScanPage
-        )?;
+        let reply = connection.send_with(mode, destination, &build).await?;
+        let reply = expect_reply!(reply, Reply::ScanPage)?;
         let clip = clip.into_inner();
+
+        // The next page is read at the same timestamp, and preferably from the same node.
         let at_ts = Timestamp(reply.at_ts);
         let read_info = reply
             .read_info
             .as_ref()
             .and_then(convert::read_info_from_proto);
-        self.by = read_info.map(|info| info.node);
+        self.served_by = read_info.map(|info| info.node);
 
         // The timestamp is 0 if the requested range was empty.
         if at_ts > Timestamp::ZERO {
             self.at = snapshot_level(at_ts)?;
         }
-        let (rows, mut limited) = self.apply_limits(reply.rows)?;
-        let done = !self.advance(clip, reply.next)?;
-        limited |= reply.limited || (self.limits.rows_left == Some(0) && !done);
-        let left = (!done).then_some(self);
+        let (rows, is_full) = self.apply_limits(reply.rows)?;
+        let has_more = self.advance(clip, reply.next)?;
+        let is_at_row_limit = has_more && self.limits.rows_left == Some(0);
+        let limited = is_full || is_at_row_limit || reply.limited;
+        let left = if has_more { Some(self) } else { None };
         Ok(FetchedPage {
             rows,
             count: reply.count,
@@ -490,12 +493,15 @@ impl ScanCursor {
                 *next > self.range.start && clip.end.as_ref().is_none_or(|end| next <= end)
             }
         };
-        if let Some(next) = next.as_ref().filter(|next| !makes_progress(next)) {
+        if let Some(next) = &next
+            && !makes_progress(next)
+        {
             return Err(Error::corrupt(format!(
                 "a node returned a page that continues at {}, outside of the requested range",
                 convert::printable(next)
             )));
         }
+        // Without `next`, the page has covered all of the requested part `clip`.
         if self.reverse {
             self.range.end = next.or(Some(clip.start));
         } else {

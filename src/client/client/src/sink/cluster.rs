@@ -83,14 +83,13 @@ impl Target for ClusterTarget {
                 .at(txn.ts)
                 .keys_only()
                 .limit_rows(1);
-            if !txn
+            let rows = txn
                 .client
                 .scan(first)
                 .collect_rows()
                 .await
-                .map_err(of_target)?
-                .is_empty()
-            {
+                .map_err(of_target)?;
+            if !rows.is_empty() {
                 return Ok(TargetState::Occupied);
             }
         }
@@ -117,6 +116,7 @@ impl Target for ClusterTarget {
                 )
                 .await?;
         }
+        // Commit only the deletions.
         events.retain(|_, event| event.change.value.is_none());
         txn.commit(writes(&events), &ranges, batch).await
     }
@@ -161,6 +161,7 @@ impl Target for ClusterTarget {
 struct TargetTxn {
     client: Client,
     ts: Timestamp,
+    /// The key of the checkpoint.
     key: Bytes,
     checkpoint: Option<Bytes>,
 }
@@ -188,18 +189,15 @@ impl TargetTxn {
             for event in part {
                 if event.change.key == self.key {
                     if event.change.value.is_some() {
-                        batch
-                            .refuse(
-                                &event,
-                                "the target stores this sink's checkpoint under that key",
-                            )
-                            .await?;
+                        let reason = "the target stores this sink's checkpoint under that key";
+                        batch.refuse(&event, reason).await?;
                     }
-                } else if !(is_oversized
-                    && deleted.covers(&event.change).await.map_err(of_target)?)
-                {
-                    events.insert(event.change.key.clone(), event);
+                    continue;
                 }
+                if is_oversized && deleted.covers(&event.change).await.map_err(of_target)? {
+                    continue;
+                }
+                events.insert(event.change.key.clone(), event);
             }
             if is_oversized && events.len() > limits::MAX_INTERNAL_TXN_KEYS {
                 return Err(does_not_fit(
@@ -208,13 +206,15 @@ impl TargetTxn {
                 ));
             }
         }
+        // A range can also cover deletions that were collected before it was recognized.
         let ranges = deleted.into_ranges();
-        events.retain(|key, _| {
-            ranges.is_empty()
-                || KeyRange::single(key.clone())
+        if !ranges.is_empty() {
+            events.retain(|key, _| {
+                KeyRange::single(key.clone())
                     .overlapping(&ranges)
                     .is_empty()
-        });
+            });
+        }
         Ok((events, ranges))
     }
 
@@ -248,14 +248,18 @@ impl TargetTxn {
         }
         // A transaction with the maximum number of keys has no room for the checkpoint, which therefore follows in a
         // second one. After a crash between the two, the same values are written again. Ranges have their own limit.
-        let writes = commit.writes.pop().into_iter().collect();
+        let checkpoint_write = commit.writes.split_off(commit.writes.len() - 1);
         commit.read_keys.clear();
         commit
             .read_ranges
             .push(convert::range_to_proto(KeyRange::single(self.key.clone())));
         validate::commit(&commit).map_err(|error| does_not_fit(batch, &error.message))?;
         self.send(commit).await?;
-        self.send(v1::CommitRequest { writes, ..guarded }).await
+        self.send(v1::CommitRequest {
+            writes: checkpoint_write,
+            ..guarded
+        })
+        .await
     }
 
     async fn send(&self, commit: v1::CommitRequest) -> Result<()> {

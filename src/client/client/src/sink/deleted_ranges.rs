@@ -51,19 +51,22 @@ impl DeletedRanges {
             self.run_keys = 0;
             return Ok(false);
         }
-        if !self.is_adjacent(&change.key).await? || self.run_keys == 0 {
+        let is_adjacent = self.is_adjacent(&change.key).await?;
+        if is_adjacent && self.run_keys > 0 {
+            self.run_keys += 1;
+        } else {
             self.run_start = Bytes::copy_from_slice(&change.key);
-            self.run_keys = 0;
+            self.run_keys = 1;
         }
-        self.run_keys += 1;
         if self.run_keys < MIN_RANGE_KEYS {
             return Ok(false);
         }
+
+        // Replace the range of this run, if it has one, with a longer one.
         self.ranges.pop_if(|range| range.start == self.run_start);
-        self.ranges.push(KeyRange::new(
-            self.run_start.clone(),
-            Some(key_after(&change.key)),
-        ));
+        let end = key_after(&change.key);
+        self.ranges
+            .push(KeyRange::new(self.run_start.clone(), Some(end)));
         Ok(true)
     }
 
@@ -73,7 +76,9 @@ impl DeletedRanges {
 
     /// Moves past `key`. Returns whether the target has no key between the previous deleted key and this one.
     async fn is_adjacent(&mut self, key: &Bytes) -> Result<bool> {
-        if let Some(keys) = self.keys.as_mut().filter(|keys| keys.range.contains(key)) {
+        if let Some(keys) = &mut self.keys
+            && keys.range.contains(key)
+        {
             let mut is_adjacent = true;
             // After more than a page, a new scan is cheaper.
             for _ in 0..limits::MAX_PAGE_ROWS {
@@ -84,17 +89,25 @@ impl DeletedRanges {
                 keys.next = keys.scan.next().await.transpose()?.map(|row| row.key);
             }
         }
-        self.keys = None;
-        let owned = self.owned.iter().find(|range| range.contains(key));
-        if let Some(range) =
-            owned.and_then(|range| range.intersect(&KeyRange::new(key_after(key), None)))
-        {
-            let mut scan = self
-                .target
-                .scan(ScanOptions::within(range.clone()).keys_only());
-            let next = scan.next().await.transpose()?.map(|row| row.key);
-            self.keys = Some(TargetKeys { range, scan, next });
-        }
+        self.scan_after(key).await?;
         Ok(false)
+    }
+
+    /// Starts a new scan of the target, from after `key` to the end of the sink's range that contains it.
+    async fn scan_after(&mut self, key: &Bytes) -> Result<()> {
+        self.keys = None;
+        let Some(owned) = self.owned.iter().find(|range| range.contains(key)) else {
+            return Ok(());
+        };
+        let Some(range) = owned.intersect(&KeyRange::new(key_after(key), None)) else {
+            return Ok(());
+        };
+
+        let mut scan = self
+            .target
+            .scan(ScanOptions::within(range.clone()).keys_only());
+        let next = scan.next().await.transpose()?.map(|row| row.key);
+        self.keys = Some(TargetKeys { range, scan, next });
+        Ok(())
     }
 }

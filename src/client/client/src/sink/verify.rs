@@ -71,15 +71,16 @@ impl Comparison {
     /// `Invalid` if the target has no complete snapshot. `TooOld` if the source can't be read at the checkpoint.
     pub async fn start(&mut self, checkpoint: Option<&[u8]>) -> Result<()> {
         let checkpoint = checkpoint.map(Checkpoint::decode).transpose()?;
-        checkpoint
-            .iter()
-            .try_for_each(|checkpoint| checkpoint.check(&self.sink))?;
+        if let Some(checkpoint) = &checkpoint {
+            checkpoint.check(&self.sink)?;
+        }
         let at = checkpoint.and_then(|checkpoint| checkpoint.position.watermark()).ok_or_else(|| {
             Error::invalid(format!(
                 "the target has no complete snapshot of the sink {:?}: check the name, or run the sink first",
                 self.sink.name
             ))
         })?;
+        // A subscription with this cursor first delivers all rows at `at`, in key order.
         let state = CursorState::Scanning {
             at,
             next: Bytes::new(),
@@ -105,11 +106,8 @@ impl Comparison {
         key: &[u8],
         matches: impl FnOnce(&[u8]) -> bool + Send,
     ) -> Result<()> {
-        if self
-            .previous_key
-            .replace(key.to_vec())
-            .is_some_and(|previous| previous.as_slice() >= key)
-        {
+        let previous = self.previous_key.replace(key.to_vec());
+        if previous.is_some_and(|previous| previous.as_slice() >= key) {
             let key = convert::printable(key);
             return Err(Error::invalid(format!(
                 "the target returned the key {key} twice or out of order"
@@ -120,12 +118,12 @@ impl Comparison {
             self.record(key, Difference::Extra);
             return Ok(());
         };
-        if self
+        let is_equal = self
             .sink
             .omitted
             .remove(&row.record.value)
-            .is_ok_and(|value| matches(&value))
-        {
+            .is_ok_and(|value| matches(&value));
+        if is_equal {
             self.result.equal += 1;
         } else {
             self.record(key, Difference::Changed);
@@ -143,17 +141,13 @@ impl Comparison {
         Ok(self.result)
     }
 
+    /// Records the source's rows before `end` as missing from the target. `None` means all remaining rows.
     async fn skip_missing(&mut self, end: Option<&[u8]>) -> Result<()> {
-        while let Some(row) = self
-            .next
-            .take_if(|row| end.is_none_or(|end| &row.key[..] < end))
-        {
-            if row
-                .record
-                .expiry
-                .unix_ms()
-                .is_none_or(|expiry| expiry > self.expired_unix_ms)
-            {
+        let is_before_end = |key: &[u8]| end.is_none_or(|end| key < end);
+        while let Some(row) = self.next.take_if(|row| is_before_end(&row.key)) {
+            let expiry_unix_ms = row.record.expiry.unix_ms();
+            let has_expired = expiry_unix_ms.is_some_and(|expiry| expiry <= self.expired_unix_ms);
+            if !has_expired {
                 self.record(&row.key, Difference::Missing);
             }
             self.advance().await?;
@@ -161,16 +155,18 @@ impl Comparison {
         Ok(())
     }
 
+    /// Reads the source's next row into `self.next`. Any other event means that there are no more rows.
     async fn advance(&mut self) -> Result<()> {
         let Some(source) = &mut self.source else {
             return Ok(());
         };
-        let delivery =
-            tokio::time::timeout_at(self.client.connection.deadline.until()?, source.recv()).await;
-        match delivery
-            .map_err(|_| Error::unavailable("the source sent no rows before the deadline: retry"))??
-            .event
-        {
+        let until = self.client.connection.deadline.until()?;
+        let Ok(delivery) = tokio::time::timeout_at(until, source.recv()).await else {
+            return Err(Error::unavailable(
+                "the source sent no rows before the deadline: retry",
+            ));
+        };
+        match delivery?.event {
             ChangeEvent::Row(row) => self.next = Some(row),
             ChangeEvent::Changes(_) | ChangeEvent::Progress(_) => self.source = None,
         }

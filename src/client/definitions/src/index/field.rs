@@ -131,8 +131,10 @@ impl Field {
     /// Returns the type that all values of the field have, apart from null. Returns `None` if several types
     /// are possible.
     pub fn known_type(&self) -> Option<DatumType> {
-        self.datum_type
-            .or(self.source.is_always_text().then_some(DatumType::String))
+        match self.datum_type {
+            None if self.source.is_always_text() => Some(DatumType::String),
+            declared => declared,
+        }
     }
 }
 
@@ -170,27 +172,39 @@ impl FromStr for Field {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let rest = text.trim();
-        let (name, rest) = match rest.split_once('=') {
-            Some((name, rest)) if !name.starts_with('$') => {
-                (Some(name.trim().to_owned()), rest.trim())
-            }
-            _ => (None, rest),
-        };
-        let (rest, order) = match (rest.strip_suffix(" asc"), rest.strip_suffix(" desc")) {
-            (Some(rest), _) => (rest.trim_end(), SortOrder::Asc),
-            (_, Some(rest)) => (rest.trim_end(), SortOrder::Desc),
-            _ => (rest, SortOrder::Asc),
-        };
-        let (rest, ignores_case) = rest
-            .strip_suffix(" nocase")
-            .map_or((rest, false), |rest| (rest.trim_end(), true));
-        let typed = rest
-            .rsplit_once(':')
-            .map(|(source, name)| (source, DatumType::from_name(name)));
-        let (rest, datum_type) = typed
-            .filter(|(_, known)| known.is_some())
-            .unwrap_or((rest, None));
+        // Remove the optional parts from both ends of `[NAME=]SOURCE[:TYPE][ nocase][ asc| desc]`.
+        let mut rest = text.trim();
+        let mut name = None;
+        if let Some((before, after)) = rest.split_once('=')
+            && !before.starts_with('$')
+        {
+            name = Some(before.trim().to_owned());
+            rest = after.trim();
+        }
+
+        let mut order = SortOrder::Asc;
+        if let Some(before) = rest.strip_suffix(" asc") {
+            rest = before.trim_end();
+        } else if let Some(before) = rest.strip_suffix(" desc") {
+            order = SortOrder::Desc;
+            rest = before.trim_end();
+        }
+
+        let mut ignores_case = false;
+        if let Some(before) = rest.strip_suffix(" nocase") {
+            ignores_case = true;
+            rest = before.trim_end();
+        }
+
+        // A colon can also be part of the source, as in `key-part:1`.
+        let mut datum_type = None;
+        if let Some((before, after)) = rest.rsplit_once(':')
+            && let Some(known) = DatumType::from_name(after)
+        {
+            datum_type = Some(known);
+            rest = before;
+        }
+
         let source: FieldSource = rest.parse()?;
         let name = name.or_else(|| source.default_name()).ok_or_else(|| {
             Error::invalid(format!("the field {text:?} needs a name: use NAME={rest}"))

@@ -86,11 +86,9 @@ impl Number {
         };
         let zeros = digits().take_while(|digit| *digit == 0).count();
         let mut digits: Vec<u8> = digits().skip(zeros).collect();
-        let significant = digits
-            .iter()
-            .rposition(|digit| *digit != 0)
-            .map_or(0, |last| last + 1);
-        digits.truncate(significant);
+        while digits.last() == Some(&0) {
+            digits.pop();
+        }
         if digits.is_empty() {
             return Some(Self {
                 is_negative: false,
@@ -157,12 +155,19 @@ impl Number {
     ///
     /// The encoding consists of the sign, the exponent and the digits in pairs. Zero consists of the sign
     /// only. In a negative number, all bits after the sign are inverted.
+    ///
+    /// ```text
+    /// 12.5 = 0.125 × 10²    sign   exponent   12 + 1   50 + 1   end
+    ///                       33     80 02      0d       33       00
+    /// ```
     pub(super) fn encode(&self, buffer: &mut BytesMut) {
-        buffer.put_u8(match self.signum() {
-            -1 => NEGATIVE,
-            0 => return buffer.put_u8(ZERO),
-            _ => POSITIVE,
-        });
+        if self.signum() == 0 {
+            buffer.put_u8(ZERO);
+            return;
+        }
+        buffer.put_u8(if self.is_negative { NEGATIVE } else { POSITIVE });
+
+        // With its sign bit flipped, the exponent sorts like an unsigned number.
         let start = buffer.len();
         buffer.put_u16((self.exponent as u16) ^ 0x8000);
         for pair in self.digits.chunks(2) {
@@ -170,7 +175,9 @@ impl Number {
         }
         buffer.put_u8(END);
         if self.is_negative {
-            buffer[start..].iter_mut().for_each(|byte| *byte = !*byte);
+            for byte in &mut buffer[start..] {
+                *byte = !*byte;
+            }
         }
     }
 
@@ -178,6 +185,7 @@ impl Number {
     /// malformed.
     pub(super) fn take(input: &mut &[u8]) -> Option<Self> {
         let (tag, mut body) = input.split_first()?;
+        // XOR with this mask undoes the inversion of a negative number.
         let mask = match *tag {
             NEGATIVE => 0xff,
             POSITIVE => 0,
@@ -191,7 +199,8 @@ impl Number {
             }
             _ => return None,
         };
-        let exponent = (body.try_get_u16().ok()? ^ (u16::from(mask) * 0x101) ^ 0x8000) as i16;
+        let exponent_bits = body.try_get_u16().ok()? ^ u16::from_be_bytes([mask, mask]);
+        let exponent = (exponent_bits ^ 0x8000) as i16;
         let end = body.iter().position(|byte| byte ^ mask == END)?;
         let (pairs, rest) = body.split_at(end);
         let mut digits = Vec::with_capacity(2 * pairs.len());
@@ -200,11 +209,13 @@ impl Number {
             digits.extend([pair / 10, pair % 10]);
         }
 
+        // Reject what `encode` never writes: leading or trailing zeros, and an exponent out of range.
         let last_pair = digits.last_chunk::<2>()?;
         if digits[0] == 0 || *last_pair == [0, 0] || i64::from(exponent) < -MAX_EXPONENT {
             return None;
         }
 
+        // An odd number of digits was padded with a zero.
         if last_pair[1] == 0 {
             digits.pop();
         }

@@ -60,25 +60,22 @@ pub fn parse_all<'t, T: Default>(
     let end = eof.context(after_item);
     let mut all = delimited(multispace0, items, (multispace0, end));
     all.parse(text).map_err(|error| {
-        let at = (0..=error.offset())
-            .rev()
-            .find(|at| text.is_char_boundary(*at))
-            .unwrap_or_default();
-        let found: String = text[at..].chars().take(SHOWN_CHARS).collect();
-        let found = if found.is_empty() {
-            "its end".into()
+        let offset = text.floor_char_boundary(error.offset());
+        let (before, after) = text.split_at(offset);
+        let column = before.chars().count() + 1;
+        let place = if after.is_empty() {
+            "its end".to_owned()
         } else {
-            format!("{found:?}")
+            let excerpt: String = after.chars().take(SHOWN_CHARS).collect();
+            format!("{excerpt:?}")
         };
-        let expected = error.inner().context().join(" or ");
+
+        let mut expected = error.inner().context().join(" or ");
+        if expected.is_empty() {
+            expected.push_str("something else");
+        }
         Error::invalid(format!(
-            "invalid {what} at character {}, at {found}: expected {}",
-            text[..at].chars().count() + 1,
-            if expected.is_empty() {
-                "something else"
-            } else {
-                &expected
-            }
+            "invalid {what} at character {column}, at {place}: expected {expected}"
         ))
     })
 }
@@ -112,6 +109,7 @@ pub fn name(input: &mut &str) -> ParseResult<String> {
     cut_err(name.context("a field name")).parse_next(input)
 }
 
+/// Parses the rule `filter` of the grammar. `depth` is the number of open parentheses.
 fn any(input: &mut &str, depth: usize) -> ParseResult<FilterExpr> {
     let mut parts = vec![all(input, depth)?];
     while opt(keyword("or")).parse_next(input)?.is_some() {
@@ -134,10 +132,10 @@ fn operand(input: &mut &str, depth: usize) -> ParseResult<FilterExpr> {
         is_negated = !is_negated;
     }
     let filter = if input.starts_with('(') {
-        in_parentheses(input, depth + 1)
+        in_parentheses(input, depth + 1)?
     } else {
-        condition(input)
-    }?;
+        condition(input)?
+    };
     Ok(if is_negated { filter.negated() } else { filter })
 }
 
@@ -164,18 +162,17 @@ fn path(input: &mut &str) -> ParseResult<String> {
 
 fn condition(input: &mut &str) -> ParseResult<FilterExpr> {
     let field = if input.starts_with('$') {
-        path(input)
+        path(input)?
     } else {
-        name(input)
-    }?;
-    let (is_negated, predicate) = preceded(
-        multispace0,
-        alt((
-            preceded(("!=", multispace0), value).map(|value| (true, Predicate::In(vec![value]))),
-            (opt(keyword("not")).map(|word| word.is_some()), predicate),
-        )),
-    )
-    .parse_next(input)?;
+        name(input)?
+    };
+
+    // `a != 1` is parsed as `a not in (1)`. Both alternatives return whether the predicate is negated.
+    let not_equal =
+        preceded(("!=", multispace0), value).map(|value| (true, Predicate::In(vec![value])));
+    let has_not = opt(keyword("not")).map(|word| word.is_some());
+    let (is_negated, predicate) =
+        preceded(multispace0, alt((not_equal, (has_not, predicate)))).parse_next(input)?;
     let filter = FilterExpr::condition(field, predicate);
     Ok(if is_negated { filter.negated() } else { filter })
 }

@@ -270,7 +270,39 @@ fn check_ms(what: &str, value_ms: Option<u64>, min: u64) -> Result<()> {
 
 fn check_step(step: &Step, queue: &str, stage: usize) -> Result<StepDefinition> {
     check_name("a step", &step.name)?;
-    let invalid = |why: &str| Err(Error::invalid(format!("step {}: {why}", step.name)));
+    check_combination(step)?;
+    let kind = check_kind(step, queue)?;
+
+    let check_optional = |task: &Option<TaskSpec>| match task {
+        Some(task) => check_task(&step.name, task, queue).map(Some),
+        None => Ok(None),
+    };
+    let compensation = check_optional(&step.compensation)?;
+    let check = check_optional(&step.check)?;
+    if check.as_ref().is_some_and(|check| check.is_txn) {
+        return Err(invalid_step(
+            step,
+            "its `check` must be an `activity`, not a `txn`",
+        ));
+    }
+
+    Ok(StepDefinition {
+        name: step.name.clone(),
+        kind,
+        compensation,
+        is_pivot: step.pivot,
+        check,
+        stage,
+    })
+}
+
+fn invalid_step(step: &Step, why: &str) -> Error {
+    Error::invalid(format!("step {}: {why}", step.name))
+}
+
+/// Checks that a step has exactly one kind, and only the fields that apply to this kind.
+fn check_combination(step: &Step) -> Result<()> {
+    let invalid = |why: &str| Err(invalid_step(step, why));
     let kinds = [
         step.activity.is_some(),
         step.txn.is_some(),
@@ -311,7 +343,10 @@ fn check_step(step: &Step, queue: &str, stage: usize) -> Result<StepDefinition> 
     if step.check.is_some() && (!step.pivot || step.txn.is_some()) {
         return invalid("`check` only applies to a pivot that is an `activity`: remove it");
     }
+    Ok(())
+}
 
+fn check_kind(step: &Step, queue: &str) -> Result<StepKind> {
     let kind = if let Some(sleep_ms) = step.sleep_ms {
         check_ms(
             &format!("sleep_ms of step {}", step.name),
@@ -333,7 +368,10 @@ fn check_step(step: &Step, queue: &str, stage: usize) -> Result<StepDefinition> 
     } else if let Some(child) = &step.child {
         check_name("a child saga", &child.saga)?;
         if child.version == Some(0) {
-            return invalid("its child saga has version 0: versions start at 1");
+            return Err(invalid_step(
+                step,
+                "its child saga has version 0: versions start at 1",
+            ));
         }
         StepKind::Child {
             saga: child.saga.clone(),
@@ -349,25 +387,7 @@ fn check_step(step: &Step, queue: &str, stage: usize) -> Result<StepDefinition> 
         };
         StepKind::Task(check_task(&step.name, &task, queue)?)
     };
-    let checked = |task: &Option<TaskSpec>| {
-        task.as_ref()
-            .map(|task| check_task(&step.name, task, queue))
-            .transpose()
-    };
-    let compensation = checked(&step.compensation)?;
-    let check = checked(&step.check)?;
-    if check.as_ref().is_some_and(|check| check.is_txn) {
-        return invalid("its `check` must be an `activity`, not a `txn`");
-    }
-
-    Ok(StepDefinition {
-        name: step.name.clone(),
-        kind,
-        compensation,
-        is_pivot: step.pivot,
-        check,
-        stage,
-    })
+    Ok(kind)
 }
 
 fn check_task(step: &str, task: &TaskSpec, queue: &str) -> Result<TaskDefinition> {
@@ -418,11 +438,7 @@ fn check_task(step: &str, task: &TaskSpec, queue: &str) -> Result<TaskDefinition
 /// Checks the rules that involve several steps. Returns the index of the pivot.
 fn check_all_steps(steps: &[StepDefinition], stages: &[Range<usize>]) -> Result<Option<usize>> {
     for (index, step) in steps.iter().enumerate() {
-        if steps
-            .iter()
-            .take(index)
-            .any(|before| before.name == step.name)
-        {
+        if steps[..index].iter().any(|before| before.name == step.name) {
             return Err(Error::invalid(format!(
                 "two steps are named {}: step names must be unique",
                 step.name

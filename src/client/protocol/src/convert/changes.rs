@@ -33,10 +33,14 @@ pub struct ChangesQuery {
 
 pub fn changes_query_from_proto(request: v1::ChangesPageRequest) -> Result<ChangesQuery> {
     let range = range_from_proto(request.range.unwrap_or_default())?;
-    let up_to = Some(validate::timestamp("up_to_ts", request.up_to_ts)?)
-        .filter(|ts| *ts != Timestamp::ZERO);
+    let up_to = match validate::timestamp("up_to_ts", request.up_to_ts)? {
+        ts if ts == Timestamp::ZERO => None,
+        ts => Some(ts),
+    };
     let after = validate::timestamp("after_ts", request.after_ts)?;
-    if let Some(up_to) = up_to.filter(|up_to| *up_to < after) {
+    if let Some(up_to) = up_to
+        && up_to < after
+    {
         return Err(Error::invalid(format!(
             "up_to_ts {up_to} is lower than after_ts {after}: swap them"
         )));
@@ -172,13 +176,12 @@ fn change_from_proto(change: v1::Change) -> Change {
 
 /// Validates ranges and prefixes of a subscription, and merges them: see [`validate::subscribed_ranges`].
 pub fn subscribed_ranges(ranges: Vec<v1::KeyRange>, prefixes: Vec<Bytes>) -> Result<Vec<KeyRange>> {
-    let named = ranges
+    let mut all: Vec<KeyRange> = ranges
         .into_iter()
-        .map(|range| KeyRange::new(range.start, range.end));
-    let named: Vec<KeyRange> = named
-        .chain(prefixes.into_iter().map(KeyRange::prefix))
+        .map(|range| KeyRange::new(range.start, range.end))
         .collect();
-    validate::subscribed_ranges(&named)
+    all.extend(prefixes.into_iter().map(KeyRange::prefix));
+    validate::subscribed_ranges(&all)
 }
 
 #[cfg(test)]

@@ -319,14 +319,12 @@ fn lock_from_proto(lock: v1::LockRequest) -> Result<ValidatedRequest> {
         validate::timestamp("read_ts", lock.read_ts)?;
     }
     let owner = lock_owner(&lock.owner)?;
-    let range = lock
-        .range
-        .clone()
-        .map(super::range_from_proto)
-        .transpose()?;
-    if range
-        .as_ref()
-        .is_some_and(|range| lock.keys.len() > 1 || !range.contains(&lock.keys[0]))
+    let range = match &lock.range {
+        Some(range) => Some(super::range_from_proto(range.clone())?),
+        None => None,
+    };
+    if let Some(range) = &range
+        && (lock.keys.len() > 1 || !range.contains(&lock.keys[0]))
     {
         return Err(Error::invalid(format!(
             "the lock has a range, but the key {} is outside it or is not the only one. Nothing was locked: use one key \
@@ -335,8 +333,7 @@ fn lock_from_proto(lock: v1::LockRequest) -> Result<ValidatedRequest> {
         )));
     }
 
-    let range =
-        range.map(|range| super::range_to_proto(kvorum_types::codec::keyspace::user_range(&range)));
+    let range = range.map(|range| super::range_to_proto(user_range(&range)));
     let keys = lock.keys.iter().map(|key| user_key(key)).collect();
     Ok(ValidatedRequest::Lock {
         owner,

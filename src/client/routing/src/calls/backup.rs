@@ -62,16 +62,16 @@ impl Connection {
 
     /// Returns the current cluster version. All nodes support its formats, and it never decreases.
     pub async fn cluster_version(&self) -> Result<ClusterVersion> {
-        let range = KeyRange::single(keyspace::CLUSTER_VERSION.into());
-        let value = self
-            .read_for_backup(&range, Timestamp::ZERO)
-            .await?
-            .rows
-            .pop()
-            .and_then(|row| row.value);
-        value.map_or(Ok(ClusterVersion::FIRST), |value| {
-            codec::decode(&value, "the cluster version")
-        })
+        match self.latest_value(keyspace::CLUSTER_VERSION.into()).await? {
+            Some(value) => codec::decode(&value, "the cluster version"),
+            None => Ok(ClusterVersion::FIRST),
+        }
+    }
+
+    async fn latest_value(&self, key: Bytes) -> Result<Option<Bytes>> {
+        let range = KeyRange::single(key);
+        let mut page = self.read_for_backup(&range, Timestamp::ZERO).await?;
+        Ok(page.rows.pop().and_then(|row| row.value))
     }
 
     /// Writes rows atomically. They must be sorted by key, and their keys must be unique. Fails with `Conflict`
@@ -142,8 +142,11 @@ impl Connection {
             seen_ts: ts,
             unique: rand::random(),
         });
+        // Visit one shard after another, up to the end of the user keys.
         let mut next = Some(Bytes::from_static(&[keyspace::USER]));
-        while let Some(key) = next.filter(|key| key.first() == Some(&keyspace::USER)) {
+        while let Some(key) = next
+            && key.first() == Some(&keyspace::USER)
+        {
             let discard = What::DiscardHistoryAt(key.clone());
             let reply = self
                 .backup_request(mode, Destination::Internal(&key), discard)
@@ -173,12 +176,6 @@ impl Connection {
 
     /// Returns the record of the unfinished restore, or `None` if no restore is unfinished.
     pub async fn restore_progress(&self) -> Result<Option<Bytes>> {
-        let range = KeyRange::single(keyspace::RESTORE_PROGRESS.into());
-        Ok(self
-            .read_for_backup(&range, Timestamp::ZERO)
-            .await?
-            .rows
-            .pop()
-            .and_then(|row| row.value))
+        self.latest_value(keyspace::RESTORE_PROGRESS.into()).await
     }
 }

@@ -214,28 +214,8 @@ impl Connection {
                 // read.
                 after_version: record.active.as_ref().map_or(0, |active| active.number),
             }),
-            (&EnsureAction::AwaitBuild(is_building, number), Some(record)) => {
-                let progress = self.index_progress(record.id, number).await?;
-                if progress.state == "halted" {
-                    return self.after_halt(record, &progress, is_building).await;
-                }
-                let other = if is_building {
-                    ""
-                } else {
-                    ", which has another definition,"
-                };
-                let status = format!(
-                    "version {number}{other} is being built: {}",
-                    describe_build(&progress)
-                );
-                let record = found.map(Box::new);
-                let progress = Some(Box::new(progress));
-                return Ok(EnsureStatus::Pending {
-                    record,
-                    is_building,
-                    status,
-                    progress,
-                });
+            (&EnsureAction::AwaitBuild(is_wanted, number), Some(record)) => {
+                return self.build_status(record, number, is_wanted).await;
             }
             _ => {
                 let status =
@@ -257,6 +237,36 @@ impl Connection {
         }
     }
 
+    /// Returns the status while version `number` is being built. `is_wanted` says whether it has the wanted definition.
+    async fn build_status(
+        &self,
+        record: &IndexRecord,
+        number: u32,
+        is_wanted: bool,
+    ) -> Result<EnsureStatus> {
+        let progress = self.index_progress(record.id, number).await?;
+        if progress.state == "halted" {
+            return self.after_halt(record, &progress, is_wanted).await;
+        }
+
+        let other = if is_wanted {
+            ""
+        } else {
+            ", which has another definition,"
+        };
+        let status = format!(
+            "version {number}{other} is being built: {}",
+            describe_build(&progress)
+        );
+        Ok(EnsureStatus::Pending {
+            record: Some(Box::new(record.clone())),
+            is_building: is_wanted,
+            status,
+            progress: Some(Box::new(progress)),
+        })
+    }
+
+    /// Withdraws a halted build if it has duplicates or another definition. Fails unless the wanted build can start then.
     async fn after_halt(
         &self,
         record: &IndexRecord,
@@ -265,7 +275,11 @@ impl Connection {
     ) -> Result<EnsureStatus> {
         let mut error = build_halted_error(&record.name, halted);
         // After a row that can't be indexed, the operator can resume the build.
-        if (is_wanted && !error.is_duplicate()) || !self.withdraw(record, halted.version).await? {
+        if is_wanted && !error.is_duplicate() {
+            return Err(error);
+        }
+        let is_withdrawn = self.withdraw(record, halted.version).await?;
+        if !is_withdrawn {
             return Err(error);
         }
         if !is_wanted {
@@ -284,12 +298,11 @@ impl Connection {
         let (Some(active), Some(building)) = (&record.active, &record.building) else {
             return Ok(());
         };
-        if building.spec != active.spec
-            && building
-                .spec
-                .as_ref()
-                .is_some_and(|spec| spec.kind == "unique")
-        {
+        let is_unique = building
+            .spec
+            .as_ref()
+            .is_some_and(|spec| spec.kind == "unique");
+        if is_unique && building.spec != active.spec {
             self.withdraw(record, building.number).await?;
         }
         Ok(())
@@ -304,17 +317,12 @@ impl Connection {
             version,
             ..Default::default()
         };
-        match record.active {
-            Some(_) if record.swap_when_built => {
-                self.index_catalogue_request(CatalogueRequest::Cancel(build))
-                    .await?
-            }
-            None if version == 1 => {
-                self.index_catalogue_request(CatalogueRequest::Drop(build))
-                    .await?
-            }
+        let request = match record.active {
+            Some(_) if record.swap_when_built => CatalogueRequest::Cancel(build),
+            None if version == 1 => CatalogueRequest::Drop(build),
             _ => return Ok(false),
         };
+        self.index_catalogue_request(request).await?;
 
         for _ in 0..WITHDRAWAL_POLLS {
             // The build is cancelled, even if the deadline passes now.

@@ -67,18 +67,14 @@ impl Connection {
 /// Returns the keys of a batch's conditions and steps.
 pub fn batch_keys(batch: &v1::BatchRequest) -> impl Iterator<Item = &Bytes> {
     use v1::step::Step;
-    let steps = batch
-        .then
-        .iter()
-        .chain(&batch.otherwise)
-        .flat_map(|step| &step.step);
-    batch
-        .conditions
-        .iter()
-        .map(|condition| &condition.key)
-        .chain(steps.map(|step| match step {
+    let condition_keys = batch.conditions.iter().map(|condition| &condition.key);
+    let steps = batch.then.iter().chain(&batch.otherwise);
+    let step_keys = steps
+        .filter_map(|step| step.step.as_ref())
+        .map(|step| match step {
             Step::Put(put) => &put.key,
             Step::Delete(key) | Step::Get(key) => key,
             Step::Add(add) => &add.key,
-        }))
+        });
+    condition_keys.chain(step_keys)
 }

@@ -50,6 +50,7 @@ impl Connection {
                  determine the timestamp",
             ));
         }
+        // Choose the timestamp up to which the page must include writes.
         let until = self.deadline.until()?;
         let may_be_old = has_timestamp || request.max_staleness_ms.is_some();
         let wanted = match freshness {
@@ -135,6 +136,7 @@ impl Connection {
                 }
                 Err(error) => return Err(error),
             };
+
             if request.with_rows {
                 self.add_rows(index.id, request.clone(), page).await
             } else {
@@ -192,20 +194,19 @@ impl Connection {
             return Ok(active.clone());
         }
         let record = self.require_index(name).await?;
-        let active = match record.active {
-            Some(active) => ActiveIndex {
-                id: (record.id, active.number),
-                is_unique: active
-                    .spec
-                    .as_ref()
-                    .is_some_and(|spec| spec.kind == IndexKind::Unique.name()),
-                prefix: active.spec.unwrap_or_default().prefix,
-                stored_watermark: Timestamp::ZERO,
-            },
-            None if record.dropped => {
+        let Some(version) = record.active else {
+            if record.dropped {
                 return Err(Error::invalid(format!("index {name} was dropped")));
             }
-            None => return Err(not_built(name)),
+            return Err(not_built(name));
+        };
+
+        let spec = version.spec.unwrap_or_default();
+        let active = ActiveIndex {
+            id: (record.id, version.number),
+            is_unique: spec.kind == IndexKind::Unique.name(),
+            prefix: spec.prefix,
+            stored_watermark: Timestamp::ZERO,
         };
         self.shared
             .indexes
@@ -232,13 +233,10 @@ impl Connection {
             .index_version_request(index.id, RequestKind::ReachTs(ts.0))
             .await?;
         let reached = expect_reply!(reply, ReplyKind::Reached)?;
+        // Remember the stored watermark, so that later queries don't have to ask again.
         let stored = Timestamp(reached.stored_watermark);
-        if let Some(cached) = self
-            .shared
-            .indexes
-            .lock()
-            .get_mut(name)
-            .filter(|cached| cached.id == index.id)
+        if let Some(cached) = self.shared.indexes.lock().get_mut(name)
+            && cached.id == index.id
         {
             cached.stored_watermark = cached.stored_watermark.max(stored);
         }
@@ -287,12 +285,8 @@ impl Connection {
             }
             page = self.query_version(id, request).await?;
         }
-        for (item, record) in page
-            .items
-            .iter_mut()
-            .filter(|item| item.key.is_some())
-            .zip(records)
-        {
+        let items_with_keys = page.items.iter_mut().filter(|item| item.key.is_some());
+        for (item, record) in items_with_keys.zip(records) {
             item.value = record.map(|record| record.value);
         }
         // A row that the index still lists is missing only if it has expired.

@@ -55,9 +55,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         results.push((node.id, compact_node(context, &map, node, title).await));
     }
     report(context, &results)?;
-    results
-        .into_iter()
-        .try_for_each(|(_, result)| result.map(drop))?;
+    for (_, result) in results {
+        result?;
+    }
     Ok(Exit::Success)
 }
 
@@ -68,11 +68,10 @@ async fn compact_node(
     node: &Node,
     title: String,
 ) -> Result<CompactReply> {
-    let shards = map
+    let shards: Vec<_> = map
         .shards
         .iter()
-        .filter_map(|placement| placement.shard.as_ref());
-    let shards: Vec<_> = shards
+        .filter_map(|placement| placement.shard.as_ref())
         .filter(|shard| shard.replicas.contains(&node.id))
         .collect();
     let bar = progress::bar(Some(shards.len() as u64), Unit::Shards);
@@ -86,14 +85,12 @@ async fn compact_node(
     let reply = client.compact(CompactRequest { shard: None }).await;
     let mut sizes = admin::read_reply(context, &node.grpc_addr, reply).await?;
     for shard in shards {
-        let reply = client
-            .compact(CompactRequest {
-                shard: Some(shard.id),
-            })
-            .await;
-        sizes.after_bytes = admin::read_reply(context, &node.grpc_addr, reply)
-            .await?
-            .after_bytes;
+        let request = CompactRequest {
+            shard: Some(shard.id),
+        };
+        let reply = client.compact(request).await;
+        let step = admin::read_reply(context, &node.grpc_addr, reply).await?;
+        sizes.after_bytes = step.after_bytes;
         bar.inc(1);
     }
     Ok(sizes)

@@ -184,6 +184,7 @@ pub async fn decommission(context: &CliContext, args: LeaveArgs) -> Result<Exit,
     if args.node.dry_run || args.no_wait {
         return Ok(Exit::Success);
     }
+    // The count never reaches 0, so this waits until the node has left the cluster.
     wait(context, node, NodeState::Decommissioning, |node| {
         node.replicas.max(1)
     })
@@ -240,45 +241,47 @@ async fn wait(
     let bar = crate::progress::bar(None, crate::progress::Unit::Shards);
     let mut last_progress = Instant::now();
     loop {
-        match get_once(context).await {
-            Ok(placement) => {
-                let Some(node) = find_node(&placement, id) else {
-                    break;
-                };
-                if node.state() != state {
-                    let now = state_name(node);
-                    let message =
-                        format!("node {id} is {now} now: another command has changed its state");
-                    return Err(Error::new(ErrorKind::Conflict, message));
-                }
-                let count = left(node);
-                if count == 0 {
-                    break;
-                }
-                if !placement.next.is_empty() || !placement.moving.is_empty() {
-                    last_progress = Instant::now();
-                }
-                if last_progress.elapsed() >= STUCK_TIMEOUT {
-                    return Err(Error::unavailable(format!(
-                        "node {id} is still {}, but no shards can be moved away from it at the moment. Check with `kvorum \
-                         cluster nodes` whether enough other nodes are running, and with `kvorum cluster settings` \
-                         whether changes are paused. The cluster retries automatically, so you don't have to repeat \
-                         the command",
-                        state_name(node)
-                    )));
-                }
-                bar.set_position(count.into());
-                bar.set_message(copies::lines(&placement.copies));
-            }
+        let placement = match get_once(context).await {
+            Ok(placement) => placement,
             // The leader of the system shard may be changing, so try again.
             Err(error) => {
                 last_progress = Instant::now();
                 bar.set_message(error.message);
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
             }
+        };
+
+        let Some(node) = find_node(&placement, id) else {
+            return Ok(());
+        };
+        if node.state() != state {
+            let now = state_name(node);
+            let message = format!("node {id} is {now} now: another command has changed its state");
+            return Err(Error::new(ErrorKind::Conflict, message));
         }
+        let count = left(node);
+        if count == 0 {
+            return Ok(());
+        }
+
+        if !placement.next.is_empty() || !placement.moving.is_empty() {
+            last_progress = Instant::now();
+        }
+        if last_progress.elapsed() >= STUCK_TIMEOUT {
+            return Err(Error::unavailable(format!(
+                "node {id} is still {}, but no shards can be moved away from it at the moment. Check with `kvorum \
+                 cluster nodes` whether enough other nodes are running, and with `kvorum cluster settings` \
+                 whether changes are paused. The cluster retries automatically, so you don't have to repeat \
+                 the command",
+                state_name(node)
+            )));
+        }
+
+        bar.set_position(count.into());
+        bar.set_message(copies::lines(&placement.copies));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Ok(())
 }
 
 /// Returns the placement. Waits for up to `--deadline` if the system shard has no leader.
@@ -332,9 +335,10 @@ pub fn print_steps(
         (false, true) => "accepted: nothing is moved now",
         (false, false) => "the next steps are:",
     };
-    let text = next.iter().fold(title.to_owned(), |text, step| {
-        format!("{text}\n{}", step_text(step))
-    });
+    let mut text = title.to_owned();
+    for step in next {
+        text += &format!("\n{}", step_text(step));
+    }
     context.finish(
         text,
         json!({ "dry_run": dry_run, "next": next.iter().map(step_json).collect::<Value>() }),
@@ -404,15 +408,18 @@ fn nodes_text(placement: &GetPlacementReply) -> String {
 /// of its nodes supports.
 fn upgrade_text(placement: &GetPlacementReply) -> String {
     let current = placement.cluster_version;
-    let versions = placement.nodes.iter().map(|node| node.max_cluster_version);
-    let Some(newest) = versions.max().flatten().filter(|newest| *newest > current) else {
+    let versions = placement
+        .nodes
+        .iter()
+        .filter_map(|node| node.max_cluster_version);
+    let newest = versions.max().unwrap_or(current);
+    if newest <= current {
         return String::new();
-    };
+    }
     let behind = placement
         .nodes
         .iter()
-        .filter(|placed| placed.max_cluster_version != Some(newest));
-    let behind = behind
+        .filter(|placed| placed.max_cluster_version != Some(newest))
         .filter_map(|placed| Some(placed.node.as_ref()?.id))
         .join(", ");
     let condition = if behind.is_empty() {

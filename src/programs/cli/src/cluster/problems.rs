@@ -31,10 +31,10 @@ pub fn own(problem: Problem) -> ReportedProblem {
 /// Returns each problem of the nodes once, with the warnings last.
 pub fn of_nodes(nodes: &[Node], statuses: &[Result<GetStatusReply>]) -> Vec<ReportedProblem> {
     // List the nodes that are down first, because they often explain the other problems.
-    let mut found = Vec::new();
+    let mut problems = Vec::new();
     for (node, status) in nodes.iter().zip(statuses) {
         if status.is_err() {
-            found.push(own(node_down(NodeId(node.id))));
+            problems.push(own(node_down(NodeId(node.id))));
         }
     }
 
@@ -42,12 +42,12 @@ pub fn of_nodes(nodes: &[Node], statuses: &[Result<GetStatusReply>]) -> Vec<Repo
         match status {
             Ok(status) => {
                 for problem in &status.problems {
-                    add_report(&mut found, problem, node.id);
+                    add_report(&mut problems, problem, node.id);
                 }
             }
             Err(error) if error.kind == ErrorKind::Conflict => {
                 let fix = format!("run `kvorum --endpoints {} doctor`", node.grpc_addr);
-                found.push(own(Problem::new(
+                problems.push(own(Problem::new(
                     ProblemKind::ForeignCluster,
                     &error.message,
                     fix,
@@ -57,15 +57,15 @@ pub fn of_nodes(nodes: &[Node], statuses: &[Result<GetStatusReply>]) -> Vec<Repo
         }
     }
 
-    found.sort_by_key(|reported| reported.problem.is_warning);
-    found
+    problems.sort_by_key(|reported| reported.problem.is_warning);
+    problems
 }
 
 /// Records that `node` reports `problem`.
-fn add_report(found: &mut Vec<ReportedProblem>, problem: &NodeProblem, node: u64) {
-    match found.iter_mut().find(|known| known.problem == *problem) {
+fn add_report(problems: &mut Vec<ReportedProblem>, problem: &NodeProblem, node: u64) {
+    match problems.iter_mut().find(|known| known.problem == *problem) {
         Some(known) => known.reporters.push(node),
-        None => found.push(ReportedProblem {
+        None => problems.push(ReportedProblem {
             problem: problem.clone(),
             reporters: vec![node],
         }),

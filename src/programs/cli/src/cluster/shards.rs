@@ -106,14 +106,13 @@ pub struct RebalanceArgs {
 
 pub async fn list(context: &CliContext) -> Result<Exit, CliError> {
     let placement = get(context).await?;
-    let is_changing = |shard: &PlacedShard| placement.moving.contains(&shard.id);
     if context.output == OutputFormat::Json {
-        placement
-            .shards
-            .iter()
-            .try_for_each(|shard| print_line(shard_json(shard, &placement)))?;
+        for shard in &placement.shards {
+            print_line(shard_json(shard, &placement))?;
+        }
         return Ok(Exit::Success);
     }
+
     let mut table = output::table(&[
         "SHARD",
         "FROM",
@@ -126,19 +125,9 @@ pub async fn list(context: &CliContext) -> Result<Exit, CliError> {
     ]);
     for shard in &placement.shards {
         let voters = shard.voters.iter().map(u64::to_string);
-        let replicas = voters
-            .chain(shard.learners.iter().map(|node| format!("+{node}")))
-            .join(",");
-        let running = copies::of_shard(&placement, shard.id);
-        let state = match shard {
-            _ if !running.is_empty() => running.iter().copied().map(copies::text).join("; "),
-            _ if is_changing(shard) => "changing".to_owned(),
-            PlacedShard { leader: 0, .. } => "no leader".to_owned(),
-            PlacedShard { last_error, .. } if !last_error.is_empty() => {
-                format!("last change failed: {last_error}")
-            }
-            _ => "ok".to_owned(),
-        };
+        let learners = shard.learners.iter().map(|node| format!("+{node}"));
+        let replicas = voters.chain(learners).join(",");
+        let state = state_text(shard, &placement);
         let [from, to, leader] =
             output::shard_cells(&shard.start, shard.end.as_deref(), shard.leader);
         let size = output::mebibytes(shard.size_bytes);
@@ -149,6 +138,21 @@ pub async fn list(context: &CliContext) -> Result<Exit, CliError> {
     }
     print_line(table)?;
     Ok(Exit::Success)
+}
+
+fn state_text(shard: &PlacedShard, placement: &GetPlacementReply) -> String {
+    let running = copies::of_shard(placement, shard.id);
+    if !running.is_empty() {
+        running.into_iter().map(copies::text).join("; ")
+    } else if placement.moving.contains(&shard.id) {
+        "changing".to_owned()
+    } else if shard.leader == 0 {
+        "no leader".to_owned()
+    } else if !shard.last_error.is_empty() {
+        format!("last change failed: {}", shard.last_error)
+    } else {
+        "ok".to_owned()
+    }
 }
 
 fn shard_json(shard: &PlacedShard, placement: &GetPlacementReply) -> Value {
@@ -213,18 +217,17 @@ pub async fn merge(context: &CliContext, args: MergeArgs) -> Result<Exit, CliErr
 
 /// Returns whether the range of `a` ends at a lower key than the range of `b`.
 fn ends_before(a: &PlacedShard, b: &PlacedShard) -> bool {
-    a.end
-        .as_ref()
-        .is_some_and(|a| b.end.as_ref().is_none_or(|b| a < b))
+    match (&a.end, &b.end) {
+        (Some(a_end), Some(b_end)) => a_end < b_end,
+        (Some(_), None) => true,
+        (None, _) => false,
+    }
 }
 
 /// Returns the shard `id`, followed by all shards with higher keys.
 fn shards_from(placement: &GetPlacementReply, id: u64) -> Option<&[PlacedShard]> {
-    placement
-        .shards
-        .iter()
-        .position(|shard| shard.id == id)
-        .map(|at| &placement.shards[at..])
+    let position = placement.shards.iter().position(|shard| shard.id == id)?;
+    Some(&placement.shards[position..])
 }
 
 /// Starts a change of the shard `id`, and waits until it is complete. `is_complete` receives the shard before the
@@ -238,13 +241,15 @@ async fn change_shard(
 ) -> Result<Exit, CliError> {
     let before = get(context).await?;
     let next = change(context, what, options.dry_run).await?;
-    let waits = !options.dry_run && !options.no_wait;
-    let (Some([before, ..]), Some(step), true) = (shards_from(&before, id), next.first(), waits)
-    else {
+    if options.dry_run || options.no_wait {
+        return print_steps(context, &next, options.dry_run);
+    }
+    let (Some([shard_before, ..]), Some(step)) = (shards_from(&before, id), next.first()) else {
         return print_steps(context, &next, options.dry_run);
     };
-    wait(context, step, |now| {
-        shards_from(now, id).is_some_and(|now| is_complete(before, now))
+
+    wait(context, step, |placement| {
+        shards_from(placement, id).is_some_and(|now| is_complete(shard_before, now))
     })
     .await?;
     let text = format!("done: shard {}: {}", step.shard, step.action);
@@ -280,13 +285,7 @@ async fn wait(
             if was_complete && !is_moving {
                 return Ok(());
             }
-            // After a split, the next shard is the new one. It may still be electing its leader.
-            if let Some([shard, following @ ..]) = shards_from(&placement, step.shard)
-                && shard.leader != 0
-                && (is_moving
-                    || following.first().is_none_or(|next| next.leader != 0)
-                    || !shard.last_error.is_empty())
-            {
+            if let Some(shard) = shard_with_known_state(&placement, step.shard) {
                 last_seen = Instant::now();
                 idle_polls = if is_moving { 0 } else { idle_polls + 1 };
                 if idle_polls == IDLE_POLLS {
@@ -303,6 +302,23 @@ async fn wait(
         STUCK_TIMEOUT.as_secs()
     );
     Err(Error::new(ErrorKind::Undetermined, message))
+}
+
+/// Returns the shard `id`, unless a missing leader leaves open what has become of its change.
+fn shard_with_known_state(placement: &GetPlacementReply, id: u64) -> Option<&PlacedShard> {
+    let (shard, following) = shards_from(placement, id)?.split_first()?;
+    if shard.leader == 0 {
+        return None;
+    }
+    if placement.moving.contains(&id) || !shard.last_error.is_empty() {
+        return Some(shard);
+    }
+
+    // After a split, the next shard is the new one. It may still be electing its leader.
+    match following.first() {
+        Some(next) if next.leader == 0 => None,
+        _ => Some(shard),
+    }
 }
 
 fn failure(what: &str, shard: &PlacedShard) -> Error {
@@ -323,6 +339,7 @@ pub async fn rebalance(context: &CliContext, args: RebalanceArgs) -> Result<Exit
     if args.dry_run {
         return print_steps(context, &next, true);
     }
+    // Keep requesting steps until the cluster has been idle for several polls.
     let spinner = progress::spinner("balancing".to_owned());
     let mut steps: Vec<PlacementStep> = Vec::new();
     let mut idle_polls = 0;
@@ -336,31 +353,33 @@ pub async fn rebalance(context: &CliContext, args: RebalanceArgs) -> Result<Exit
         }
         tokio::time::sleep(POLL_INTERVAL).await;
         let poll = async { Ok::<_, Error>((get(context).await?, start_steps().await?)) };
-        match poll.await {
-            Ok((placement, more)) => {
-                check_steps(&placement, &steps)?;
-                let is_busy = !placement.moving.is_empty()
-                    || placement.shards.iter().any(|shard| shard.paused);
-                idle_polls = if more.is_empty() && !is_busy {
-                    idle_polls + 1
-                } else {
-                    0
-                };
-                if idle_polls == IDLE_POLLS {
-                    break placement;
-                }
-                spinner.set_message(format!(
-                    "{} steps started, {} shards changing{}",
-                    steps.len(),
-                    placement.moving.len(),
-                    copies::lines(&placement.copies)
-                ));
-                (next, last_reply) = (more, Instant::now());
-            }
+        let (placement, more) = match poll.await {
+            Ok(replies) => replies,
             // The leader of the system shard may be changing, so try again.
-            Err(_) if last_reply.elapsed() < STUCK_TIMEOUT => idle_polls = 0,
+            Err(_) if last_reply.elapsed() < STUCK_TIMEOUT => {
+                idle_polls = 0;
+                continue;
+            }
             Err(error) => return Err(error.into()),
+        };
+        check_steps(&placement, &steps)?;
+
+        let is_idle = more.is_empty()
+            && placement.moving.is_empty()
+            && !placement.shards.iter().any(|shard| shard.paused);
+        idle_polls = if is_idle { idle_polls + 1 } else { 0 };
+        if idle_polls == IDLE_POLLS {
+            break placement;
         }
+
+        spinner.set_message(format!(
+            "{} steps started, {} shards changing{}",
+            steps.len(),
+            placement.moving.len(),
+            copies::lines(&placement.copies)
+        ));
+        next = more;
+        last_reply = Instant::now();
     };
     drop(spinner);
     if let Some(PlacedShard { id, .. }) = placement.shards.iter().find(|shard| shard.leader == 0) {

@@ -74,6 +74,7 @@ impl NodeProcess {
         // Start the node in its own process group. Ctrl-C in a terminal then signals only the supervisor,
         // which stops the nodes.
         command.args(options.args()).process_group(0);
+        // Don't let the node inherit settings that can't apply to every node.
         for name in [
             "ADVERTISE",
             "ZONE",
@@ -108,7 +109,8 @@ impl NodeProcess {
         let process = Process::spawn(&mut self.command, &self.entry.log)
             .map_err(|error| Error::unavailable(error.to_string()))?;
         self.entry.pid = process.id();
-        (self.process, self.since) = (Some(process), Instant::now());
+        self.process = Some(process);
+        self.since = Instant::now();
         Ok(())
     }
 
@@ -150,7 +152,10 @@ impl NodeProcess {
         if self.since.elapsed() >= RESET_BACKOFF_AFTER {
             backoff.reset();
         }
-        status.map_or_else(|error| error.to_string(), |status| status.to_string())
+        match status {
+            Ok(status) => status.to_string(),
+            Err(error) => error.to_string(),
+        }
     }
 
     fn log(&self, message: &str) {
@@ -170,14 +175,20 @@ impl NodeProcess {
         let NodeEntry { grpc, log, .. } = &self.entry;
         let problem = loop {
             let status = admin::status_of(context, grpc, Duration::from_secs(2)).await;
-            if let Some(status) = status.ok().filter(&is_ready) {
+            if let Ok(status) = status
+                && is_ready(&status)
+            {
                 return Ok(status);
             }
-            match self.process.as_mut().map(Process::try_wait) {
-                Some(Ok(Some(status))) => break format!("has exited ({status})"),
-                _ if Instant::now() >= deadline => break "was not ready in time".to_owned(),
-                _ => tokio::time::sleep(POLL_INTERVAL).await,
+            if let Some(process) = &mut self.process
+                && let Ok(Some(exit_status)) = process.try_wait()
+            {
+                break format!("has exited ({exit_status})");
             }
+            if Instant::now() >= deadline {
+                break "was not ready in time".to_owned();
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
         };
         let lines = log_tail(log, TAIL_LINES);
         let message = format!(

@@ -56,44 +56,45 @@ pub enum Command {
 
 pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliError> {
     let client = context.client().await?;
-    let (text, json) = match command {
+    let connection = client.connection();
+    match command {
         Command::Grant { ttl } => {
-            let lease = client.connection().grant_lease(ttl).await?;
-            (lease.id.to_string(), as_json(&lease))
+            let lease = connection.grant_lease(ttl).await?;
+            context.finish(lease.id.to_string(), as_json(&lease))
         }
-        Command::KeepAlive { id, once } => match client.connection().keep_lease_alive(id).await? {
-            None => return Ok(not_found(id)),
-            Some(lease) if once => (
-                format!("lease {id} expires in {}", duration(lease.ttl_ms)),
-                as_json(&lease),
-            ),
-            Some(_) => match client.connection().hold_lease(id).await {
-                error if error.kind == kvorum_types::ErrorKind::Invalid => {
-                    return Ok(not_found(id));
-                }
-                error => return Err(error.into()),
-            },
-        },
-        Command::Show { id } => match client.connection().lease(id).await? {
-            None => return Ok(not_found(id)),
+        Command::KeepAlive { id, once } => {
+            let Some(lease) = connection.keep_lease_alive(id).await? else {
+                return Ok(not_found(id));
+            };
+            if once {
+                let text = format!("lease {id} expires in {}", duration(lease.ttl_ms));
+                return context.finish(text, as_json(&lease));
+            }
+
+            // This renews the lease until there is an error.
+            let error = connection.hold_lease(id).await;
+            if error.kind == kvorum_types::ErrorKind::Invalid {
+                return Ok(not_found(id));
+            }
+            Err(error.into())
+        }
+        Command::Show { id } => match connection.lease(id).await? {
             Some(lease) => show(context, &lease),
+            None => Ok(not_found(id)),
         },
         Command::List => {
-            let leases = client.connection().leases().await?;
-            (
-                table(&leases),
-                json!({ "leases": leases.iter().map(as_json).collect::<Vec<_>>() }),
-            )
+            let leases = connection.leases().await?;
+            let objects: Vec<Value> = leases.iter().map(as_json).collect();
+            context.finish(table(&leases), json!({ "leases": objects }))
         }
-        Command::Revoke { id } => match client.connection().revoke_lease(id).await? {
-            None => return Ok(not_found(id)),
-            Some(at) => (
-                format!("revoked lease {id} at {at}"),
-                json!({ "id": id, "commit_ts": at.0 }),
-            ),
-        },
-    };
-    context.finish(text, json)
+        Command::Revoke { id } => {
+            let Some(commit_ts) = connection.revoke_lease(id).await? else {
+                return Ok(not_found(id));
+            };
+            let text = format!("revoked lease {id} at {commit_ts}");
+            context.finish(text, json!({ "id": id, "commit_ts": commit_ts.0 }))
+        }
+    }
 }
 
 fn not_found(id: u64) -> Exit {
@@ -110,27 +111,21 @@ fn table(leases: &[Lease]) -> String {
     table.to_string()
 }
 
-fn show(context: &CliContext, lease: &Lease) -> (String, Value) {
+fn show(context: &CliContext, lease: &Lease) -> Result<Exit, CliError> {
     let mut text = table(std::slice::from_ref(lease)) + "\n\nkeys:";
-    text.extend(
-        lease
-            .keys
-            .iter()
-            .map(|key| format!("\n  {}", output::key(key, context.hex))),
-    );
+    if lease.keys.is_empty() {
+        text += " none";
+    }
+    for key in &lease.keys {
+        text += &format!("\n  {}", output::key(key, context.hex));
+    }
+
     let keys: Value = lease
         .keys
         .iter()
         .map(|key| objects::key(key, context.hex))
         .collect();
-    (
-        if lease.keys.is_empty() {
-            text + " none"
-        } else {
-            text
-        },
-        as_json(lease).with("keys", keys),
-    )
+    context.finish(text, as_json(lease).with("keys", keys))
 }
 
 fn as_json(lease: &Lease) -> Value {

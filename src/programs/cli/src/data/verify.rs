@@ -54,22 +54,23 @@ struct ReplicaDiff {
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let hex = context.hex;
-    let (expected, bad_lines) =
-        tokio::task::spawn_blocking(move || read_expected(&args.source, hex))
-            .await
-            .map_err(|error| Error::unavailable(format!("the reading thread failed: {error}")))??;
+    let reading = tokio::task::spawn_blocking(move || read_expected(&args.source, hex));
+    let (expected, bad_lines) = reading
+        .await
+        .map_err(|error| Error::unavailable(format!("the reading thread failed: {error}")))??;
     let map = admin::get_map(context).await?;
+
+    // Compare each replica with the records that belong to its shard.
     let mut table = output::table(&["SHARD", "NODE", "RECORDS", "PRESENT", "WRONG", "MISSING"]);
     let mut list = Vec::new();
     let mut bad = 0;
     for placement in &map.shards {
-        let Some(shard) = placement
-            .shard
-            .as_ref()
-            .filter(|shard| holds_user_keys(shard))
-        else {
+        let Some(shard) = &placement.shard else {
             continue;
         };
+        if !holds_user_keys(shard) {
+            continue;
+        }
         let range = KeyRange::new(shard.start.clone(), shard.end.clone());
         let expected_count = expected
             .keys()
@@ -136,13 +137,8 @@ async fn compare(
             "shard {shard} has a replica on node {node}, which is missing from the cluster map"
         )));
     };
-    let mut client = admin::connect_to(
-        context,
-        map,
-        record,
-        context.deadline.max(Duration::from_secs(300)),
-    )
-    .await?;
+    let deadline = context.deadline.max(Duration::from_secs(300));
+    let mut client = admin::connect_to(context, map, record, deadline).await?;
     let mut rows = admin::message(client.replica_scan(ReplicaScanRequest { shard }).await)?;
     let mut diff = ReplicaDiff::default();
     while let Some(reply) = rows

@@ -40,14 +40,12 @@ pub async fn files_of_node(
         Ok(status) => status_json(status),
         Err(error) => return vec![(name("error.txt"), error.message.clone())],
     };
-    for replica in status["replicas"]
-        .as_array_mut()
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_object_mut)
-    {
-        replica.retain(|field, _| !FIELDS_WITH_KEYS.contains(&field.as_str()));
+    if let Some(replicas) = status["replicas"].as_array_mut() {
+        for replica in replicas.iter_mut().filter_map(Value::as_object_mut) {
+            replica.retain(|field, _| !FIELDS_WITH_KEYS.contains(&field.as_str()));
+        }
     }
+
     let mut files = vec![(name("status.json"), format!("{status:#}\n"))];
     match diagnostics(context, map, node).await {
         Ok(reply) => files.extend([

@@ -149,6 +149,15 @@ pub enum KindArg {
     Text,
 }
 
+impl KindArg {
+    fn name(self) -> String {
+        match self.to_possible_value() {
+            Some(value) => value.get_name().to_owned(),
+            None => String::new(),
+        }
+    }
+}
+
 #[derive(clap::Args, Debug)]
 pub struct NameArgs {
     /// The name of the index.
@@ -226,21 +235,16 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
             if_changed,
             wait,
         } => {
-            let kind = kind.to_possible_value();
-            let kind = kind.as_ref().map_or("", |kind| kind.get_name());
             let spec = IndexSpec {
                 name: name.clone(),
-                kind: kind.to_owned(),
+                kind: kind.name(),
                 ..IndexSpec::default()
             };
             let spec = definition.apply_to(spec, context.hex)?;
-            let (record, is_built) = match (if_changed, wait) {
-                (true, _) => ensure(&client, &spec, wait).await?,
-                (false, true) => {
-                    let number = newest(&client.connection().create_index(spec).await?);
-                    (wait_until_built(&client, &name, number).await?, true)
-                }
-                (false, false) => (client.connection().create_index(spec).await?, false),
+            let (record, is_built) = if if_changed {
+                ensure(&client, &spec, wait).await?
+            } else {
+                create(&client, spec, wait).await?
             };
             let state = if is_built {
                 "is ready"
@@ -299,22 +303,19 @@ async fn drop(
     name: &str,
     wait: bool,
 ) -> Result<Exit, CliError> {
-    let id = client
-        .connection()
-        .find_index(name)
-        .await?
-        .map(|record| record.id);
-    if !client.connection().drop_index(name).await? {
+    let connection = client.connection();
+    let dropped_id = connection.find_index(name).await?.map(|record| record.id);
+    if !connection.drop_index(name).await? {
         return context.finish_drop(&format!("index {name}"), false);
     }
-    while wait
-        && client
-            .connection()
-            .find_index(name)
-            .await?
-            .is_some_and(|record| Some(record.id) == id)
-    {
-        sleep(POLL_INTERVAL).await;
+
+    if wait {
+        // Compare the id, because a new index may take the name.
+        while let Some(record) = connection.find_index(name).await?
+            && Some(record.id) == dropped_id
+        {
+            sleep(POLL_INTERVAL).await;
+        }
     }
     let suffix = if wait {
         ""
@@ -366,6 +367,17 @@ fn newest(record: &IndexRecord) -> u32 {
         .as_ref()
         .or(record.active.as_ref())
         .map_or(1, |version| version.number)
+}
+
+/// Creates an index. If `wait` is true, waits until it is built. Returns the index, and whether it is built.
+async fn create(client: &Client, spec: IndexSpec, wait: bool) -> Result<(IndexRecord, bool)> {
+    let name = spec.name.clone();
+    let record = client.connection().create_index(spec).await?;
+    if !wait {
+        return Ok((record, false));
+    }
+    let record = wait_until_built(client, &name, newest(&record)).await?;
+    Ok((record, true))
 }
 
 /// Creates an index, or rebuilds it if its definition has changed. If `wait` is true, waits until it is
@@ -422,24 +434,27 @@ async fn wait_until_built(client: &Client, name: &str, number: u32) -> Result<In
             }
             Err(error) => return Err(error),
         };
-        let building = match &record.building {
-            Some(building) if !record.is_built => building.number,
-            _ if record.is_built
-                || record
-                    .active
-                    .as_ref()
-                    .is_some_and(|active| active.number >= number) =>
+        if record.is_built {
+            return Ok(record);
+        }
+        let Some(building) = &record.building else {
+            // The build has ended: the version is active now, or it was cancelled.
+            if record
+                .active
+                .as_ref()
+                .is_some_and(|active| active.number >= number)
             {
                 return Ok(record);
             }
-            _ => {
-                return Err(Error::invalid(format!(
-                    "version {number} of index {name} was cancelled in the meantime"
-                )));
-            }
+            return Err(Error::invalid(format!(
+                "version {number} of index {name} was cancelled in the meantime"
+            )));
         };
-        let current: Option<&IndexProgress> = progress.iter().find(|one| one.version == building);
-        if let Some(halted) = current.filter(|one| one.state == "halted") {
+
+        let current: Option<&IndexProgress> = progress
+            .iter()
+            .find(|progress| progress.version == building.number);
+        if let Some(halted) = current.filter(|progress| progress.state == "halted") {
             return Err(build_halted_error(name, halted));
         }
         bar.set_message(current.map(describe_build).unwrap_or_default());

@@ -67,14 +67,14 @@ pub(crate) fn dead_letters_text(name: &str, count: u64, first: Option<&DeadLette
     } else {
         format!("{count} rows are")
     };
-    let first = first.map_or(String::new(), |first| {
-        let which = if count == 1 { "" } else { "the first is " };
-        format!(
-            ": {which}{}: {}",
-            kvorum_types::quoted_key(&first.key),
-            first.reason
-        )
-    });
+    let first = match first {
+        Some(letter) => {
+            let which = if count == 1 { "" } else { "the first is " };
+            let key = kvorum_types::quoted_key(&letter.key);
+            format!(": {which}{key}: {}", letter.reason)
+        }
+        None => String::new(),
+    };
     format!(
         "{rows} missing from index {name}{first}. To list and correct them, run `kvorum index dead-letters \
          {name}`"
@@ -110,29 +110,36 @@ pub(super) fn line(name: &str, progress: &IndexProgress) -> String {
             dead_letters_text(name, progress.dead_letters, first)
         ));
     }
-    if progress.state == "halted" && progress.halted_key.is_empty() {
-        line.push_str(&format!("\n  {}", progress.halted_reason));
-    } else if progress.state == "halted" {
-        let skip_all = match progress.watermark {
-            // A watermark of 0 means that the version is still being built. Until it is built, `index
-            // rebuild` is rejected.
-            0 => format!(
-                "cancel this version with `kvorum index cancel {name}`, or drop the index if it has no other \
-                 version, and build it again with `--on-error dead-letter`"
-            ),
-            _ => format!("run `kvorum index rebuild {name} --on-error dead-letter`"),
-        };
-        line.push_str(&format!(
-            "\n  halted at the row {}: {}\n  To skip this row, run `kvorum index resume {name} \
-             --skip-row`. To skip all such rows, {skip_all}",
-            kvorum_types::quoted_key(&progress.halted_key),
-            progress.halted_reason
-        ));
+    if progress.state == "halted" {
+        line.push_str(&format!("\n  {}", halted_text(name, progress)));
     }
     if !progress.failing.is_empty() {
         line.push_str(&format!("\n  not making progress: {}", progress.failing));
     }
     line
+}
+
+/// Explains why a version has halted. If a row is the cause, also says how to continue.
+fn halted_text(name: &str, progress: &IndexProgress) -> String {
+    if progress.halted_key.is_empty() {
+        return progress.halted_reason.clone();
+    }
+
+    // A watermark of 0 means that the version is still being built. Until it is built, `index rebuild` is rejected.
+    let skip_all = if progress.watermark == 0 {
+        format!(
+            "cancel this version with `kvorum index cancel {name}`, or drop the index if it has no other \
+             version, and build it again with `--on-error dead-letter`"
+        )
+    } else {
+        format!("run `kvorum index rebuild {name} --on-error dead-letter`")
+    };
+    format!(
+        "halted at the row {}: {}\n  To skip this row, run `kvorum index resume {name} \
+         --skip-row`. To skip all such rows, {skip_all}",
+        kvorum_types::quoted_key(&progress.halted_key),
+        progress.halted_reason
+    )
 }
 
 pub(super) fn status(status: &IndexStatus) -> String {
@@ -158,23 +165,19 @@ pub(super) fn status(status: &IndexStatus) -> String {
         };
         lines.push(format!("version {number} ({state}): {}", definition(spec)));
     }
-    lines.extend(
-        status
-            .progress
-            .iter()
-            .map(|progress| line(&record.name, progress)),
-    );
-    for progress in status
-        .progress
-        .iter()
-        .filter(|progress| progress.shards.len() > 1)
-    {
-        let shards = progress.shards.iter().join(", ");
-        lines.push(format!(
-            "version {} is stored in shards {shards}",
-            progress.version
-        ));
+    for progress in &status.progress {
+        lines.push(line(&record.name, progress));
     }
+    for progress in &status.progress {
+        if progress.shards.len() > 1 {
+            let shards = progress.shards.iter().join(", ");
+            lines.push(format!(
+                "version {} is stored in shards {shards}",
+                progress.version
+            ));
+        }
+    }
+
     if !record.restart_reason.is_empty() {
         lines.push(format!("rebuilt automatically: {}", record.restart_reason));
     }

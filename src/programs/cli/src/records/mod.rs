@@ -226,21 +226,23 @@ impl RecordReader {
                 return Ok(None);
             };
             let line = self.input.line;
-            let record = match next {
-                Err(reason) => Err(reason),
-                Ok(bytes) => {
-                    let bytes = Bytes::from(bytes);
-                    let text = bytes.slice_ref(trim_line_break(&bytes));
-                    match self.layout {
-                        _ if text.is_empty() => continue,
-                        RecordLayout::Lines => {
-                            self.record(line, RecordId::Text(&text), text.clone())
-                        }
-                        _ if text.trim_ascii().is_empty() => continue,
-                        _ => json::check_object(&text)
-                            .and_then(|object| self.object_record(line, object, text.clone())),
-                    }
-                }
+            let bytes = match next {
+                Ok(bytes) => Bytes::from(bytes),
+                Err(reason) => return Ok(Some(Err(BadLine { line, reason }))),
+            };
+            let text = bytes.slice_ref(trim_line_break(&bytes));
+
+            // Skip empty lines. Among JSON objects, also skip lines that have only whitespace.
+            let is_plain_text = matches!(self.layout, RecordLayout::Lines);
+            if text.is_empty() || (!is_plain_text && text.trim_ascii().is_empty()) {
+                continue;
+            }
+
+            let record = if is_plain_text {
+                self.record(line, RecordId::Text(&text), text.clone())
+            } else {
+                json::check_object(&text)
+                    .and_then(|object| self.object_record(line, object, text.clone()))
             };
             return Ok(Some(record.map_err(|reason| BadLine { line, reason })));
         }
@@ -330,16 +332,20 @@ fn open_csv(input: &mut LineReader, args: &SourceArgs) -> Result<RecordLayout> {
     });
     let header =
         csv::read_row(input, delimiter).map_err(|error| file_error(&args.file, "read", &error))?;
-    let empty = || {
-        Error::invalid(format!(
-            "{file} is empty: a CSV file must start with a header"
-        ))
+    let header = match header {
+        Some(Ok((_, names))) => names,
+        Some(Err(BadLine { line, reason })) => {
+            return Err(Error::invalid(format!(
+                "invalid header on line {line} of {file}: {reason}"
+            )));
+        }
+        None => {
+            return Err(Error::invalid(format!(
+                "{file} is empty: a CSV file must start with a header"
+            )));
+        }
     };
-    let (_, header) = header
-        .ok_or_else(empty)?
-        .map_err(|BadLine { line, reason }| {
-            Error::invalid(format!("invalid header on line {line} of {file}: {reason}"))
-        })?;
+
     for (column, name) in header.iter().enumerate() {
         if let Some(earlier) = header[..column].iter().position(|other| other == name) {
             return Err(Error::invalid(format!(

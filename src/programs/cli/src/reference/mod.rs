@@ -67,11 +67,14 @@ fn syntax(arg: &Arg) -> String {
 /// Returns the table of a node's settings.
 fn node_settings(cli: &Command) -> String {
     let serve = cli.find_subcommand("serve").unwrap();
+    // The help lists the keys of the configuration file. Each of them must belong to an option.
     let notes = serve.get_after_help().unwrap().to_string();
     let (_, list) = notes
         .split_once("with these keys: ")
         .expect("the keys of the configuration file");
-    let mut keys: BTreeSet<_> = list.split_once('.').unwrap().0.split(", ").collect();
+    let (list, _) = list.split_once('.').unwrap();
+    let mut keys: BTreeSet<_> = list.split(", ").collect();
+
     let global = cli.get_arguments().filter(|arg| {
         arg.get_long()
             .is_some_and(|name| GLOBAL_SETTINGS.contains(&name))
@@ -84,36 +87,38 @@ fn node_settings(cli: &Command) -> String {
         .filter(|arg| !arg.is_hide_set())
         .chain(global)
     {
-        let variable = arg
-            .get_env()
-            .map(|name| format!("`{}`", name.display()))
-            .unwrap_or_default();
         let key = keys.take(arg.get_long().unwrap().replace('-', "_").as_str());
-        let key = key.map(|key| format!("`{key}`")).unwrap_or_default();
-        // Most defaults are only in the help, because a default in clap would override the configuration file.
-        let help = help(arg);
-        let (meaning, default) = match help.split_once(" [default: ") {
-            Some((meaning, default)) => {
-                (meaning.trim_end_matches('.'), default.trim_end_matches(']'))
-            }
-            None => (
-                help.as_str(),
-                arg.get_default_values()
-                    .first()
-                    .and_then(|value| value.to_str())
-                    .unwrap_or_default(),
-            ),
-        };
-        table += &format!(
-            "| {} | {variable} | {key} | {default} | {meaning} |\n",
-            syntax(arg)
-        );
+        table += &setting_row(arg, key);
     }
     assert!(
         keys.is_empty(),
         "the help of `kvorum serve` names keys without an option: {keys:?}"
     );
     table
+}
+
+/// Returns the row for an option of a node. `key` is its key in the configuration file.
+fn setting_row(arg: &Arg, key: Option<&str>) -> String {
+    let variable = arg
+        .get_env()
+        .map(|name| format!("`{}`", name.display()))
+        .unwrap_or_default();
+    let key = key.map(|key| format!("`{key}`")).unwrap_or_default();
+
+    // Most defaults are only in the help, because a default in clap would override the configuration file.
+    let help = help(arg);
+    let clap_default = arg
+        .get_default_values()
+        .first()
+        .and_then(|value| value.to_str());
+    let (meaning, default) = match help.split_once(" [default: ") {
+        Some((meaning, default)) => (meaning.trim_end_matches('.'), default.trim_end_matches(']')),
+        None => (help.as_str(), clap_default.unwrap_or_default()),
+    };
+    format!(
+        "| {} | {variable} | {key} | {default} | {meaning} |\n",
+        syntax(arg)
+    )
 }
 
 /// Returns the table of the cluster's settings.

@@ -214,6 +214,7 @@ pub enum QueueCommand {
 }
 
 pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliError> {
+    // `define --check` needs no cluster, so this command connects by itself.
     if let Command::Define { file, check } = &command {
         return define(context, file, *check).await;
     }
@@ -254,20 +255,9 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
         }
         Command::Terminate(args) => {
             let changed = client.sagas().terminate(&args.id, &args.reason).await?;
-            let mut last = None;
-            let mut next = Some(0);
-            while let Some(from) = next {
-                let (entries, after) = client.connection().saga_history(&args.id, from).await?;
-                last = entries.into_iter().last().or(last);
-                next = after;
-            }
-            let status = last.map(|entry| entry.detail).unwrap_or_default();
-            print_update(
-                context,
-                &args.id,
-                changed,
-                &format!("saga {} is {status}", args.id),
-            )
+            let status = last_history_detail(&client, &args.id).await?;
+            let text = format!("saga {} is {status}", args.id);
+            print_update(context, &args.id, changed, &text)
         }
         Command::Pause(args) => {
             let changed = client.sagas().pause(&args.id, &args.reason).await?;
@@ -315,6 +305,20 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
     }
 }
 
+/// Returns the detail of the last entry in a saga's history, or an empty text if there is no entry.
+async fn last_history_detail(client: &Client, id: &str) -> Result<String, Error> {
+    let mut detail = String::new();
+    let mut next_page = Some(0);
+    while let Some(from) = next_page {
+        let (mut entries, next) = client.connection().saga_history(id, from).await?;
+        if let Some(last) = entries.pop() {
+            detail = last.detail;
+        }
+        next_page = next;
+    }
+    Ok(detail)
+}
+
 /// Prints the state of a saga after a command. `changed` is false if the command had no effect, because the
 /// saga was already in this state.
 fn print_update(
@@ -335,12 +339,12 @@ async fn define(
     file: &std::path::Path,
     check_only: bool,
 ) -> Result<Exit, CliError> {
-    let text = input::open(file).and_then(|opened| {
-        std::io::read_to_string(opened.take(MAX_SAGA_DEFINITION_BYTES as u64 + 1))
-    });
-    let definition = kvorum_input_formats::yaml::parse(
-        &text.map_err(|error| file_error(file, "read", &error))?,
-    )?;
+    let read_error = |error: std::io::Error| file_error(file, "read", &error);
+    let opened = input::open(file).map_err(read_error)?;
+    // One byte more than the limit lets the parser reject a file that is too large.
+    let limited = opened.take(MAX_SAGA_DEFINITION_BYTES as u64 + 1);
+    let text = std::io::read_to_string(limited).map_err(read_error)?;
+    let definition = kvorum_input_formats::yaml::parse(&text)?;
     if !check_only {
         context.client().await?.sagas().define(&definition).await?;
     }
@@ -462,16 +466,16 @@ fn print_ended(context: &CliContext, saga: &SagaView) -> Result<Exit, CliError> 
 
 async fn history(context: &CliContext, client: &Client, id: &str) -> Result<Exit, CliError> {
     let mut out = stdout();
-    let mut from = Some(0);
-    while let Some(line) = from.take() {
-        let (records, next) = client.connection().saga_history(id, line).await?;
+    let mut next_page = Some(0);
+    while let Some(from) = next_page {
+        let (records, next) = client.connection().saga_history(id, from).await?;
         for record in records {
             match context.output {
                 OutputFormat::Text => writeln!(out, "{}", show::record_line(&record))?,
                 OutputFormat::Json => writeln!(out, "{}", show::record_json(&record))?,
             }
         }
-        from = next;
+        next_page = next;
     }
     out.flush()?;
     Ok(Exit::Success)

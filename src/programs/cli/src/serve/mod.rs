@@ -436,11 +436,8 @@ pub fn memory_mib(args: &Args) -> Option<u64> {
         Some(_) => return args.memory_mib,
         None => None,
     };
-    Some(
-        args.memory_mib
-            .or(in_file)
-            .unwrap_or_else(default_memory_mib),
-    )
+    let configured = args.memory_mib.or(in_file);
+    Some(configured.unwrap_or_else(default_memory_mib))
 }
 
 fn read_file(path: &Path) -> Result<Args> {

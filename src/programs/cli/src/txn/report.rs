@@ -30,14 +30,8 @@ pub fn print_results(
             .map(|one| statement_json(one, context.hex))
             .collect();
         let object = json!({ "committed": true, "attempts": attempts, "results": results });
-        writeln!(
-            out,
-            "{}",
-            object.with(
-                if has_writes { "commit_ts" } else { "read_ts" },
-                commit_ts.0
-            )
-        )?;
+        let ts_name = if has_writes { "commit_ts" } else { "read_ts" };
+        writeln!(out, "{}", object.with(ts_name, commit_ts.0))?;
     } else {
         for statement in statements {
             print_statement(&mut out, statement, context.hex)?;
@@ -72,15 +66,13 @@ pub fn print_failed_expectation(
         shown(found.as_ref().map(|record| &record.value)),
         shown(expected.as_ref())
     );
+    let found_json = found
+        .as_ref()
+        .map(|record| objects::record(record, false, hex));
     let object = objects::key(key, hex)
         .with("line", *line)
         .with_some_bytes("expected", expected, hex)
-        .with(
-            "found",
-            found
-                .as_ref()
-                .map(|record| objects::record(record, false, hex)),
-        );
+        .with("found", found_json);
     context.answer(false, text, json!({ "committed": false, "unmet": object }))
 }
 

@@ -118,12 +118,8 @@ async fn acknowledge(client: &Client, name: &str, token: &AckToken) -> Result<()
     let epoch = match token.epoch {
         Some(epoch) => epoch,
         None => {
-            client
-                .connection()
-                .find_consumer(name)
-                .await?
-                .ok_or_else(missing)?
-                .epoch
+            let consumer = client.connection().find_consumer(name).await?;
+            consumer.ok_or_else(missing)?.epoch
         }
     };
     client
@@ -163,16 +159,15 @@ fn table(consumers: &[LaggingConsumer]) -> String {
             state
         ]);
     }
-    consumers
-        .iter()
-        .filter_map(sink_lines)
-        .fold(table.to_string(), |text, lines| text + &lines)
+    let mut text = table.to_string();
+    text.extend(consumers.iter().filter_map(sink_lines));
+    text
 }
 
 fn sink_lines(consumer: &LaggingConsumer) -> Option<String> {
     let sink = consumer.record.sink.as_ref()?;
-    let [target, error] =
-        [&sink.target, &sink.error].map(|text| text.replace(char::is_control, " "));
+    let target = sink.target.replace(char::is_control, " ");
+    let error = sink.error.replace(char::is_control, " ");
     Some(format!(
         "\n\nsink {}\n  target:        {target}\n  snapshot rows: {}\n  dead letters:  {}\n  last error:    {}",
         consumer.record.name,

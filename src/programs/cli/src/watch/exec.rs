@@ -56,48 +56,51 @@ impl Exec<'_> {
 
     fn inputs(&self, event: &ChangeEvent) -> Vec<ChangeInput> {
         let hex = self.context.hex;
-        let input = |change: &'static str, key: &[u8], commit_ts: Timestamp, object: Value| {
-            let object = object.with("change", change).with("commit_ts", commit_ts.0);
-            let text = if hex {
-                Some(hex::encode(key))
-            } else {
-                kvorum_types::tuple::display(key)
-            };
-            let key = text.map_or_else(|| OsStr::from_bytes(key).to_owned(), OsString::from);
-            ChangeInput {
-                change,
-                key,
-                commit_ts,
-                object,
-            }
-        };
+        let mut inputs = Vec::new();
         match event {
-            ChangeEvent::Row(row) => vec![input(
-                "row",
-                &row.key,
-                row.record.commit_ts,
-                row_object(row, hex),
-            )],
+            ChangeEvent::Row(row) => {
+                let object = row_object(row, hex);
+                inputs.push(self.input("row", &row.key, row.record.commit_ts, object));
+            }
             ChangeEvent::Changes(changes) => {
-                let each = changes.changes.iter().map(|change| {
+                for change in &changes.changes {
                     let kind = if change.value.is_some() {
                         "put"
                     } else {
                         "delete"
                     };
-                    input(
-                        kind,
-                        &change.key,
-                        changes.commit_ts,
-                        change_object(change, hex),
-                    )
-                });
-                each.collect()
+                    let object = change_object(change, hex);
+                    inputs.push(self.input(kind, &change.key, changes.commit_ts, object));
+                }
             }
-            ChangeEvent::Progress(_) => Vec::new(),
+            ChangeEvent::Progress(_) => {}
+        }
+        inputs
+    }
+
+    fn input(
+        &self,
+        change: &'static str,
+        key: &[u8],
+        commit_ts: Timestamp,
+        object: Value,
+    ) -> ChangeInput {
+        let key = if self.context.hex {
+            OsString::from(hex::encode(key))
+        } else if let Some(tuple) = kvorum_types::tuple::display(key) {
+            OsString::from(tuple)
+        } else {
+            OsStr::from_bytes(key).to_owned()
+        };
+        ChangeInput {
+            change,
+            key,
+            commit_ts,
+            object: object.with("change", change).with("commit_ts", commit_ts.0),
         }
     }
 
+    /// Runs the command until it succeeds. Returns `false` if `stop` was cancelled before that.
     async fn retry(&self, input: &ChangeInput, stop: &CancellationToken) -> Result<bool> {
         let key = output::line_bytes(input.key.as_bytes(), false);
         let what = format!("{} of {key} at {}", input.change, input.commit_ts);

@@ -26,15 +26,20 @@ impl ChangePage {
     async fn receive(&mut self, stream: &mut ChangeStream) -> Result<()> {
         match stream.recv().await?.event {
             ChangeEvent::Changes(transaction) => {
+                // A page may exceed `MAX_CHANGES`, so that its last transaction is usually complete.
                 let remaining = 2 * MAX_CHANGES - self.changes.len();
                 self.omitted += transaction.changes.len().saturating_sub(remaining);
-                self.changes.extend(transaction.changes.iter().take(remaining).map(|change| {
-                    json!({
+                for change in transaction.changes.iter().take(remaining) {
+                    let value = change
+                        .value
+                        .as_ref()
+                        .map(|value| payload_json(value, PREVIEW_BYTES));
+                    self.changes.push(json!({
                         "key": key_text(&change.key),
                         "commit_ts": transaction.commit_ts.0,
-                        "value": change.value.as_ref().map(|value| payload_json(value, PREVIEW_BYTES)),
-                    })
-                }));
+                        "value": value,
+                    }));
+                }
                 self.next_ts = transaction.commit_ts;
             }
             ChangeEvent::Progress(ts) => self.next_ts = self.next_ts.max(ts),
@@ -80,15 +85,18 @@ pub async fn poll(request: &ApiRequest) -> Result<Value> {
         omitted: 0,
         next_ts: after_ts,
     };
+    // Wait for the first change, unless the node stops.
     let first = page.fill(&mut stream, 1, wait);
-    request
+    if let Some(result) = request
         .cluster
         .node
         .gateway()
         .stopping()
         .run_until_cancelled(first)
         .await
-        .transpose()?;
+    {
+        result?;
+    }
     if !page.changes.is_empty() {
         page.fill(&mut stream, MAX_CHANGES, LINGER).await?;
     }

@@ -61,6 +61,21 @@ pub struct EtcdSourceArgs {
     etcd_user: Option<String>,
 }
 
+impl EtcdSourceArgs {
+    /// Returns the credentials, or `None` without `--etcd-user`.
+    fn login(&self) -> Result<Option<AuthenticateRequest>> {
+        let Some(name) = self.etcd_user.clone() else {
+            return Ok(None);
+        };
+        match std::env::var(PASSWORD) {
+            Ok(password) => Ok(Some(AuthenticateRequest { name, password })),
+            Err(_) => Err(Error::invalid(format!(
+                "--etcd-user needs a password: set {PASSWORD}"
+            ))),
+        }
+    }
+}
+
 /// A connection to one member of etcd. Cheap to clone.
 #[derive(Clone)]
 struct EtcdConnection {
@@ -82,7 +97,9 @@ impl EtcdConnection {
     }
 }
 
+/// A client for an etcd cluster, which uses one member at a time.
 pub struct RunningEtcd {
+    /// The first address is that of the current member.
     addresses: Vec<String>,
     connector: Connector,
     login: Option<AuthenticateRequest>,
@@ -104,18 +121,9 @@ impl RunningEtcd {
                 .to_owned()
         };
         let addresses: Vec<String> = args.from_etcd.iter().map(address).collect();
-        addresses
-            .iter()
-            .try_for_each(|address| crate::context::check_address(address, "--from-etcd"))?;
-        let login = args
-            .etcd_user
-            .clone()
-            .map(|name| match std::env::var(PASSWORD) {
-                Ok(password) => Ok(AuthenticateRequest { name, password }),
-                Err(_) => Err(Error::invalid(format!(
-                    "--etcd-user needs a password: set {PASSWORD}"
-                ))),
-            });
+        for address in &addresses {
+            crate::context::check_address(address, "--from-etcd")?;
+        }
         let files = TlsFiles::from_options(
             args.etcd_ca.clone(),
             args.etcd_cert.clone(),
@@ -124,7 +132,7 @@ impl RunningEtcd {
         Ok(Self {
             addresses,
             connector: Connector::new(files)?,
-            login: login.transpose()?,
+            login: args.login()?,
             retry_timeout,
             current: None,
             page_keys: FIRST_PAGE_KEYS,
@@ -176,24 +184,25 @@ impl RunningEtcd {
             self.page_keys = FIRST_PAGE_KEYS;
         }
         while self.page_keys > 0 {
-            let limit = self.page_keys as i64;
-            let Some(page) = self
-                .range(pb::RangeRequest {
-                    limit,
-                    ..request.clone()
-                })
-                .await?
-            else {
+            let request = pb::RangeRequest {
+                limit: self.page_keys as i64,
+                ..request.clone()
+            };
+            let Some(page) = self.range(request).await? else {
+                // The response was too large, so ask for fewer keys.
                 self.page_keys = (self.page_keys / 2).min(FIRST_PAGE_KEYS);
                 continue;
             };
+            // Aim at `PAGE_BYTES` for the next page, but let the number of keys grow only gradually.
             let size_bytes: usize = page
                 .kvs
                 .iter()
                 .map(|kv| kv.key.len() + kv.value.len())
                 .sum();
-            self.page_keys = (PAGE_BYTES * page.kvs.len() / size_bytes.max(1))
-                .clamp(1, MAX_PAGE_KEYS.min(self.page_keys * 4));
+            let fitting_keys = PAGE_BYTES * page.kvs.len() / size_bytes.max(1);
+            let max_keys = MAX_PAGE_KEYS.min(self.page_keys * 4);
+            self.page_keys = fitting_keys.clamp(1, max_keys);
+
             let next = if page.more {
                 page.kvs.last().map(|last| key_after(&last.key))
             } else {
@@ -238,10 +247,8 @@ impl RunningEtcd {
                 .lease_leases(etcd.request(pb::LeaseLeasesRequest {}))
                 .await
         });
-        Ok(list
-            .await?
-            .into_inner()
-            .leases
+        let leases = list.await?.into_inner().leases;
+        Ok(leases
             .iter()
             .map(|lease| lease.id.cast_unsigned())
             .collect())
@@ -257,9 +264,11 @@ impl RunningEtcd {
                 .lease_time_to_live(request)
                 .await
         });
-        Ok(u64::try_from(lease.await?.into_inner().granted_ttl)
-            .ok()
-            .filter(|ttl_s| *ttl_s > 0))
+        let ttl_s = lease.await?.into_inner().granted_ttl;
+        if ttl_s <= 0 {
+            return Ok(None);
+        }
+        Ok(Some(ttl_s.cast_unsigned()))
     }
 
     /// Makes a call. After temporary errors, repeats it with the next member.
@@ -330,21 +339,16 @@ impl RunningEtcd {
                 })?;
         let mut token = None;
         if let Some(login) = self.login.clone() {
-            let reply = AuthClient::new(channel.clone())
-                .authenticate(login)
-                .await?
-                .into_inner();
-            token = Some(
-                reply
-                    .token
-                    .parse()
-                    .map_err(|_| Status::failed_precondition("the token is malformed"))?,
-            );
+            let reply = AuthClient::new(channel.clone()).authenticate(login).await?;
+            let Ok(parsed) = reply.into_inner().token.parse::<AsciiMetadataValue>() else {
+                return Err(Status::failed_precondition("the token is malformed"));
+            };
+            token = Some(parsed);
         }
-        Ok(self
-            .current
-            .insert(EtcdConnection { channel, token })
-            .clone())
+
+        let connection = EtcdConnection { channel, token };
+        self.current = Some(connection.clone());
+        Ok(connection)
     }
 }
 

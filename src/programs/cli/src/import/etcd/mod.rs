@@ -66,13 +66,13 @@ pub async fn run(
 ) -> Result<Exit, CliError> {
     input::check_plain_prefix("--prefix", prefix.as_encoded_bytes())?;
     let prefix = input::bound(prefix, context.hex)?;
-    let (mut source, follows) = match &args.from_etcd_snapshot {
-        Some(path) => (EtcdSource::open_file(path)?, false),
-        None => (
-            EtcdSource::Running(Box::new(RunningEtcd::new(&args, retry_timeout)?)),
-            !args.no_follow,
-        ),
+    let mut source = match &args.from_etcd_snapshot {
+        Some(path) => EtcdSource::open_file(path)?,
+        None => EtcdSource::Running(Box::new(RunningEtcd::new(&args, retry_timeout)?)),
     };
+    let follows = args.from_etcd_snapshot.is_none() && !args.no_follow;
+
+    // Check all keys before anything is written.
     let client = context.client().await?.with_deadline(retry_timeout);
     let unwritten = |error: Error| Error::new(error.kind, format!("{error}. Nothing was written"));
     let checked = source.check(&prefix).await.map_err(unwritten)?;
@@ -97,6 +97,7 @@ pub async fn run(
     copied
         .unwrap_or_else(|| Err(Error::unavailable("a signal has stopped the copy")))
         .map_err(|error| import.unfinished(&error))?;
+    // Apply etcd's changes until `stop` is cancelled.
     if follows {
         import.report(
             context,
@@ -116,17 +117,13 @@ pub async fn run(
 
 impl EtcdImport<'_> {
     fn report(&self, context: &CliContext, event: &str, advice: &str) -> Result<(), CliError> {
-        let Self {
-            stats:
-                EtcdImportStats {
-                    copied,
-                    written,
-                    changes,
-                    ..
-                },
-            revision,
+        let EtcdImportStats {
+            copied,
+            written,
+            changes,
             ..
-        } = self;
+        } = self.stats;
+        let revision = self.revision;
         let text = format!(
             "copied {copied} keys and {changes} changes, up to revision {revision} of etcd. {advice}"
         );
@@ -144,7 +141,7 @@ impl EtcdImport<'_> {
             changes,
             ..
         } = self.stats;
-        // Such a remark is about one request, and would be wrong for the import.
+        // Remove a remark such as "Nothing was written". It is about one request, and would be wrong for the import.
         let reason = error
             .message
             .split(". Nothing was")
@@ -176,8 +173,11 @@ impl EtcdImport<'_> {
     }
 
     async fn copy_once(&mut self) -> Result<()> {
-        (self.revision, self.stats.copied) = (self.source.identify().await?.1, 0);
+        let (_, revision) = self.source.identify().await?;
+        self.revision = revision;
+        self.stats.copied = 0;
         self.target.advance_time_past(self.revision).await?;
+
         let mut next = Some(Bytes::new());
         let bar = progress::bar(Some(self.stats.checked), progress::Unit::Keys);
         while let Some(from) = next {
@@ -205,6 +205,7 @@ impl EtcdImport<'_> {
 
     /// Applies the changes until `stop` is cancelled, and then up to etcd's revision at that time.
     async fn follow(&mut self, stop: &CancellationToken) -> Result<()> {
+        // The revision at which to end. It is known once `stop` is cancelled.
         let mut last = None;
         let mut events = None;
         let status = progress::spinner(String::new());
@@ -220,7 +221,10 @@ impl EtcdImport<'_> {
                 None => events.insert(etcd.watch(self.revision).await?),
             };
             tokio::select! {
-                () = stop.cancelled(), if last.is_none() => last = Some(etcd.header().await?.revision.cast_unsigned()),
+                () = stop.cancelled(), if last.is_none() => {
+                    let header = etcd.header().await?;
+                    last = Some(header.revision.cast_unsigned());
+                }
                 _ = lease_list.tick() => {
                     self.copy_leases().await?;
                     lease_list.reset();
@@ -229,7 +233,8 @@ impl EtcdImport<'_> {
                     Ok(Some(response)) => self.apply(response).await?,
                     ended => {
                         events = None;
-                        etcd.switch_member(&ended.err().unwrap_or(tonic::Status::unavailable("the watch has ended"))).await?;
+                        let cause = ended.err().unwrap_or(tonic::Status::unavailable("the watch has ended"));
+                        etcd.switch_member(&cause).await?;
                     }
                 },
             }
@@ -262,11 +267,16 @@ impl EtcdImport<'_> {
                 response.cancel_reason
             )));
         }
-        let rows = response
-            .events
-            .into_iter()
-            .filter_map(|event| Some(to_row(event.r#type() == EventType::Put, event.kv?)));
-        let mut rows: Vec<_> = rows.filter(|row| row.original_ts > self.revision).collect();
+        // A watch starts at a revision that is already applied, so skip the events up to it.
+        let mut rows = Vec::new();
+        for event in response.events {
+            let is_put = event.r#type() == EventType::Put;
+            let Some(kv) = event.kv else { continue };
+            let row = to_row(is_put, kv);
+            if row.original_ts > self.revision {
+                rows.push(row);
+            }
+        }
         let Some(newest) = rows.last().map(|row| row.original_ts) else {
             return Ok(());
         };
@@ -276,7 +286,11 @@ impl EtcdImport<'_> {
         self.target.apply(rows).await?;
         self.stats.changes += changes;
         // The next fragment may continue the newest revision.
-        self.revision = newest - u64::from(response.fragment);
+        self.revision = if response.fragment {
+            newest - 1
+        } else {
+            newest
+        };
         Ok(())
     }
 }
