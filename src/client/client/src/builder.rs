@@ -231,15 +231,24 @@ impl ClientBuilder {
         Ok(client)
     }
 
+    /// Returns all endpoints as `host:port`.
+    fn addresses(&self) -> Result<Vec<Arc<str>>> {
+        let mut addresses = Vec::new();
+        for mut endpoint in self.endpoints.iter().flat_map(|list| list.split(',')) {
+            if endpoint.trim().is_empty() {
+                continue;
+            }
+            if self.tls.is_some() {
+                endpoint = endpoint.trim().trim_start_matches("https://");
+            }
+            addresses.push(address(endpoint)?);
+        }
+        Ok(addresses)
+    }
+
     /// Returns a client that has no shard map yet.
     fn build(self) -> Result<Client> {
-        let endpoints = self.endpoints.iter().flat_map(|some| some.split(','));
-        let endpoints = endpoints.filter(|one| !one.trim().is_empty());
-        let endpoints = endpoints.map(|one| match self.tls {
-            Some(_) => one.trim().trim_start_matches("https://"),
-            None => one,
-        });
-        let endpoints = endpoints.map(address).collect::<Result<Vec<_>>>()?;
+        let endpoints = self.addresses()?;
         if endpoints.is_empty() {
             return Err(Error::invalid(
                 "no endpoints: name at least one node as host:port",
@@ -252,9 +261,8 @@ impl ClientBuilder {
             None => Arc::new(GrpcDialer::new(self.tls, self.credentials)?),
         };
         let map = MapCache::new(dialer, endpoints, self.cluster);
-        if let Some((_, percent)) = self
-            .hedge
-            .filter(|(_, percent)| !(1..=100).contains(percent))
+        if let Some((_, percent)) = self.hedge
+            && !(1..=100).contains(&percent)
         {
             return Err(Error::invalid(format!(
                 "the budget for hedged reads is {percent} percent, but it must be from 1 to 100"

@@ -32,17 +32,20 @@ impl Balancer {
 }
 
 fn describe(candidate: &Candidate, node: &NodeStats, now_us: u64) -> String {
-    let mut line = format!(
-        "node {}{}{}: {}, reads in flight: {} ({} from this client)",
-        candidate.node,
-        if candidate.is_leader { ", leader" } else { "" },
-        if candidate.is_same_zone {
-            ", same zone"
-        } else {
-            ""
-        },
-        node.latency_us(now_us)
-            .map_or("latency unknown".into(), |latency_us| ms(latency_us as u64)),
+    let mut line = format!("node {}", candidate.node);
+    if candidate.is_leader {
+        line += ", leader";
+    }
+    if candidate.is_same_zone {
+        line += ", same zone";
+    }
+
+    let latency = match node.latency_us(now_us) {
+        Some(latency_us) => ms(latency_us as u64),
+        None => "latency unknown".to_owned(),
+    };
+    line += &format!(
+        ": {latency}, reads in flight: {} ({} from this client)",
         node.decayed_queue(now_us).round(),
         node.in_flight
     );

@@ -368,20 +368,23 @@ impl NodeStats {
     /// or is `None` if the read failed.
     fn record_probe(&mut self, now_us: u64, sent_us: u64, reply: Option<(u64, u32)>) {
         let peers = self.peers;
-        let Some(ejected) = self
-            .ejected
-            .as_mut()
-            .filter(|ejected| sent_us >= ejected.since_us)
-        else {
+        let Some(ejected) = &mut self.ejected else {
             return;
         };
+        if sent_us < ejected.since_us {
+            return;
+        }
 
+        // A node that was ejected for its latency must also reply quickly.
         let for_latency = ejected.is_for_latency();
-        let is_good = |(latency_us, load): &(u64, u32)| {
-            let bound_us = peers.map_or(f64::MAX, |peers| peers.probe_bound_us(f64::from(*load)));
-            !for_latency || *latency_us as f64 <= bound_us
+        let is_good = match (reply, peers) {
+            (None, _) => false,
+            (Some((latency_us, load)), Some(peers)) if for_latency => {
+                latency_us as f64 <= peers.probe_bound_us(f64::from(load))
+            }
+            (Some(_), _) => true,
         };
-        if reply.filter(is_good).is_none() {
+        if !is_good {
             ejected.last_bad_us = now_us;
             ejected.good_probes = if for_latency {
                 ejected.good_probes.saturating_sub(BAD_PROBE_PENALTY)
@@ -519,9 +522,10 @@ impl NodeStats {
             | EjectionCause::Silent { .. } => PROBE_SLOW_US,
             EjectionCause::Failures(_) => PROBE_FAILING_US,
         };
-        let due = self.reads_since_probe >= PROBE_READS
-            || now_us.saturating_sub(self.last_probe_us) >= interval_us + random % interval_us / 4;
-        if !due || now_us < self.next_probe_us {
+        let jitter_us = (random % interval_us) / 4;
+        let is_due = self.reads_since_probe >= PROBE_READS
+            || now_us.saturating_sub(self.last_probe_us) >= interval_us + jitter_us;
+        if !is_due || now_us < self.next_probe_us {
             return false;
         }
 

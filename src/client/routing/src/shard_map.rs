@@ -44,7 +44,10 @@ impl MapCache {
         endpoints: Vec<Arc<str>>,
         expected: Option<ClusterId>,
     ) -> Self {
-        let cluster = expected.map_or_else(OnceLock::new, |expected| expected.to_string().into());
+        let cluster = match expected {
+            Some(expected) => OnceLock::from(expected.to_string()),
+            None => OnceLock::new(),
+        };
         Self {
             dialer,
             endpoints,
@@ -141,7 +144,8 @@ impl MapCache {
             let map = choose_cluster(self.dialer(), &self.endpoints, until)
                 .await?
                 .map;
-            return self.install(&map).map(|()| map);
+            self.install(&map)?;
+            return Ok(map);
         }
         let map = self.fetch_from_any(avoided, until).await;
         let is_denied = map
@@ -165,6 +169,7 @@ impl MapCache {
         until: Instant,
     ) -> Result<v1::GetMapReply> {
         let mut candidates = self.candidates();
+        // The sort is stable, so it only moves the avoided address to the end.
         candidates.sort_by_key(|addr| Some(&**addr) == avoided);
         let mut rest = candidates.into_iter().peekable();
         let mut requests = FuturesUnordered::new();

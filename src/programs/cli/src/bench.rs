@@ -166,10 +166,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         .collect();
     let mut total = BenchStats::new();
     while let Some(joined) = clients.join_next().await {
-        total.add(
-            joined
-                .map_err(|error| Error::unavailable(format!("a client's task failed: {error}")))?,
-        );
+        let stats = joined
+            .map_err(|error| Error::unavailable(format!("a client's task failed: {error}")))?;
+        total.add(stats);
     }
     report(context, &total, started.elapsed())
 }

@@ -25,7 +25,10 @@ pub fn key(argument: &OsStr, hex: bool) -> Result<Bytes> {
 
 /// Parses a prefix, or the start or end of a range. Unlike a key, it may be empty. Both can be tuples.
 pub fn bound(argument: &OsStr, hex: bool) -> Result<Bytes> {
-    packed_tuple(argument, hex)?.map_or_else(|| literal(argument.as_bytes(), "key", hex), Ok)
+    match packed_tuple(argument, hex)? {
+        Some(key) => Ok(key),
+        None => literal(argument.as_bytes(), "key", hex),
+    }
 }
 
 /// Returns the key for an argument that is written as a tuple, and `None` for other arguments.
@@ -67,6 +70,7 @@ pub fn selection([prefix, start, end]: [Option<&OsStr>; 3], hex: bool) -> Result
         optional_bound(end, hex)?,
     );
     validate::range(&bounds.start, bounds.end.as_deref())?;
+    // A tuple selects only whole elements, which a plain prefix can't express. So it also narrows the bounds.
     let range = prefix_range(prefix, hex)?;
     if packed_tuple(prefix, hex)?.is_some() {
         let nothing = KeyRange::new(range.start.clone(), Some(range.start.clone()));

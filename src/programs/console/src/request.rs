@@ -63,19 +63,20 @@ impl ApiRequest {
     }
 
     pub fn number(&self, name: &str, allowed: RangeInclusive<u64>, default: u64) -> Result<u64> {
-        match self.text(name) {
-            "" => Ok(default),
-            text => text
-                .parse()
-                .ok()
-                .filter(|number| allowed.contains(number))
-                .ok_or_else(|| {
-                    let (min, max) = allowed.into_inner();
-                    Error::invalid(format!(
-                        "invalid {name} {text:?}: give a whole number from {min} to {max}"
-                    ))
-                }),
+        let text = self.text(name);
+        if text.is_empty() {
+            return Ok(default);
         }
+        if let Ok(number) = text.parse::<u64>()
+            && allowed.contains(&number)
+        {
+            return Ok(number);
+        }
+
+        let (min, max) = allowed.into_inner();
+        Err(Error::invalid(format!(
+            "invalid {name} {text:?}: give a whole number from {min} to {max}"
+        )))
     }
 
     /// Returns a parameter, or a new timestamp if it is missing.

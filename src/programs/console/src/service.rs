@@ -57,19 +57,19 @@ impl Console {
         };
         let mut response = match asset {
             Some(asset) => asset,
-            None => (
-                [(header::CACHE_CONTROL, "no-store")],
-                self.api(head, body).await,
-            )
-                .into_response(),
+            None => {
+                let reply = self.api(head, body).await;
+                ([(header::CACHE_CONTROL, "no-store")], reply).into_response()
+            }
         };
-        let headers = SECURITY_HEADERS.map(|(name, value)| {
-            (
+
+        let headers = response.headers_mut();
+        for (name, value) in SECURITY_HEADERS {
+            headers.insert(
                 HeaderName::from_static(name),
                 HeaderValue::from_static(value),
-            )
-        });
-        response.headers_mut().extend(headers);
+            );
+        }
         response
     }
 
@@ -125,13 +125,14 @@ impl Console {
                 body
             }
         };
-        Ok((endpoint.handler)(&ApiRequest {
+        let request = ApiRequest {
             cluster: self.0.clone(),
             caller,
             parameters,
             body,
-        })
-        .await?)
+        };
+        let json = (endpoint.handler)(&request).await?;
+        Ok(json)
     }
 }
 
@@ -141,13 +142,13 @@ async fn read_body(body: Body, max_bytes: usize) -> Result<Bytes> {
         .upper()
         .and_then(|size_bytes| usize::try_from(size_bytes).ok());
     kvorum_memory::charge(REQUEST_COPIES * announced_bytes.unwrap_or(max_bytes).min(max_bytes))?;
-    let read = tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, max_bytes)).await;
-    let late = |_| {
-        Error::invalid(format!(
+    let reading = axum::body::to_bytes(body, max_bytes);
+    let Ok(result) = tokio::time::timeout(BODY_TIMEOUT, reading).await else {
+        return Err(Error::invalid(format!(
             "the request has not arrived within {BODY_TIMEOUT:?}. Nothing was done"
-        ))
+        )));
     };
-    read.map_err(late)?.map_err(|error| {
+    result.map_err(|error| {
         Error::invalid(format!(
             "can't read the request, which may have at most {max_bytes} bytes: {error}. Nothing was done"
         ))

@@ -20,6 +20,7 @@ pub fn read_row(
     let mut row = RowParser::default();
     let mut line = 0;
     let mut after_first_line = Vec::new();
+    // Add lines until the row is complete. The loop is left only with the reason why the row is invalid.
     let reason = loop {
         let next = input.next_line()?;
         let is_first = row.length == 0;
@@ -44,7 +45,8 @@ pub fn read_row(
         if row.length + bytes.len() > MAX_LINE_BYTES {
             break row.unclosed_quote();
         }
-        if let Err(reason) = row.add_line(content, &bytes[content.len()..], delimiter) {
+        let line_break = &bytes[content.len()..];
+        if let Err(reason) = row.add_line(content, line_break, delimiter) {
             break reason;
         }
         if row.state != CsvState::Quoted {

@@ -28,25 +28,30 @@ const EXPORTED_FIELDS: [&str; 10] = [
 pub fn check_object(text: &[u8]) -> Result<&str, String> {
     let text = std::str::from_utf8(text)
         .map_err(|error| format!("the text is not UTF-8 at byte {}", error.valid_up_to() + 1))?;
-    serde_json::from_str::<UniqueNames>(text).map_err(|error| {
-        let message = error.to_string();
-        let reason = message.rsplit_once(" at line ").map_or(message.as_str(), |(reason, _)| reason);
-        match error.classify() {
-            serde_json::error::Category::Eof => format!(
-                "incomplete JSON value ({reason}): write each record on one line, for example with `jq -c .`"
-            ),
-            serde_json::error::Category::Data => reason.to_owned(),
-            _ => format!(
-                "invalid JSON ({reason} at byte {}): for CSV or plain text, use --format csv or --format \
-                 lines",
-                error.column()
-            ),
-        }
-    })?;
+    serde_json::from_str::<UniqueNames>(text).map_err(|error| explain(&error))?;
     if !text.trim_ascii_start().starts_with('{') {
         return Err("the value is not a JSON object".to_owned());
     }
     Ok(text)
+}
+
+/// Describes why a record can't be parsed. Omits the parser's line number, which counts from the start of the record.
+fn explain(error: &serde_json::Error) -> String {
+    let message = error.to_string();
+    let reason = match message.rsplit_once(" at line ") {
+        Some((reason, _)) => reason,
+        None => message.as_str(),
+    };
+    match error.classify() {
+        serde_json::error::Category::Eof => format!(
+            "incomplete JSON value ({reason}): write each record on one line, for example with `jq -c .`"
+        ),
+        serde_json::error::Category::Data => reason.to_owned(),
+        _ => format!(
+            "invalid JSON ({reason} at byte {}): for CSV or plain text, use --format csv or --format lines",
+            error.column()
+        ),
+    }
 }
 
 /// The value of the field that identifies an object.
@@ -143,8 +148,13 @@ pub(crate) struct StringTracker {
 impl StringTracker {
     /// Processes the next character, and returns whether a string is open after it.
     pub fn is_inside_after(&mut self, next: char) -> bool {
-        self.is_inside ^= next == '"' && !self.is_escaped;
-        self.is_escaped = self.is_inside && next == '\\' && !self.is_escaped;
+        if self.is_escaped {
+            self.is_escaped = false;
+        } else if next == '"' {
+            self.is_inside = !self.is_inside;
+        } else if next == '\\' && self.is_inside {
+            self.is_escaped = true;
+        }
         self.is_inside
     }
 }

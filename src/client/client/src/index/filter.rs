@@ -34,31 +34,25 @@ impl Filter {
 
     /// Returns a filter that requires the conditions of both filters.
     pub fn and(self, other: impl Into<Self>) -> Self {
-        let both: Result<Vec<String>> = [self.0, other.into().0].into_iter().collect();
-        Self(both.map(|mut texts| {
-            texts.retain(|text| !text.trim().is_empty());
-            if texts.len() == 1 {
-                return texts.concat();
-            }
-            texts
-                .into_iter()
-                .map(operand_of_and)
-                .collect::<Vec<_>>()
-                .join(" and ")
-        }))
+        let text = match (self.0, other.into().0) {
+            (Err(error), _) | (_, Err(error)) => return Self(Err(error)),
+            (Ok(left), Ok(right)) => match (is_blank(&left), is_blank(&right)) {
+                (true, true) => String::new(),
+                (true, false) => right,
+                (false, true) => left,
+                (false, false) => format!("{} and {}", operand_of_and(left), operand_of_and(right)),
+            },
+        };
+        Self(Ok(text))
     }
 
     /// Returns a filter that requires the conditions of at least one of the filters. An empty filter matches all rows.
     pub fn or(self, other: impl Into<Self>) -> Self {
-        let both: Result<Vec<String>> = [self.0, other.into().0].into_iter().collect();
-        let matches_all = |texts: &[String]| texts.iter().any(|text| text.trim().is_empty());
-        Self(both.map(|texts| {
-            if matches_all(&texts) {
-                String::new()
-            } else {
-                texts.join(" or ")
-            }
-        }))
+        match (self.0, other.into().0) {
+            (Err(error), _) | (_, Err(error)) => Self(Err(error)),
+            (Ok(left), Ok(right)) if is_blank(&left) || is_blank(&right) => Self(Ok(String::new())),
+            (Ok(left), Ok(right)) => Self(Ok(format!("{left} or {right}"))),
+        }
     }
 }
 
@@ -69,6 +63,10 @@ impl std::ops::Not for Filter {
     fn not(self) -> Self {
         Self(self.0.map(|text| format!("not ({text})")))
     }
+}
+
+fn is_blank(text: &str) -> bool {
+    text.trim().is_empty()
 }
 
 /// Adds parentheses if the text may contain an `or`, which has a lower precedence than `and`.
@@ -180,14 +178,8 @@ fn is_non_finite(value: &impl Serialize) -> bool {
 }
 
 fn list_literal(values: impl IntoIterator<Item = impl Serialize>) -> Result<String> {
-    Ok(format!(
-        "({})",
-        values
-            .into_iter()
-            .map(literal)
-            .collect::<Result<Vec<_>>>()?
-            .join(", ")
-    ))
+    let literals: Vec<String> = values.into_iter().map(literal).collect::<Result<_>>()?;
+    Ok(format!("({})", literals.join(", ")))
 }
 
 fn parameter(value: &JsonValue) -> Result<String> {
@@ -205,13 +197,20 @@ fn substitute(text: &str, parameters: &[JsonValue]) -> Result<String> {
     let mut is_escaped = false;
     for character in text.chars() {
         if character == '?' && !is_quoted {
-            filter.extend(parameters.get(placeholders).map(parameter).transpose()?);
+            if let Some(value) = parameters.get(placeholders) {
+                filter += &parameter(value)?;
+            }
             placeholders += 1;
             continue;
         }
         filter.push(character);
-        is_quoted ^= character == '"' && !is_escaped;
-        is_escaped = is_quoted && !is_escaped && character == '\\';
+        if is_escaped {
+            is_escaped = false;
+        } else if character == '"' {
+            is_quoted = !is_quoted;
+        } else if character == '\\' && is_quoted {
+            is_escaped = true;
+        }
     }
 
     if placeholders != parameters.len() {

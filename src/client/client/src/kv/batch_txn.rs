@@ -42,6 +42,7 @@ impl Client {
 
 type Records = BTreeMap<Bytes, Option<Record>>;
 
+/// Returns whether the conditions were met, and the results of the steps.
 async fn execute(
     txn: &Txn,
     conditions: &[Condition],
@@ -88,8 +89,10 @@ async fn read(txn: &Txn, keys: impl Iterator<Item = &Bytes>, records: &mut Recor
             .iter()
             .map(|key| to_user(key))
             .collect::<Result<Vec<_>>>()?;
-        let found = txn.get_many(user_keys).await?;
-        records.extend(keys.iter().copied().cloned().zip(found));
+        let stored = txn.get_many(user_keys).await?;
+        for (&key, record) in keys.iter().zip(stored) {
+            records.insert(key.clone(), record);
+        }
     }
     Ok(())
 }

@@ -59,13 +59,8 @@ impl<P: Projection> Target for ProjectionWriter<P> {
             (Ok(_), _) => Ok(()),
             (Err(BatchError::TooLarge(error)), [event]) => {
                 let advice = "All changes for one event must fit into one transaction: let `apply` read and write less";
-                Err(self.error_for_event(
-                    event,
-                    Error {
-                        message: format!("{}. {advice}", error.message),
-                        ..error
-                    },
-                ))
+                let message = format!("{}. {advice}", error.message);
+                Err(self.error_for_event(event, Error { message, ..error }))
             }
             (Err(BatchError::TooLarge(error)), _) => Err(batch.too_large(error)),
             (Err(BatchError::Other(error)), _) => Err(error),
@@ -74,13 +69,16 @@ impl<P: Projection> Target for ProjectionWriter<P> {
 
     async fn clear(&mut self, batch: &SinkBatch<'_>) -> Result<()> {
         let this = &*self;
-        while this
-            .transaction()
-            .run(|txn| this.clear_part(txn, batch))
-            .await?
-            .value
-        {}
-        Ok(())
+        loop {
+            let committed = this
+                .transaction()
+                .run(|txn| this.clear_part(txn, batch))
+                .await?;
+            let has_more = committed.value;
+            if !has_more {
+                return Ok(());
+            }
+        }
     }
 }
 
@@ -96,27 +94,27 @@ impl<P: Projection> ProjectionWriter<P> {
             .transaction()
             .max_attempts(u32::MAX)
             .run(|txn| async move {
-                let (position, rows) = match txn.get(&self.key).await? {
-                    _ if restart => (Position::Clearing(txn.start_ts().await?), 0),
-                    Some(record) => self
-                        .decode(&record)
-                        .map(|found| (found.position, found.rows))?,
-                    None => (
-                        Position::new(sink, self.client.resolve_start(&sink.ranges, since).await?),
-                        0,
-                    ),
+                let stored = txn.get(&self.key).await?;
+                let mut rows = 0;
+                let position = if restart {
+                    Position::Clearing(txn.start_ts().await?)
+                } else if let Some(record) = stored {
+                    let previous = self.decode(&record)?;
+                    rows = previous.rows;
+                    previous.position
+                } else {
+                    let start = self.client.resolve_start(&sink.ranges, since).await?;
+                    Position::new(sink, start)
                 };
                 position.check(sink)?;
-                txn.put(
-                    &self.key,
-                    Checkpoint {
-                        owner: self.owner,
-                        rows,
-                        omitted: 0,
-                        position,
-                    }
-                    .encode(),
-                )
+
+                let checkpoint = Checkpoint {
+                    owner: self.owner,
+                    rows,
+                    omitted: 0,
+                    position,
+                };
+                txn.put(&self.key, checkpoint.encode())
             });
         taken.await.map(drop)
     }
@@ -187,9 +185,8 @@ impl<P: Projection> ProjectionWriter<P> {
     /// Writes the checkpoint as the last write of a transaction. Fails if the transaction exceeds a limit or
     /// writes a key in a subscribed range.
     fn write_checkpoint(&self, txn: &Txn, batch: &SinkBatch<'_>) -> Result<(), BatchError> {
-        if let Some(key) = batch
-            .sink()
-            .ranges
+        let subscribed = &batch.sink().ranges;
+        if let Some(key) = subscribed
             .iter()
             .find_map(|range| txn.first_write_in(range))
         {

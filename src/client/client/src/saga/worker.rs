@@ -247,29 +247,7 @@ impl RunningWorker {
             .await
         {
             match shard_keys {
-                Ok(shard_keys) => {
-                    let slots_per_shard = self.worker.concurrency / shard_keys.len().max(1);
-                    self.slots_per_shard
-                        .store(slots_per_shard, Ordering::Relaxed);
-                    // An empty key stands for all shards.
-                    let shard_keys = if slots_per_shard >= 2 {
-                        shard_keys
-                    } else {
-                        vec![Bytes::new()]
-                    };
-                    loops.retain(|shard_key, handle| {
-                        shard_keys.contains(shard_key) && !handle.is_finished()
-                    });
-                    for shard_key in shard_keys {
-                        loops.entry(shard_key).or_insert_with_key(|shard_key| {
-                            AbortOnDropHandle::new(if shard_key.is_empty() {
-                                tokio::spawn(self.clone().poll_all_shards_loop())
-                            } else {
-                                tokio::spawn(self.clone().poll_shard_loop(shard_key.clone()))
-                            })
-                        });
-                    }
-                }
+                Ok(shard_keys) => self.update_loops(&mut loops, shard_keys),
                 Err(error) => self.pause(&error).await,
             }
 
@@ -285,6 +263,34 @@ impl RunningWorker {
 
         // Polls in flight can still return tasks. The worker executes these tasks before it stops.
         futures::future::join_all(loops.into_values()).await;
+    }
+
+    /// Starts the missing poll loops, and aborts those that are no longer needed. Loops are keyed by their shard's start.
+    fn update_loops(
+        self: &Arc<Self>,
+        loops: &mut HashMap<Bytes, AbortOnDropHandle<()>>,
+        mut shard_keys: Vec<Bytes>,
+    ) {
+        let slots_per_shard = self.worker.concurrency / shard_keys.len().max(1);
+        self.slots_per_shard
+            .store(slots_per_shard, Ordering::Relaxed);
+        if slots_per_shard < 2 {
+            // An empty key stands for all shards.
+            shard_keys = vec![Bytes::new()];
+        }
+
+        loops.retain(|shard_key, handle| shard_keys.contains(shard_key) && !handle.is_finished());
+        for shard_key in shard_keys {
+            if loops.contains_key(&shard_key) {
+                continue;
+            }
+            let task = if shard_key.is_empty() {
+                tokio::spawn(self.clone().poll_all_shards_loop())
+            } else {
+                tokio::spawn(self.clone().poll_shard_loop(shard_key.clone()))
+            };
+            loops.insert(shard_key, AbortOnDropHandle::new(task));
+        }
     }
 
     /// Waits until a task slot is free, and takes up to `max` free slots. Returns `None` if the worker is
@@ -409,6 +415,7 @@ impl RunningWorker {
         let attempt = std::panic::AssertUnwindSafe(self.run_handler(&task, &cancelled, lease_end))
             .catch_unwind();
         let mut attempt = Box::pin(attempt);
+        // The result is `None` if the cluster has ended the attempt, or if its lease has expired.
         let result = tokio::select! {
             result = &mut attempt => {
                 Some(result.unwrap_or_else(|_| Err(Failure::new("the handler panicked").kind("panic"))))
@@ -506,8 +513,8 @@ impl RunningWorker {
                 .try_run(|txn| async move {
                     let output = run(task.clone(), txn.clone()).await?;
                     let token = task.info().token.clone();
-                    let output =
-                        sendable_output(TaskToken::from_text(&token)?.1.task.kind, output)?;
+                    let (_, parsed) = TaskToken::from_text(&token)?;
+                    let output = sendable_output(parsed.task.kind, output)?;
                     txn.set_step(v1::SagaStepDone { token, output });
                     Ok::<_, Failure>(())
                 });
@@ -577,7 +584,7 @@ impl RunningWorker {
                     &stats.failed
                 };
                 ended.fetch_add(1, Ordering::Relaxed);
-                return reply.next_task;
+                reply.next_task
             }
             Err(error) if error.kind == ErrorKind::Denied => {
                 tracing::debug!(
@@ -586,7 +593,8 @@ impl RunningWorker {
                     %error,
                     "an expired attempt's result was rejected"
                 );
-                stats.rejected.fetch_add(1, Ordering::Relaxed)
+                stats.rejected.fetch_add(1, Ordering::Relaxed);
+                None
             }
             Err(error) => {
                 tracing::warn!(
@@ -595,9 +603,9 @@ impl RunningWorker {
                     %error,
                     "cannot report a task's result"
                 );
-                stats.failed.fetch_add(1, Ordering::Relaxed)
+                stats.failed.fetch_add(1, Ordering::Relaxed);
+                None
             }
-        };
-        None
+        }
     }
 }

@@ -34,8 +34,13 @@ impl Position {
 
     /// Returns the timestamp up to which all changes have been applied, or `None` before the end of the snapshot.
     pub(crate) fn watermark(&self) -> Option<Timestamp> {
-        matches!(self, Self::At(cursor) if matches!(cursor.state(), CursorState::Streaming { .. }))
-            .then(|| self.ts())
+        let Self::At(cursor) = self else {
+            return None;
+        };
+        match cursor.state() {
+            CursorState::Streaming { after } => Some(*after),
+            CursorState::Scanning { .. } => None,
+        }
     }
 
     pub(super) fn is_clearing(&self) -> bool {

@@ -64,6 +64,7 @@ pub(crate) struct Driver {
     pub(crate) checkpoint: Checkpoint,
     /// The bytes that the next write expects in the target.
     expected: Option<Bytes>,
+    /// Whether the target stores no checkpoint, so that the registration in the source cluster keeps it.
     is_untracked: bool,
     /// The current maximum number of events in a batch.
     batch_events: usize,
@@ -90,8 +91,10 @@ pub(crate) enum BatchError {
 }
 
 impl From<BatchError> for Error {
-    fn from((BatchError::TooLarge(error) | BatchError::Other(error)): BatchError) -> Self {
-        error
+    fn from(error: BatchError) -> Self {
+        match error {
+            BatchError::TooLarge(error) | BatchError::Other(error) => error,
+        }
     }
 }
 
@@ -410,10 +413,13 @@ impl Driver {
         }
         self.last_write = Instant::now();
         if let Some(registration) = &self.registration {
-            let progress = self.is_untracked.then(|| SavedProgress {
-                checkpoint: next.encode(),
-                receipt: self.target.receipt(),
-            });
+            let mut progress = None;
+            if self.is_untracked {
+                progress = Some(SavedProgress {
+                    checkpoint: next.encode(),
+                    receipt: self.target.receipt(),
+                });
+            }
             registration.save(progress);
         }
         Ok(self.adopt(next).await?)

@@ -136,16 +136,15 @@ fn object_without(
 
 /// Returns the rest of each path that begins with a member's name. The name may contain dots itself.
 fn paths_within<'a>(name: &str, paths: &[&'a str]) -> Vec<&'a str> {
-    let rests = paths.iter().filter_map(|path| path.strip_prefix(name));
+    let mut rests = Vec::new();
+    for path in paths {
+        match path.strip_prefix(name) {
+            Some("") => rests.push(""),
+            Some(rest) => rests.extend(rest.strip_prefix('.')),
+            None => {}
+        }
+    }
     rests
-        .filter_map(|rest| {
-            if rest.is_empty() {
-                Some(rest)
-            } else {
-                rest.strip_prefix('.')
-            }
-        })
-        .collect()
 }
 
 #[cfg(test)]

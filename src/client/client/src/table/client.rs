@@ -214,8 +214,8 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableClient<K, V> {
         loop {
             let UpdatedValue { value, encoded } = update::apply(&key, held.as_ref(), &mut change)?;
             match replace(&client, &key, encoded, held).await? {
-                Ok(commit_ts) => return Ok(Written { value, commit_ts }),
-                Err(current) => held = current,
+                Replacement::Committed(commit_ts) => return Ok(Written { value, commit_ts }),
+                Replacement::Changed(current) => held = current,
             }
         }
     }
@@ -245,32 +245,41 @@ impl<K: TupleKey> TableClient<K, i64> {
     }
 }
 
-/// Replaces the record `old`, and keeps its lease or its expiry. If the key has changed, returns its current record instead.
+enum Replacement {
+    Committed(Timestamp),
+    /// Nothing was written, because the key has changed. This is its current record.
+    Changed(Option<Record>),
+}
+
+/// Replaces the record `old`, and keeps its lease or its expiry.
 async fn replace(
     client: &Client,
     key: &[u8],
     value: Bytes,
     old: Option<Record>,
-) -> Result<Result<Timestamp, Option<Record>>> {
+) -> Result<Replacement> {
     if old.as_ref().is_none_or(Record::is_permanent) {
         let expect = old.map_or(Expect::Absent, |record| Expect::CommitTs(record.commit_ts));
-        return Ok(
-            match client.compare_and_swap(key, expect, Some(value)).await? {
-                CasResult::Mismatch { current, .. } => Err(current),
-                done => Ok(done.commit_ts()),
-            },
-        );
+        return match client.compare_and_swap(key, expect, Some(value)).await? {
+            CasResult::Mismatch { current, .. } => Ok(Replacement::Changed(current)),
+            swapped => Ok(Replacement::Committed(swapped.commit_ts())),
+        };
     }
 
+    // Use a transaction for a record with a lease or an expiry. It returns the record that it has read.
     let value = &value;
     let old = &old;
     let attempt = |txn: crate::Txn| async move {
         let current = txn.get(key).await?;
-        if current != *old {
-            return Ok(Err(current));
+        if current == *old {
+            txn.replace(key, value.clone(), old.as_ref())?;
         }
-        txn.replace(key, value.clone(), old.as_ref()).map(Ok)
+        Ok(current)
     };
     let committed = Box::pin(client.transact(attempt)).await?;
-    Ok(committed.value.map(|()| committed.commit_ts))
+    if committed.value == *old {
+        Ok(Replacement::Committed(committed.commit_ts))
+    } else {
+        Ok(Replacement::Changed(committed.value))
+    }
 }

@@ -56,6 +56,7 @@ pub(super) fn apply<V: Serialize + DeserializeOwned>(
             std::any::type_name::<V>()
         ))
     };
+    // Find the parts of the stored value that the type has lost.
     let mut merged = parse(&changed)?;
     let mut kept = Vec::new();
     find_unknown(
@@ -67,7 +68,12 @@ pub(super) fn apply<V: Serialize + DeserializeOwned>(
     )
     .map_err(would_lose)?;
 
-    let reread = |json: &JsonValue| parse(&encode(key, &json.decode::<V>()?)?).map(sorted);
+    // The kept parts must not change the value that the type decodes.
+    let reread = |json: &JsonValue| -> Result<JsonValue> {
+        let decoded = json.decode::<V>()?;
+        let encoded = encode(key, &decoded)?;
+        parse(&encoded).map(sorted)
+    };
     let intended = reread(&merged)?;
     let is_intended = |json: &JsonValue| reread(json).is_ok_and(|read| read == intended);
     merge(&mut merged, &kept, &is_intended).map_err(would_lose)?;
@@ -175,6 +181,7 @@ fn find_unknown(
             JsonValue::Array(known_elements),
             JsonValue::Array(changed),
         ) if !changed.is_empty() && stored != known => {
+            // Elements have no names, so the stored ones can be kept only if the change has at most appended others.
             let is_required = has_unknown(stored, known);
             if let Some(appended) = changed.strip_prefix(&known_elements[..]) {
                 let value = JsonValue::Array([&elements[..], appended].concat());
@@ -200,6 +207,7 @@ fn find_unknown(
     Ok(())
 }
 
+/// Whether `stored` has a member, at any depth, that `known` lacks.
 fn has_unknown(stored: &JsonValue, known: &JsonValue) -> bool {
     match (stored, known) {
         (JsonValue::Object(stored), JsonValue::Object(known)) => {

@@ -45,17 +45,14 @@ impl BufferedWrite {
                 *lease,
             )),
             Self::Delete => Ok(Self::Put(add_to_counter(key, None, delta)?, expiry)),
-            Self::Add(before, kept) => before
-                .checked_add(delta)
-                .map(|sum| Self::Add(sum, kept.or(expiry)))
-                .ok_or_else(|| {
-                    let refusal = Refusal::CounterOverflow {
-                        key: user_key(key),
-                        value: *before,
-                        delta,
-                    };
-                    convert::refusal_to_error(&refusal)
-                }),
+            Self::Add(before, kept) => match before.checked_add(delta) {
+                Some(sum) => Ok(Self::Add(sum, kept.or(expiry))),
+                None => Err(convert::refusal_to_error(&Refusal::CounterOverflow {
+                    key: user_key(key),
+                    value: *before,
+                    delta,
+                })),
+            },
         }
     }
 
@@ -345,13 +342,12 @@ impl TxnBuffer {
     /// Ends the transaction. Returns the commit request, without a start timestamp, or `None` if there is
     /// nothing to commit.
     pub(super) fn end(&mut self) -> Option<v1::CommitRequest> {
-        let ended = std::mem::replace(
-            self,
-            Self {
-                phase: TxnPhase::Ended,
-                ..Self::default()
-            },
-        );
+        let ended = std::mem::take(self);
+        self.phase = TxnPhase::Ended;
+        if !ended.has_effects() {
+            return None;
+        }
+
         let Self {
             writes,
             reads,
@@ -359,12 +355,12 @@ impl TxnBuffer {
             absent_values,
             commit,
             ..
-        } = ended.has_effects().then_some(ended)?;
+        } = ended;
         let ranges = KeyRange::merge(ranges);
         // A key in a scanned range needs no separate check.
-        let alone = |key: &Bytes| !ranges.iter().any(|range| range.contains(key));
+        let is_unscanned = |key: &Bytes| !ranges.iter().any(|range| range.contains(key));
         Some(v1::CommitRequest {
-            read_keys: reads.into_iter().filter(alone).collect(),
+            read_keys: reads.into_iter().filter(is_unscanned).collect(),
             read_ranges: ranges.into_iter().map(convert::range_to_proto).collect(),
             writes: writes
                 .into_iter()

@@ -40,16 +40,19 @@ impl LockPlan {
     }
 
     pub(super) fn begin_attempt(&self) -> Txn {
-        Txn::new(TxnReader::new(
+        let planned = self
+            .keys
+            .iter()
+            .chain(self.range_parts.keys())
+            .cloned()
+            .collect();
+        let reader = TxnReader::new(
             self.client.clone(),
             self.locks.clone(),
-            self.keys
-                .iter()
-                .chain(self.range_parts.keys())
-                .cloned()
-                .collect(),
+            planned,
             self.is_automatic,
-        ))
+        );
+        Txn::new(reader)
     }
 
     /// Learns from a failed attempt. Returns whether the next one locks more keys, and therefore needs no backoff.
@@ -85,6 +88,7 @@ impl LockPlan {
         if attempts < OPTIMISTIC_ATTEMPTS {
             suspects.retain(|key| self.client.connection.shared.contended.contains(key));
         }
+        // After the optimistic attempts, also lock the scanned ranges that may have caused the conflict.
         let mut has_grown = false;
         if self.is_automatic && attempts >= OPTIMISTIC_ATTEMPTS {
             let is_suspect = |range: &KeyRange| match conflict_key {
@@ -114,12 +118,13 @@ impl LockPlan {
     fn add_ranges(&mut self, added: impl Iterator<Item = KeyRange>) -> bool {
         self.ranges = KeyRange::merge(self.ranges.iter().cloned().chain(added).collect());
         self.ranges.truncate(limits::MAX_TXN_LOCKS);
-        let parts = self
+        let parts: BTreeMap<Bytes, KeyRange> = self
             .ranges
             .iter()
             .flat_map(|range| self.divide(range))
-            .take(limits::MAX_TXN_LOCKS);
-        let parts = parts.map(|part| (part.start.clone(), part)).collect();
+            .take(limits::MAX_TXN_LOCKS)
+            .map(|part| (part.start.clone(), part))
+            .collect();
         let has_changed = self.range_parts != parts;
         self.range_parts = parts;
         has_changed

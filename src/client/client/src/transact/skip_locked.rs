@@ -51,14 +51,10 @@ impl Txn {
         while rows.len() < limit
             && let Some(range) = rest.take()
         {
+            let max_keys = limit - rows.len();
             let (keys, next) = reader
                 .client
-                .lock_page(
-                    range,
-                    options.reverse,
-                    limit - rows.len(),
-                    reader.locks.owner,
-                )
+                .lock_page(range, options.reverse, max_keys, reader.locks.owner)
                 .await?;
             rest = next;
             if keys.is_empty() {
@@ -71,8 +67,9 @@ impl Txn {
             self.inner.buffer.lock().record_reads(&keys)?;
             let own = self.inner.buffer.lock().own_writes(&keys)?;
             for (Row { key, record }, own) in found.into_iter().zip(own) {
-                let record = buffer::apply_write(&key, own.as_ref(), Some(record))?;
-                rows.extend(record.map(|record| Row { key, record }));
+                if let Some(record) = buffer::apply_write(&key, own.as_ref(), Some(record))? {
+                    rows.push(Row { key, record });
+                }
             }
         }
 

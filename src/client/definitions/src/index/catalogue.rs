@@ -100,16 +100,12 @@ impl CatalogueEntry {
     /// A client that retries a rebuild request can use this to find out whether its first attempt has already
     /// created the version.
     pub fn rebuilt_after(&self, after: u32, spec: Option<&ParsedIndexSpec>) -> Option<u32> {
-        let later = self
-            .active
-            .iter()
-            .chain(&self.building)
-            .filter(|version| version.number > after);
-        let active = self.active.as_ref().map(|active| &active.spec);
-        later
-            .filter(|version| Some(&version.spec) == spec.or(active))
-            .map(|version| version.number)
-            .last()
+        let active_spec = self.active.as_ref().map(|active| &active.spec);
+        let wanted = spec.or(active_spec)?;
+        let mut newest_first = self.building.iter().chain(&self.active);
+        let version =
+            newest_first.find(|version| version.number > after && version.spec == *wanted)?;
+        Some(version.number)
     }
 
     /// Starts to build a new version and returns its number. The version has the definition `spec`, or the
@@ -176,10 +172,8 @@ impl CatalogueEntry {
         if let Some(building) = self.building.take_if(|building| building.number == number) {
             self.deleting_versions.push(number);
             self.build(building.spec, self.swap_when_built)?;
-        } else if let Some(active) = self
-            .active
-            .as_ref()
-            .filter(|active| active.number == number)
+        } else if let Some(active) = &self.active
+            && active.number == number
             && self.building.is_none()
         {
             self.build(active.spec.clone(), true)?;
@@ -193,12 +187,7 @@ impl CatalogueEntry {
     /// Records that the build of a version has finished. The version becomes active if the index has no
     /// active version yet, or if `swap_when_built` is set. Returns whether the entry changed.
     pub fn mark_built(&mut self, number: u32) -> bool {
-        if self
-            .building
-            .as_ref()
-            .is_none_or(|building| building.number != number)
-            || self.is_built
-        {
+        if !has_number(&self.building, number) || self.is_built {
             return false;
         }
         self.is_built = true;
@@ -209,9 +198,10 @@ impl CatalogueEntry {
     }
 
     fn replace_active(&mut self) {
-        if let Some(built) = self.building.take() {
-            self.deleting_versions
-                .extend(self.active.replace(built).map(|old| old.number));
+        if let Some(built) = self.building.take()
+            && let Some(old) = self.active.replace(built)
+        {
+            self.deleting_versions.push(old.number);
         }
     }
 
@@ -225,12 +215,7 @@ impl CatalogueEntry {
     /// index was dropped.
     pub fn swap(&mut self, number: u32) -> Result<()> {
         self.check_not_dropped()?;
-        if number != 0
-            && self
-                .active
-                .as_ref()
-                .is_some_and(|active| active.number == number)
-        {
+        if number != 0 && has_number(&self.active, number) {
             return Ok(());
         }
         let number = self.check_building(number)?;
@@ -252,12 +237,9 @@ impl CatalogueEntry {
     /// `Invalid` if the version is not being built, or is the index's only version.
     pub fn cancel(&mut self, number: u32) -> Result<()> {
         self.check_not_dropped()?;
-        let is = |version: &Option<SpecVersion>| {
-            version
-                .as_ref()
-                .is_some_and(|version| version.number == number)
-        };
-        if (1..=self.last_version).contains(&number) && !is(&self.active) && !is(&self.building) {
+        let has_existed = (1..=self.last_version).contains(&number);
+        let still_exists = has_number(&self.active, number) || has_number(&self.building, number);
+        if has_existed && !still_exists {
             return Ok(());
         }
         if self.active.is_none() {
@@ -266,17 +248,20 @@ impl CatalogueEntry {
             ));
         }
         self.check_building(number)?;
-        self.deleting_versions
-            .extend(self.building.take().map(|cancelled| cancelled.number));
+        if let Some(cancelled) = self.building.take() {
+            self.deleting_versions.push(cancelled.number);
+        }
         Ok(())
     }
 
     /// Drops the index: the rows of all versions are deleted.
     pub fn mark_dropped(&mut self) {
-        self.deleting_versions
-            .extend(self.active.take().map(|version| version.number));
-        self.deleting_versions
-            .extend(self.building.take().map(|version| version.number));
+        if let Some(active) = self.active.take() {
+            self.deleting_versions.push(active.number);
+        }
+        if let Some(building) = self.building.take() {
+            self.deleting_versions.push(building.number);
+        }
         self.dropped = true;
     }
 
@@ -312,4 +297,10 @@ impl CatalogueEntry {
             )),
         }
     }
+}
+
+fn has_number(version: &Option<SpecVersion>, number: u32) -> bool {
+    version
+        .as_ref()
+        .is_some_and(|version| version.number == number)
 }

@@ -184,7 +184,10 @@ pub type IndexVersionId = (u64, u32);
 
 /// A validated definition of an index. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct IndexDefinition(Arc<StoredDefinition>, Arc<PartialFilter>);
+pub struct IndexDefinition {
+    stored: Arc<StoredDefinition>,
+    partial: Arc<PartialFilter>,
+}
 
 /// The serialized form of an [`IndexDefinition`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -208,28 +211,18 @@ impl IndexDefinition {
         check_counts(&spec)?;
         check_measure(&mut spec)?;
         check_text_fields(&spec)?;
-        if let Some(field) = spec
-            .covering
-            .iter()
-            .find(|field| field.order == SortOrder::Desc)
-        {
-            return Err(Error::invalid(format!(
-                "the covering field {} can't be desc: only the fields in `on` have an order",
-                field.name
-            )));
-        }
-
+        check_covering_order(&spec)?;
         check_lists(&spec)?;
         let partial = PartialFilter::parse(&mut spec)?;
-        Ok(Self(
-            Arc::new(StoredDefinition { id, version, spec }),
-            Arc::new(partial),
-        ))
+        Ok(Self {
+            stored: Arc::new(StoredDefinition { id, version, spec }),
+            partial: Arc::new(partial),
+        })
     }
 
     /// Returns the filter that rows must match to be in the index.
     pub fn partial(&self) -> &PartialFilter {
-        &self.1
+        &self.partial
     }
 
     /// Returns the list among the [`entry_columns`](Self::entry_columns), and its position.
@@ -241,22 +234,22 @@ impl IndexDefinition {
 
     /// Returns the index's id.
     pub fn id(&self) -> u64 {
-        self.0.id
+        self.stored.id
     }
 
     /// Returns the version of the definition.
     pub fn version(&self) -> u32 {
-        self.0.version
+        self.stored.version
     }
 
     /// Returns the definition as the user specified it.
     pub fn spec(&self) -> &ParsedIndexSpec {
-        &self.0.spec
+        &self.stored.spec
     }
 
     /// Encodes the definition for storage.
     pub fn encode(&self) -> Vec<u8> {
-        codec::encode(&*self.0)
+        codec::encode(&*self.stored)
     }
 
     /// Decodes and validates the output of [`encode`](Self::encode). Fails with `Corrupt`.
@@ -270,14 +263,17 @@ impl IndexDefinition {
 
     /// Returns the index's name.
     pub fn name(&self) -> &str {
-        &self.0.spec.name
+        &self.stored.spec.name
     }
 
     /// Returns a copy that records a dead letter for each row that can't be indexed.
     pub fn with_dead_letters(&self) -> Self {
-        let mut lenient = StoredDefinition::clone(&self.0);
+        let mut lenient = StoredDefinition::clone(&self.stored);
         lenient.spec.on_error = RowErrorPolicy::DeadLetter;
-        Self(Arc::new(lenient), self.1.clone())
+        Self {
+            stored: Arc::new(lenient),
+            partial: self.partial.clone(),
+        }
     }
 
     /// Returns the index's id and the version of the definition.
@@ -330,20 +326,30 @@ fn check_names(spec: &ParsedIndexSpec) -> Result<()> {
     Ok(())
 }
 
+fn check_covering_order(spec: &ParsedIndexSpec) -> Result<()> {
+    for field in &spec.covering {
+        if field.order == SortOrder::Desc {
+            return Err(Error::invalid(format!(
+                "the covering field {} can't be desc: only the fields in `on` have an order",
+                field.name
+            )));
+        }
+    }
+    Ok(())
+}
+
 fn check_lists(spec: &ParsedIndexSpec) -> Result<()> {
-    match spec
-        .on
-        .iter()
-        .filter(|field| field.is_list())
-        .collect::<Vec<_>>()[..]
+    let lists: Vec<&Field> = spec.on.iter().filter(|field| field.is_list()).collect();
+    if let [first, second, ..] = lists[..]
+        && spec.kind != IndexKind::Text
     {
-        [first, second, ..] if spec.kind != IndexKind::Text => Err(Error::invalid(format!(
+        return Err(Error::invalid(format!(
             "index {} is on the lists {} and {}, but can only be on one: add the other one to `covering`, or create a \
              second index",
             spec.name, first.name, second.name
-        ))),
-        _ => Ok(()),
+        )));
     }
+    Ok(())
 }
 
 fn check_counts(spec: &ParsedIndexSpec) -> Result<()> {
@@ -380,21 +386,21 @@ fn check_text_fields(spec: &ParsedIndexSpec) -> Result<()> {
         )));
     }
 
-    let is_text = |field: &Field| {
-        field.order == SortOrder::Asc && matches!(field.datum_type, None | Some(DatumType::String))
-    };
-    match spec
-        .on
-        .iter()
-        .find(|field| spec.kind == IndexKind::Text && !is_text(field))
-    {
-        Some(field) => Err(Error::invalid(format!(
-            "the text index {} can't be on {field}: its fields are strings and have no order; to filter by \
-             another field, add it to `covering`",
-            spec.name
-        ))),
-        None => Ok(()),
+    if spec.kind != IndexKind::Text {
+        return Ok(());
     }
+
+    for field in &spec.on {
+        let can_be_string = matches!(field.datum_type, None | Some(DatumType::String));
+        if field.order != SortOrder::Asc || !can_be_string {
+            return Err(Error::invalid(format!(
+                "the text index {} can't be on {field}: its fields are strings and have no order; to filter by \
+                 another field, add it to `covering`",
+                spec.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Validates the measure, and sets its type to number for a `sum` index.

@@ -103,11 +103,11 @@ pub struct FilterCondition {
 impl FilterCondition {
     /// Returns whether a field with this [comparable](Field::comparable) value meets the condition.
     pub fn matches(&self, datum: &Datum) -> bool {
-        datum
+        let passes = datum
             .elements()
             .iter()
-            .any(|element| self.predicate.matches(element))
-            != self.is_negated
+            .any(|element| self.predicate.matches(element));
+        if self.is_negated { !passes } else { passes }
     }
 
     /// Returns the values that `=` or `in` allows, or `None` for other conditions.
@@ -202,31 +202,38 @@ impl FilterExpr {
 
     /// Joins filters with `and`.
     pub fn all(parts: impl IntoIterator<Item = Self>) -> Self {
-        let flat = parts.into_iter().flat_map(|part| {
-            if let Self::All(inner) = part {
-                inner
-            } else {
-                vec![part]
+        let mut flat = Vec::new();
+        for part in parts {
+            match part {
+                Self::All(inner) => flat.extend(inner),
+                other => flat.push(other),
             }
-        });
-        flat.exactly_one()
-            .unwrap_or_else(|parts| Self::All(parts.collect()))
+        }
+
+        if flat.len() == 1 {
+            return flat.remove(0);
+        }
+        Self::All(flat)
     }
 
     /// Joins filters with `or`.
     pub fn any(parts: impl IntoIterator<Item = Self>) -> Self {
-        let flat = parts.into_iter().flat_map(|part| {
-            if let Self::Any(inner) = part {
-                inner
-            } else {
-                vec![part]
+        let mut flat = Vec::new();
+        for part in parts {
+            match part {
+                Self::Any(inner) => flat.extend(inner),
+                other => flat.push(other),
             }
-        });
-        match flat.exactly_one().map_err(Vec::from_iter) {
-            Ok(only) => only,
-            Err(parts) if parts.iter().any(Self::is_empty) => Self::default(),
-            Err(parts) => Self::Any(parts),
         }
+
+        if flat.len() == 1 {
+            return flat.remove(0);
+        }
+        // An empty part matches all rows, so the other parts don't matter.
+        if flat.iter().any(Self::is_empty) {
+            return Self::default();
+        }
+        Self::Any(flat)
     }
 
     /// Returns the filter that matches all other rows.
@@ -287,6 +294,7 @@ impl FilterExpr {
         &self,
         meets: &dyn Fn(&FilterCondition) -> Result<bool, E>,
     ) -> Result<bool, E> {
+        // One part with the result `decisive` decides: false for `and`, and true for `or`.
         let (parts, decisive) = match self {
             Self::Condition(condition) => return meets(condition),
             Self::All(parts) => (parts, false),

@@ -44,14 +44,10 @@ impl PartialFilter {
     }
 }
 
+/// Returns the index's field with this name. If there is none, `name` is a JSON path or a top-level member of the value.
 fn field(spec: &ParsedIndexSpec, name: &str) -> Result<Field> {
-    if let Some(field) = spec
-        .on
-        .iter()
-        .chain(&spec.measure)
-        .chain(&spec.covering)
-        .find(|field| field.is_called(name))
-    {
+    let mut declared = spec.on.iter().chain(&spec.measure).chain(&spec.covering);
+    if let Some(field) = declared.find(|field| field.is_called(name)) {
         return Ok(field.clone());
     }
 

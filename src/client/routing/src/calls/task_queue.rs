@@ -42,10 +42,12 @@ impl Connection {
         let until = self.deadline.until()?;
         let client = self.with_deadline_at(until.into_std());
         let poll_deadline = PollDeadline::new(Instant::now(), until);
+        let is_worth_waiting = |result: &Result<Vec<SagaTask>>| match result {
+            Ok(tasks) => tasks.is_empty(),
+            Err(error) => !is_permanent(error),
+        };
         let mut tasks = client.poll_ready_tasks(queue, worker, max).await;
-        while tasks
-            .as_ref()
-            .map_or_else(|error| !is_permanent(error), Vec::is_empty)
+        while is_worth_waiting(&tasks)
             && let Some(wait) = poll_deadline.next_wait(Instant::now(), POLL_WAIT)
         {
             if client
@@ -55,11 +57,10 @@ impl Connection {
             {
                 sleep(Backoff::REQUEST.steady_delay().min(wait)).await;
             }
-            let again = client.poll_ready_tasks(queue, worker, max).await;
-
-            // Ignore a temporary error of a later poll if an earlier poll has succeeded.
-            if again.as_ref().err().is_none_or(is_permanent) || tasks.is_err() {
-                tasks = again;
+            match client.poll_ready_tasks(queue, worker, max).await {
+                // Ignore a temporary error of a later poll if an earlier poll has succeeded.
+                Err(error) if !is_permanent(&error) && tasks.is_ok() => {}
+                result => tasks = result,
             }
         }
         tasks
@@ -73,6 +74,7 @@ impl Connection {
         worker: &str,
         max: usize,
     ) -> Result<Vec<SagaTask>> {
+        // Begin at a random shard, so that no shard is starved.
         let mut shard_keys = self.saga_shard_starts().await?;
         let first = rand::random::<u32>() as usize % shard_keys.len().max(1);
         shard_keys.rotate_left(first);

@@ -116,21 +116,26 @@ impl TargetArgs {
 
 /// Parses `KEY`, `START..END`, `START..` or `..END`, if the keys are tuples.
 fn tuple_range(text: &str) -> Result<Option<KeyRange>> {
-    let bound = |text: &str| {
-        if text.is_empty() {
-            Some(None)
-        } else {
-            tuple::parse(text).ok()?.map(Some)
+    // The strings in a tuple can contain dots, too, so try each `..` as the separator.
+    for (position, _) in text.match_indices("..") {
+        if let Some(range) = range_between(&text[..position], &text[position + 2..]) {
+            return Ok(Some(range));
         }
-    };
-    // The strings in a tuple can contain dots, too.
-    let bounds = text
-        .match_indices("..")
-        .find_map(|(at, _)| Some((bound(&text[..at])?, bound(&text[at + 2..])?)));
-    match bounds {
-        Some((start, end)) => Ok(Some(KeyRange::new(start.unwrap_or_default(), end))),
-        None => Ok(tuple::parse(text)?.map(KeyRange::single)),
     }
+    Ok(tuple::parse(text)?.map(KeyRange::single))
+}
+
+/// Returns `None` unless each bound is a tuple or is empty.
+fn range_between(start: &str, end: &str) -> Option<KeyRange> {
+    let parse = |text: &str| tuple::parse(text).ok().flatten();
+    let mut range = KeyRange::all();
+    if !start.is_empty() {
+        range.start = parse(start)?;
+    }
+    if !end.is_empty() {
+        range.end = Some(parse(end)?);
+    }
+    Some(range)
 }
 
 /// Parses `LEVEL:SCOPE` or `LEVEL:SCOPE:TARGET`.
@@ -149,32 +154,31 @@ pub fn parse_grant(context: &CliContext, text: &str) -> Result<v1::Grant> {
 }
 
 pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliError> {
-    let (done, what, name) = match command {
-        Command::List => return list(context).await,
-        Command::Create { name } => (format!("created role {name}"), What::CreateRole(true), name),
-        Command::Drop { name } => (format!("dropped role {name}"), What::DropRole(true), name),
+    match command {
+        Command::List => list(context).await,
+        Command::Create { name } => {
+            let done = format!("created role {name}");
+            super::change(context, name, What::CreateRole(true), done).await
+        }
+        Command::Drop { name } => {
+            let done = format!("dropped role {name}");
+            super::change(context, name, What::DropRole(true), done).await
+        }
         Command::Grant {
             name,
             level,
             target,
         } => {
             let grant = target.grant(context, level)?;
-            (
-                format!("granted to role {name}: {}", grant_text(context, &grant)),
-                What::Grant(grant),
-                name,
-            )
+            let done = format!("granted to role {name}: {}", grant_text(context, &grant));
+            super::change(context, name, What::Grant(grant), done).await
         }
         Command::Revoke { name, target } => {
             let grant = target.grant(context, String::new())?;
-            (
-                format!("revoked from role {name}:{}", grant_text(context, &grant)),
-                What::Revoke(grant),
-                name,
-            )
+            let done = format!("revoked from role {name}:{}", grant_text(context, &grant));
+            super::change(context, name, What::Revoke(grant), done).await
         }
-    };
-    super::change(context, name, what, done).await
+    }
 }
 
 async fn list(context: &CliContext) -> Result<Exit, CliError> {

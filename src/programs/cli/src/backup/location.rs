@@ -1,6 +1,6 @@
 //! The options that several backup commands share.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::builder::RangedU64ValueParser;
 
@@ -27,11 +27,12 @@ pub struct LocationArgs {
 
 impl LocationArgs {
     pub fn open(&self, create: bool) -> Result<BackupLocation> {
-        let read = |path: &Path| {
-            std::fs::read_to_string(path).map_err(|error| file_error(path, "read", &error))
-        };
-        let text = self.key_file.as_deref().map(read).transpose()?;
-        let key = text.as_deref().map(EncryptionKey::parse).transpose()?;
+        let mut key = None;
+        if let Some(path) = &self.key_file {
+            let text =
+                std::fs::read_to_string(path).map_err(|error| file_error(path, "read", &error))?;
+            key = Some(EncryptionKey::parse(&text)?);
+        }
         BackupLocation::open(&self.location, key, create)
     }
 }

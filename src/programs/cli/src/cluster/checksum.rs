@@ -130,10 +130,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         shards.retain(|_, shard| is_final(shard));
         let map = admin::get_map(context).await?;
         let compared = compare_remaining(context, &map, &mut shards, deadline).await;
-        let is_done = if compared.is_ok() {
-            shards.values().all(is_final)
-        } else {
-            args.wait.is_none()
+        let is_done = match &compared {
+            Ok(()) => shards.values().all(is_final),
+            Err(_) => args.wait.is_none(),
         };
         if is_done || Instant::now() >= deadline {
             break compared?;

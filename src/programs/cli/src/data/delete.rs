@@ -81,7 +81,10 @@ async fn delete_prefix(
     } else {
         Some(count(&client, &range).await?)
     };
-    if let Some(total) = total.filter(|total| *total > 0 && !skip_confirmation) {
+    if !skip_confirmation
+        && let Some(total) = total
+        && total > 0
+    {
         let which = match range.start[..] {
             [] => format!("all {total} keys in the store"),
             _ => format!(

@@ -22,18 +22,21 @@ pub struct KubernetesApi {
 
 impl KubernetesApi {
     pub fn in_pod(timeout: Duration) -> Result<Self> {
-        let (host, port) = variable("KUBERNETES_SERVICE_HOST").zip(variable("KUBERNETES_SERVICE_PORT")).ok_or_else(|| {
-            Error::invalid("KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set: run this command in a pod")
-        })?;
+        let host = variable("KUBERNETES_SERVICE_HOST");
+        let port = variable("KUBERNETES_SERVICE_PORT");
+        let (Some(host), Some(port)) = (host, port) else {
+            return Err(Error::invalid(
+                "KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set: run this command in a pod",
+            ));
+        };
         let host = if host.contains(':') {
             format!("[{host}]")
         } else {
             host
         };
+        let tls = TlsFiles::new(Path::new(SERVICE_ACCOUNT).join("ca.crt")).client_config()?;
         let client = Client::builder()
-            .tls_backend_preconfigured(
-                TlsFiles::new(Path::new(SERVICE_ACCOUNT).join("ca.crt")).client_config()?,
-            )
+            .tls_backend_preconfigured(tls)
             .user_agent(concat!("kvorum/", env!("CARGO_PKG_VERSION")))
             .no_proxy()
             .timeout(timeout)
@@ -79,8 +82,9 @@ impl KubernetesApi {
             .await
             .map_err(failed)?;
         let status = response.status();
-        let reason = match serde_json::from_slice::<Value>(&response.bytes().await.map_err(failed)?)
-        {
+        let body = response.bytes().await.map_err(failed)?;
+
+        let reason = match serde_json::from_slice::<Value>(&body) {
             Ok(object) if status.is_success() => return Ok(object),
             Ok(object) => object["message"].as_str().unwrap_or_default().to_owned(),
             Err(error) => format!("the reply is not JSON ({error})"),

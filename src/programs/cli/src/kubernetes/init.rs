@@ -62,10 +62,8 @@ async fn attempt(
     let mut record = api.get(&path).await?;
     // Choose the founder only when all nodes run. Until then, volumes can be replaced without consequences.
     let is_new = record["data"]["founder"].is_null();
-    let addresses = request
-        .nodes
-        .iter()
-        .take(if is_new { usize::MAX } else { 1 });
+    let needed_nodes = if is_new { request.nodes.len() } else { 1 };
+    let addresses = request.nodes.iter().take(needed_nodes);
     let nodes = try_join_all(addresses.map(|address| probe(context, address))).await?;
     let first = nodes
         .first()
@@ -92,10 +90,8 @@ async fn attempt(
         );
         return context.finish(text, json!({ "cluster_id": null }));
     }
-    init::print_created(
-        context,
-        init::init(context, request.clone(), context.deadline).await?,
-    )
+    let reply = init::init(context, request.clone(), context.deadline).await?;
+    init::print_created(context, reply)
 }
 
 /// Returns the identity of a node, even if it doesn't belong to a cluster.

@@ -87,8 +87,9 @@ async fn leave(
     // With no pods, the whole cluster is being stopped.
     while pods > 0 {
         match step(context, &args.address, ordinal, pods, join_deadline).await {
-            Ok(Some(is_removed)) => return Ok(is_removed),
-            Ok(None) => last_reply = Instant::now(),
+            Ok(Membership::Left) => return Ok(true),
+            Ok(Membership::Stays) => return Ok(false),
+            Ok(Membership::Undecided) => last_reply = Instant::now(),
             Err(error) if last_reply.elapsed() >= OUTAGE_TIMEOUT => return Err(error),
             Err(error) => tracing::warn!(%error, "can't reach the cluster; retrying"),
         }
@@ -115,32 +116,44 @@ async fn wanted_pods(api: &KubernetesApi, set: &str) -> Result<u64> {
     Ok(scale["spec"]["replicas"].as_u64().unwrap_or(0))
 }
 
-/// Begins or cancels the decommissioning. Returns whether the node has left, or `None` if the pod must keep running.
+/// What has become of the pod's node.
+enum Membership {
+    /// The node is not a member of the cluster.
+    Left,
+    /// The node remains a member, although its pod stops.
+    Stays,
+    /// The pod must keep running.
+    Undecided,
+}
+
+/// Begins or cancels the decommissioning.
 async fn step(
     context: &CliContext,
     address: &str,
     ordinal: u64,
     pods: u64,
     join_deadline: Instant,
-) -> Result<Option<bool>> {
+) -> Result<Membership> {
     let id = probe(context, address).await?.node_id;
     if id == 0 {
-        return Ok((Instant::now() >= join_deadline).then_some(true));
+        if Instant::now() < join_deadline {
+            return Ok(Membership::Undecided);
+        }
+        return Ok(Membership::Left);
     }
+
     let cluster = placement::get(context).await?;
     let Some(node) = placement::find_node(&cluster, id) else {
-        return Ok(Some(true));
+        return Ok(Membership::Left);
     };
     let set_state = |state: NodeState| {
-        placement::change(
-            context,
-            What::NodeState(SetNodeState {
-                node: id,
-                state: state.into(),
-            }),
-            false,
-        )
+        let wanted = SetNodeState {
+            node: id,
+            state: state.into(),
+        };
+        placement::change(context, What::NodeState(wanted), false)
     };
+
     // The StatefulSet may have been scaled up again, or the remaining pods may be too few for the replicas of a shard.
     let replicas = cluster
         .settings
@@ -151,12 +164,12 @@ async fn step(
         if node.state() == NodeState::Decommissioning {
             set_state(NodeState::Active).await?;
         }
-        return Ok(Some(false));
+        return Ok(Membership::Stays);
     }
     if !matches!(node.state(), NodeState::Decommissioning | NodeState::Lost)
         && let Err(error) = set_state(NodeState::Decommissioning).await
     {
         tracing::warn!(%error, "can't decommission the node yet; retrying");
     }
-    Ok(None)
+    Ok(Membership::Undecided)
 }

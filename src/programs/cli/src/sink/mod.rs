@@ -181,7 +181,10 @@ async fn run_sink(context: &CliContext, args: &RunArgs) -> Result<Exit, CliError
     let status = sink.status();
     sink.stop().await;
 
-    let watermark = Some(status.watermark.0).filter(|ts| *ts > 0);
+    let watermark = match status.watermark.0 {
+        0 => None,
+        ts => Some(ts),
+    };
     let position = watermark.map(|ts| format!(" at {ts}")).unwrap_or_default();
     let text = format!(
         "sink {} has stopped{position}; dead letters: {}",

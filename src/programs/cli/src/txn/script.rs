@@ -210,51 +210,53 @@ fn is_separator(word: &Word) -> bool {
 }
 
 fn command(words: Vec<OsString>, hex: bool) -> Result<Command> {
-    let line = ScriptLine::try_parse_from(words).map_err(|error| {
-        let text = error.render().to_string();
-        let lines: Vec<&str> = text.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
-        let message = lines.join(" ");
-        let message = message.trim_start_matches("error: ");
-        Error::invalid(format!(
-            "{message}; the commands are get, put, delete, add, scan, lookup, expect, expect-absent, put-with-ttl, \
-             add-with-ttl and take: see `kvorum txn --help`"
-        ))
-    })?;
-    let key = |key: &OsStr| input::key(key, hex);
+    let line = ScriptLine::try_parse_from(words).map_err(|error| usage_error(&error))?;
+    let parse_key = |key: &OsStr| input::key(key, hex);
     // In a script, `@FILE` and `-` have no special meaning.
     let literal = |value: OsString| input::literal(&value.into_vec(), "value", hex);
     Ok(match line {
-        ScriptLine::Get { key: of } => Command::Get(key(&of)?),
-        ScriptLine::Put { key: of, value } => {
-            let of = key(&of)?;
+        ScriptLine::Get { key } => Command::Get(parse_key(&key)?),
+        ScriptLine::Put { key, value } => {
+            let key = parse_key(&key)?;
             let value = literal(value)?;
-            validate::value(&of, &value)?;
-            Command::Put(of, value)
+            validate::value(&key, &value)?;
+            Command::Put(key, value)
         }
-        ScriptLine::Delete { key: of } => Command::Delete(key(&of)?),
-        ScriptLine::Add { key: of, delta } => Command::Add(key(&of)?, delta),
-        ScriptLine::AddWithTtl {
-            key: of,
-            delta,
-            ttl,
-        } => Command::AddWithTtl(key(&of)?, delta, ttl),
+        ScriptLine::PutWithTtl { key, value, ttl } => {
+            Command::PutWithTtl(parse_key(&key)?, literal(value)?, ttl)
+        }
+        ScriptLine::Delete { key } => Command::Delete(parse_key(&key)?),
+        ScriptLine::Add { key, delta } => Command::Add(parse_key(&key)?, delta),
+        ScriptLine::AddWithTtl { key, delta, ttl } => {
+            Command::AddWithTtl(parse_key(&key)?, delta, ttl)
+        }
         ScriptLine::Scan(args) => Command::Scan(args.options(hex)?),
-        ScriptLine::Take(args) => Command::Take(
-            ScanArgs {
-                limit: args.limit.or(Some(1)),
-                ..args
-            }
-            .options(hex)?,
-        ),
-        ScriptLine::PutWithTtl {
-            key: of,
-            value,
-            ttl,
-        } => Command::PutWithTtl(key(&of)?, literal(value)?, ttl),
+        ScriptLine::Take(mut args) => {
+            args.limit = args.limit.or(Some(1));
+            Command::Take(args.options(hex)?)
+        }
         ScriptLine::Lookup(args) => Command::Lookup(args),
-        ScriptLine::Expect { key: of, value } => Command::Expect(key(&of)?, Some(literal(value)?)),
-        ScriptLine::ExpectAbsent { key: of } => Command::Expect(key(&of)?, None),
+        ScriptLine::Expect { key, value } => {
+            Command::Expect(parse_key(&key)?, Some(literal(value)?))
+        }
+        ScriptLine::ExpectAbsent { key } => Command::Expect(parse_key(&key)?, None),
     })
+}
+
+/// Converts the first paragraph of clap's error to one line, and adds the list of commands.
+fn usage_error(error: &clap::Error) -> Error {
+    let text = error.render().to_string();
+    let lines: Vec<&str> = text
+        .lines()
+        .map(str::trim)
+        .take_while(|line| !line.is_empty())
+        .collect();
+    let message = lines.join(" ");
+    let message = message.trim_start_matches("error: ");
+    Error::invalid(format!(
+        "{message}; the commands are get, put, delete, add, scan, lookup, expect, expect-absent, put-with-ttl, \
+         add-with-ttl and take: see `kvorum txn --help`"
+    ))
 }
 
 #[cfg(test)]

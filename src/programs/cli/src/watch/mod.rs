@@ -130,19 +130,17 @@ pub struct Args {
 }
 
 fn position(text: &str) -> Result<Since, String> {
-    Ok(match text {
-        "now" => Since::Now,
-        "oldest" => Since::Oldest,
-        "scan" => Since::Scan,
-        digits if (1..=16).contains(&digits.len()) && digits.bytes().all(|byte| byte.is_ascii_digit()) => {
-            Since::Timestamp(Timestamp::from_str(digits).map_err(|error| error.to_string())?)
-        }
-        cursor => Since::Cursor(Cursor::from_str(cursor).map_err(|error| {
-            format!(
-                "expected now, oldest, scan, a timestamp, or a cursor from the output of `watch` ({error})"
-            )
-        })?),
-    })
+    let is_timestamp =
+        (1..=16).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit());
+    match text {
+        "now" => Ok(Since::Now),
+        "oldest" => Ok(Since::Oldest),
+        "scan" => Ok(Since::Scan),
+        _ if is_timestamp => Timestamp::from_str(text).map(Since::Timestamp).map_err(|error| error.to_string()),
+        _ => Cursor::from_str(text).map(Since::Cursor).map_err(|error| {
+            format!("expected now, oldest, scan, a timestamp, or a cursor from the output of `watch` ({error})")
+        }),
+    }
 }
 
 impl Args {
@@ -152,28 +150,32 @@ impl Args {
         for prefix in &self.prefix {
             options = options.and_range(input::prefix_range(prefix, hex)?);
         }
-        if self.start.is_some() || self.end.is_some() {
-            let bound =
-                |argument: &Option<OsString>| input::optional_bound(argument.as_deref(), hex);
-            let range = KeyRange::new(bound(&self.start)?.unwrap_or_default(), bound(&self.end)?);
-            if range.is_empty() {
-                return Err(Error::invalid(
-                    "the range is empty: --end must be greater than --start",
-                ));
-            }
-            if options.ranges.is_empty() {
-                return Ok(options.and_range(range));
-            }
-            options.ranges = options
-                .ranges
-                .iter()
-                .filter_map(|prefix| prefix.intersect(&range))
-                .collect();
-            if options.ranges.is_empty() {
-                return Err(Error::invalid(
-                    "no key with a --prefix can be in the range from --start to --end",
-                ));
-            }
+        if self.start.is_none() && self.end.is_none() {
+            return Ok(options);
+        }
+
+        let start = input::optional_bound(self.start.as_deref(), hex)?;
+        let end = input::optional_bound(self.end.as_deref(), hex)?;
+        let range = KeyRange::new(start.unwrap_or_default(), end);
+        if range.is_empty() {
+            return Err(Error::invalid(
+                "the range is empty: --end must be greater than --start",
+            ));
+        }
+        if options.ranges.is_empty() {
+            return Ok(options.and_range(range));
+        }
+
+        // A key must have one of the prefixes, and also be in the range.
+        options.ranges = options
+            .ranges
+            .iter()
+            .filter_map(|prefix| prefix.intersect(&range))
+            .collect();
+        if options.ranges.is_empty() {
+            return Err(Error::invalid(
+                "no key with a --prefix can be in the range from --start to --end",
+            ));
         }
         Ok(options)
     }
@@ -214,12 +216,10 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     }
     let stop = serve::stop_on_signals()?;
     let exec = args.exec.as_deref();
-    let envelope = args.envelope.map(|envelope| {
-        (
-            envelope,
-            args.consumer.as_deref().unwrap_or("kvorum").to_owned(),
-        )
-    });
+    let source_name = args.consumer.as_deref().unwrap_or("kvorum");
+    let envelope = args
+        .envelope
+        .map(|envelope| (envelope, source_name.to_owned()));
     let watch = Watcher {
         printer: Printer {
             format: context.output,
@@ -251,6 +251,7 @@ async fn open(
     args: &Args,
     mut options: SubscribeOptions,
 ) -> Result<Consumer> {
+    // Without options that select keys, an existing consumer keeps its ranges.
     let has_no_keys = args.prefix.is_empty() && args.start.is_none() && args.end.is_none();
     if has_no_keys
         && let Some(record) = client.connection().find_consumer(name).await?
@@ -290,9 +291,9 @@ impl PipeReader {
         // `from_owned_fd` would switch standard output to non-blocking mode, and writes could then fail. The
         // unchecked function is sufficient here, because this descriptor is never used to write, only to
         // detect that the pipe is closed.
-        Ok(Self(Some(pipe::Sender::from_owned_fd_unchecked(
-            io::stdout().as_fd().try_clone_to_owned()?,
-        )?)))
+        let descriptor = io::stdout().as_fd().try_clone_to_owned()?;
+        let sender = pipe::Sender::from_owned_fd_unchecked(descriptor)?;
+        Ok(Self(Some(sender)))
     }
 
     /// Waits until the reader of standard output has closed the pipe. Waits forever if standard output is not
@@ -370,10 +371,11 @@ impl Watcher<'_> {
                     }
                 }
             };
-            if self.is_past(&delivery.event) || !self.deliver(&mut out, &delivery, &stop).await? {
+            if self.is_past(&delivery.event) {
                 break;
             }
-            if self.is_last(&delivery.event) || stop.is_cancelled() {
+            let is_delivered = self.deliver(&mut out, &delivery, &stop).await?;
+            if !is_delivered || self.is_last(&delivery.event) || stop.is_cancelled() {
                 break;
             }
         }
@@ -403,12 +405,16 @@ impl Watcher<'_> {
         } else if self.is_manual() && self.printer.prints(&delivery.event) {
             self.printer
                 .print(out, delivery, self.tokens(&cursor).as_ref())?;
-            (self.printed, self.idle, self.handled) = (Some(cursor), None, None);
+            self.printed = Some(cursor);
+            self.idle = None;
+            self.handled = None;
         } else {
             self.printer.print(out, delivery, None)?;
             self.handled = Some(cursor);
         }
-        self.delivered += u64::from(!is_progress);
+        if !is_progress {
+            self.delivered += 1;
+        }
         Ok(true)
     }
 
@@ -487,14 +493,13 @@ impl Watcher<'_> {
                 format!("another process has opened consumer {name}: stop one of the two");
             return Err(Error::denied(message));
         }
-        Ok(self
-            .printed
-            .iter()
-            .chain(&self.idle)
+        let mut expected = self.printed.iter().chain(&self.idle);
+        Ok(expected
             .find(|cursor| cursor.encode() == record.cursor)
             .cloned())
     }
 
+    /// Whether the event is a transaction after `--until`.
     fn is_past(&self, event: &ChangeEvent) -> bool {
         let until = self.args.until.unwrap_or(Timestamp::MAX);
         matches!(event, ChangeEvent::Changes(changes) if changes.commit_ts > until)
@@ -502,8 +507,12 @@ impl Watcher<'_> {
 
     /// Whether `--until` or `--limit` is reached with this event.
     fn is_last(&self, event: &ChangeEvent) -> bool {
-        let reached = matches!(event, ChangeEvent::Progress(ts) if self.args.until.is_some_and(|until| *ts >= until));
-        reached || self.args.limit.is_some_and(|limit| self.delivered >= limit)
+        if let ChangeEvent::Progress(ts) = event
+            && self.args.until.is_some_and(|until| *ts >= until)
+        {
+            return true;
+        }
+        self.args.limit.is_some_and(|limit| self.delivered >= limit)
     }
 }
 

@@ -51,20 +51,18 @@ impl CopiedLeases {
 
     /// Copies the leases of these rows. A row whose lease has ended in the meantime becomes a deletion.
     pub async fn copy_for(&self, source: &mut EtcdSource, rows: &mut [BackupRow]) -> Result<()> {
-        self.copy(
-            source,
-            rows.iter()
-                .map(|row| row.lease)
-                .filter(|id| *id != 0)
-                .collect(),
-        )
-        .await?;
+        let ids = rows
+            .iter()
+            .map(|row| row.lease)
+            .filter(|id| *id != 0)
+            .collect();
+        self.copy(source, ids).await?;
+
         let held = self.held.lock();
-        for row in rows
-            .iter_mut()
-            .filter(|row| row.lease != 0 && !held.contains_key(&row.lease))
-        {
-            row.value = None;
+        for row in rows {
+            if row.lease != 0 && !held.contains_key(&row.lease) {
+                row.value = None;
+            }
         }
         Ok(())
     }
@@ -121,12 +119,9 @@ impl CopiedLeases {
         ids.retain(|id| !self.held.lock().contains_key(id));
         let mut leases = Vec::new();
         for id in ids {
-            leases.extend(
-                source
-                    .lease_ttl_s(id)
-                    .await?
-                    .map(|ttl_s| (id, ttl_s.saturating_mul(1000))),
-            );
+            if let Some(ttl_s) = source.lease_ttl_s(id).await? {
+                leases.push((id, ttl_s.saturating_mul(1000)));
+            }
         }
         let grants = stream::iter(leases).map(|(id, ttl_ms)| self.grant(id, ttl_ms));
         grants
@@ -137,13 +132,15 @@ impl CopiedLeases {
 
     async fn grant(&self, id: u64, ttl_ms: u64) -> Result<()> {
         let connection = self.client.connection();
-        // After an interruption, the copy may still exist.
-        while connection
-            .lease_request_as(&self.owner, id, What::GrantTtlMs(ttl_ms))
-            .await?
-            .leases
-            .is_empty()
-        {
+        loop {
+            let granted = connection
+                .lease_request_as(&self.owner, id, What::GrantTtlMs(ttl_ms))
+                .await?;
+            if !granted.leases.is_empty() {
+                break;
+            }
+
+            // After an interruption, the copy may still exist.
             let Some(copy) = connection.keep_lease_alive(id).await? else {
                 // It has expired, and must be deleted first.
                 connection.revoke_lease(id).await?;
@@ -191,14 +188,14 @@ impl CopiedLeases {
         let mut held = self.held.lock();
         match renewed {
             Some(lease) => {
-                _ = held
-                    .entry(id)
-                    .and_modify(|due| *due = sent + Duration::from_millis(lease.ttl_ms / 3))
+                if let Some(due) = held.get_mut(&id) {
+                    *due = sent + Duration::from_millis(lease.ttl_ms / 3);
+                }
             }
             None => {
-                _ = self
-                    .has_lost_keys
-                    .fetch_or(held.remove(&id).is_some(), Ordering::Relaxed)
+                if held.remove(&id).is_some() {
+                    self.has_lost_keys.store(true, Ordering::Relaxed);
+                }
             }
         }
         Ok(())

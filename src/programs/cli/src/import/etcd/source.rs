@@ -114,17 +114,20 @@ impl EtcdSource {
         while let Some(from) = next {
             status.set_message(format!("checked {keys} keys"));
             let page = self.page(&from, 0).await?;
-            (keys, next) = (keys + page.rows.len() as u64, page.next);
+            keys += page.rows.len() as u64;
+            next = page.next;
+
             for row in page.rows {
                 let key = [prefix, &row.key[..]].concat();
-                if let Err(error) =
-                    validate::key(&key).and(validate::value(&key, &row.value.unwrap_or_default()))
-                {
+                if let Err(error) = validate::entry(&key, &row.value.unwrap_or_default()) {
                     rejected += 1;
-                    problems.extend((rejected <= MAX_LISTED_PROBLEMS).then_some(error.message));
+                    if rejected <= MAX_LISTED_PROBLEMS {
+                        problems.push(error.message);
+                    }
                 }
             }
         }
+
         match rejected {
             0 => Ok(keys),
             _ => Err(Error::invalid(format!(
