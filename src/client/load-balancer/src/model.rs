@@ -657,13 +657,6 @@ impl ReadSimulation {
                     retry_us += 20 * MS;
                 }
                 self.schedule(retry_us, SimEvent::Retry(read));
-                if all {
-                    read.tried.clear();
-                }
-                self.schedule(
-                    now_us + if all { 20 * MS } else { 0 },
-                    SimEvent::Retry(read),
-                );
             }
         }
     }

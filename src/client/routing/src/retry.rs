@@ -100,14 +100,17 @@ impl<'a> RetryState<'a> {
         matches!(self.mode, SendMode::Commit(_))
     }
 
+    fn is_read(&self) -> bool {
+        matches!(self.mode, SendMode::LeaderRead | SendMode::ReplicaRead(_))
+    }
+
     /// Returns whether there is enough time for another attempt. The first attempt is made even if only
     /// little time is left.
     pub fn has_time(&self, left: Duration) -> bool {
-        left >= if self.last.is_some() {
-            self.min_retry_time
-        } else {
-            Duration::from_nanos(1)
+        if self.last.is_none() {
+            return !left.is_zero();
         }
+        left >= self.min_retry_time
     }
 
     /// Records how long an attempt took. If the next attempt of a write were cut off by the deadline, its outcome would
@@ -115,9 +118,7 @@ impl<'a> RetryState<'a> {
     pub fn record_duration(&mut self, duration: Duration) {
         /// With this much time, a node can report that it has done nothing.
         const AMPLE_RETRY_TIME: Duration = Duration::from_millis(250);
-        if !matches!(self.mode, SendMode::LeaderRead | SendMode::ReplicaRead(_))
-            && self.no_reply.is_none()
-        {
+        if !self.is_read() && self.no_reply.is_none() {
             self.min_retry_time = self.min_retry_time.max(duration.min(AMPLE_RETRY_TIME));
         }
     }
@@ -204,18 +205,18 @@ impl<'a> RetryState<'a> {
     }
 
     fn has_unknown_outcome(&self) -> bool {
-        self.no_reply.is_some()
-            && !matches!(self.mode, SendMode::LeaderRead | SendMode::ReplicaRead(_))
+        self.no_reply.is_some() && !self.is_read()
     }
 
     /// Returns the error for a call whose last attempt failed with `error`. This is `error` itself, or
     /// `Undetermined` if an earlier attempt may have taken effect.
     pub fn final_error(&self, error: Error) -> Error {
-        // A node with a full disk refuses a request without looking for the effect of an earlier attempt.
-        let holds_for_all = matches!(
+        let is_idempotent = matches!(
             self.mode,
             SendMode::Idempotent | SendMode::IdempotentFor(_) | SendMode::IdempotentAs(_)
-        ) && !error.disk_full;
+        );
+        // A node with a full disk refuses a request without looking for the effect of an earlier attempt.
+        let holds_for_all = is_idempotent && !error.disk_full;
         match &self.no_reply {
             Some(why) if self.has_unknown_outcome() && !holds_for_all => {
                 Error::undetermined(format!(

@@ -325,7 +325,9 @@ fn minus_tip(error: &clap::Error, arguments: &[OsString]) -> Option<String> {
     if !value.starts_with('-') || !takes_value(&Cli::command(), name) {
         return None;
     }
-    Some(format!("a value that begins with a minus sign needs an equals sign: {option}={value}"))
+    Some(format!(
+        "a value that begins with a minus sign needs an equals sign: {option}={value}"
+    ))
 }
 
 /// Whether a command or one of its subcommands has an option with this name that takes a value.

@@ -149,8 +149,8 @@ impl Connection {
             .building
             .as_ref()
             .map_or(0, |building| building.number);
-        self.change_index(CatalogueRequest::Cancel(version_ref(name, &record, version)))
-            .await
+        let build = version_ref(name, &record, version);
+        self.change_index(CatalogueRequest::Cancel(build)).await
     }
 
     /// Resumes an index that has halted at a row that can't be indexed. With `skip_row`, the row is skipped

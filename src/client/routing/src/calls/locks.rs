@@ -223,12 +223,10 @@ impl HeldLocks {
         state
             .keys
             .retain(|key| reads.binary_search(key).is_err() && writes.binary_search(key).is_err());
-        for key in state
-            .waited_for
-            .iter()
-            .filter(|key| writes.binary_search(key).is_ok())
-        {
-            self.connection.shared.contended.insert(key.clone());
+        for key in &state.waited_for {
+            if writes.binary_search(key).is_ok() {
+                self.connection.shared.contended.insert(key.clone());
+            }
         }
     }
 

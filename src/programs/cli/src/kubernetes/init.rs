@@ -69,13 +69,10 @@ async fn attempt(
         .first()
         .ok_or_else(|| Error::invalid("a cluster needs at least one node: give --nodes"))?;
     if is_new {
-        record = api
-            .patch(
-                &path,
-                &json!({ "immutable": true, "data": { "founder": first.store_id } }),
-            )
-            .await?;
+        let patch = json!({ "immutable": true, "data": { "founder": first.store_id } });
+        record = api.patch(&path, &patch).await?;
     }
+
     if !first.cluster_id.is_empty() {
         let text = format!(
             "cluster {} already exists: nothing was done",
