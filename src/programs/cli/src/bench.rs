@@ -152,11 +152,11 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let at = args.reads.read_at(None)?;
     let run = Arc::new(BenchRun { client, args, at });
     let args = &run.args;
-    if matches!(
+    let needs_keys = matches!(
         args.load,
         BenchLoad::Get | BenchLoad::Scan | BenchLoad::Mixed | BenchLoad::Rmw
-    ) && !args.no_load
-    {
+    );
+    if needs_keys && !args.no_load {
         run.write_all_keys().await?;
     }
     let started = Instant::now();
@@ -166,10 +166,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         .collect();
     let mut total = BenchStats::new();
     while let Some(joined) = clients.join_next().await {
-        total.add(
-            joined
-                .map_err(|error| Error::unavailable(format!("a client's task failed: {error}")))?,
-        );
+        let stats = joined
+            .map_err(|error| Error::unavailable(format!("a client's task failed: {error}")))?;
+        total.add(stats);
     }
     report(context, &total, started.elapsed())
 }
