@@ -11,6 +11,7 @@
 //! | `'it'\''s'` | `it's` |
 //! | `a\ b` | `a b` |
 //! | `''` | empty |
+//! | `--prefix='a b'` | `--prefix=a b`, in a command that [has options](has_options) |
 //! | `name="Ada"`, `C:\temp` | rejected: the quotes or the backslash may be part of the value |
 
 use serde::de::IgnoredAny;
@@ -52,9 +53,11 @@ pub fn split(line: &[u8]) -> Result<Vec<Word>> {
         if matches!(rest.first(), None | Some(b'#')) {
             return Ok(words);
         }
-        // In the options of a scan, a quoted value can follow `--name=`. That part is kept as it is.
-        let has_options = words.first().is_some_and(|word| word.text == b"scan");
-        let name_length = if has_options { option_name(rest) } else { 0 };
+        // In a command with options, a quoted value can follow `--name=`. The name is kept as it is.
+        let name_length = match words.first() {
+            Some(command) if has_options(&command.text) => option_name(rest),
+            _ => 0,
+        };
         let (value, value_length) = match json_length(rest) {
             Some(length) => (rest[..length].to_vec(), length),
             None => unquote(&rest[name_length..])?,
@@ -70,6 +73,11 @@ pub fn split(line: &[u8]) -> Result<Vec<Word>> {
         });
         start = end;
     }
+}
+
+/// Whether a command of a script has options, such as `--prefix`.
+pub fn has_options(command: &[u8]) -> bool {
+    matches!(command, b"scan" | b"take")
 }
 
 /// Quotes a text with single quotes, or with double quotes if that is easier to read.
@@ -280,11 +288,13 @@ mod tests {
     }
 
     #[test]
-    fn options_of_a_scan_have_quoted_values() {
-        assert_eq!(
-            texts("scan --prefix='a b' --start=\"c d\""),
-            ["scan", "--prefix=a b", "--start=c d"]
-        );
+    fn options_can_have_quoted_values() {
+        for command in ["scan", "take"] {
+            assert_eq!(
+                texts(&format!("{command} --prefix='a b' --start=\"c d\"")),
+                [command, "--prefix=a b", "--start=c d"]
+            );
+        }
         assert!(split(b"put k --prefix='a b'").is_err());
     }
 

@@ -192,8 +192,7 @@ fn check_value(words: &[Word], text: &[u8]) -> Result<()> {
 /// Converts words to arguments for clap. Only `scan` and `take` have options; in other commands, a word that begins with
 /// a hyphen is a key or a value.
 fn arguments(words: Vec<Word>) -> Vec<OsString> {
-    let has_options =
-        matches!(words[0].text.as_slice(), b"scan" | b"take") || words.iter().any(is_separator);
+    let has_options = words::has_options(&words[0].text) || words.iter().any(is_separator);
     let mut arguments: Vec<OsString> = words
         .into_iter()
         .map(|word| OsString::from_vec(word.text))
@@ -321,6 +320,16 @@ mod tests {
         let add = Command::AddWithTtl("k".into(), -1, Duration::from_secs(60));
         assert!(add.writes());
         assert_eq!(commands("add-with-ttl k -1 1m"), [(1, add)]);
+    }
+
+    #[test]
+    fn options_can_have_quoted_values() {
+        let scan = Command::Scan(ScanOptions::prefix("a b"));
+        let take = Command::Take(ScanOptions::prefix("a b").limit_rows(1));
+        assert_eq!(
+            commands("scan --prefix='a b'\ntake --prefix='a b'"),
+            [(1, scan), (2, take)]
+        );
     }
 
     #[test]
