@@ -13,6 +13,9 @@ use kvorum_types::{
     limits,
 };
 
+/// The size with which a number or a flag counts towards the limit of a request.
+const NUMBER_BYTES: usize = 8;
+
 /// Checks a user key: 1 to [`limits::MAX_KEY_BYTES`] bytes.
 pub fn key(key: &[u8]) -> Result<()> {
     if key.is_empty() {
@@ -150,7 +153,10 @@ pub fn keys(keys: &[Bytes]) -> Result<()> {
             limits::MAX_GET_KEYS
         )));
     }
-    keys.iter().try_for_each(|one| key(one))
+    for key in keys {
+        self::key(key)?;
+    }
+    Ok(())
 }
 
 /// Checks the size of the keys and values read by one `GetMany` call: at most [`limits::MAX_GET_BYTES`].
@@ -181,11 +187,12 @@ pub fn read_at(at_ts: u64, max_staleness_ms: Option<u32>) -> Result<ReadAt> {
     match (timestamp("at_ts", at_ts)?, max_staleness_ms) {
         (Timestamp::ZERO, None) => Ok(ReadAt::Latest),
         (at, None) => Ok(ReadAt::Snapshot(at)),
-        (Timestamp::ZERO, Some(most)) => {
-            staleness(most.into()).map(|max_staleness_ms| ReadAt::Bounded { max_staleness_ms })
+        (Timestamp::ZERO, Some(bound_ms)) => {
+            let max_staleness_ms = staleness(bound_ms.into())?;
+            Ok(ReadAt::Bounded { max_staleness_ms })
         }
-        (at, Some(most)) => Err(Error::invalid(format!(
-            "the read has both at_ts {at} and max_staleness_ms {most}: set only one of them"
+        (at, Some(bound_ms)) => Err(Error::invalid(format!(
+            "the read has both at_ts {at} and max_staleness_ms {bound_ms}: set only one of them"
         ))),
     }
 }
@@ -261,7 +268,7 @@ pub fn header(header: Option<&v1::Header>) -> Result<RequestOptions> {
     };
     let deadline_ms = match u64::from(header.deadline_ms) {
         0 => limits::DEFAULT_DEADLINE_MS,
-        asked => asked.min(limits::MAX_DEADLINE_MS),
+        requested_ms => requested_ms.min(limits::MAX_DEADLINE_MS),
     };
     let id = header.request_id.as_ref().map(request_id).transpose()?;
     Ok(RequestOptions {
@@ -305,35 +312,44 @@ pub fn batch(batch: &v1::BatchRequest) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the expected state of a key is set and valid, and returns its size in bytes. The key is passed
-/// as `of`, for error messages.
-pub fn expect_bytes(of: &[u8], expect: Option<&v1::Expect>) -> Result<usize> {
+/// Checks that the expected state of a key is set and valid, and returns its size in bytes.
+pub fn expect_bytes(key: &[u8], expect: Option<&v1::Expect>) -> Result<usize> {
     use v1::expect::Expect;
     match expect.and_then(|expect| expect.expect.as_ref()) {
         Some(Expect::Value(expected) | Expect::PermanentValue(expected)) => {
-            value(of, expected).map(|()| expected.len())
+            value(key, expected)?;
+            Ok(expected.len())
         }
-        Some(Expect::CommitTs(ts)) => timestamp("expect.commit_ts", *ts).map(|_| 8),
-        Some(Expect::Absent(true) | Expect::Present(true) | Expect::Version(_)) => Ok(8),
+        Some(Expect::CommitTs(ts)) => {
+            timestamp("expect.commit_ts", *ts)?;
+            Ok(NUMBER_BYTES)
+        }
+        Some(Expect::Absent(true) | Expect::Present(true) | Expect::Version(_)) => Ok(NUMBER_BYTES),
         Some(Expect::Absent(false) | Expect::Present(false)) => Err(Error::invalid(format!(
             "the condition on key {} is `absent: false` or `present: false`: use `present: true` or \
              `absent: true` instead",
-            convert::printable(of)
+            convert::printable(key)
         ))),
         None => Err(Error::invalid(format!(
             "the condition on key {} has no expectation: set one of absent, present, version, commit_ts, \
              value",
-            convert::printable(of)
+            convert::printable(key)
         ))),
     }
+}
+
+/// Checks a key, and returns its size in bytes.
+fn key_bytes(key: &[u8]) -> Result<usize> {
+    self::key(key)?;
+    Ok(key.len())
 }
 
 fn step_bytes(step: &v1::Step) -> Result<usize> {
     use v1::step::Step;
     match &step.step {
         Some(Step::Put(put)) => entry(&put.key, &put.value),
-        Some(Step::Delete(of) | Step::Get(of)) => key(of).map(|()| of.len()),
-        Some(Step::Add(add)) => key(&add.key).map(|()| add.key.len() + 8),
+        Some(Step::Delete(key) | Step::Get(key)) => key_bytes(key),
+        Some(Step::Add(add)) => Ok(key_bytes(&add.key)? + NUMBER_BYTES),
         None => Err(Error::invalid(
             "a step of the batch is empty: set one of put, delete, add, get",
         )),
@@ -372,9 +388,9 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
 
     let mut seen = HashSet::with_capacity(commit.writes.len());
     for write in &commit.writes {
-        let (of, write_bytes) = write_bytes(write)?;
-        check_unique(&mut seen, of, "written")?;
-        bytes += write_bytes;
+        let (key, size_bytes) = write_bytes(write)?;
+        check_unique(&mut seen, key, "written")?;
+        bytes += size_bytes;
     }
 
     // Each condition uses up a written key, so a second condition on this key fails too.
@@ -514,13 +530,13 @@ fn write_bytes(write: &v1::Write) -> Result<(&Bytes, usize)> {
     use v1::write::Write;
     match &write.write {
         Some(Write::Put(put)) => Ok((&put.key, entry(&put.key, &put.value)?)),
-        Some(Write::Delete(of)) => key(of).map(|()| (of, of.len())),
+        Some(Write::Delete(key)) => Ok((key, key_bytes(key)?)),
         Some(Write::LeasedPut(put)) => {
             let size_bytes = entry(&put.key, &put.value)?;
             crate::lease::check_id(put.lease)?;
             Ok((&put.key, size_bytes))
         }
-        Some(Write::Add(add)) => key(&add.key).map(|()| (&add.key, add.key.len() + 8)),
+        Some(Write::Add(add)) => Ok((&add.key, key_bytes(&add.key)? + NUMBER_BYTES)),
         None => Err(Error::invalid(
             "a write of the transaction is empty: set one of put, delete, add",
         )),

@@ -62,12 +62,12 @@ impl ConnectionState {
                 self.refresh_map(Some(target));
             }
 
-            sleep(if expects_election {
+            let pause = if expects_election {
                 CHECK_INTERVAL
             } else {
                 10 * CHECK_INTERVAL
-            })
-            .await;
+            };
+            sleep(pause).await;
         }
     }
 }

@@ -450,10 +450,12 @@ impl ConnectionState {
 
     pub(crate) fn header(&self, id: Option<RequestId>, left: Duration) -> v1::Header {
         // Give the node a slightly earlier deadline, so that its reply arrives in time.
-        let served = left - (left / 20).min(Duration::from_millis(100));
+        let node_time = left - (left / 20).min(Duration::from_millis(100));
         v1::Header {
             cluster_id: self.map.cluster_id(),
-            deadline_ms: u32::try_from(served.as_millis()).unwrap_or(u32::MAX).max(1),
+            deadline_ms: u32::try_from(node_time.as_millis())
+                .unwrap_or(u32::MAX)
+                .max(1),
             request_id: id.map(convert::request_id_to_proto),
             trace_parent: kvorum_protocol::trace::current().unwrap_or_default(),
             on_behalf_of: String::new(),

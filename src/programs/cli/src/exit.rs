@@ -59,15 +59,11 @@ impl CliError {
 
 pub fn to_json(error: &Error) -> Value {
     let conflict = error.conflict.as_ref().map(|conflict| {
-        json!({ "reason": conflict.reason.name() })
-            .and(
-                conflict
-                    .key
-                    .as_ref()
-                    .map(|key| crate::objects::key(key, false))
-                    .unwrap_or_default(),
-            )
-            .with_some("ts", conflict.ts.map(|ts| ts.0))
+        let mut object = json!({ "reason": conflict.reason.name() });
+        if let Some(key) = &conflict.key {
+            object = object.with_key("key", key, false);
+        }
+        object.with_some("ts", conflict.ts.map(|ts| ts.0))
     });
     let duplicate = error.duplicate.as_ref().map(|duplicate| {
         json!({ "index": duplicate.index }).with_some(

@@ -94,6 +94,7 @@ pub struct CachedReport {
     pub report: Option<Arc<ShardsReport>>,
     /// Why the last refresh has failed.
     pub error: Option<Error>,
+    /// When the last refresh has ended.
     checked: Option<Instant>,
 }
 
@@ -104,8 +105,8 @@ impl CachedReport {
             Some(report) if self.error.is_none() => report.placement.shards.len() as u32,
             _ => 0,
         };
-        self.checked
-            .is_none_or(|time| time.elapsed() >= REPORT_MAX_AGE.max(age_per_shard * shards))
+        let max_age = REPORT_MAX_AGE.max(age_per_shard * shards);
+        self.checked.is_none_or(|time| time.elapsed() >= max_age)
     }
 }
 

@@ -43,9 +43,9 @@ impl FakeState {
         let outcome = match self.abort_reason(id.seen_ts, part) {
             Some(reason) => TxnOutcome::Aborted { reason },
             None => {
-                part.writes
-                    .iter()
-                    .for_each(|write| self.apply_write(ts, write));
+                for write in &part.writes {
+                    self.apply_write(ts, write);
+                }
                 self.effects += 1;
                 TxnOutcome::Committed { commit_ts: ts }
             }
@@ -74,17 +74,16 @@ impl FakeState {
             }
         }
 
-        part.writes.iter().find_map(|write| match write {
-            TxnWrite::Add { key, .. } => {
-                let held = self.read(key, Timestamp::MAX)?;
-                let is_counter =
-                    std::str::from_utf8(&held.value).is_ok_and(|text| text.parse::<i64>().is_ok());
-                (!is_counter).then(|| {
-                    AbortReason::Counter(Box::new(Refusal::NotACounter { key: key.clone() }))
-                })
+        for write in &part.writes {
+            if let TxnWrite::Add { key, .. } = write
+                && let Some(record) = self.read(key, Timestamp::MAX)
+                && !std::str::from_utf8(&record.value).is_ok_and(|text| text.parse::<i64>().is_ok())
+            {
+                let refusal = Refusal::NotACounter { key: key.clone() };
+                return Some(AbortReason::Counter(Box::new(refusal)));
             }
-            _ => None,
-        })
+        }
+        None
     }
 
     fn apply_write(&mut self, ts: Timestamp, write: &TxnWrite) {

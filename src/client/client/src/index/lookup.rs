@@ -27,9 +27,8 @@ impl Client {
     ///   index, or has more than 64 KiB as JSON.
     /// - `Unavailable` if the index is still being built, or if no node replies before the deadline.
     pub async fn lookup(&self, index: &str, value: impl Serialize) -> Result<Option<Row>> {
-        Ok(stored_row(
-            self.connection.lookup(index, request(value)?).await?,
-        ))
+        let result = self.connection.lookup(index, request(value)?).await?;
+        Ok(stored_row(result))
     }
 }
 
@@ -45,9 +44,9 @@ pub(crate) fn request(value: impl Serialize) -> Result<v1::UniqueLookup> {
     })
 }
 
-pub(crate) fn stored_row(found: v1::UniqueLookupResult) -> Option<Row> {
+pub(crate) fn stored_row(result: v1::UniqueLookupResult) -> Option<Row> {
     Some(Row {
-        record: convert::record_from_proto(found.record?),
-        key: found.key,
+        record: convert::record_from_proto(result.record?),
+        key: result.key,
     })
 }

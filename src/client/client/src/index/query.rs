@@ -159,10 +159,9 @@ impl IndexQuery {
 
     /// Adds conditions that all results must meet.
     pub fn filter(mut self, filter: impl Into<Filter>) -> Self {
-        match Filter(Ok(std::mem::take(&mut self.request.filter)))
-            .and(filter)
-            .0
-        {
+        let earlier = Filter(Ok(std::mem::take(&mut self.request.filter)));
+        let Filter(combined) = earlier.and(filter);
+        match combined {
             Ok(text) => self.request.filter = text,
             Err(error) => self.validity = Err(error),
         }
@@ -379,11 +378,11 @@ impl IndexQuery {
                 ));
             }
 
-            Ok((
-                convert(warning, page.items),
-                page.next
-                    .map(|next| query.page_token(next).at_least(Timestamp::ZERO)),
-            ))
+            let items = convert(warning, page.items);
+            let next_query = page
+                .next
+                .map(|next| query.page_token(next).at_least(Timestamp::ZERO));
+            Ok((items, next_query))
         })
     }
 }

@@ -100,7 +100,7 @@ impl Client {
             };
 
             options.start = key_after(&last.key);
-            // Keep the keys that were created after the call began.
+            // Don't delete keys that were created after the call began.
             let keys: Vec<Bytes> = rows
                 .into_iter()
                 .filter(|row: &Row| row.record.create_ts <= began)

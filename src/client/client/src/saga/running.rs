@@ -28,6 +28,7 @@ struct Attempt {
 }
 
 impl Attempt {
+    /// Whether `task` must wait until this attempt has ended.
     fn precedes(&self, task: &SagaTask) -> bool {
         // Attempts at the same task are idempotent, so they may overlap.
         if self.kind == task.kind {
@@ -37,9 +38,11 @@ impl Attempt {
         let may_be_undone =
             self.kind == TaskKind::Action.name() && task.kind == TaskKind::Compensation.name();
         match self.saga_id.strip_prefix(&task.saga_id) {
+            // The same saga.
             Some("") => {
                 self.fencing_token < task.fencing_token && (self.step == task.step || may_be_undone)
             }
+            // The id of a child saga begins with that of its parent.
             Some(suffix) => suffix.starts_with(CHILD_ID_SEPARATOR) && may_be_undone,
             None => false,
         }

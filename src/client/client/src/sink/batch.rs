@@ -19,7 +19,9 @@ pub struct SinkBatch<'a> {
     pub(super) sink: &'a SinkInfo,
     pub(super) dead_letters: Option<&'a DeadLetters>,
     pub(super) before_images: bool,
+    /// The checkpoint that the target must have before this batch.
     pub(super) expected: Option<&'a [u8]>,
+    /// The checkpoint after this batch.
     pub(super) next: &'a Checkpoint,
     pub(crate) deliveries: &'a [Delivery],
     pub(super) reader: Reader,

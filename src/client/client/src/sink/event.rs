@@ -71,12 +71,8 @@ impl SinkEvent {
     /// Returns an id for deduplication, such as `orders-243270112301057-c0`. It is the same in every attempt and process.
     /// The rows of a rebuild have new ids.
     pub fn id(&self) -> String {
-        format!(
-            "{}-{}-{}{}",
-            self.sink,
-            self.ts.0,
-            if self.snapshot { 'r' } else { 'c' },
-            self.index
-        )
+        // The letters stand for a row and a change.
+        let kind = if self.snapshot { 'r' } else { 'c' };
+        format!("{}-{}-{kind}{}", self.sink, self.ts.0, self.index)
     }
 }

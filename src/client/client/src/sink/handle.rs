@@ -22,6 +22,7 @@ pub struct SinkHandle {
     name: String,
     shared: Arc<Mutex<SinkStatus>>,
     watermark: watch::Receiver<Timestamp>,
+    /// The highest timestamp for which a caller has waited.
     requested: watch::Sender<Timestamp>,
     registration: Option<Arc<Registration>>,
     task: AbortOnDropHandle<()>,

@@ -1,8 +1,11 @@
 //! The named consumer of a sink. It selects the active process with a lease, and stores the status for operators.
 //!
+//! The other processes that run the same sink are *standbys*. The active one renews its lease by sending *reports*.
+//!
 //! For a target with transactions, the lease only keeps processes from interrupting each other: the checkpoint
-//! protects the data. For an untracked target, the consumer also stores the checkpoint, and the lease keeps the events in
-//! order. A rebuild takes the lease at once, but sends nothing to such a target before the replaced lease has expired.
+//! protects the data. An *untracked* target can't store a checkpoint. The consumer then stores it, and the lease keeps the
+//! events in order. A rebuild takes the lease at once, but sends nothing to such a target before the replaced lease has
+//! expired.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,6 +33,7 @@ pub(super) struct Registration {
     name: String,
     target: String,
     lease: Duration,
+    /// A random id of this process.
     process: u64,
     status: Arc<Mutex<SinkStatus>>,
     record: Mutex<OwnRecord>,
@@ -145,13 +149,19 @@ impl Registration {
             if sent >= expiry {
                 return Ok(());
             }
-            match timeout_at(expiry, self.report(None)).await {
-                Ok(Ok(())) if Instant::now() < sent + self.lease => expiry = sent + self.lease,
-                Ok(Err(error)) if is_transient(&error) => {
+            let Ok(result) = timeout_at(expiry, self.report(None)).await else {
+                return Ok(());
+            };
+            match result {
+                Ok(()) if Instant::now() < sent + self.lease => expiry = sent + self.lease,
+                // The reply came so late that even the renewed lease has expired.
+                Ok(()) => return Ok(()),
+                Err(error) if is_transient(&error) => {
                     tracing::debug!(%error, "can't renew the lease; retrying")
                 }
-                Ok(Err(error)) if error.kind != ErrorKind::Denied => return Err(error),
-                _ => return Ok(()),
+                // Another process has taken over.
+                Err(error) if error.kind == ErrorKind::Denied => return Ok(()),
+                Err(error) => return Err(error),
             }
         }
     }

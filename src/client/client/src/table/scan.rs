@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 use futures::stream::{self, BoxStream, Stream, StreamExt};
 use serde::de::DeserializeOwned;
 
-use super::schema::{Table, decode};
+use super::schema::Table;
 use crate::{Row, ScanOptions};
 use kvorum_types::tuple::TupleKey;
 use kvorum_types::{Error, Result};
@@ -59,14 +59,11 @@ impl<K: TupleKey, V: DeserializeOwned> Stream for TableScan<K, V> {
     type Item = Result<(K, V)>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let row = ready!(self.rows.poll_next_unpin(cx));
-        Poll::Ready(row.map(|row| {
-            row.and_then(|row| {
-                Ok((
-                    self.table.decode_key(&row.key)?,
-                    decode(&row.key, &row.record)?,
-                ))
-            })
-        }))
+        let decoded = match ready!(self.rows.poll_next_unpin(cx)) {
+            Some(Ok(row)) => Some(self.table.decode_row(&row)),
+            Some(Err(error)) => Some(Err(error)),
+            None => None,
+        };
+        Poll::Ready(decoded)
     }
 }

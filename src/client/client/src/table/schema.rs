@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::ScanOptions;
+use crate::{Row, ScanOptions};
 use kvorum_types::tuple::{self, AsKey, PrefixOf, TupleKey};
 use kvorum_types::{Error, KeyRange, Record, Result, key_after, printable};
 
@@ -96,6 +96,16 @@ impl<K: TupleKey, V> Table<K, V> {
                     std::any::type_name::<K>()
                 ))
             })
+    }
+
+    /// Decodes the key and the value of a row.
+    pub(super) fn decode_row(&self, row: &Row) -> Result<(K, V)>
+    where
+        V: DeserializeOwned,
+    {
+        let key = self.decode_key(&row.key)?;
+        let value = decode(&row.key, &row.record)?;
+        Ok((key, value))
     }
 
     /// Selects all rows.

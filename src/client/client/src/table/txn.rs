@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 
 use super::client::TypedRecord;
 use super::scan::TableScan;
-use super::schema::{Table, decode, decode_found, encode};
+use super::schema::{Table, decode_found, encode};
 use super::update::{self, UpdatedValue};
 use crate::{Expiry, LeaseId, ScanOptions, Txn};
 use kvorum_types::Result;
@@ -48,10 +48,7 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
         let Some(row) = self.txn.lookup(index, value).await? else {
             return Ok(None);
         };
-        Ok(Some((
-            self.table.decode_key(&row.key)?,
-            decode(&row.key, &row.record)?,
-        )))
+        self.table.decode_row(&row).map(Some)
     }
 
     /// Reads a value with its version, like [`Txn::get`].
@@ -99,14 +96,7 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
                 ..options
             })
             .await?;
-        rows.iter()
-            .map(|row| {
-                Ok((
-                    self.table.decode_key(&row.key)?,
-                    decode(&row.key, &row.record)?,
-                ))
-            })
-            .collect()
+        rows.iter().map(|row| self.table.decode_row(row)).collect()
     }
 
     /// Counts the selected rows. This reads their keys, and conflicts like a scan.
@@ -172,7 +162,7 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
         self.for_each_key(options, |key| self.txn.delete(key)).await
     }
 
-    /// Returns the number of keys.
+    /// Calls `visit` for each selected key, and returns the number of keys.
     async fn for_each_key(
         &self,
         options: ScanOptions,

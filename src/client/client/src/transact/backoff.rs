@@ -69,6 +69,8 @@ impl ConflictBackoff {
         let base = attempt_ms.clamp(MIN_BASE_MS, MAX_BASE_MS);
         let ceiling = Backoff::from_millis(base, (base * MAX_FACTOR).min(MAX_CEILING_MS))
             .ceiling(self.doublings);
+
+        // Raise the limit for the next wait.
         let key = error
             .conflict
             .as_ref()
@@ -76,6 +78,7 @@ impl ConflictBackoff {
         let same_key = key.is_some() && key == self.last_key;
         self.doublings += if same_key { 2 } else { 1 };
         self.last_key = key;
+
         let ceiling = match self.priority {
             Priority::Low => ceiling * PRIORITY_FACTOR,
             Priority::Normal => ceiling,

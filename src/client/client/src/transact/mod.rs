@@ -81,6 +81,7 @@ struct TxnRetryState {
     /// The start of the current attempt.
     began: Instant,
     backoff: ConflictBackoff,
+    /// The error of the previous attempt.
     last: Option<Error>,
 }
 
@@ -381,10 +382,10 @@ impl TransactionBuilder {
     }
 
     fn name(&self) -> String {
-        self.label.as_ref().map_or_else(
-            || "the transaction".into(),
-            |label| format!("the transaction {label:?}"),
-        )
+        match &self.label {
+            Some(label) => format!("the transaction {label:?}"),
+            None => "the transaction".to_owned(),
+        }
     }
 
     /// Adds the transaction's label to an error, if the transaction has a label.

@@ -141,11 +141,13 @@ fn moved_to_proto(moved: &Moved) -> v1::Moved {
 /// Converts the routing information of an error. Omits the leader if its id or address is missing, and the
 /// shard if its descriptor is invalid.
 fn moved_from_proto(moved: v1::Moved) -> Moved {
-    let leader =
-        (moved.leader_node != 0 && !moved.leader_grpc_addr.is_empty()).then_some(LeaderHint {
+    let mut leader = None;
+    if moved.leader_node != 0 && !moved.leader_grpc_addr.is_empty() {
+        leader = Some(LeaderHint {
             node: NodeId(moved.leader_node),
             grpc_addr: moved.leader_grpc_addr,
         });
+    }
     Moved {
         shard: moved
             .shard
@@ -198,12 +200,12 @@ fn conflict_to_proto(conflict: &Conflict, duplicate: Option<&DuplicateValue>) ->
 }
 
 fn duplicate_from_proto(conflict: &v1::Conflict) -> Option<DuplicateValue> {
-    let v1::Conflict {
-        index, value_json, ..
-    } = conflict;
-    (!index.is_empty()).then(|| DuplicateValue {
-        index: index.clone(),
-        value: value_json.parse().ok(),
+    if conflict.index.is_empty() {
+        return None;
+    }
+    Some(DuplicateValue {
+        index: conflict.index.clone(),
+        value: conflict.value_json.parse().ok(),
         message_without_key: None,
     })
 }
@@ -283,18 +285,18 @@ pub fn error_to_status(error: &Error) -> Status {
     }
 
     // The status already contains the message, so the metadata omits it.
-    let mut whole = error_to_proto(error);
-    whole.message = String::new();
-    if whole.encoded_len() > MAX_METADATA_BYTES {
+    let mut details = error_to_proto(error);
+    details.message = String::new();
+    if details.encoded_len() > MAX_METADATA_BYTES {
         // The metadata is too large. Omit the routing information and the key, but keep `is_final`: callers
         // need it to decide whether to retry.
-        whole.moved = None;
-        if let Some(conflict) = &mut whole.conflict {
+        details.moved = None;
+        if let Some(conflict) = &mut details.conflict {
             conflict.key = Bytes::new();
         }
     }
 
-    let encoded = whole.encode_to_vec();
+    let encoded = details.encode_to_vec();
     if encoded.len() <= MAX_METADATA_BYTES {
         metadata.insert_bin(ERROR_BIN_METADATA, MetadataValue::from_bytes(&encoded));
     }
@@ -304,22 +306,22 @@ pub fn error_to_status(error: &Error) -> Status {
 /// Converts a gRPC status to an error. If the metadata contains no kvorum error, the status code determines
 /// the kind. The kind is `Undetermined` for all codes that leave open whether the request took effect.
 pub fn error_from_status(status: &Status) -> Error {
-    let whole = status
+    let details = status
         .metadata()
         .get_bin(ERROR_BIN_METADATA)
         .and_then(|value| value.to_bytes().ok())
         .and_then(|bytes| v1::Error::decode(bytes).ok());
-    if let Some(mut whole) = whole {
-        whole.message = status.message().to_owned();
-        return error_from_proto(whole);
+    if let Some(mut details) = details {
+        details.message = status.message().to_owned();
+        return error_from_proto(details);
     }
 
-    let named = status
+    let named_kind = status
         .metadata()
         .get(ERROR_METADATA)
         .and_then(|name| name.to_str().ok())
         .and_then(ErrorKind::from_name);
-    let kind = named.unwrap_or(match status.code() {
+    let kind = named_kind.unwrap_or(match status.code() {
         Code::Aborted => ErrorKind::Conflict,
         Code::Unavailable | Code::ResourceExhausted => ErrorKind::Unavailable,
         Code::InvalidArgument | Code::Unimplemented | Code::NotFound => ErrorKind::Invalid,

@@ -290,6 +290,7 @@ pub fn outcome_from_reply(reply: Reply) -> Result<Outcome> {
 
 fn compare_and_swap_outcome(swap: v1::CompareAndSwapReply) -> Outcome {
     let commit_ts = Timestamp(swap.commit_ts);
+    // After a swap, the version is 0 if the key was deleted.
     match (swap.swapped, swap.version) {
         (false, _) => Outcome::NotMatched {
             commit_ts,

@@ -9,11 +9,9 @@ const MESSAGE_BYTES: usize = 1_024;
 /// The maximum size of [`Failure::kind`] in bytes.
 const KIND_BYTES: usize = 64;
 
-fn truncate(mut text: String, bytes: usize) -> String {
-    let boundary = (0..=bytes.min(text.len()))
-        .rev()
-        .find(|at| text.is_char_boundary(*at));
-    text.truncate(boundary.unwrap_or(0));
+fn truncate(mut text: String, max_bytes: usize) -> String {
+    let end = text.floor_char_boundary(max_bytes);
+    text.truncate(end);
     text
 }
 

@@ -91,11 +91,8 @@ impl Connection {
             header: None,
             what: Some(what),
         });
-        Ok(expect_reply!(
-            self.send(mode, Destination::System, &request).await?,
-            Reply::Consumer
-        )?
-        .consumers)
+        let reply = self.send(mode, Destination::System, &request).await?;
+        Ok(expect_reply!(reply, Reply::Consumer)?.consumers)
     }
 
     /// Returns the approximate number of changes after a timestamp in all shards that contain keys in
@@ -107,14 +104,16 @@ impl Connection {
         // A shard always counts all of its changes. So ask it only once, even if it contains several ranges.
         let mut counted = HashSet::new();
         for range in ranges.iter().flat_map(|range| router.split_by_shard(range)) {
-            let shard = router.shard_of(&range.start).map(|(shard, _)| shard);
-            if shard.is_none_or(|shard| counted.insert(shard)) {
-                let request = v1::ChangesPageRequest {
-                    count_only: true,
-                    ..changes_request(range, after)
-                };
-                entries += self.changes_page(request).await?.behind;
+            if let Some((shard, _)) = router.shard_of(&range.start)
+                && !counted.insert(shard)
+            {
+                continue;
             }
+            let request = v1::ChangesPageRequest {
+                count_only: true,
+                ..changes_request(range, after)
+            };
+            entries += self.changes_page(request).await?.behind;
         }
         Ok(entries)
     }

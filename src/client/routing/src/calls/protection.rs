@@ -1,5 +1,8 @@
 //! The owner's side of a protected timestamp. `kvorum_changelog::protection` has the rules.
 //!
+//! A *protection* keeps garbage collection from deleting the history after a timestamp. Its *owner* is long-running work,
+//! such as a sink, that reads a snapshot and then the changes after it.
+//!
 //! ```text
 //! begin -> choose a timestamp -> hold, while reading the snapshot -> follow, while catching up -> released
 //! ```
@@ -58,6 +61,7 @@ impl Connection {
     }
 }
 
+/// What a handle knows about its protection. This saves requests.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum KnownState {
     Unknown,
@@ -96,9 +100,15 @@ impl HistoryProtection {
     /// Keeps the history from `ts` on. Call this after each step of the work: it rarely sends a request. It never
     /// moves the protection back, because stalled work could then release that of its successor.
     pub async fn hold(&mut self, ts: Timestamp) -> Result<()> {
-        if self.is_fresh() || self.advance(ts, None).await?.is_some() {
+        if self.is_fresh() {
             return Ok(());
         }
+        let exists = self.advance(ts, None).await?.is_some();
+        if exists {
+            return Ok(());
+        }
+
+        // The protection doesn't exist, so create it.
         self.known = KnownState::Unknown;
         self.connection
             .protection_request(self.request(Action::Protect, ts, self.ttl))
@@ -153,9 +163,9 @@ impl HistoryProtection {
             return Ok(false);
         }
         let request = self.request(Action::Release, through, Duration::ZERO);
-        let found = self.connection.protection_request(request).await?;
+        let existing = self.connection.protection_request(request).await?;
         self.known = KnownState::Absent;
-        Ok(!found.is_empty())
+        Ok(!existing.is_empty())
     }
 
     /// Makes the next call ask the cluster, because another process may have continued the work in the meantime.

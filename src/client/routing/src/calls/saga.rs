@@ -24,7 +24,8 @@ use kvorum_types::{Error, ErrorKind, Result};
 
 /// The maximum time that one request waits for the end of a saga.
 const MAX_WAIT: Duration = Duration::from_secs(30);
-/// A start is recognised only while its saga exists. The other half of that time is a margin for delays and clocks.
+/// How long the start of a saga is retried. A retry is recognized only while the saga exists, which is at least
+/// `MIN_LIFETIME_MS`. Half of that time is left as a margin for delays and clock errors.
 const START_RETRY_WINDOW: Duration = Duration::from_millis(MIN_LIFETIME_MS / 2);
 
 impl Connection {
@@ -105,12 +106,12 @@ impl Connection {
         while saga.closed_unix_ms == 0
             && let Some(wait) = poll_deadline.next_wait(Instant::now(), MAX_WAIT)
         {
-            let ask = v1::SagaWait {
+            let request = v1::SagaWait {
                 id: id.to_owned(),
                 wait_ms: wait.as_millis() as u64,
             };
-            saga = match client.saga_request(id, RequestKind::Wait(ask)).await {
-                Ok(answer) => expect_reply!(answer, ReplyKind::View)?,
+            saga = match client.saga_request(id, RequestKind::Wait(request)).await {
+                Ok(reply) => expect_reply!(reply, ReplyKind::View)?,
                 // Each request is retried until the deadline, so there is no time left for another request.
                 Err(error) if error.kind == ErrorKind::Unavailable => break,
                 Err(error) => return Err(error),
@@ -180,11 +181,9 @@ impl Connection {
 
     /// Deletes a schedule. Running sagas are not affected. Returns whether the schedule existed.
     pub async fn drop_saga_schedule(&self, name: &str) -> Result<bool> {
-        Ok(schedules(
-            self.saga_request(name, RequestKind::DropSchedule(name.to_owned()))
-                .await?,
-        )?
-        .existed)
+        let request = RequestKind::DropSchedule(name.to_owned());
+        let reply = self.saga_request(name, request).await?;
+        Ok(schedules(reply)?.existed)
     }
 
     /// Starts a run of a schedule. A request without an id gets a new id, so that retries don't start two
@@ -192,11 +191,9 @@ impl Connection {
     pub async fn trigger_schedule(&self, mut trigger: v1::SagaTrigger) -> Result<()> {
         ensure_id(&mut trigger.request_id);
         let name = trigger.name.clone();
-        schedules(
-            self.saga_request(&name, RequestKind::TriggerSchedule(trigger))
-                .await?,
-        )
-        .map(drop)
+        let request = RequestKind::TriggerSchedule(trigger);
+        let reply = self.saga_request(&name, request).await?;
+        schedules(reply).map(drop)
     }
 
     /// Controls a saga. A request without an id gets a new id, so that retries don't repeat the action.

@@ -117,11 +117,8 @@ impl TokenSource {
             Some(Credentials::Password { user, password }) => (user.clone(), password.clone()),
         };
         let sent = Instant::now();
-        if let Some(token) = self
-            .current
-            .lock()
-            .as_ref()
-            .filter(|token| token.renew_at > Some(sent))
+        if let Some(token) = &*self.current.lock()
+            && token.renew_at.is_some_and(|renew_at| renew_at > sent)
         {
             return Ok(token.clone());
         }

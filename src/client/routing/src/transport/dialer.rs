@@ -127,6 +127,7 @@ impl GrpcDialer {
         Ok((channel, token))
     }
 
+    /// Asks a node for its status, directly or through a relay. Also returns the address that has worked.
     async fn find(&self, to: &NodeAddress) -> Result<(String, v1::GetStatusReply)> {
         let (addr, status) = self
             .routes
@@ -177,11 +178,10 @@ impl GrpcDialer {
         token: BearerToken,
     ) -> BoxFuture<'_, Result<v1::GetStatusReply>> {
         async {
-            self.message(
-                cluster(channel, token)
-                    .get_status(v1::GetStatusRequest {})
-                    .await,
-            )
+            let reply = cluster(channel, token)
+                .get_status(v1::GetStatusRequest {})
+                .await;
+            self.message(reply)
         }
         .boxed()
     }

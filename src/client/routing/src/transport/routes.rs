@@ -63,6 +63,7 @@ impl NodeRoutes {
         to: &NodeAddress,
         call: NodeCall<'_, 'a, T>,
     ) -> Result<(String, T)> {
+        // An attempt that returns `Err` lets the other one continue. `Ok(Err(_))` is a final error.
         let mut attempts: Vec<BoxFuture<'_, _>> = vec![Box::pin(async {
             match self.call_at(&to.addr, to, call).await {
                 // The node would refuse a relayed call, too.
@@ -70,6 +71,7 @@ impl NodeRoutes {
                 result => result.map(|value| Ok((to.addr.to_string(), value))),
             }
         })];
+
         let relay = self
             .relays
             .lock()

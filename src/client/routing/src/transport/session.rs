@@ -9,6 +9,9 @@
 //! When a stream breaks, calls that were sent but got no reply have an unknown outcome. Calls that are still
 //! in the queue were certainly not sent. The next connection attempt is made after a pause, which doubles
 //! with every failure. Until then, calls fail immediately.
+//!
+//! If a node can't be reached at its own address, another node *relays* the session (see `routes`). The link then keeps
+//! trying to replace this session with a direct one.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -178,7 +181,7 @@ impl SessionCore {
             match &result {
                 // The stream has already broken. Its `ReplyReader` does not call `back_off`, because the
                 // phase is not `Connected` yet.
-                Ok(session) if session.calls.replies_by_call.lock().is_none() => {
+                Ok(session) if session.calls.is_broken() => {
                     state.back_off(&Error::unavailable("the stream broke immediately"));
                 }
                 Ok(session) => state.phase = SessionPhase::Connected(Arc::clone(session)),
@@ -233,7 +236,7 @@ impl SessionCore {
             let mut state = core.state.lock();
             if let Ok(Ok(direct)) = opened
                 && !direct.is_relayed
-                && direct.calls.replies_by_call.lock().is_some()
+                && !direct.calls.is_broken()
             {
                 state.phase = SessionPhase::Connected(direct);
                 return;
@@ -427,10 +430,11 @@ struct CancelOnDrop<'a> {
 
 impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
-        if !self.has_result
-            && !self.send_or_cancel.acquire()
-            && let Some(senders) = self.calls.replies_by_call.lock().as_mut()
-        {
+        if self.has_result {
+            return;
+        }
+        let was_sent = !self.send_or_cancel.acquire();
+        if was_sent && let Some(senders) = self.calls.replies_by_call.lock().as_mut() {
             senders.remove(&self.call);
         }
     }
@@ -470,6 +474,11 @@ impl SentCalls {
         }
     }
 
+    fn is_broken(&self) -> bool {
+        self.replies_by_call.lock().is_none()
+    }
+
+    /// Wraps the stream of replies, so that each received frame updates `received_at`.
     fn observe(self: Arc<Self>, replies: Body) -> Body {
         Body::new(replies.map_frame(move |frame| {
             *self.received_at.lock() = Some(Instant::now());

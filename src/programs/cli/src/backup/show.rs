@@ -57,15 +57,15 @@ pub fn progress_bars() -> impl Fn(&'static str, u64, Option<u64>) {
 
 /// Returns a line for each time that can't be restored. Each begins with a line break.
 pub fn gap_lines(entries: &[BackupEntry]) -> String {
-    let gaps = kvorum_backup_tool::gaps(entries).into_iter();
-    gaps.map(|gap| {
-        format!(
+    let mut lines = String::new();
+    for gap in kvorum_backup_tool::gaps(entries) {
+        lines += &format!(
             "\ngap: the time between {} and {} can't be restored",
             time(gap.after),
             time(gap.before)
-        )
-    })
-    .collect()
+        );
+    }
+    lines
 }
 
 pub fn gap_objects(entries: &[BackupEntry]) -> Value {
@@ -125,14 +125,17 @@ pub fn list(context: &CliContext, entries: &[BackupEntry]) -> Result<(), CliErro
 
         let first = or_dash(from.map(time));
         let size = or_dash(size_bytes.map(output::mebibytes));
-        let described = error.map_or(state.to_owned(), |error| format!("{state}: {error}"));
+        let state_text = match error {
+            Some(error) => format!("{state}: {error}"),
+            None => state.to_owned(),
+        };
         table.add_row(cells![
             entry.id,
             first,
             time(entry.ts),
             or_dash(rows),
             size,
-            described
+            state_text
         ]);
         objects.push(json!({
             "id": entry.id, "kind": entry.kind.name(), "state": state, "error": error, "after_ts": from.map(|ts| ts.0),

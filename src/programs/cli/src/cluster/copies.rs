@@ -16,11 +16,8 @@ pub fn of_shard(placement: &GetPlacementReply, shard: u64) -> Vec<&ShardCopy> {
 
 pub fn text(copy: &ShardCopy) -> String {
     let mut text = format!("copy to node {}: {}", copy.to_node, copy.phase);
-    if let Some(percent) = copy
-        .copied_bytes
-        .saturating_mul(100)
-        .checked_div(copy.total_bytes)
-    {
+    let scaled_bytes = copy.copied_bytes.saturating_mul(100);
+    if let Some(percent) = scaled_bytes.checked_div(copy.total_bytes) {
         text += &format!(", {percent} % of {}", output::mebibytes(copy.total_bytes));
     }
     if let Some(ms) = copy.remaining_ms {

@@ -72,7 +72,7 @@ pub fn sample_keys(file: PathBuf) -> Result<Vec<Bytes>> {
 
     let mut keys: Vec<Bytes> = Vec::new();
     let mut keep_every = 1;
-    for (at, next) in RecordReader::open(&source, false)?.enumerate() {
+    for (position, next) in RecordReader::open(&source, false)?.enumerate() {
         let record = next?.map_err(|bad| {
             Error::invalid(format!(
                 "line {} of {}: {}",
@@ -81,7 +81,7 @@ pub fn sample_keys(file: PathBuf) -> Result<Vec<Bytes>> {
                 bad.reason
             ))
         })?;
-        if at % keep_every == 0 {
+        if position % keep_every == 0 {
             keys.push(record.key);
         }
 

@@ -47,21 +47,21 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let key = input::key(&args.key, context.hex)?;
     let at = args.reads.read_at(args.at)?;
     let client = args.reads.client(context).await?;
-    let got = client.get_explained(key.clone(), at).await?;
+    let result = client.get_explained(key.clone(), at).await?;
     if args.explain && context.output == OutputFormat::Text {
-        explain(&got);
+        explain(&result);
     }
-    match (context.output, &got.record) {
+    match (context.output, &result.record) {
         (OutputFormat::Json, None) => print_line("null")?,
         (OutputFormat::Json, Some(record)) => {
             let row = objects::row(&key, record, false, context.hex);
-            print_line(row.with_some("served", args.explain.then(|| explain_json(&got))))?;
+            print_line(row.with_some("served", args.explain.then(|| explain_json(&result))))?;
         }
         (_, None) => output::note(format!("key not found: {}", output::key(&key, context.hex))),
         (_, Some(record)) if context.hex => print_line(hex::encode(&record.value))?,
         (_, Some(record)) => print_raw(&record.value)?,
     }
-    Ok(if got.record.is_some() {
+    Ok(if result.record.is_some() {
         Exit::Success
     } else {
         Exit::Negative
@@ -69,11 +69,11 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
 }
 
 /// Prints how the read was served, on standard error.
-fn explain(got: &ReadResult) {
-    for step in &got.route {
+fn explain(result: &ReadResult) {
+    for step in &result.route {
         output::note(step);
     }
-    if let Some(served) = &got.read_info {
+    if let Some(served) = &result.read_info {
         let how = if served.asked_leader {
             ", after fetching the read index from the leader"
         } else {
@@ -90,9 +90,9 @@ fn explain(got: &ReadResult) {
     }
 }
 
-fn explain_json(got: &ReadResult) -> Value {
-    let object = fields!(got => route);
-    let Some(served) = &got.read_info else {
+fn explain_json(result: &ReadResult) -> Value {
+    let object = fields!(result => route);
+    let Some(served) = &result.read_info else {
         return object;
     };
     let names = json!({ "role": served.role.name(), "level": served.level.name() });

@@ -269,15 +269,16 @@ impl Import {
         &mut self,
         mut chunks: mpsc::Receiver<Vec<ParsedRecord>>,
     ) -> Result<(), CliError> {
-        let mut is_open = true;
+        // Reading stops at the end of the input, or after any error. Writing stops only after a failed write.
+        let mut can_read = true;
         let mut can_write = true;
         let mut result = Ok(());
-        while is_open || !self.writes.is_empty() {
+        while can_read || !self.writes.is_empty() {
             let step = tokio::select! {
-                next = chunks.recv(), if is_open && self.window.has_capacity() => match next {
+                next = chunks.recv(), if can_read && self.window.has_capacity() => match next {
                     Some(chunk) => self.add(chunk),
                     None => {
-                        is_open = false;
+                        can_read = false;
                         Ok(())
                     }
                 },
@@ -288,7 +289,8 @@ impl Import {
                 }
             };
             if step.is_err() {
-                is_open = false;
+                can_read = false;
+                // Keep the first error.
                 result = result.and(step);
             }
             if can_write {

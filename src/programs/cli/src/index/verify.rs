@@ -32,6 +32,7 @@ pub(super) async fn run(
     stored.rows = normalise_dump(&definition, &stored.rows)?;
     let computed = compute(client, &definition, &stored).await?;
     let differences = differences(&stored.rows, &computed);
+
     let watermark = stored.watermark;
     let rows = stored.rows.len();
     let count = differences.len();
@@ -65,6 +66,7 @@ async fn compute(
         definition,
         rows.iter().map(|row| (&row.key[..], &row.record.value[..])),
     )?;
+    // The keys of a dump have no keyspace byte.
     Ok(computed
         .into_iter()
         .map(|(key, value)| (key.slice(1..), value))

@@ -83,12 +83,15 @@ impl Write for BackgroundWriter {
         queue.queued_bytes += event.len();
         queue.events.push_back(event.to_vec());
         EVENT_ADDED.notify_one();
-        if queue.slow_until.is_none_or(|until| until <= Instant::now())
-            && QUEUE_EMPTIED
-                .wait_while_for(&mut queue, |queue| queue.queued_bytes > 0, MAX_DELAY)
-                .timed_out()
-        {
-            queue.slow_until = Some(Instant::now() + SLOW_PERIOD);
+
+        // Wait until the event is written, unless the destination has recently been slow.
+        let is_slow = queue.slow_until.is_some_and(|until| until > Instant::now());
+        if !is_slow {
+            let wait =
+                QUEUE_EMPTIED.wait_while_for(&mut queue, |queue| queue.queued_bytes > 0, MAX_DELAY);
+            if wait.timed_out() {
+                queue.slow_until = Some(Instant::now() + SLOW_PERIOD);
+            }
         }
         Ok(event.len())
     }

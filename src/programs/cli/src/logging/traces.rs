@@ -38,12 +38,13 @@ impl TraceExporter {
             .with_tonic()
             .with_endpoint(url)
             .with_timeout(EXPORT_TIMEOUT)
-            .build();
+            .build()
+            .map_err(|error| unusable(&error))?;
         let resource = Resource::builder()
             .with_service_name(if is_node { "kvorum" } else { "kvorum-cli" })
             .build();
-        let provider = SdkTracerProvider::builder()
-            .with_batch_exporter(exporter.map_err(|error| unusable(&error))?);
+
+        let provider = SdkTracerProvider::builder().with_batch_exporter(exporter);
         set_trace_propagator(W3cPropagator);
         Ok(Self(provider.with_resource(resource).build()))
     }
@@ -64,6 +65,7 @@ impl TraceExporter {
     }
 }
 
+/// Passes traces between processes in the format of the W3C header `traceparent`.
 struct W3cPropagator;
 
 impl TracePropagator for W3cPropagator {

@@ -120,32 +120,35 @@ fn step_line(step: &SagaStepView, width: usize, now_ms: u64) -> String {
     line
 }
 
-fn task_text(task: &SagaTaskView, work: &str, now_ms: u64) -> String {
-    let is_call = matches!(work, "activity" | "txn");
+/// Describes the state of a task, such as `running, attempt 2, by worker-1`.
+fn task_text(task: &SagaTaskView, step_type: &str, now_ms: u64) -> String {
+    // The other types of steps wait for a time, a signal or a child saga.
+    let has_worker = matches!(step_type, "activity" | "txn");
+    let is_running = task.status == "running";
+    let is_done = task.status == "done";
+
     let mut parts = Vec::new();
-    if task.status == "running" && !is_call {
-        parts.push(format!("waiting ({work})"));
+    if is_running && !has_worker {
+        parts.push(format!("waiting ({step_type})"));
     } else {
         parts.push(task.status.clone());
     }
-    if is_call && task.attempts > 0 && (task.attempts > 1 || task.status != "done") {
+
+    let succeeded_at_once = is_done && task.attempts == 1;
+    if has_worker && task.attempts > 0 && !succeeded_at_once {
         parts.push(format!("attempt {}", task.attempts));
     }
-    if is_call && task.status == "running" {
+    if has_worker && is_running {
         parts.push(format!("by {}", task.worker));
+    } else if task.due_unix_ms > 0 {
+        let left_ms = task.due_unix_ms.saturating_sub(now_ms);
+        parts.push(format!("in {}", output::duration(left_ms - left_ms % 100)));
     }
-    if task.due_unix_ms > 0 && (task.status != "running" || !is_call) {
-        parts.push(format!(
-            "in {}",
-            output::duration(task.due_unix_ms.saturating_sub(now_ms) / 100 * 100)
-        ));
-    }
-    if task.status != "done"
-        && let Some(failure) = &task.failure
-    {
+
+    if !is_done && let Some(failure) = &task.failure {
         parts.push(failure.message.clone());
     }
-    if task.outcome_unknown && task.status != "done" {
+    if !is_done && task.outcome_unknown {
         parts.push("may have taken effect".to_owned());
     }
     parts.join(", ")
@@ -206,11 +209,11 @@ pub fn definition_json(definition: &SagaDefinition) -> Value {
 
 pub fn definitions_table(definitions: &[SagaDefinition]) -> String {
     let mut table = output::table(&["SAGA", "VERSION", "CREATED_TS"]);
-    for one in definitions {
+    for definition in definitions {
         table.add_row([
-            one.name.clone(),
-            one.version.to_string(),
-            one.created_ts.to_string(),
+            definition.name.clone(),
+            definition.version.to_string(),
+            definition.created_ts.to_string(),
         ]);
     }
     table.to_string()

@@ -27,7 +27,7 @@ const AMPLE_DECAY_MS: u32 = 10_000;
 /// input is read.
 pub fn restart_with_settings(memory_mib: Option<u64>) {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let is_ample = memory_mib >= Some(AMPLE_MEMORY_MIB);
+    let is_ample = memory_mib.is_some_and(|mib| mib >= AMPLE_MEMORY_MIB);
     let (decay_ms, mmap_threshold_bytes, trim_threshold_bytes) = if is_ample {
         (
             AMPLE_DECAY_MS,
@@ -37,6 +37,7 @@ pub fn restart_with_settings(memory_mib: Option<u64>) {
     } else {
         (DECAY_MS, MMAP_THRESHOLD_BYTES, TRIM_THRESHOLD_BYTES)
     };
+
     let huge_pages = if is_ample { ",thp:always" } else { "" };
     let mut settings = vec![
         (
@@ -50,6 +51,7 @@ pub fn restart_with_settings(memory_mib: Option<u64>) {
     if is_ample {
         settings.push(("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1".to_owned()));
     }
+
     settings.retain(|(name, _)| std::env::var_os(name).is_none());
     if !cfg!(all(target_os = "linux", target_env = "gnu")) || settings.is_empty() {
         return;

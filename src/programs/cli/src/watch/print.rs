@@ -153,16 +153,17 @@ pub fn row_object(row: &Row, hex: bool) -> Value {
 
 /// Formats a change as a JSON object, without its commit timestamp.
 pub fn change_object(change: &Change, hex: bool) -> Value {
-    let object = objects::key(&change.key, hex).and(match &change.value {
+    let details = match &change.value {
         Some(value) => fields!(change => create_ts, version)
             .and(objects::lifetime(change.lease, change.expiry))
             .with("change", "put")
             .with_bytes("value", value, hex)
             .with_some("original_ts", change.original_ts.map(|ts| ts.0)),
-        None => {
-            json!({ "change": "delete" }).with_some("expired", change.is_expiry().then_some(true))
-        }
-    });
+        None if change.is_expiry() => json!({ "change": "delete", "expired": true }),
+        None => json!({ "change": "delete" }),
+    };
+    let object = objects::key(&change.key, hex).and(details);
+
     match &change.before {
         BeforeImage::NotRequested => object,
         BeforeImage::Absent => object.with("before", Value::Null),

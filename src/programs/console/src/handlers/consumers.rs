@@ -64,5 +64,8 @@ pub fn lag_json(lag: &BTreeMap<LagSource, Vec<LagPoint>>, source: &LagSource) ->
             "is_truncated": point.changes.is_infinite(),
         })
     };
-    lag.get(source).into_iter().flatten().map(point).collect()
+    match lag.get(source) {
+        Some(points) => points.iter().map(point).collect(),
+        None => json!([]),
+    }
 }

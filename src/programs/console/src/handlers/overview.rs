@@ -79,6 +79,7 @@ fn node_json(
         Some(placed) if placed.down_ms.is_none() && state != "unreachable" => Some(placed),
         _ => None,
     };
+    // After a new failure, a node's earlier verdict that it is safe to stop no longer holds.
     let stop_check = match sample.and_then(|sample| sample.stop_check.as_ref()) {
         Some(Ok(_)) if has_new_failure => None,
         check => check,

@@ -1,4 +1,7 @@
 //! Searches, shows and controls sagas.
+//!
+//! The *pivot* is the step after which a saga can no longer be compensated. The *position* of a saga is its start time
+//! and its ID, and orders the pages of a search.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -41,7 +44,7 @@ impl NewestSagas {
             .map(|(unix_ms, _)| unix_ms.saturating_add(1));
         let lists = lists(caller, &filter).await?;
 
-        let mut found = Self {
+        let mut newest = Self {
             sagas: BTreeMap::new(),
             has_more: false,
             is_partial: false,
@@ -56,14 +59,14 @@ impl NewestSagas {
                         .iter()
                         .all(|(name, value)| saga.attributes.get(name) == Some(value));
                     if is_older && has_attributes {
-                        found.sagas.insert(position, saga);
+                        newest.sagas.insert(position, saga);
                     }
 
                     // Once the page is full, sagas that are older than all on it no longer matter.
-                    if found.sagas.len() > limit
-                        && let Some(((unix_ms, _), _)) = found.sagas.pop_first()
+                    if newest.sagas.len() > limit
+                        && let Some(((unix_ms, _), _)) = newest.sagas.pop_first()
                     {
-                        found.has_more = true;
+                        newest.has_more = true;
                         list.skip_older_than(unix_ms);
                     }
                 }
@@ -72,13 +75,14 @@ impl NewestSagas {
         };
         match tokio::time::timeout(SEARCH_TIMEOUT, search).await {
             Ok(searched) => searched?,
-            Err(_) => found.is_partial = true,
+            Err(_) => newest.is_partial = true,
         }
-        Ok(found)
+        Ok(newest)
     }
 }
 
-/// A user who may not read all sagas must list them by name, and can't filter them by attributes.
+/// Returns the lists to search. A user who may not read all sagas must list them by name, and can't filter
+/// them by attributes.
 async fn lists(caller: &AdmittedCall, filter: &v1::SagaFilter) -> Result<Vec<SagaList>> {
     let client = caller.client().await?;
     if caller.user.permissions.allows_all(Read, GrantScope::Saga) {
@@ -140,16 +144,17 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
     let before = non_empty(request.text("page"))
         .map(parse_page)
         .transpose()?;
-    let found = NewestSagas::find(&request.caller, parse_filter(request)?, before, limit).await?;
-    let last = if found.has_more {
-        found.sagas.keys().next()
+    let newest = NewestSagas::find(&request.caller, parse_filter(request)?, before, limit).await?;
+    // The next page continues before the oldest saga of this one.
+    let oldest = if newest.has_more {
+        newest.sagas.keys().next()
     } else {
         None
     };
     Ok(json!({
-        "sagas": found.sagas.values().rev().map(summary_json).collect::<Value>(),
-        "is_partial": found.is_partial,
-        "next_page": last.map(|(unix_ms, id)| format!("{unix_ms}:{id}")),
+        "sagas": newest.sagas.values().rev().map(summary_json).collect::<Value>(),
+        "is_partial": newest.is_partial,
+        "next_page": oldest.map(|(unix_ms, id)| format!("{unix_ms}:{id}")),
     }))
 }
 
@@ -241,20 +246,20 @@ fn resolutions<'a>(saga: &'a v1::SagaView) -> Vec<Resolution<'a>> {
 
     // Compensations and the steps after the pivot must succeed, so they can only be declared done. While a saga is
     // being compensated, its failed actions no longer block it.
-    let mut found = Vec::new();
+    let mut resolutions = Vec::new();
     for step in &saga.steps {
         if has_status(&step.compensation, "failed") {
-            found.push(resolution(step, "compensation", true));
+            resolutions.push(resolution(step, "compensation", true));
         }
     }
-    if found.is_empty() && is_past_pivot(saga) {
+    if resolutions.is_empty() && is_past_pivot(saga) {
         for step in &saga.steps {
             if has_status(&step.action, "failed") {
-                found.push(resolution(step, "action", true));
+                resolutions.push(resolution(step, "action", true));
             }
         }
     }
-    found
+    resolutions
 }
 
 /// Returns the actions that fit the saga's state, and that the caller may use.

@@ -13,9 +13,10 @@ use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, Result, Timestamp};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// How much older the cached report may be for each shard, because a refresh costs more with more shards.
 const AGE_PER_SHARD: Duration = Duration::from_millis(4);
 
-/// Unlike the other replies, this one can be large. Serialising structs is several times faster than building a `Value`.
+/// Unlike the other replies, this one can be large. Serializing structs is several times faster than building a `Value`.
 #[derive(Serialize)]
 pub struct ShardsBody {
     surveyed_unix_ms: u64,
@@ -57,6 +58,7 @@ pub async fn list(request: &ApiRequest) -> Result<Option<ShardsBody>> {
     if report.unix_ms == known_unix_ms {
         return Ok(None);
     }
+
     let placement = &report.placement;
     let event = |event: &v1::PlacementEvent| {
         let step = event.step.clone().unwrap_or_default();

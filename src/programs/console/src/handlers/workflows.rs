@@ -19,6 +19,7 @@ use kvorum_types::{Error, ErrorKind, Result};
 const PAGE_EVENTS: i32 = 500;
 const MAX_NAMESPACES: i32 = 100;
 
+/// Calls the method `name` of Temporal's API as the user of the request.
 async fn call<R: Message + Default>(
     request: &ApiRequest,
     name: &str,
@@ -44,6 +45,7 @@ fn to_error(error: ApiError, temporary: ErrorKind) -> Error {
     Error::new(kind, error.message)
 }
 
+/// Calls a method that changes nothing, so that it can be retried after a temporary error.
 async fn read<R: Message + Default>(
     request: &ApiRequest,
     name: &str,
@@ -78,11 +80,11 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
         page_size: MAX_NAMESPACES,
         ..Default::default()
     };
-    let readable: service::ListNamespacesResponse = read(request, "ListNamespaces", all).await?;
-    let names: Vec<String> = readable
+    let reply: service::ListNamespacesResponse = read(request, "ListNamespaces", all).await?;
+    let names: Vec<String> = reply
         .namespaces
         .into_iter()
-        .filter_map(|one| Some(one.namespace_info?.name))
+        .filter_map(|namespace| Some(namespace.namespace_info?.name))
         .collect();
 
     // Without a namespace in the request, show the default one, or else the first that the caller may read.
@@ -182,9 +184,10 @@ pub async fn control(request: &ApiRequest) -> Result<Value> {
     } = request.json()?;
     let target = format!("{action} {namespace} {id}");
     let workflow_execution = execution(&id, &run);
-    let identity = request
-        .user()
-        .map_or("console".to_owned(), |user| format!("{user} (console)"));
+    let identity = match request.user() {
+        Some(user) => format!("{user} (console)"),
+        None => "console".to_owned(),
+    };
 
     let send = async {
         let sent = match action.as_str() {
