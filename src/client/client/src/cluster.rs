@@ -70,13 +70,8 @@ impl ClusterInfo<'_> {
     pub fn nodes(self) -> Listing<NodeInfo> {
         let connection = self.client.connection.clone();
         Listing::whole(async move {
-            Ok(connection
-                .map()
-                .await?
-                .nodes
-                .into_iter()
-                .map(node)
-                .collect())
+            let map = connection.map().await?;
+            Ok(map.nodes.into_iter().map(node).collect())
         })
     }
 

@@ -70,7 +70,9 @@ impl HedgeBudget {
         self.counts[bucket(latency_us)] += 1;
         self.total += 1;
         if self.total >= HALVE_AFTER {
-            self.counts.iter_mut().for_each(|count| *count /= 2);
+            for count in &mut self.counts {
+                *count /= 2;
+            }
             self.total = self.counts.iter().sum();
         }
 
@@ -105,15 +107,19 @@ impl HedgeBudget {
         if self.total < MIN_REPLIES {
             return None;
         }
-        let mut below = 0;
-        let bucket = self.counts.iter().position(|count| {
+        let mut below: u64 = 0;
+        for (bucket, count) in self.counts.iter().enumerate() {
             below += count;
-            below * 100 >= self.total * AUTO_PERCENT
-        })?;
-        Some(upper_us(bucket))
+            if below * 100 >= self.total * AUTO_PERCENT {
+                return Some(upper_us(bucket));
+            }
+        }
+        None
     }
 }
 
+/// Returns the histogram bucket of a latency. The highest bit selects the doubling (*octave*), and the next two bits
+/// select one of its four buckets. So the buckets begin at 4, 5, 6, 7, 8, 10, 12, 14, 16, 20 µs, and so on.
 fn bucket(latency_us: u64) -> usize {
     let latency_us = latency_us.max(BUCKETS_PER_OCTAVE);
     let octave = u64::from(latency_us.ilog2());

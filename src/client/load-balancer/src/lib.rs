@@ -6,7 +6,7 @@
 //!
 //! # The rules
 //!
-//! - **The better one of two random nodes** (`selection`). The client draws two nodes, and chooses the
+//! - **The better one of two random nodes** (`replica_selection`). The client draws two nodes, and chooses the
 //!   first one unless it is clearly worse than the second. A node that is only twice as slow is not clearly
 //!   worse. If such differences counted, the leader would get most of the reads, because it replies twice as
 //!   fast as a follower. In addition, all clients with the same information would choose the same node.

@@ -78,6 +78,8 @@ impl Client {
             _ => self.resolve_start(&key_ranges, &options.since).await?,
         };
         let start = Cursor::new(self.connection.cluster()?, &key_ranges, start).encode();
+
+        // In the request, an empty list means all keys.
         let ranges = if options.ranges.is_empty() {
             Vec::new()
         } else {
@@ -96,6 +98,8 @@ impl Client {
             sink: None,
         };
         let record = self.change_consumer(What::Open(open)).await?;
+
+        // An existing consumer keeps its cursor.
         let resumed = record.cursor != start;
         if resumed && options.since != Since::Now {
             tracing::warn!(
@@ -215,30 +219,22 @@ impl NamedConsumers<'_> {
     /// `Conflict` if the consumer is being changed at the same time.
     /// `Undetermined` if the reply is lost. The call is then not retried.
     pub async fn delete(self, name: &str) -> Result<bool> {
-        Ok(!self
-            .client
-            .connection
-            .consumer_request(What::Drop(name.to_owned()))
-            .await?
-            .is_empty())
+        let request = What::Drop(name.to_owned());
+        let dropped = self.client.connection.consumer_request(request).await?;
+        Ok(!dropped.is_empty())
     }
 
     /// Lists all named consumers with their lag, sorted by name.
     pub fn list(self) -> Listing<ConsumerStatus> {
         let connection = self.client.connection.clone();
-        let status = |LaggingConsumer {
-                          record,
-                          lag_ms,
-                          lag_entries,
-                          truncated,
-                      }| ConsumerStatus {
-            name: record.name,
-            epoch: record.epoch,
-            done_ts: if_set(Timestamp(record.done_ts)),
-            lag_ms,
-            lag_entries,
-            truncated,
-            sink: record.sink.as_ref().map(SinkReport::from_proto),
+        let status = |consumer: LaggingConsumer| ConsumerStatus {
+            name: consumer.record.name,
+            epoch: consumer.record.epoch,
+            done_ts: if_set(Timestamp(consumer.record.done_ts)),
+            lag_ms: consumer.lag_ms,
+            lag_entries: consumer.lag_entries,
+            truncated: consumer.truncated,
+            sink: consumer.record.sink.as_ref().map(SinkReport::from_proto),
         };
         Listing::whole(async move {
             Ok(connection

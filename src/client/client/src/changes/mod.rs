@@ -290,12 +290,8 @@ impl Client {
         let options = ScanOptions::within(KeyRange::single(key.clone()))
             .at(at)
             .with_expired();
-        Ok(self
-            .scan(options)
-            .next()
-            .await
-            .transpose()?
-            .map(|row| row.record.value))
+        let row = self.scan(options).next().await.transpose()?;
+        Ok(row.map(|row| row.record.value))
     }
 }
 

@@ -184,20 +184,18 @@ impl SinkBuilder {
                 self.lease
             )));
         }
+
         let sink = SinkInfo {
             rebuild: self.rebuild,
             is_first_run: self.is_first_run,
             ..self.info()?
         };
         let address = self.target.describe();
-        let mut driver = Driver::new(
-            self.client,
-            sink,
-            self.target,
-            rand::random(),
-            DRIVER_OPTIONS,
-        );
+        let owner = rand::random();
+        let mut driver = Driver::new(self.client, sink, self.target, owner, DRIVER_OPTIONS);
         driver.allows_empty_source = self.allows_empty_source;
+
+        // Add the parts that a sink has, but a projection lacks.
         let Driver {
             client,
             sink,

@@ -83,11 +83,13 @@ fn rows(inner: Arc<TxnInner>, options: ScanOptions) -> impl Stream<Item = Result
         let check_open = || inner.buffer.lock().check_open();
         check_open()?;
         let at = inner.reader.start_ts().await?;
+
         // Read more stored rows than the limit, because each of the transaction's own writes can hide one.
         let wanted = options.limit_rows.map(|rows| rows.saturating_add(merger.own.len() as u64));
         let stored = ScanOptions { at: Some(at), limit_rows: wanted, limit_bytes: None, ..options.clone() };
         let mut stored = inner.reader.client.scan(stored);
         let mut limits = RowBudget::new(&options);
+
         while limits.rows_left != Some(0) {
             if merger.stored.is_none() {
                 merger.stored = stored.next().await.transpose()?;
@@ -98,6 +100,7 @@ fn rows(inner: Arc<TxnInner>, options: ScanOptions) -> impl Stream<Item = Result
                 inner.buffer.lock().record_scanned(scan, range.clone());
                 break;
             }
+
             let Some(row) = merger.next_row()? else { continue };
             // Record the row even if it exceeds the byte limit and is not returned. The scan then ends
             // because of this row, so a change to the row must be a conflict.
@@ -132,6 +135,7 @@ impl ScanMerger {
     /// Returns the next row, or `None` if the transaction has deleted the next key.
     fn next_row(&mut self) -> Result<Option<Row>> {
         use std::cmp::Ordering;
+        // `Less` means that the own write comes first, and `Greater` that the stored row does.
         let order = match (self.own.front(), &self.stored) {
             (None, _) => Ordering::Greater,
             (Some(_), None) => Ordering::Less,

@@ -6,15 +6,15 @@ use super::{IndexDefinition, IndexVersionId};
 use kvorum_types::codec::keyspace::{self, INDEX_UNIQUE_STATE, index_prefix};
 use kvorum_types::{ConstraintStage, KeyRange, WriteConstraint};
 
-/// Shards store their constraints with each write, so a constraint covers more keys instead of having a longer prefix.
+/// A longer prefix is truncated, because shards store their constraints with each write. The constraint then covers
+/// more keys than the index.
 const MAX_CONSTRAINT_PREFIX_BYTES: usize = 64;
 
-/// Returns the constraint for the keys of a unique index. Its rule is the row with the state of the index.
+/// Returns the constraint for the keys of a unique index. Its `rule` is the key of the row with the index's state.
 pub fn unique_constraint(definition: &IndexDefinition, stage: ConstraintStage) -> WriteConstraint {
     let prefix = &definition.spec().prefix;
-    let range = keyspace::user_range(&KeyRange::prefix(
-        prefix.slice(..prefix.len().min(MAX_CONSTRAINT_PREFIX_BYTES)),
-    ));
+    let short_prefix = prefix.slice(..prefix.len().min(MAX_CONSTRAINT_PREFIX_BYTES));
+    let range = keyspace::user_range(&KeyRange::prefix(short_prefix));
     let rule = index_prefix(definition.id(), definition.version(), INDEX_UNIQUE_STATE).freeze();
     WriteConstraint { rule, range, stage }
 }

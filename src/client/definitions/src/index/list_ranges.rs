@@ -43,13 +43,12 @@ impl FilterExpr {
             }
         }
 
+        // Check all pairs of conditions that `and` still connects.
         for [left, right] in joined.iter().array_combinations() {
-            for (one, other) in left
-                .conditions()
-                .into_iter()
-                .cartesian_product(right.conditions())
-            {
-                check_independent(one, other, find)?;
+            for one in left.conditions() {
+                for other in right.conditions() {
+                    check_independent(one, other, find)?;
+                }
             }
         }
         Ok(Self::all(joined))

@@ -55,13 +55,13 @@ pub async fn run(context: &CliContext, args: &Args) -> Result<(), CliError> {
             let began = tokio::time::Instant::now();
             let pause = match back_up(context, &location, args).await {
                 Ok(()) => args.every.saturating_sub(began.elapsed()),
-                // Exit after errors that need an operator, so that the supervisor of this process reports them.
                 Err(CliError::Error(error))
                     if !matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied) =>
                 {
                     tracing::error!(%error, "the backup has failed; retrying");
                     args.every.min(MAX_RETRY_PAUSE)
                 }
+                // Exit after errors that need an operator, so that the supervisor of this process reports them.
                 Err(error) => return Err(error),
             };
             tokio::time::sleep(pause).await;

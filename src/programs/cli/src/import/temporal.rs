@@ -68,8 +68,11 @@ impl TemporalSourceArgs {
 /// How far an import has come.
 #[derive(Clone, Copy)]
 enum ImportState {
+    /// Nothing has been written yet.
     Checked,
+    /// Copies are being written, but they don't run yet.
     Held,
+    /// Some of the copies may be running.
     PartlyReleased,
     Finished,
 }

@@ -1,4 +1,6 @@
-//! `kvorum kubernetes enlarge`: a StatefulSet can't change the size of its volumes, not even that of future ones.
+//! `kvorum kubernetes enlarge`: request a larger size for a volume.
+//!
+//! This is necessary because a StatefulSet can't change the size of its volumes, not even that of future ones.
 
 use serde_json::json;
 

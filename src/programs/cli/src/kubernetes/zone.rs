@@ -1,4 +1,6 @@
-//! `kvorum kubernetes zone`: the downward API can't pass the labels of a Kubernetes node to its pods.
+//! `kvorum kubernetes zone`: write the zone of a Kubernetes node to a configuration file.
+//!
+//! This is necessary because Kubernetes' downward API can't pass the labels of a node to its pods.
 
 use std::path::PathBuf;
 

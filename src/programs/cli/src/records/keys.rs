@@ -92,7 +92,7 @@ impl RecordKeys {
 /// Returns the packed element, or a description of the ids that are valid for the type.
 fn element(id: &[u8], key_type: KeyElementType) -> Result<Bytes, &'static str> {
     let text = std::str::from_utf8(id).map_err(|_| "UTF-8");
-    Ok(tuple::encode(&[match key_type {
+    let element = match key_type {
         KeyElementType::Bytes => Element::Bytes(id.to_vec()),
         KeyElementType::String => Element::String(text?.to_owned()),
         KeyElementType::Integer => {
@@ -100,5 +100,6 @@ fn element(id: &[u8], key_type: KeyElementType) -> Result<Bytes, &'static str> {
         }
         KeyElementType::Double => Element::Double(text?.parse().map_err(|_| "a number")?),
         KeyElementType::Uuid => Element::Uuid(text?.parse().map_err(|_| "a UUID")?),
-    }]))
+    };
+    Ok(tuple::encode(&[element]))
 }

@@ -107,7 +107,7 @@ pub async fn run(
             };
             let put = client.connection().put_saga_schedule(schedule).await?;
             context.finish(
-                format!("schedule {}: next run {}", put.name, next(&put)),
+                format!("schedule {}: next run {}", put.name, next_run(&put)),
                 as_json(&put),
             )
         }
@@ -130,7 +130,7 @@ pub async fn run(
     }
 }
 
-fn next(schedule: &SagaSchedule) -> String {
+fn next_run(schedule: &SagaSchedule) -> String {
     match schedule.next_unix_ms {
         0 => "never".to_owned(),
         at_ms => output::time(at_ms),
@@ -141,27 +141,27 @@ fn table(schedules: &[SagaSchedule]) -> String {
     let mut table = output::table(&[
         "SCHEDULE", "CRON", "ZONE", "SAGA", "NEXT", "RUNS", "SKIPPED", "LAST",
     ]);
-    for one in schedules {
-        let zone = if one.time_zone.is_empty() {
+    for schedule in schedules {
+        let zone = if schedule.time_zone.is_empty() {
             "UTC"
         } else {
-            one.time_zone.as_str()
+            schedule.time_zone.as_str()
         };
-        let saga = one.start.as_ref().map_or("", |start| &start.name);
-        let next = if one.paused {
+        let saga = schedule.start.as_ref().map_or("", |start| &start.name);
+        let next = if schedule.paused {
             "PAUSED".to_owned()
         } else {
-            next(one)
+            next_run(schedule)
         };
         table.add_row(cells![
-            one.name,
-            one.cron,
+            schedule.name,
+            schedule.cron,
             zone,
             saga,
             next,
-            one.runs,
-            one.skipped,
-            one.last_id
+            schedule.runs,
+            schedule.skipped,
+            schedule.last_id
         ]);
     }
     table.to_string()

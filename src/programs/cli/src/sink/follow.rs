@@ -18,9 +18,11 @@ pub async fn show_progress(sink: &SinkHandle, client: &Client, ranges: &[KeyRang
     loop {
         sleep(REFRESH).await;
         let state = sink.status().state;
-        if std::mem::replace(&mut shown, state) == state {
+        if state == shown {
             continue;
         }
+        shown = state;
+
         let activity = match state {
             SinkState::Standby => "another process runs this sink; waiting to take over",
             SinkState::Clearing => "clearing the target",
