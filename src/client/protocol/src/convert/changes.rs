@@ -34,7 +34,7 @@ pub struct ChangesQuery {
 pub fn changes_query_from_proto(request: v1::ChangesPageRequest) -> Result<ChangesQuery> {
     let range = range_from_proto(request.range.unwrap_or_default())?;
     let up_to = match validate::timestamp("up_to_ts", request.up_to_ts)? {
-        ts if ts == Timestamp::ZERO => None,
+        Timestamp::ZERO => None,
         ts => Some(ts),
     };
     let after = validate::timestamp("after_ts", request.after_ts)?;
