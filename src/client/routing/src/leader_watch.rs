@@ -21,19 +21,29 @@ const SLOW_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns whether a leader usually answers a request immediately. Other requests can be long polls.
 pub(crate) fn is_short(request: &Request) -> bool {
-    use Request::{Add, Batch, Commit, CompareAndSwap, Delete, Lease, Lock, Put, Timestamp};
-    matches!(
-        request,
-        Put(_)
-            | Delete(_)
-            | CompareAndSwap(_)
-            | Add(_)
-            | Batch(_)
-            | Commit(_)
-            | Lock(_)
-            | Lease(_)
-            | Timestamp(_)
-    )
+    match request {
+        Request::Put(_)
+        | Request::Delete(_)
+        | Request::CompareAndSwap(_)
+        | Request::Add(_)
+        | Request::Batch(_)
+        | Request::Commit(_)
+        | Request::Lock(_)
+        | Request::Lease(_)
+        | Request::Timestamp(_) => true,
+        Request::Get(_)
+        | Request::GetMany(_)
+        | Request::ScanPage(_)
+        | Request::Empty(_)
+        | Request::ChangesPage(_)
+        | Request::Consumer(_)
+        | Request::IndexCatalogue(_)
+        | Request::IndexVersion(_)
+        | Request::SagaCatalogue(_)
+        | Request::Saga(_)
+        | Request::Backup(_)
+        | Request::Feature(_) => false,
+    }
 }
 
 impl ConnectionState {

@@ -280,7 +280,21 @@ pub fn outcome_from_reply(reply: Reply) -> Result<Outcome> {
         Reply::Commit(commit) => Outcome::Txn(TxnOutcome::Committed {
             commit_ts: Timestamp(commit.commit_ts),
         }),
-        _ => {
+        Reply::Get(_)
+        | Reply::GetMany(_)
+        | Reply::ScanPage(_)
+        | Reply::Timestamp(_)
+        | Reply::Empty(_)
+        | Reply::ChangesPage(_)
+        | Reply::Consumer(_)
+        | Reply::IndexCatalogue(_)
+        | Reply::IndexVersion(_)
+        | Reply::SagaCatalogue(_)
+        | Reply::Saga(_)
+        | Reply::Backup(_)
+        | Reply::Lease(_)
+        | Reply::Feature(_)
+        | Reply::Lock(_) => {
             return Err(Error::corrupt(
                 "the peer responded to a write with the reply of another call",
             ));

@@ -34,7 +34,21 @@ impl Connection {
                 .next()
                 .map(|key| &key[..])
                 .unwrap_or_default(),
-            _ => {
+            Request::GetMany(_)
+            | Request::ScanPage(_)
+            | Request::Timestamp(_)
+            | Request::Empty(_)
+            | Request::Commit(_)
+            | Request::ChangesPage(_)
+            | Request::Consumer(_)
+            | Request::IndexCatalogue(_)
+            | Request::IndexVersion(_)
+            | Request::SagaCatalogue(_)
+            | Request::Saga(_)
+            | Request::Backup(_)
+            | Request::Lease(_)
+            | Request::Feature(_)
+            | Request::Lock(_) => {
                 return Err(Error::invalid(
                     "this type of request can't be forwarded, because it is not a request to a single shard",
                 ));

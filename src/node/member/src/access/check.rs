@@ -42,7 +42,12 @@ impl RequestAuthorizer<'_> {
             Request::Consumer(request) => self.consumer(request.what.as_ref()),
             Request::Backup(request) => self.backup(request.what.as_ref()),
             Request::Timestamp(_) | Request::Empty(_) => self.any_grant(),
-            _ => self.unrestricted(),
+            Request::IndexCatalogue(_)
+            | Request::IndexVersion(_)
+            | Request::SagaCatalogue(_)
+            | Request::Saga(_)
+            | Request::Lease(_)
+            | Request::Feature(_) => self.unrestricted(),
         }
     }
 

@@ -229,7 +229,18 @@ fn steps(operation: &Operation, succeeded: bool) -> Vec<BatchStep> {
         Operation::Batch { then, .. } if succeeded => then,
         Operation::Batch { otherwise, .. } => otherwise,
         // The client has reused the id of another command. A transaction without writes is rejected.
-        _ => Vec::new(),
+        Operation::Delete { .. }
+        | Operation::CompareAndSwap { value: None, .. }
+        | Operation::Txn(_)
+        | Operation::AdvanceSafePoint { .. }
+        | Operation::Split { .. }
+        | Operation::Freeze { .. }
+        | Operation::Unfreeze { .. }
+        | Operation::Absorb { .. }
+        | Operation::DiscardHistory
+        | Operation::SetConstraint(_)
+        | Operation::Expire { .. }
+        | Operation::Cleanup(_) => Vec::new(),
     }
 }
 

@@ -71,12 +71,10 @@ impl RequestKind {
             Request::Backup(_) => Self::Backup,
             Request::Timestamp(_) => Self::Timestamp,
             Request::Empty(_) => Self::Empty,
-            _ => match feature::of_request(request) {
-                Some(feature::INDEX) => Self::Index,
-                Some(feature::LEASE) => Self::Lease,
-                Some(feature::SAGA) => Self::Saga,
-                _ => Self::Wait,
-            },
+            Request::IndexCatalogue(_) | Request::IndexVersion(_) => Self::Index,
+            Request::Lease(_) => Self::Lease,
+            Request::SagaCatalogue(_) | Request::Saga(_) => Self::Saga,
+            Request::Lock(_) | Request::Feature(_) => Self::Wait,
         }
     }
 
@@ -119,11 +117,29 @@ pub fn is_wait(request: &Request) -> bool {
 
 /// Whether a request writes keys.
 pub fn is_write(request: &Request) -> bool {
-    use Request::{Add, Batch, Commit, CompareAndSwap, Delete, Put};
-    matches!(
-        request,
-        Put(_) | Delete(_) | CompareAndSwap(_) | Add(_) | Batch(_) | Commit(_)
-    )
+    match request {
+        Request::Put(_)
+        | Request::Delete(_)
+        | Request::CompareAndSwap(_)
+        | Request::Add(_)
+        | Request::Batch(_)
+        | Request::Commit(_) => true,
+        Request::Get(_)
+        | Request::GetMany(_)
+        | Request::ScanPage(_)
+        | Request::Timestamp(_)
+        | Request::Empty(_)
+        | Request::ChangesPage(_)
+        | Request::Consumer(_)
+        | Request::IndexCatalogue(_)
+        | Request::IndexVersion(_)
+        | Request::SagaCatalogue(_)
+        | Request::Saga(_)
+        | Request::Backup(_)
+        | Request::Lease(_)
+        | Request::Feature(_)
+        | Request::Lock(_) => false,
+    }
 }
 
 /// Returns the class under which the console counts a request.
