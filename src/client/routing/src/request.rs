@@ -100,7 +100,7 @@ impl Connection {
 }
 
 impl ConnectionState {
-    /// Sends a commit to the leader of the shard with the primary key, which is the smallest written key. All
+    /// Sends a commit to the leader of the shard with the smallest written key, which coordinates it. All
     /// attempts have the same `id`, so the transaction is committed at most once.
     ///
     /// # Errors

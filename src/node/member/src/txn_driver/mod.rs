@@ -17,7 +17,7 @@
 //!
 //! 1. [`commit`] starts a [`Coordinator`](kvorum_two_phase_commit::Coordinator) in the driver.
 //! 2. *Prepare*: each shard checks the reads, locks the keys, and stores the new values with the locks. The primary's shard
-//!    also stores a STAGING record, which lists the keys of the other shards.
+//!    also stores a STAGING record, which lists all keys of the transaction.
 //! 3. Once both shards have prepared, the transaction is committed, and the client gets its reply.
 //! 4. *Cleanup*: `Decide` marks the record as COMMITTED, `ResolveLocks` turns the other shard's locks into versions, and
 //!    `Forget` deletes the record.
@@ -26,10 +26,10 @@
 //!
 //! # If the coordinator's node dies
 //!
-//! A coordinator has no durable state: the locks and the record are in the shards' Raft logs. Its client gets no reply,
-//! and may send the same commit to the next leader. Otherwise, the leaders of the shards find the locks (`abandoned`),
-//! and `recover` starts a [`Recovery`](kvorum_two_phase_commit::Recovery). It continues from what the primary's shard
-//! has stored:
+//! A coordinator has no durable state: the locks and the record are in the shards' Raft logs. A client without a reply
+//! sends the same commit to the next leader, which starts another coordinator. If the client's deadline passes first, its
+//! call fails with `Undetermined`. Independently, the leaders of the shards find the locks (`abandoned`), and `recover`
+//! starts a [`Recovery`](kvorum_two_phase_commit::Recovery). It continues from what the primary's shard has stored:
 //!
 //! | The node died | Recovery finds | Result |
 //! | --- | --- | --- |
@@ -38,8 +38,12 @@
 //! | after both prepares | STAGING, and all listed keys are locked | committed, at the largest prepare timestamp |
 //! | during the cleanup | COMMITTED | the cleanup continues |
 //!
-//! Until then, writes to the locked keys wait. Reads don't: `resolve` looks at the same record and locks, and writes
-//! nothing.
+//! There are two exceptions after the prepares. The transaction is aborted if a key that it has read expired before the
+//! last prepare (rule R18). And `CommitPath::PrimaryLast` has no STAGING record, so recovery aborts the transaction
+//! unless `CommitPrimary` has been applied.
+//!
+//! Writes to the locked keys wait for the recovery. Reads don't: `resolve` looks at the same record and locks, and
+//! writes nothing.
 
 mod abandoned;
 mod constraints;

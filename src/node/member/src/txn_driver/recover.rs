@@ -1,7 +1,7 @@
 //! Completes the transactions that their coordinators have abandoned (rules R5 and R11 in docs/architecture/rules.md).
 //!
 //! The outcome of a transaction is stored in a record at one of its keys, the *primary*. While the record says STAGING,
-//! it lists the other keys, and the transaction counts as committed if all of them are locked.
+//! it lists all keys, and the transaction counts as committed if all of them are locked.
 //!
 //! For example, the coordinator's node dies after both shards of a transaction have prepared, which locks their keys:
 //!
@@ -18,7 +18,8 @@
 //!
 //! A lock expires `LOCK_TTL_MS` after it was written, by the oracle's clock. When a node fails, all earlier locks count
 //! as expired, because it may have been their coordinator. Recovery is safe at any time: at worst, it aborts a
-//! transaction whose coordinator is still running.
+//! transaction whose coordinator is still running. Failures are detected in `failover/detector.rs` of the crate
+//! `multiraft`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
