@@ -52,6 +52,9 @@ impl BatchStep {
 
 /// An operation on one shard. Its keys are internal keys, which start with a keyspace byte (see
 /// [`codec::keyspace`](super::codec::keyspace)).
+///
+/// Nodes send this type to each other. Add new variants only at the end, and see "A new write command" in
+/// docs/architecture/recipes.md.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Operation {
     /// Writes a value.
@@ -324,6 +327,8 @@ pub enum BatchResult {
 }
 
 /// The outcome of an operation. A retry receives the outcome of the first attempt (rule R8).
+///
+/// This type is stored. Add new variants only at the end, and don't reorder or remove any.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Outcome {
     /// A put or a compare-and-swap wrote a value.

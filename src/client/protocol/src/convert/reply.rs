@@ -138,6 +138,9 @@ pub fn read_info_from_proto(read_info: &v1::ReadInfo) -> Option<ReadInfo> {
 }
 
 /// Converts the outcome of a write. Returns an error if the write was refused.
+///
+/// A new operation needs an arm for each of its outcomes. The compiler doesn't report a missing arm, because the last
+/// arm treats all other pairs as a reused request id.
 pub fn write_reply(operation: &Operation, outcome: Outcome) -> Result<Reply> {
     let swap = |swapped, at: Timestamp| v1::CompareAndSwapReply {
         swapped,
