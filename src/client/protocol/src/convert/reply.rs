@@ -138,6 +138,9 @@ pub fn read_info_from_proto(read_info: &v1::ReadInfo) -> Option<ReadInfo> {
 }
 
 /// Converts the outcome of a write. Returns an error if the write was refused.
+///
+/// A new operation needs an arm for each of its outcomes. The compiler doesn't report a missing arm, because the last
+/// arm treats all other pairs as a reused request id.
 pub fn write_reply(operation: &Operation, outcome: Outcome) -> Result<Reply> {
     let swap = |swapped, at: Timestamp| v1::CompareAndSwapReply {
         swapped,
@@ -280,7 +283,21 @@ pub fn outcome_from_reply(reply: Reply) -> Result<Outcome> {
         Reply::Commit(commit) => Outcome::Txn(TxnOutcome::Committed {
             commit_ts: Timestamp(commit.commit_ts),
         }),
-        _ => {
+        Reply::Get(_)
+        | Reply::GetMany(_)
+        | Reply::ScanPage(_)
+        | Reply::Timestamp(_)
+        | Reply::Empty(_)
+        | Reply::ChangesPage(_)
+        | Reply::Consumer(_)
+        | Reply::IndexCatalogue(_)
+        | Reply::IndexVersion(_)
+        | Reply::SagaCatalogue(_)
+        | Reply::Saga(_)
+        | Reply::Backup(_)
+        | Reply::Lease(_)
+        | Reply::Feature(_)
+        | Reply::Lock(_) => {
             return Err(Error::corrupt(
                 "the peer responded to a write with the reply of another call",
             ));
