@@ -113,7 +113,7 @@ impl ConnectionLimiter {
     }
 
     fn warn_of_rejection(&self, reason: &str) {
-        if self.warnings.rejections.is_due() {
+        if self.warnings.rejections.try_take() {
             tracing::warn!(
                 reason,
                 "rejecting connections: close idle connections, or raise the limit of open files (ulimit -n)"
@@ -160,7 +160,7 @@ impl IncomingConnection {
     fn log_tls_error<T>(&self, result: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &result
             && error.kind() == io::ErrorKind::InvalidData
-            && self.slot.warnings.tls_errors.is_due()
+            && self.slot.warnings.tls_errors.try_take()
         {
             tracing::warn!(from = %self.stream.peer().addr(), %error, "closed a connection after a TLS error");
         }
@@ -216,7 +216,7 @@ impl AsyncWrite for IncomingConnection {
             let sent = &slice[..rest_bytes.min(slice.len())];
             rest_bytes -= sent.len();
             let has_reset = self.filter.send(sent);
-            if has_reset && self.slot.warnings.resets.is_due() {
+            if has_reset && self.slot.warnings.resets.try_take() {
                 tracing::warn!(
                     from = %self.stream.peer().addr(),
                     "reset a request that violates HTTP/2: to log the reason, set KVORUM_LOG=info,h2=debug"
@@ -292,8 +292,8 @@ struct WarningThrottles {
 }
 
 impl WarningThrottle {
-    /// Returns whether to log a warning now. If so, the next one is due after `WARNING_INTERVAL`.
-    fn is_due(&self) -> bool {
+    /// Takes the permission to log one warning. Returns `false` if it was already taken within `WARNING_INTERVAL`.
+    fn try_take(&self) -> bool {
         let mut last = self.0.lock();
         let is_due = last.is_none_or(|last| last.elapsed() > WARNING_INTERVAL);
         if is_due {

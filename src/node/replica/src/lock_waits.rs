@@ -10,6 +10,15 @@
 //!
 //! The *holder* is the transaction that has the lock. A waiter reports it, so that its coordinator *expedites* it: the
 //! coordinator then releases the locks at once, instead of deferring this to a later message.
+//!
+//! Waiters are ordered by their *rank* in the [queue](crate::lock_queue). The rank is at first the request id, which grows
+//! with time, so older commands go first. Waiting for a younger holder moves a command just behind that holder.
+//!
+//! ```text
+//! T1 has locked a, and wants b        T2, which is younger, has locked b, and wants a
+//! T2 waits for T1 until its deadline  T1 waits briefly for T2, and then executes its command once more
+//! b is still locked, so the shard aborts T1, and T2 gets a
+//! ```
 
 use std::time::Duration;
 
@@ -55,7 +64,7 @@ pub fn halfway_to(deadline: Instant) -> Instant {
     deadline - deadline.saturating_duration_since(Instant::now()) / 2
 }
 
-/// The lock that has refused a command in a list.
+/// The lock that has already refused a command, when the command was sent in a list together with others.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct BlockingLock {
     pub lock: Lock,
@@ -150,7 +159,8 @@ impl Replica {
         mut submission: Submission<'_>,
         deadlines: LockDeadlines,
     ) -> Result<Outcome> {
-        // Whether the command is ranked behind a younger transaction, which may be waiting for its locks.
+        // Whether the command holds locks elsewhere, and has met the lock of a younger transaction, which may in turn be
+        // waiting for those locks. It stays set when the holder changes, because the command keeps its later rank.
         let mut risks_deadlock = false;
         loop {
             // Hurry the holder, and decide how long to wait for it.
@@ -174,7 +184,9 @@ impl Replica {
             // Handle a timeout. A command that has only waited behind other waiters is executed anyway.
             if !has_turn {
                 if risks_deadlock {
-                    // This may be a deadlock. From now on, the command waits only for older transactions.
+                    // The brief wait has ended, so this may be a deadlock. The command takes its original rank again,
+                    // and is executed with the note that it can't wait for a younger holder. If such a holder still
+                    // has the lock, the shard aborts the command's transaction.
                     risks_deadlock = false;
                     submission.may_wait_for_younger = false;
                     waiter.reset_rank();

@@ -90,9 +90,9 @@ impl SegmentLog {
         }
 
         // Entries that are still needed must first be copied.
-        let used_bytes = self.index.read().used_bytes(oldest);
-        if used_bytes > 0 {
-            if !self.is_worth_copying(used_bytes, mode) {
+        let remaining_bytes = self.index.read().used_bytes(oldest);
+        if remaining_bytes > 0 {
+            if !self.is_worth_copying(remaining_bytes, mode) {
                 return Ok(false);
             }
             self.copy_to_end(tail, oldest)?;
@@ -100,7 +100,8 @@ impl SegmentLog {
             return Ok(true);
         }
 
-        // A busy log keeps the unused segment, and reuses its file later.
+        // The oldest segment is now unused. A log with at least a segment's worth of unpurged entries counts as busy: it
+        // keeps the file, and reuses it for a later segment, unless its files already take too much space.
         let is_busy = self.used_bytes() >= self.segment_bytes;
         if mode == CleaningMode::Routine
             && is_busy
@@ -118,15 +119,20 @@ impl SegmentLog {
         Ok(true)
     }
 
-    /// Whether to copy the oldest segment's remaining entries, which have the size `used_bytes`.
-    fn is_worth_copying(&self, used_bytes: u64, mode: CleaningMode) -> bool {
+    /// Whether to copy the oldest segment's remaining entries, which have the size `remaining_bytes`.
+    ///
+    /// Copying frees one segment, but writes its entries again. It pays in two cases: if less than half of the extra
+    /// segments would hold the unpurged entries of the whole log, or if there is very little to copy. Routine cleaning
+    /// counts only the segments beyond [`MIN_SEGMENTS`] as extra.
+    fn is_worth_copying(&self, remaining_bytes: u64, mode: CleaningMode) -> bool {
         let segments = self.files.read().len() as u64;
         let extra_segments = match mode {
             CleaningMode::Routine => segments.saturating_sub(MIN_SEGMENTS),
             CleaningMode::Shrink => segments,
         };
-        let is_log_mostly_unused = extra_segments * self.segment_bytes > 2 * self.used_bytes();
-        let is_cheap = extra_segments > 0 && used_bytes <= self.segment_bytes / 64;
+        let all_unpurged_bytes = self.used_bytes();
+        let is_log_mostly_unused = extra_segments * self.segment_bytes > 2 * all_unpurged_bytes;
+        let is_cheap = extra_segments > 0 && remaining_bytes <= self.segment_bytes / 64;
         is_log_mostly_unused || is_cheap
     }
 

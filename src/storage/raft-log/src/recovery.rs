@@ -8,6 +8,14 @@
 //! the log ends before the position that was noted as synced           damage
 //! any other invalid bytes in the last segment                         the end of the log
 //! ```
+//!
+//! Three things in the log's files show what must be there:
+//!
+//! - Each record says how many bytes of its segment had been synced when it was written.
+//! - A file next to the segments notes a position up to which the log was synced. It reveals a log that was cut short,
+//!   where no later record is left to show the loss.
+//! - Each segment begins with a `Reached` change for each group with entries, which has the group's last index in the
+//!   earlier segments. It reveals that the group's entries have disappeared with such a segment.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +38,7 @@ pub(super) struct Recovered {
     pub salt: u64,
     /// The first sign that synced data is damaged or missing. The index then has only the intact records.
     pub damage: Option<Error>,
-    /// The last index that each group must have, according to the notes at the beginning of the segments.
+    /// The last index that each group must have, according to its latest `Reached` change.
     reached: BTreeMap<ShardId, u64>,
 }
 
@@ -147,7 +155,7 @@ impl Recovered {
                 LogChange::Reached { group, index } => {
                     self.reached.insert(group, index);
                 }
-                // The group may now have fewer entries.
+                // These changes remove entries on purpose, so the group may now end before its `Reached` index.
                 LogChange::Truncate { group, .. } | LogChange::Forget { group } => {
                     self.reached.remove(&group);
                 }

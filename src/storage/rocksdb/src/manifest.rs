@@ -117,14 +117,20 @@ fn readable_files(directory: &Path) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// Whether a manifest has everything that `mark` has recorded.
+/// Whether the manifest with this `number` has everything that `mark` has recorded.
 fn is_intact(directory: &Path, number: u64, mark: Option<SyncMark>) -> io::Result<bool> {
+    // Without a mark, there is nothing to check against.
     let Some(mark) = mark else {
         return Ok(true);
     };
+
+    // From time to time, RocksDB replaces its manifest with a new one, which has a higher number and the complete list
+    // of files. So a later manifest supersedes the marked one, and an earlier one is outdated.
     if number != mark.file {
         return Ok(number > mark.file);
     }
+
+    // The marked manifest may have grown since, but its marked part must have the same length and checksum.
     let file = File::open(directory.join(name(number)))?;
     Ok(measure(&file, number, mark.length_bytes)? == mark)
 }

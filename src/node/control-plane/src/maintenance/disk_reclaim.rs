@@ -7,6 +7,10 @@
 //!
 //! *Discarding* advances the safe point of a shard before its retention has passed, so all replicas lose this history. If that
 //! would not help, a round instead continues the *sweep*: one compaction of the whole store.
+//!
+//! History is normally discarded only while the disk is *full*, and refuses writes. But the user may still be deleting
+//! data when the disk accepts writes again. So a discard on a full disk begins a *follow-up* of ten minutes, in which
+//! history is also discarded while the space is merely *low*.
 
 use std::sync::{Arc, Weak};
 
@@ -88,8 +92,9 @@ pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
             return;
         };
         match reclaimer.round(&member).await {
-            // On a full disk, deletions may use only a part of the baseline, the spare space at the end of the last round.
-            // Reset it, so that paused deletions can continue.
+            // Deletions need space too, for their log entries and tombstones. On a full disk, they may use only a quarter
+            // of the *baseline*, which is the spare space after the last round, and are then paused. Clearing the baseline
+            // makes the node measure it again, so that they can continue.
             Ok(()) => member.disk.own.send_modify(|own| own.baseline_bytes = None),
             Err(error) => tracing::warn!(%error, "can't free disk space; retrying"),
         }
@@ -149,13 +154,14 @@ impl DiskReclaimer {
         self.retain_expendable(member, usage, &ranges, &mut histories)
             .await?;
         if !is_worth_discarding(usage, &histories) {
-            // Don't spend all the time on searching a long history.
+            // The search reads the whole history, and the next round repeats it. Pause four times as long as it took,
+            // within a limit, so that the node doesn't spend all its time on searching.
             sleep(GRACE.min(began.elapsed() * 4)).await;
             return self.continue_sweep(member, &ranges).await;
         }
 
-        // Let readers finish with the old versions, and then check again. A node that has just started doesn't know yet which
-        // other nodes have space.
+        // Let readers finish with the old versions. Then decide again, because the first decision may have been too eager:
+        // a node that has just started doesn't know yet which other nodes have space, and so finds no majority with space.
         sleep(GRACE).await;
         shrink_log(member).await?;
         self.retain_expendable(member, usage, &ranges, &mut histories)
@@ -226,7 +232,8 @@ impl DiskReclaimer {
         Ok(2 * deleted_bytes > missing_bytes)
     }
 
-    /// Returns the usage of the disk if old versions may be discarded.
+    /// Returns the usage of the disk if it is full, or if it is low on space during a follow-up. Otherwise returns `None`,
+    /// and no history may be discarded.
     fn usage_if_short(&self, member: &Member) -> Option<DiskUsage> {
         let min_level = if self.is_following_up() {
             DiskLevel::Low

@@ -22,6 +22,8 @@ use kvorum_types::{Error, NodeId, Result};
 
 /// A new replica becomes a voter when it lacks at most this number of log entries.
 const VOTER_LAG_ENTRIES: u64 = 500;
+/// The lag that [`Group::lag_of`] reports for a replica that has confirmed no entry, and so may have no data at all.
+const NOTHING_CONFIRMED: u64 = u64::MAX;
 const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The leader stops waiting if the node with the new replica is disconnected for this long, so that the shard can be
 /// repaired. An interrupted copy keeps waiting, and the placement driver decides whether the move continues.
@@ -47,7 +49,8 @@ pub async fn change_replicas(
     let members = group.members();
     if members.is_joint {
         reached("joint_voters_resumed");
-        // If the interrupted change removes this node's replica, one of the remaining voters must complete it.
+        // An earlier change was interrupted in joint consensus, and `next_voters` is its goal. If it removes this node's
+        // replica, one of the remaining voters must complete it. Try the one with the smallest lag first.
         if !members.next_voters.contains(&group.node()) {
             let mut voters = members.next_voters;
             voters.sort_by_key(|node| group.lag_of(*node).unwrap_or(u64::MAX));
@@ -176,6 +179,7 @@ async fn create_replica(member: &Weak<Member>, node: NodeId, group: &Group) -> R
 
 /// Waits until the learner on `node` lacks only a few entries. Fails if the node is disconnected, or refuses its snapshot.
 async fn wait_until_caught_up(member: &Weak<Member>, group: &Group, node: NodeId) -> Result<()> {
+    // The count of failed snapshots only grows. The failures up to this value don't count against the move.
     let mut earlier_failures = group.failed_snapshots(node);
     let mut most_copied_bytes = 0;
     let mut connected_at = Instant::now();
@@ -203,7 +207,8 @@ async fn wait_until_caught_up(member: &Weak<Member>, group: &Group, node: NodeId
             )));
         }
 
-        // Failed snapshots count only while the node is connected, and the copy makes no progress.
+        // Give up on a node whose snapshots keep failing. The count begins again while the node is disconnected, because
+        // the timeout above covers that case, and whenever the copy gets further than it has been before.
         let copy = group.copies().into_iter().find(|copy| copy.to == node);
         let copied_bytes = copy.map_or(0, |copy| copy.copied_bytes);
         if !is_connected || copied_bytes > most_copied_bytes {
@@ -219,7 +224,7 @@ async fn wait_until_caught_up(member: &Weak<Member>, group: &Group, node: NodeId
         }
 
         // The node may have lost its replica in the meantime. Creating it again has no effect if it exists.
-        let has_data = lag_entries != u64::MAX;
+        let has_data = lag_entries != NOTHING_CONFIRMED;
         if has_data {
             existed_at = Instant::now();
         } else if existed_at.elapsed() >= CREATE_INTERVAL {

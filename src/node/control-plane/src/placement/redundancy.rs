@@ -2,6 +2,16 @@
 //!
 //! Each node keeps the last answer, a [`Redundancy`], for its readiness and its status. A *new node* has joined without
 //! replicas. It may replace a lost node, so it is not ready until it has once seen all shards complete.
+//!
+//! The driver answers from a *cluster report*: the state that it has collected from all nodes. A new report takes a call
+//! to every node, so each request says how old the report may be (`max_age`):
+//!
+//! ```text
+//! at the start                                    a new report
+//! the node lacks nothing                          any cached report, every 2 s
+//! such a report shows a missing replica           a new report, at once
+//! the node has a problem, or has got no answer    a report that is no older than the pause before the retry
+//! ```
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -60,7 +70,8 @@ impl PlacementDriver {
         let cached = self.begin_round(TIMEOUT)?.last_report(max_age).await?;
         let cluster_report = &cached.cluster_report;
 
-        // A report without the node is older than its arrival, and doesn't show whether it has replaced another node.
+        // A report without the node was collected before the node joined. The node may have taken the place of a lost
+        // one, which that report still counts as running. So its shards could look complete although they are not.
         if cluster_report.node(node).is_none() {
             return Err(Error::unavailable(format!(
                 "node {node} was not part of the last cluster report"
@@ -110,7 +121,8 @@ async fn refresh(member: &Member, engine: &SharedEngine, max_age: Duration) -> R
         .call_system_leader(calls::REDUNDANCY, &request)
         .await?;
 
-    // `owed` lists the shards of which this node should have a replica. Keep those that it lacks.
+    // `owed` lists the shards in which this node should vote, but doesn't serve according to the report. If a voting
+    // replica exists here, it reports its own problems. So keep only the shards whose replica is missing.
     redundancy.owed.retain(|shard| !has_voter(member, *shard));
 
     // A missing replica may have moved away since an old cluster report, so check a new one.

@@ -65,7 +65,7 @@ impl RequestAuthorizer<'_> {
         self.require(is_allowed, Read, || "anything".into())
     }
 
-    /// For requests that are malformed, or that only nodes send.
+    /// Requires a user with unrestricted permissions. For requests that are malformed, or that only nodes send.
     pub fn unrestricted(self) -> Result<()> {
         let is_allowed = self.user.permissions.is_unrestricted();
         self.require(is_allowed, Admin, || "the cluster".into())
@@ -133,6 +133,7 @@ impl RequestAuthorizer<'_> {
             return self.unrestricted();
         };
         let bounds = KeyRange::new(scan.start.clone(), scan.end.clone());
+        // If no key is both within the bounds and under the prefix, the scan reads nothing.
         let Some(range) = bounds.intersect(&KeyRange::prefix(scan.prefix.clone())) else {
             return self.any_grant();
         };
@@ -211,10 +212,14 @@ impl RequestAuthorizer<'_> {
         }
     }
 
+    /// Checks a request about *protections*, which keep old versions and changes from being deleted.
     fn protection(self, request: &v1::ProtectionRequest) -> Result<()> {
+        // A request without an action lists all protections.
         if request.action() == v1::protection_request::Action::Unspecified {
             return self.any_in(Read, GrantScope::Cluster);
         }
+
+        // A change needs the permission for the protection's owner, which has the form `KIND/NAME`, such as `sink/orders`.
         let (kind, name) = request.owner.split_once('/').unwrap_or_default();
         match OwnerKind::from_name(kind) {
             Some(OwnerKind::Backup | OwnerKind::Schedule) => self.any_in(Read, GrantScope::Backup),

@@ -65,8 +65,12 @@ pub async fn commit(
     commit_checked(router, commit, deadlines).await
 }
 
-/// Like [`commit`], for the transaction that replaces a command on constrained keys. Only its writes must be sorted. All
-/// attempts agree on whether it has a conflict or a duplicate.
+/// Like [`commit`], for a single command, such as a put, whose keys have a constraint, such as a unique index. The node
+/// turns such a command into a transaction, so that the constraint's reads and writes can be added to it.
+///
+/// There are two differences. The transaction needn't be normalised, as long as its writes are sorted. And if a
+/// constraint rejects it, [`commit`] checks the rejection again at a new timestamp, whereas this function returns it as
+/// it is. All attempts of the command therefore agree on whether it has a conflict or a duplicate value.
 pub async fn commit_command(
     router: &TxnRouter,
     commit: TxnCommit,

@@ -2,6 +2,9 @@
 //!
 //! These locks exist only in the memory of leaders. They make conflicts less likely, but correctness never depends on
 //! them, so a transaction continues without a lock that it can't get. The leader of the system shard finds deadlocks.
+//!
+//! A transaction keeps its locks when it is retried. The ids of its attempts differ in their timestamp, but have the same
+//! unique part. So only this number identifies the *owner* of a lock, and the ids in this file have the timestamp zero.
 
 use std::collections::BTreeSet;
 
@@ -21,6 +24,7 @@ pub async fn is_deadlock(router: &TxnRouter, waiter: u128, holder: u128) -> bool
         seen_ts: Timestamp::ZERO,
         unique: waiter,
     };
+    // Requests are routed by key, and this key is in the system shard.
     let to = Bytes::from_static(&[keyspace::SYSTEM]);
     let result = router
         .attempt(waiter, &to, TxnRequest::WaitFor(holder))
@@ -77,6 +81,9 @@ impl TxnLocks {
         loop {
             let request = TxnRequest::Lock(ranges.to_vec());
             let reply = self.router.attempt(self.owner, to, request).await;
+
+            // Only a reply that names a holder is a reason to wait. Otherwise, the locks were acquired (`Done`), the
+            // shard has too many locks (`LockedByOther(None)`), or the request has failed.
             let Ok(TxnReply::LockedByOther(Some(holder))) = reply else {
                 return;
             };

@@ -80,7 +80,9 @@ pub(crate) async fn run(registry: Arc<GroupRegistry>) {
             env.report_corruption(error);
         }
 
-        // Once all replicas have been in step with their leaders, a loss of data no longer quarantines the node.
+        // A node that turns out to have lost data is quarantined, so that its replicas can't vote without entries that
+        // they had acknowledged. Once all replicas have been in step with their leaders, they have these entries again,
+        // and a quarantine would prevent nothing.
         if registry.is_complete() {
             let health = assess(&registry);
             if health.outages.is_empty() && !health.lacks_system_shard {
@@ -97,7 +99,10 @@ pub(crate) async fn run(registry: Arc<GroupRegistry>) {
     }
 }
 
-/// Calls [`Env::save_marks`] on a thread for blocking work. Also measures how long it waits for this thread.
+/// Calls [`Env::save_marks`] on a thread for blocking work.
+///
+/// If all these threads are occupied, the node can't use its disk. So the wait for the thread is registered as a pending
+/// disk operation, and a long wait counts as a stall of the disk.
 async fn save_marks(env: Arc<Env>) {
     let (started, has_started) = tokio::sync::oneshot::channel::<()>();
     let pending = Arc::clone(&env.writer.segments.pending);

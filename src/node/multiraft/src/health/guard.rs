@@ -161,7 +161,8 @@ impl Group {
         Error::unavailable(evidence)
     }
 
-    /// Whether the log has another entry at the index of `probed`, and has not applied it.
+    /// Whether this replica has a different, unapplied entry at the index of `probed`. That is the entry which, according
+    /// to the leader's first request on a stream, precedes the entries that it sends.
     pub(crate) fn has_other_entry(&self, probed: LogId) -> bool {
         let core = self.core();
         let Some(own) = core.log.id_at(probed.index) else {
@@ -226,8 +227,16 @@ pub(super) fn contradict(a: &LogId, b: &LogId) -> bool {
     leader_decreases(a, b) || leader_decreases(b, a)
 }
 
-/// Whether this replica has committed another entry at the index of `other`, which is from an earlier leader than
-/// `committed`. The ids alone don't show this. `id_at` looks up the local log.
+/// Whether `other`, an entry in the leader's log, differs from the entry that this replica has committed at that index.
+/// `committed` is this replica's last committed entry, and `id_at` looks up its log.
+///
+/// This covers the case that [`contradict`] can't see, because the two ids could be in one log. For example:
+///
+/// ```text
+/// index           5        6        7
+/// this replica    term 1   term 3   term 3 (`committed`)
+/// the leader      term 1   term 2 (`other`)
+/// ```
 fn replaces_committed(
     committed: &LogId,
     other: &LogId,
@@ -238,7 +247,8 @@ fn replaces_committed(
         return false;
     }
 
-    // After a snapshot, the log may still have entries that were never committed. Such a log proves nothing.
+    // If the log contains `committed`, all earlier entries in it are committed, too. If it doesn't, `committed` may come
+    // from a snapshot, and the log may still have older entries that were never committed. Such a log proves nothing.
     if id_at(committed.index) != Some(*committed) {
         return false;
     }

@@ -1,7 +1,10 @@
 //! Chooses the followers that get each entry at once.
 //!
-//! A follower is *active* while it gets each entry at once, and otherwise *spare*. It can become spare if enough
-//! active voters have acknowledged an entry before it. So the leader and the active followers are a majority:
+//! A message costs much more CPU time than a small entry, and a commit needs only a majority. So only the *active*
+//! followers get each entry at once. The others are *spare*, and get the entries later, in [batches](super::send_times).
+//!
+//! A follower can become spare if enough active voters have acknowledged an entry before it. So the leader and the
+//! active followers are always a majority:
 //!
 //! ```text
 //! voters 1 (leader), 2, 3    acknowledgement    afterwards
@@ -10,7 +13,8 @@
 //!                            entry 8 by 2       2 is active
 //! ```
 //!
-//! The rule uses the order of the acknowledgements, because a busy leader often reads all of them before it commits.
+//! It would not work to call a follower spare if the entry is already committed when its acknowledgement arrives. A busy
+//! leader often reads all acknowledgements before it commits, so no follower would ever become spare.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +23,7 @@ use parking_lot::Mutex;
 use kvorum_raft_log::entry::LogId;
 use kvorum_types::NodeId;
 
-/// After a late entry, no follower becomes spare for this number of entries.
+/// After an entry that was not applied in time, no follower becomes spare for this number of entries.
 const PAUSE_ENTRIES: u64 = 16;
 
 /// The followers of one group. Its append streams share this value.
@@ -44,11 +48,13 @@ impl ActiveFollowers {
         }
     }
 
-    /// Records an acknowledgement, and returns whether its follower is now spare. The follower stays active unless
-    /// `may_wait` is true.
+    /// Records an acknowledgement, and returns whether its follower is now spare. `may_wait` says whether the next entries
+    /// may be delayed at all: it is false if a reader needs them soon, or if they are too large to share a message.
     pub(super) fn acknowledge(&self, follower: NodeId, entry: LogId, may_wait: bool) -> bool {
         let voters = (self.voters)();
         let mut state = self.state.lock();
+
+        // Only the other active voters count. This follower is added again below if it stays active.
         state
             .acknowledged
             .retain(|node, _| *node != follower && voters.contains(node));
@@ -68,8 +74,10 @@ impl ActiveFollowers {
         is_spare
     }
 
-    /// Notes that the leader and the active followers have needed too long for an entry. The cause may last, as with a
-    /// slow disk on the leader. Without a pause, each further entry would then wait as long.
+    /// Keeps all followers active for the next entries, because the entry at `late_index` was not applied in time.
+    ///
+    /// Spare followers get such an entry only after a timeout. The cause may last, as with a slow disk on the leader.
+    /// Without a pause, each further entry would then wait for that timeout, too.
     pub(super) fn pause(&self, late_index: u64) {
         self.state.lock().paused_until_index = late_index + PAUSE_ENTRIES;
     }

@@ -106,7 +106,7 @@ impl SlowStart {
         mut request: AppendRequest,
     ) -> impl Iterator<Item = AppendRequest> + use<> {
         let mut pieces = Vec::new();
-        while let Some(count) = self.next_piece(&request) {
+        while let Some(count) = self.count_next_piece(&request) {
             let entries: Vec<_> = request.entries.drain(..count).collect();
             let last = entries.last().map(|entry| entry.log_id);
             pieces.push(AppendRequest { entries, ..request });
@@ -116,9 +116,11 @@ impl SlowStart {
         pieces.into_iter().chain([request])
     }
 
-    /// Returns the number of entries in the next piece, or `None` if it is the whole request.
-    fn next_piece(&mut self, request: &AppendRequest) -> Option<usize> {
-        // Pieces must not be too small, or they would pass the follower's check for a full disk.
+    /// Chooses the next piece at the front of `request`, and adds its size to `sent_bytes`. Returns its number of entries,
+    /// or `None` if all entries of the request belong to it.
+    fn count_next_piece(&mut self, request: &AppendRequest) -> Option<usize> {
+        // A follower accepts appends below `SMALL_APPEND_BYTES` even on a full disk. If pieces were smaller than that, a
+        // large request would bypass its check for free space.
         let piece_end_bytes = self.sent_bytes + SMALL_APPEND_BYTES.max(self.sent_bytes / 4);
         for (position, entry) in request.entries.iter().enumerate() {
             if self.sent_bytes >= piece_end_bytes {

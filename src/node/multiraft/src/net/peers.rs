@@ -109,10 +109,11 @@ impl AddressBook {
         &self.identity_conflicts
     }
 
-    /// Returns the nodes of another cluster that have a better claim to this node's address than its own cluster.
+    /// Returns the nodes of another cluster that keep calling this node's address, because they expect one of their own
+    /// members here. This suggests that this node has taken the address of that member by mistake.
     ///
-    /// In a cluster of three or more nodes, the callers must outnumber the members. A few forgotten nodes of an
-    /// earlier cluster therefore can't disturb it.
+    /// If this node's cluster has one or two members, any such caller is reported. With three or more, the callers must
+    /// outnumber the members, so that a few forgotten nodes of an earlier cluster can't disturb it.
     pub fn foreign_cluster(&self) -> Option<ForeignCallers> {
         let callers = self.identity_conflicts.foreign_callers()?;
         let members = self.records.read().len() + 1;
@@ -257,8 +258,10 @@ impl AddressBook {
             }
         }
 
-        // If a member takes over the address of another member, that member has moved, too. Only a new node at a
-        // known address is a sign that a node was wiped.
+        // Another record may already have this address. There are two cases:
+        // - A known node has moved there. The other node must then have moved away, so its address is now unknown.
+        // - A new node has appeared there. The other node may have been wiped, and have joined again under a new id.
+        //   Both records keep the address, because it is the evidence for that.
         if has_moved {
             for other in book.values_mut() {
                 if other.grpc_addr == record.grpc_addr {

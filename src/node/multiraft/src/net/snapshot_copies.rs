@@ -81,12 +81,15 @@ impl ReplicaCopies {
     }
 
     /// Returns the highest index up to which the log of a group may be purged, or `None` if there is no limit.
+    ///
+    /// This also updates each copy: it releases the entries that the receiver has accepted, and gives the copy up as
+    /// overtaken if the remaining ones exceed their limit.
     pub fn purge_limit(&self, group: &Group) -> Option<u64> {
         let copies = self.0.lock();
         let needed = copies
             .iter()
             .filter(|copy| copy.group == group.id() && is_needed(copy));
-        needed.filter_map(|copy| copy.purge_limit(group)).min()
+        needed.filter_map(|copy| copy.update_kept_log(group)).min()
     }
 
     /// Gives up the copies of a group that keep more than `max_bytes` of its log.
@@ -96,7 +99,7 @@ impl ReplicaCopies {
             .iter()
             .filter(|copy| copy.group == group.id() && is_needed(copy));
         for copy in needed {
-            let Some(index) = copy.purge_limit(group) else {
+            let Some(index) = copy.update_kept_log(group) else {
                 continue;
             };
             let kept_bytes = group.core().log.bytes_after(index);
@@ -155,7 +158,8 @@ impl CopyState {
         }
         self.kept_after = matched.index;
 
-        // Only a large backlog prolongs the protection, because a purge keeps a small one anyway.
+        // The entries are kept until `KEEP_LOG_AFTER` has passed since `advanced_at`. Extend this time only while the
+        // backlog is large. A purge always keeps the newest entries, so a receiver with a small backlog has caught up.
         let timing = &group.env.timing;
         let backlog_entries = group.applied_index().saturating_sub(matched.index);
         let backlog_bytes = core.log.bytes_after(matched.index);
@@ -176,8 +180,9 @@ pub(super) struct ReplicaCopy {
 }
 
 impl ReplicaCopy {
-    /// Returns the index after which the receiver needs the log. Gives up the copy and returns `None` if that is too much.
-    fn purge_limit(&self, group: &Group) -> Option<u64> {
+    /// Releases the entries that the receiver has accepted, and returns the index after which it still needs the log. If
+    /// these entries exceed their limit, marks the copy as overtaken, which cancels its transfer, and returns `None`.
+    fn update_kept_log(&self, group: &Group) -> Option<u64> {
         let mut state = self.state.lock();
         let is_installed = state.advanced_at.is_some();
         if is_installed {

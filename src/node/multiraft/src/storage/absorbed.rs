@@ -3,6 +3,12 @@
 //! In a merge of two shards, the left one *absorbs* the right one: its replica takes over the rows, and deletes the records
 //! of the other replica. The Raft core of that replica may still be running, so a *fence* prevents it from writing.
 //! The other replica is then stopped, and its log is deleted.
+//!
+//! ```text
+//! begin       closes the fence, and adds the replica to the waiting list
+//! complete    the rows have been taken over, so `first` may now return the replica for its cleanup
+//! remove      the replica is stopped and its log is deleted; it leaves the list, but its fence stays closed
+//! ```
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -81,10 +87,12 @@ impl AbsorbedReplicas {
 
     /// Whether this node's replica of a shard has been absorbed since the node was started.
     pub fn contains(&self, shard: ShardId) -> bool {
+        // Only `begin` closes a fence, and no fence is ever opened again.
         self.fence(shard).enter().is_none()
     }
 
-    /// Returns the first absorbed replica whose Raft core or log still exists. Waits if there is none.
+    /// Returns the next replica to clean up: its rows have been taken over, but its Raft core or log still exists. Waits
+    /// if there is none. The replica stays in the list until [`remove`](Self::remove) is called.
     pub async fn first(&self) -> ShardId {
         loop {
             if let Some(shard) = self.first_complete() {

@@ -53,14 +53,21 @@ impl KeptRanges {
         self.snapshot_at = snapshot.last_log_id;
     }
 
-    /// Adds a range in which the store has the rows of the snapshot. Returns `false` if they can't stay in place.
+    /// Adds a range in which the store has the rows of the snapshot, and forgets any ranges that end after its start.
+    ///
+    /// Returns `false`, and changes nothing, if the rows can't stay in place. They can only if:
+    ///
+    /// - the range lies within `current` or within `value`, and the replica owns all of its keys;
+    /// - the replica's safe point is not above the snapshot's. Otherwise, garbage collection could delete rows that the
+    ///   snapshot needs between the comparison and the installation.
     pub fn try_add(
         &mut self,
         replica: &AppliedRecord,
         snapshot: &AppliedRecord,
         range: &SnapshotRange,
     ) -> bool {
-        // After a merge, equal rows can belong to another replica, which may be removed at any time.
+        // If the shard has absorbed its neighbour, the snapshot has more keys than the outdated replica. The store's rows
+        // for these keys belong to the neighbour's replica, which may be removed at any time, together with its rows.
         let is_own = |family| {
             let own_keys = family_range(family, replica.state.stored_range());
             compared_keys(range, snapshot, family).is_some_and(|keys| own_keys.covers(&keys))

@@ -57,12 +57,20 @@ pub(crate) fn ranges_by_key(spans: &ReplicaSpans) -> Vec<(Family, KeyRange)> {
     ranges
 }
 
-/// Deletes the parts of a replica's own histories in which no other replica on this node can have rows. `replaced` is
-/// the replica's group if its records still exist.
+/// Deletes the parts of a replica's own histories in which no other replica on this node can have rows. For example:
 ///
-/// A snapshot can add rows to the history of any shard. Each installation therefore calls this function after it has
-/// written its "installing" record, and before it adds rows. Because of the lock, a concurrent call then either sees
-/// this record, or has finished.
+/// ```text
+/// shard 2 was split off shard 1 at timestamp 60, and this node has replicas of both
+/// history of shard 1    up to 60: rows of both shards    left for `delete_mixed_rows`
+///                       after 60: rows of shard 1        deleted here, as one range
+/// ```
+///
+/// The other replicas are found through their records. If a snapshot replaces the replica, its own records still exist,
+/// so `replaced` names its group, which must not count as another replica. For a removed replica, it is `None`.
+///
+/// A snapshot can add rows to the history of any shard, and a concurrent call for another replica must not delete them.
+/// Each installation therefore first writes its "installing" record, then calls this function, and only then adds rows.
+/// The lock orders the two calls: the other one either sees the record, or has finished before any row is added.
 pub(crate) fn delete_unshared_histories(
     engine: &dyn Engine,
     lock: &RowWriteLock,

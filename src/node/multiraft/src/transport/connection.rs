@@ -2,6 +2,9 @@
 //!
 //! Each call has an id, which its frames and their responses carry. While a call waits, it has a *slot* under this id,
 //! through which it receives its responses.
+//!
+//! Frames wait in one of two *lanes* of the send queue. Small single calls, such as heartbeats, use the urgent lane, and
+//! can overtake the appends and large calls in the bulk lane.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -149,7 +152,8 @@ impl PeerConnection {
         };
         let call = reply.call;
         match (kind, slots.get(&call)) {
-            // In a receipt, the field for the group contains the position.
+            // A receipt belongs to no call. It confirms, for flow control, how much of the data that this node has sent
+            // was delivered. Frames have no field for that position, so it is sent in the field `group`.
             (FrameKind::Receipt, _) => {
                 self.send_queue.record_receipt(reply.group);
                 Ok(())
@@ -165,6 +169,7 @@ impl PeerConnection {
                 }
                 Ok(())
             }
+            // The call has no slot any more, because its caller has timed out or was cancelled.
             (FrameKind::AppendReply | FrameKind::Reply, None) => Ok(()),
             (kind, _) => Err(Error::invalid(format!(
                 "a frame of kind {kind:?} is not a response to call {call}"

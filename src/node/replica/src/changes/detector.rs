@@ -11,6 +11,10 @@
 //! the counters have changed        read up to 25, because the counters may include changes up to there
 //! they are the same, and no lock   there is no change up to 20; one at 25 may have come just after the counters
 //! ```
+//!
+//! The *closed timestamp* is that of the last applied command. Later commands get higher timestamps, with one exception: a
+//! transaction that already holds a lock may still commit at or below it. So while the shard has locks, equal counters
+//! don't prove that there are no changes up to the closed timestamp. The poll then waits until the counters change.
 
 use kvorum_types::Timestamp;
 
@@ -47,7 +51,8 @@ impl ChangeDetector {
     }
 
     /// Returns the timestamp up to which the changelog must be read now, or `None` if it need not be read.
-    /// `is_last_check` is true after the timeout.
+    /// `is_last_check` is true after the timeout. If the counters alone prove that there are no new changes, this also
+    /// advances `unchanged_through`.
     pub fn next_read(&mut self, observed: Observation, is_last_check: bool) -> Option<Timestamp> {
         // If the changelog has no new rows and the shard has no locks, there are no new changes.
         let has_same_counters = self.last_read == Some(observed.counters);
@@ -55,9 +60,13 @@ impl ChangeDetector {
             self.unchanged_through = self.unchanged_through.max(observed.closed_before);
         }
 
+        // Everything that the replica has applied is already known to be without changes.
         if observed.closed_after <= self.unchanged_through {
             return None;
         }
+
+        // With equal counters, a read would hardly find anything. Only the last check reads anyway, so that the reply
+        // can report the latest possible timestamp.
         if has_same_counters && !is_last_check {
             return None;
         }
@@ -76,8 +85,11 @@ impl ChangeDetector {
         let advanced = through > self.unchanged_through;
         self.unchanged_through = self.unchanged_through.max(through);
         if advanced && through < up_to {
+            // `last_read` stays as it is, because the changes that these counters reflect have not all been read.
             return true;
         }
+
+        // The read is complete, or a lock has kept it from advancing. Either way, wait until the counters change.
         self.last_read = Some(counters);
         false
     }

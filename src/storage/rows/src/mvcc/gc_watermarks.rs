@@ -66,8 +66,9 @@ pub struct GcWatermarks {
 struct ShardWatermarks {
     /// The shards with a replica on this node.
     shards: BTreeMap<ShardId, ShardRetention>,
-    /// The histories of shards that have no replica on this node, for example because they were merged. Other
-    /// shards have inherited these histories, up to the given timestamp.
+    /// The histories that are, or may become, orphaned, each with the timestamp up to which it was inherited. `publish`
+    /// adds every inherited history. `deletable` removes those whose own shard has a replica here, and those that are
+    /// no longer needed. An orphan has no watermark of its own, so this timestamp takes its place.
     orphaned_histories: BTreeMap<ShardId, Timestamp>,
     /// The number of reads in progress at each timestamp.
     reads: BTreeMap<Timestamp, usize>,
@@ -123,6 +124,8 @@ impl GcWatermarks {
     ///
     /// Compactions rarely rewrite the old files of a shard history, and would delete old rows late or never. With these
     /// ranges, the engine can delete whole files.
+    ///
+    /// The call also forgets the orphaned histories that nobody needs any more, so later calls omit their ranges.
     pub fn deletable(&self) -> Vec<(Family, KeyRange)> {
         let mut known = self.known.lock();
         if known.expects_rows() {
@@ -144,7 +147,8 @@ impl GcWatermarks {
             }
         }
 
-        // If the engine can't delete some of these rows now, a compaction deletes them later.
+        // The ranges of these orphans are in the result for the last time. If the engine can't delete some of their rows
+        // now, a compaction deletes them later.
         known.forget_unneeded_orphans(oldest_read);
         deletable
     }
@@ -192,8 +196,8 @@ impl GcWatermarks {
 }
 
 impl ShardWatermarks {
-    /// Whether a replica has an empty range, because it is about to receive rows. Some of them may be in
-    /// files with old data.
+    /// Whether a replica is about to receive rows, which `protect_new` marks with an empty range. It is not known yet
+    /// which histories it will inherit, and its rows may share files with old data. So no file may be deleted.
     fn expects_rows(&self) -> bool {
         self.shards.values().any(|shard| shard.range.is_empty())
     }

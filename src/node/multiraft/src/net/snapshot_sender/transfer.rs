@@ -99,12 +99,14 @@ impl<'a> Transfer<'a> {
 
     /// Prepares another attempt while the receiver works on an earlier call. Returns `error` if the transfer gives up.
     fn handle_busy(&mut self, error: Error) -> Result<()> {
-        // An installation may take any time.
+        // If all ranges were sent, the receiver is busy with the installation that an earlier attempt has begun. That may
+        // take any time, so the time limit starts again.
         if self.is_installing() {
             self.interrupted_at = None;
         }
 
-        if self.time_without_progress() >= MAX_INTERRUPTION {
+        let interrupted_at = *self.interrupted_at.get_or_insert_with(Instant::now);
+        if interrupted_at.elapsed() >= MAX_INTERRUPTION {
             return Err(error);
         }
         self.publish(CopyPhase::Waiting);
@@ -118,7 +120,8 @@ impl<'a> Transfer<'a> {
             return Err(error);
         }
 
-        // The time in which the receiver was installing the snapshot doesn't count as an interruption.
+        // An attempt that lasted longer than the timeout for a reply (`stall`) was connected, and was waiting for the
+        // installation. That counts as progress, so the time limit starts again.
         let stall = self.sender.stall;
         if self.is_installing() && attempt_began.elapsed() > stall {
             self.interrupted_at = None;
@@ -129,21 +132,17 @@ impl<'a> Transfer<'a> {
 
         // Wait about as long as a new transfer would need to reach the same point.
         let max_wait = self.sending_time.max(stall).min(MAX_INTERRUPTION);
-        if self.time_without_progress() >= max_wait {
+        let interrupted_at = *self.interrupted_at.get_or_insert_with(Instant::now);
+        if interrupted_at.elapsed() >= max_wait {
             return Err(error);
         }
         self.publish(CopyPhase::Interrupted);
         Ok(())
     }
 
+    /// Whether the receiver has all ranges, so that only the call `Install` remains.
     fn is_installing(&self) -> bool {
         self.reader.is_none()
-    }
-
-    /// Returns the time since the first error after the last progress. Starts this clock if it isn't running.
-    fn time_without_progress(&mut self) -> Duration {
-        let interrupted_at = self.interrupted_at.get_or_insert_with(Instant::now);
-        interrupted_at.elapsed()
     }
 
     /// Sends the remaining ranges over one new connection, and has the receiver install the snapshot.

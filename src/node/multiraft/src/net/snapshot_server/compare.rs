@@ -11,6 +11,14 @@
 //!
 //! `Offer` describes the base. `Compare` keeps a range in place if the replica has the same rows. Otherwise, it returns
 //! the hashes of the base's [blocks](crate::storage::snapshot_delta), so that the sender can omit the equal ones.
+//!
+//! Between the calls, the group's `IncomingCopy` holds two lists in memory. A range that is kept is added to both:
+//!
+//! ```text
+//! kept       The ranges that stay in place when the current snapshot is installed. A different snapshot empties it.
+//! received   The ranges that were staged or kept for any snapshot since the last installation, each with the snapshot
+//!            that it came from. It only saves work: a later snapshot needn't compare an unchanged range again.
+//! ```
 
 use tokio::time::Instant;
 
@@ -59,11 +67,12 @@ impl SnapshotCall {
             ));
         }
 
-        self.check_space_backoff(remaining_bytes)?;
+        self.enforce_space_backoff(remaining_bytes)?;
         reached("snapshot_offered");
 
-        // The digest of the earlier ranges shows the sender whether this node has lost any.
-        let kept = self.kept_before(start);
+        // The sender continues at `start`, and assumes that this node has all ranges before it, staged or kept. It
+        // compares their digest with its own, and so notices if this node has lost any.
+        let kept = self.rewind_kept(start);
         let mut earlier: Vec<SnapshotRange> = staged.keys().chain(kept.ranges()).cloned().collect();
         earlier.retain(|range| range.end <= *start);
         earlier.sort();
@@ -76,8 +85,9 @@ impl SnapshotCall {
         })
     }
 
-    /// Refuses the snapshot during the pause that follows an attempt that has run out of space.
-    fn check_space_backoff(&self, remaining_bytes: u64) -> Result<()> {
+    /// Refuses the snapshot during the pause that follows an attempt that has run out of space. A refusal discards the
+    /// staged ranges. If the snapshot fits on the disk, this also clears the group's mark as crowded.
+    fn enforce_space_backoff(&self, remaining_bytes: u64) -> Result<()> {
         let group = &self.group;
         let missing_bytes = group.env.disk_budget.excess_bytes(remaining_bytes);
         if missing_bytes == 0 {
@@ -100,7 +110,7 @@ impl SnapshotCall {
     /// Returns the rows that this node has at a position. They end at the next bound of a staged or kept range, so that
     /// a new sender divides its snapshot at the same places.
     fn base_at(&self, start: &RowPosition, staged: &StagedRanges) -> BoundedBase {
-        let replica = self.group.replica().applied();
+        let replica_state = self.group.replica().applied();
         let has_data = self.group.has_data();
         let incoming = self.group.incoming_copy.lock();
         let earlier = |range: &SnapshotRange| EarlierRange {
@@ -121,7 +131,9 @@ impl SnapshotCall {
         }
 
         // Next comes a range that was kept for an earlier snapshot.
-        if let Some(next) = incoming.received.next_kept(start, &self.snapshot, &replica)
+        if let Some(next) = incoming
+            .received
+            .next_kept(start, &self.snapshot, &replica_state)
             && next.end <= limit
         {
             if next.start <= *start {
@@ -141,28 +153,33 @@ impl SnapshotCall {
         BoundedBase { base, limit }
     }
 
-    /// Returns the valid kept ranges before a position, and forgets all others.
-    pub(super) fn kept_before(&self, position: &RowPosition) -> KeptRanges {
-        let replica = self.group.replica().applied();
+    /// Cuts the list `kept` back to the ranges that end at or before `position`, and returns a copy of it. Empties the
+    /// list if it was made for another snapshot, or if the replica has applied an entry since the comparisons.
+    pub(super) fn rewind_kept(&self, position: &RowPosition) -> KeptRanges {
+        let replica_state = self.group.replica().applied();
         let kept = &mut self.group.incoming_copy.lock().kept;
-        kept.rewind(&replica, &self.snapshot, position);
+        kept.rewind(&replica_state, &self.snapshot, position);
         kept.clone()
     }
 
-    /// Compares a range with the base, and keeps it if it is equal and in the store.
+    /// Compares a range of the snapshot with the base. If the replica has the same rows and they can stay in place,
+    /// records the range as kept. In all other cases, returns the hashes of the base's blocks.
     pub(super) fn compare(self, range: &SnapshotRange) -> Result<CompareReply> {
         let engine = &**self.group.engine();
         let staged = staged_ranges::view_at(engine, self.group.id(), &range.start)?;
 
-        // The replica may already have been compared with the same range of an earlier snapshot.
+        // If the replica was equal to this very range of an earlier snapshot, its rows needn't be read again.
         if staged.is_none() {
-            let replica = self.group.replica().applied();
-            if self.was_kept(range, &replica) && self.try_keep(range, &replica) {
-                return Ok(CompareReply::Kept);
+            let replica_state = self.group.replica().applied();
+            if self.was_kept_earlier(range, &replica_state) {
+                let is_kept = self.try_keep(range, &replica_state);
+                if is_kept {
+                    return Ok(CompareReply::Kept);
+                }
             }
         }
 
-        // Otherwise, read the base and compute its digest.
+        // Read the base, which is the staged range if there is one and otherwise the store, and compute its digest.
         let base = staged.unwrap_or_else(|| engine.view());
         let max_bytes = MAX_BASE_FACTOR * range.size_bytes.clamp(1, MAX_RANGE_BYTES);
         let bounds = RangeBounds {
@@ -173,33 +190,44 @@ impl SnapshotCall {
         let spans = SnapshotSpans::new(&*base, &self.snapshot.state)?;
         let summary = RangeSummary::read(&spans, &*base, bounds)?;
 
-        // Only the store has an applied record. It is read from the same view, so it describes the compared rows.
-        if summary.range == *range
-            && let Some(replica) = AppliedRecord::read(&*base, self.group.id())?
-            && self.try_keep(range, &replica)
-        {
-            return Ok(CompareReply::Kept);
+        if summary.range != *range {
+            return Ok(CompareReply::BlockHashes(summary.block_hashes));
         }
-        Ok(CompareReply::BlockHashes(summary.block_hashes))
+
+        // The rows are equal, but only rows in the store can stay in place. The replica's applied record says which
+        // entry they reflect. The replica may be applying entries, so read it from the same view as the rows.
+        let Some(replica_state) = AppliedRecord::read(&*base, self.group.id())? else {
+            // The base is a staged range, which contains only rows of the shard, or the replica has no data yet.
+            return Ok(CompareReply::BlockHashes(summary.block_hashes));
+        };
+        let is_kept = self.try_keep(range, &replica_state);
+        if is_kept {
+            Ok(CompareReply::Kept)
+        } else {
+            Ok(CompareReply::BlockHashes(summary.block_hashes))
+        }
     }
 
-    fn was_kept(&self, range: &SnapshotRange, replica: &AppliedRecord) -> bool {
+    /// Whether the list `received` shows that the replica was equal to `range`, and has applied no entry since.
+    fn was_kept_earlier(&self, range: &SnapshotRange, replica_state: &AppliedRecord) -> bool {
         let incoming = self.group.incoming_copy.lock();
         let next_kept = incoming
             .received
-            .next_kept(&range.start, &self.snapshot, replica);
+            .next_kept(&range.start, &self.snapshot, replica_state);
         next_kept == Some(range)
     }
 
-    /// Notes that the replica has the rows of a range. Returns `false` if they can't stay in place.
-    fn try_keep(&self, range: &SnapshotRange, replica: &AppliedRecord) -> bool {
+    /// Adds a range whose rows the replica already has to the lists `kept` and `received`. Returns `false`, and changes
+    /// nothing, if the rows can't stay in place; see [`KeptRanges::try_add`].
+    fn try_keep(&self, range: &SnapshotRange, replica_state: &AppliedRecord) -> bool {
         let mut incoming = self.group.incoming_copy.lock();
-        if !incoming.kept.try_add(replica, &self.snapshot, range) {
+        let is_added = incoming.kept.try_add(replica_state, &self.snapshot, range);
+        if !is_added {
             return false;
         }
         incoming
             .received
-            .record_kept(range, &self.snapshot, replica);
+            .record_kept(range, &self.snapshot, replica_state);
         drop(incoming);
         reached("snapshot_rows_kept");
         true

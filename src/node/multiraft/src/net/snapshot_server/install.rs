@@ -25,7 +25,8 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 impl SnapshotCall {
     /// Checks that the ranges form the snapshot, and hands it to Raft. Returns openraft's encoded response.
     pub(super) async fn install(self, vote: Vote, digest: u128) -> Result<Vec<u8>, Status> {
-        let kept = self.kept_before(&RowPosition::end());
+        // Take all kept ranges that are still valid for this snapshot.
+        let kept = self.rewind_kept(&RowPosition::end());
         let Self {
             group,
             snapshot,
