@@ -105,8 +105,10 @@ impl ReplicaManager {
         let _guard = self.member.replica_changes.lock().await;
         self.member.replicas().remove(shard);
 
-        // The rows now belong to the absorbing shard. So garbage collection must learn the ranges of the other shards before
-        // it forgets this one. Take their states first: `remove_absorbed` then makes them durable.
+        // The rows now belong to the absorbing shard. So garbage collection must learn the new range of that shard before it
+        // forgets this one. The states of all other shards are published, which includes the absorbing one.
+        //
+        // Only durable states may be published. `remove_absorbed` syncs the store, so take the states before calling it.
         let mut others = self.member.multiraft().all_groups();
         others.retain(|group| group.id() != shard);
         let states: Vec<_> = others
@@ -185,11 +187,17 @@ impl ReplicaManager {
         };
         let multiraft = self.member.multiraft();
         let result = multiraft.remove_replica(shard, is_removed).await.map(drop);
+
+        // The result doesn't show whether the group was stopped, so look at the node's groups. There are three cases:
+        //
+        // 1. The old group is still registered, and nothing has to change.
+        // 2. There is a new group: the old one was stopped, but its removal was not confirmed, so it was started again.
+        // 3. There is no group: the replica was removed.
         if self.is_current(&before) {
             return result;
         }
 
-        // The replica has stopped, even if there was an error. It was either removed, or started again.
+        // In cases 2 and 3, the `Replica` and the oracle refer to the stopped group, even if there was an error.
         self.member.replicas().remove(shard);
         if shard == ShardId::SYSTEM {
             self.oracle.set_local(None);

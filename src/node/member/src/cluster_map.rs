@@ -32,6 +32,9 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// Returns all shards in key order, each with its leader. If the leader is unknown, its ID is 0.
 ///
+/// If this node can't read the catalogue itself, and no other node replies, the result has only the shards of which this
+/// node has a replica.
+///
 /// # Errors
 ///
 /// `Corrupt` if the catalogue can't be decoded.
@@ -54,7 +57,8 @@ pub fn placements(context: &NodeContext) -> BoxFuture<'_, Result<Vec<(ShardDescr
         }
         let mut shards = without_merged(by_id.into_values().collect(), |(shard, _)| shard);
 
-        // The entry of a shard that was just split may still contain the keys of the new shard.
+        // The entry of a shard that was just split may still contain the keys of the new shard. So go from the last shard
+        // to the first, and cut each range off where the next one starts.
         let mut next_start: Option<Bytes> = None;
         for (shard, _) in shards.iter_mut().rev() {
             if let Some(next_start) = next_start
@@ -99,7 +103,7 @@ pub fn leader_of(group: &Group) -> Option<NodeId> {
     }
 }
 
-/// Returns this node's replica of the system shard, unless another node should provide the catalogue instead.
+/// Returns this node's replica of the system shard, unless it is damaged so that the catalogue can't be read.
 fn readable_system(context: &NodeContext) -> Option<Arc<Group>> {
     let multiraft = context.multiraft();
     let system = multiraft.group(ShardId::SYSTEM)?;
@@ -240,6 +244,7 @@ pub async fn answer(context: Arc<NodeContext>, (): ()) -> Result<Protobuf<v1::Ge
     read(&context).await.map(Protobuf)
 }
 
+/// Asks the other nodes for their map, one after the other. Returns an empty list if none of them provides it.
 async fn from_another_node(context: &NodeContext) -> Vec<v1::Placement> {
     let multiraft = context.multiraft();
     let get_map = async |peer, timeout| {

@@ -5,9 +5,12 @@
 //! An entry is written twice: to the log, and to the store. A snapshot needs its space once, and that of one more range
 //! while it is installed.
 //!
-//! The last part of the budget is the *margin*. Only uncommitted entries may use it, because their shard may be waiting
-//! for this node. Committed entries and snapshots are the *backlog*, and can wait. On an exhausted disk, even
-//! deletions must leave a last part, the *floor*.
+//! Two parts of the budget are set aside:
+//!
+//! - The *margin* is only for uncommitted entries, because their shard may need this node to commit them. Committed
+//!   entries and snapshots are the *backlog*: no commit waits for them, so they must leave the margin.
+//! - The *floor* matters on an [exhausted](DiskPressure::Exhausted) disk, where the node stores only entries that add no
+//!   data, such as deletions. Even these must leave the floor.
 
 use openraft::EntryPayload;
 use parking_lot::Mutex;
@@ -60,8 +63,17 @@ struct SpaceRefusal {
 }
 
 impl BudgetState {
-    /// Takes `size_bytes`, of which `backlog_bytes` are for committed data. The error is the number of missing bytes.
+    /// Like [`check`](Self::check), but also takes the space if it fits.
     fn take(&mut self, size_bytes: u64, backlog_bytes: u64) -> std::result::Result<(), u64> {
+        self.check(size_bytes, backlog_bytes)?;
+        if let Some(left_bytes) = &mut self.left_bytes {
+            *left_bytes -= size_bytes;
+        }
+        Ok(())
+    }
+
+    /// Checks that `size_bytes` fit, of which `backlog_bytes` are backlog. The error is the number of missing bytes.
+    fn check(&self, size_bytes: u64, backlog_bytes: u64) -> std::result::Result<(), u64> {
         let Some(left_bytes) = self.left_bytes else {
             return Ok(());
         };
@@ -76,7 +88,6 @@ impl BudgetState {
         if needed_bytes > left_bytes {
             return Err(needed_bytes - left_bytes);
         }
-        self.left_bytes = Some(left_bytes - size_bytes);
         Ok(())
     }
 }
@@ -195,8 +206,9 @@ impl DiskBudget {
     /// `Unavailable` if it doesn't fit.
     pub fn hold(&self, size_bytes: u64) -> Result<SnapshotReservation<'_>> {
         let mut state = self.0.lock();
-        // Check that it fits, but don't take it: a new measurement would forget that.
-        state.take(0, size_bytes).map_err(out_of_space)?;
+        // Each measurement overwrites `left_bytes`, and doesn't include space that has yet to be written. So this space
+        // is not taken from `left_bytes`, but counted separately. All of it is backlog.
+        state.check(size_bytes, size_bytes).map_err(out_of_space)?;
         state.held_bytes += size_bytes;
         Ok(SnapshotReservation {
             budget: self,

@@ -1,4 +1,15 @@
 //! The groups that are running on a node, and the delivery of requests to them.
+//!
+//! A request arrives in a *frame*, which has a kind, a body, and a number in a field named `group`. The meaning of this
+//! number depends on the kind:
+//!
+//! ```text
+//! kind of request                          the `group` field holds   the request goes to
+//! Append, Vote, PreVote, TransferLeader    the id of a shard         the Raft core of that shard
+//! Call                                     an encoded `CallId`       the node's `CallHandler`
+//! ```
+//!
+//! A *call* is a request of a higher layer, for example for timestamps. It belongs to no group.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -70,7 +81,7 @@ impl GroupRegistry {
         self.is_complete.load(Ordering::Acquire)
     }
 
-    /// Passes a call to the node's [`CallHandler`].
+    /// Passes a call to the node's [`CallHandler`]. `kind` is the [`CallId::number`] of the call.
     pub fn call(&self, from: NodeId, kind: u32, body: Bytes) -> BoxFuture<'static, Result<Bytes>> {
         match self.handler.read().as_ref() {
             Some(handler) => handler(from, kind, body),
@@ -84,9 +95,9 @@ impl GroupRegistry {
         }
     }
 
-    /// Returns the group that a frame names, or `Unavailable` if this node has no replica of it.
-    pub fn find(&self, group: u64) -> Result<Arc<Group>> {
-        let shard = ShardId(group);
+    /// Like [`group`](Self::group), for the id of a shard in a frame. Returns `Unavailable` if this node has no replica.
+    pub fn find(&self, shard_id: u64) -> Result<Arc<Group>> {
+        let shard = ShardId(shard_id);
         let node = self.env.node_id;
         self.group(shard).ok_or_else(|| {
             Error::unavailable(format!("node {node} has no replica of shard {shard}"))
@@ -95,15 +106,16 @@ impl GroupRegistry {
 
     /// Returns the core that handles a vote request, or an error while this replica must not vote.
     ///
-    /// A replica protects a running leader, unless that leader is handing over (`is_transfer`). Some replicas without data
-    /// never vote; see [`RaftCore::can_vote`].
+    /// A replica refuses to vote against a leader that it knows to be running. That doesn't apply if the leader itself has
+    /// asked the candidate to take over (`is_transfer`). Some replicas without data never vote; see
+    /// [`RaftCore::can_vote`].
     fn voting_core(
         &self,
         candidate: NodeId,
-        group: u64,
+        shard_id: u64,
         is_transfer: bool,
     ) -> Result<Arc<RaftCore>> {
-        let replica = self.find(group)?;
+        let replica = self.find(shard_id)?;
         if !is_transfer {
             replica.check_vote(candidate)?;
             replica.protect_returned_leader(candidate)?;
@@ -111,7 +123,7 @@ impl GroupRegistry {
         let core = replica.core();
         if !core.can_vote() {
             return Err(Error::unavailable(format!(
-                "node {} has not received the data of shard {group} yet, so it doesn't vote",
+                "node {} has not received the data of shard {shard_id} yet, so it doesn't vote",
                 self.env.node_id
             )));
         }
@@ -119,13 +131,13 @@ impl GroupRegistry {
     }
 
     /// Passes the heartbeat of a leader to its group, and returns the encoded response.
-    async fn handle_heartbeat(&self, group: u64, body: &[u8]) -> HandlerResult {
+    async fn handle_heartbeat(&self, shard_id: u64, body: &[u8]) -> HandlerResult {
         let request: AppendEntriesRequest<TypeConfig> = decode_request(body, "an append request")?;
-        let group = self.find(group)?;
+        let group = self.find(shard_id)?;
         group.check_append(&request)?;
 
-        // A heartbeat names the last entry that this node has acknowledged. A new replica without data may
-        // still receive one that was meant for its predecessor.
+        // The `prev_log_id` of a heartbeat is the last entry that this node has acknowledged to the leader. That proves
+        // nothing about a new replica without data: an earlier replica on this node may have acknowledged the entry.
         let acknowledged = if group.has_data() {
             request.prev_log_id
         } else {
@@ -138,7 +150,7 @@ impl GroupRegistry {
             .await
             .map_err(stopped)?;
 
-        // A conflict therefore means that this node has lost an entry.
+        // A conflict means that the log lacks `prev_log_id`. If this replica has acknowledged it, the node has lost data.
         if let Err(AppendError::Conflict { .. }) = &answer
             && let Some(acknowledged) = acknowledged
         {
@@ -153,34 +165,35 @@ impl GroupRegistry {
         Ok(encode_response(answer).into())
     }
 
-    /// Answers a request that may have to wait: a message of Raft for one group, or a call.
+    /// Answers a request that may have to wait: a message of Raft for one group, or a call. `group_field` is the id of
+    /// a shard or an encoded [`CallId`], depending on `kind`.
     pub async fn handle(
         self: Arc<Self>,
         from: NodeId,
         kind: FrameKind,
-        group: u64,
+        group_field: u64,
         body: Bytes,
     ) -> HandlerResult {
         let answer = match kind {
-            FrameKind::Append => return self.handle_heartbeat(group, &body).await,
+            FrameKind::Append => return self.handle_heartbeat(group_field, &body).await,
             FrameKind::Vote => {
                 let request: VoteRequest<TypeConfig> = decode_request(&body, "a vote request")?;
                 let is_transfer = request.leadership_transfer_from.is_some();
-                let core = self.voting_core(from, group, is_transfer)?;
+                let core = self.voting_core(from, group_field, is_transfer)?;
                 let answer = core.raft.vote(request).await.map_err(stopped)?;
                 codec::encode_message(&answer)
             }
             FrameKind::PreVote => {
                 let request: VoteRequest<TypeConfig> = decode_request(&body, "a pre-vote request")?;
                 let is_transfer = false;
-                let core = self.voting_core(from, group, is_transfer)?;
+                let core = self.voting_core(from, group_field, is_transfer)?;
                 let answer = core.raft.pre_vote(request).await.map_err(stopped)?;
                 codec::encode_message(&answer)
             }
             FrameKind::TransferLeader => {
                 let request: TransferLeaderRequest<TypeConfig> =
                     decode_request(&body, "a transfer request")?;
-                let group = self.find(group)?;
+                let group = self.find(group_field)?;
                 let answer = group
                     .core()
                     .raft
@@ -191,7 +204,7 @@ impl GroupRegistry {
                 codec::encode_message(&answer)
             }
             FrameKind::Call => {
-                let call = CallId::decode(group).map_err(HandlerError::Malformed)?;
+                let call = CallId::decode(group_field).map_err(HandlerError::Malformed)?;
                 return Ok(self.call(from, call.number, body).await?);
             }
             FrameKind::Hibernation

@@ -3,8 +3,9 @@
 //! A *core* is a running openraft instance. openraft stops it permanently after any storage error or panic. The supervisor
 //! publishes the failure, then restarts the core from disk with exponential backoff.
 //!
-//! While the core runs, the supervisor publishes changes of the leadership. On a leader, it also *notes* the commit index
-//! in the log from time to time, for the checks after a crash.
+//! While the core runs, the supervisor publishes changes of the leadership. On a leader, it also writes *commit notes*:
+//! records in the log that say how far the leader has committed. Applied rows stay in memory for a while, so after a
+//! crash only such a note shows which entries were acknowledged to clients.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,8 +25,9 @@ const RESTART_MAX: Duration = Duration::from_secs(60);
 /// If a core ran for at least this long before it stopped, the delays before restarts begin at the minimum
 /// again.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
-/// The shortest time between two calls of [`Group::note_commit`] that write. A leader's metrics change with each
-/// heartbeat, so the last commit is noted by then.
+/// The shortest time between two commit notes. Entries that are committed during this pause are covered by the next note,
+/// which is written at the first change of the core's metrics after the pause. Such a change comes even without further
+/// writes, because each heartbeat changes the metrics of a leader.
 const COMMIT_NOTE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Starts the supervisor of a group. [`Group::stop`] waits for it to end.
@@ -135,23 +137,36 @@ async fn watch_core(group: &Group, core: &RaftCore) -> String {
             return fault;
         }
 
-        let leads = current.leadership.token().is_some();
-        if leads && Instant::now() >= next_note && group.note_commit() {
-            next_note = Instant::now() + COMMIT_NOTE_INTERVAL;
+        // Winning the election makes a replica the leader in Raft. It gets its token, and may serve requests, only
+        // later: when it has applied an entry of its own leadership.
+        let is_elected = current.state.is_leader();
+        let is_serving_leader = current.leadership.token().is_some();
+
+        if is_serving_leader && Instant::now() >= next_note {
+            let has_written_note = group.note_commit();
+            if has_written_note {
+                next_note = Instant::now() + COMMIT_NOTE_INTERVAL;
+            }
         }
         group.publish(current.leadership);
 
-        // `metrics` changes several times for each entry, but `server_metrics` rarely. To save wakeups, first wait for a
-        // new role in `server_metrics`. If the core ends, both channels are closed.
+        // The next iteration needs new `metrics`, but these change several times for each entry. To save wakeups, first
+        // wait on `server_metrics`, which changes rarely, for as long as only a new role could matter:
+        //
+        // 1. A replica that is not elected has nothing to do until its role, vote or leader changes.
+        // 2. A serving leader in the pause after a note has nothing to do until such a change, or the end of the pause.
+        // 3. Any other leader is waiting for its token or for a new commit. Only `metrics` shows these, so it skips
+        //    this wait.
+        //
+        // If the core ends, both channels are closed, which ends all waits.
         let new_role = server_metrics.wait_until(|new| {
             new.state != current.state
                 || new.vote != current.vote
                 || new.current_leader != current.leader
         });
-        if !current.state.is_leader() {
+        if !is_elected {
             new_role.await.ok();
-        } else if leads && Instant::now() < next_note {
-            // A leader waits only until it may note its commit index again.
+        } else if is_serving_leader && Instant::now() < next_note {
             timeout_at(next_note, new_role).await.ok();
         }
         if metrics.changed().await.is_err() {

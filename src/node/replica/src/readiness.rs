@@ -5,13 +5,21 @@
 //! follower   asks the leader for a read index ──────────── applies its log up to it ── ready
 //! ```
 //!
+//! The *barrier* tracks the leader's batches of writes whose outcome is not known yet.
+//!
 //! A *read index* is the log position that a follower must apply before a read. This module also computes it on the leader.
 //!
 //! The *closed timestamp* is the one up to which a replica has all changes. A read at or below it doesn't have to wait.
 //! Bounded-staleness reads use such a timestamp, if it is recent enough.
 //!
-//! A leader may delay entries for the followers that it doesn't need for a majority. Its *needed index* marks the entries
-//! that must not be delayed, because a reader is waiting for them.
+//! A leader may delay entries for the followers that it doesn't need for a majority. That would slow down reads on these
+//! followers, so the leader sends all entries up to its *needed index* at once. A request for a read index affects this
+//! in two ways:
+//!
+//! ```text
+//! raise(index)         for this read: the entries up to `index` are sent now          after every request
+//! note_reader(index)   for later reads: changes in the next entries won't be delayed  except for background work
+//! ```
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -179,7 +187,8 @@ impl Replica {
         self.group.mark_used();
         let reply = self.read_index_in_background(from, need, deadline).await?;
 
-        // Followers have readers, so don't delay the next entries either.
+        // The call above has raised the needed index for this read. More reads are likely to follow, so also keep the
+        // changes in the entries after `index` from being delayed.
         Ok(reply.inspect(|index| self.group.replica().needed_index.note_reader(*index)))
     }
 
@@ -190,11 +199,16 @@ impl Replica {
             return;
         };
         let data = self.group.replica();
-        if !data.needed_index.begin_announcement(leader, applied_index) {
+
+        // An announcement covers a number of entries. This records a new one if the last one is about to run out, or
+        // went to another leader.
+        let must_announce = data.needed_index.begin_announcement(leader, applied_index);
+        if !must_announce {
             return;
         }
 
-        // A request for a read index serves as the announcement.
+        // There is no separate message for an announcement. The follower requests a read index for no keys and ignores the
+        // result, because each such request makes the leader call `note_reader`.
         let read_indexes = self.context.read_indexes.clone();
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         let group = self.group.clone();
@@ -206,7 +220,7 @@ impl Replica {
     }
 
     /// Like [`read_index`](Self::read_index), but for background work: it doesn't count as a use of the shard, so an idle
-    /// shard soon hibernates again.
+    /// shard soon hibernates again. Entries after the returned index may still be delayed.
     ///
     /// # Errors
     ///
@@ -230,7 +244,7 @@ impl Replica {
             Err(_) => return Err(self.not_ready("has not heard from a majority in time")),
         };
 
-        // The follower will wait for this entry, so send it without delay.
+        // The follower will wait until it has applied `index`, so send the entries up to it without delay.
         Ok(reply.inspect(|index| self.group.replica().needed_index.raise(*index)))
     }
 

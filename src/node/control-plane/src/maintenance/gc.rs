@@ -15,7 +15,8 @@
 //! These times are counted back from the last write. When the writes stop, both timestamps catch up with the last write in a
 //! few large steps ([`reclaim::idle_safe_point`]), and the shard then hibernates undisturbed.
 //!
-//! Neither timestamp passes a [protected timestamp](kvorum_changelog::protection).
+//! Neither timestamp passes a [protected timestamp](kvorum_changelog::protection). A shard is *due* if its timestamps
+//! can advance far enough to be worth a write to its log.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -66,7 +67,9 @@ pub async fn run(
             return;
         };
 
-        // Protections are renewed often, and a pass visits all replicas. So a changed protection only updates the gaps.
+        // A tick of the timer causes a pass over all replicas. A changed protection doesn't, because protections are
+        // renewed too often for that. Both update the reported gaps: the times that a backup schedule can't restore,
+        // because their history has been deleted.
         match ProtectionsView::read(&member).await {
             Ok(known) => {
                 if is_tick {
@@ -105,8 +108,15 @@ struct HistoryLimits {
     truncated: Timestamp,
 }
 
-/// Makes one pass over the shards that this node leads. A shard in `checked` is checked again only if its inputs have
-/// changed, or when its data expires.
+/// Makes one pass over the shards that this node leads, and advances the limits of those that are due.
+///
+/// Getting the exact time and the latest protections would wake the system shard. So each shard goes through two steps:
+///
+/// 1. Decide whether it is due, with an estimate of the time and with the `known` protections, which may be outdated.
+/// 2. If it is, get a timestamp from the oracle and the latest protections. These limit what is really deleted.
+///
+/// `checked` has the shards that were not due in the last pass, and is replaced with those of this pass. While the inputs
+/// of such a shard are unchanged, its changelog is not measured again. It can then become due only by being idle.
 async fn advance_safe_points(
     member: &Member,
     changelog: ChangelogRetention,
@@ -117,12 +127,11 @@ async fn advance_safe_points(
     let checked_before = std::mem::take(checked);
     let estimate = estimated_now(member);
 
-    // `protected` may be outdated, so it only selects the shards that are due. That avoids waking shards in vain.
+    // Revoke the protections for which the node has no space. Step 1 uses the oldest one that remains.
     let oldest_protected = protected_history::revoke_oversized(member, changelog, known).await?;
     let protected = oldest_protected.unwrap_or(Timestamp::MAX);
 
-    // What is actually deleted is limited by an up-to-date read of the protections. That read wakes the system shard, so it
-    // is made only once, for the first shard that is due.
+    // The limit from the latest protections, for step 2. The first shard that is due reads it for the whole pass.
     let mut confirmed_deletable = None;
 
     for replica in member.replicas().all() {
@@ -136,7 +145,7 @@ async fn advance_safe_points(
             protected,
         };
 
-        // A shard is due because of new writes, or because it has been idle for long enough.
+        // Step 1. A shard is due because of new writes, or because it has been idle for long enough.
         let mut after_writes = None;
         if checked_before.get(&shard) != Some(&inputs) {
             match limits_after_writes(&replica, changelog, protected).await {
@@ -154,7 +163,7 @@ async fn advance_safe_points(
             continue;
         }
 
-        // Compute the limits again with a timestamp from the oracle, because the estimate of the time may be wrong.
+        // Step 2. The limits of an idle shard depend on the time, whose estimate may be wrong. So compute them again.
         let now = member.timestamps.take(1).await?;
         let cluster_time = member.timestamps.reached(now);
         let when_idle = limits_when_idle(&state, changelog, protected, cluster_time);
@@ -204,7 +213,8 @@ fn limits_when_idle(
     protected: Timestamp,
     now: Timestamp,
 ) -> Option<HistoryLimits> {
-    // The safe point is `retention_ms` behind the time. Limit the time, so that the safe point doesn't pass `protected`.
+    // `idle_safe_point` stays at least `retention_ms` behind the time that it is given. Giving it at most
+    // `protected + retention_ms` therefore keeps the safe point from passing `protected`.
     let retention_ms = as_ms(changelog.time).max(limits::RETENTION_MS);
     let now_ms = now.ms().min(protected.ms().saturating_add(retention_ms));
     let safe_point = reclaim::idle_safe_point(state, Timestamp::from_ms(now_ms), retention_ms)?;

@@ -1,4 +1,8 @@
 //! The calls between nodes about the placement of replicas.
+//!
+//! The *placement driver* runs on the leader of the system shard. It combines a report from each node into a *cluster
+//! report*, and sends commands to the leaders of shards. A merge has two steps: the right shard is *frozen*, and its left
+//! neighbour then *absorbs* it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +29,8 @@ pub const REPORT: PeerCall<ReportRequest, NodeReport> = PeerCall::new(CallKind::
 pub const CREATE_REPLICA: PeerCall<NewReplica, ()> = PeerCall::new(CallKind::CreateReplica);
 /// Sends a [`PlacementCommand`] to the leader of a shard.
 pub const COMMAND: PeerCall<PlacementCommand, ()> = PeerCall::new(CallKind::PlacementCommand);
-/// Asks the leader of a shard whether a node was removed from the shard's group.
+/// Asks the leader of a shard whether a node was removed from the shard's group. If so, the reply has the leader's Raft
+/// vote, which the removed node must store. Otherwise, it is `None`.
 pub const REMOVAL_VOTE: PeerCall<RemovalQuery, Option<RemovalVote>> =
     PeerCall::new(CallKind::RemovalVote);
 /// Tells a node that its replica of a shard was probably removed from the group.
@@ -43,7 +48,8 @@ pub const CHANGE_PLACEMENT: PeerCall<
 pub const PREPARE_FREEZE: PeerCall<FreezePoint, ()> = PeerCall::new(CallKind::PrepareFreeze);
 /// Asks a node to confirm that its replica of a shard is frozen.
 pub const CONFIRM_FREEZE: PeerCall<FreezePoint, ()> = PeerCall::new(CallKind::ConfirmFreeze);
-/// Sends the state of a frozen shard to the leader of its left neighbour, which absorbs the shard.
+/// Sends the state of a frozen shard to the leader of its left neighbour, which absorbs the shard. The reply is
+/// `None` on success. If the shard was certainly not absorbed, the reply is the reason.
 pub const ABSORB: PeerCall<AbsorbRequest, Option<String>> = PeerCall::new(CallKind::Absorb);
 /// Asks whether a shard was absorbed by another one.
 pub const FIND_MERGE: PeerCall<MergeStatusRequest, MergeOutcome> =
@@ -54,8 +60,10 @@ pub const CHECKSUM: PeerCall<ComparedRecords, RowsChecksum> = PeerCall::new(Call
 pub const DIVERGED: PeerCall<ShardId, ()> = PeerCall::new(CallKind::Diverged);
 /// Tells a node to store a new cluster version.
 pub const STORE_VERSION: PeerCall<ClusterVersion, ()> = PeerCall::new(CallKind::StoreVersion);
-/// Like [`GET_PLACEMENT`], but returns the driver's last cluster report instead of making a new one. The request is
-/// the time of the cluster report that the caller already has.
+/// Like [`GET_PLACEMENT`], but returns the driver's last cluster report instead of making a new one.
+///
+/// The request is the time of the report that the caller already has, in Unix milliseconds. The reply is `None` if that
+/// is still the last report. Otherwise, it is the time of the last report, and this report.
 pub const LAST_REPORT: PeerCall<u64, Option<(u64, Protobuf<v1::GetPlacementReply>)>> =
     PeerCall::new(CallKind::LastReport);
 /// Marks a damaged node as lost. Only the leader of the system shard can answer.

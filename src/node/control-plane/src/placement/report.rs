@@ -85,11 +85,14 @@ impl Placement {
         }
     }
 
-    /// Returns the size to which the data can grow: by the space that writes may use, but at most to the configured limit.
+    /// Returns the size to which this node's data can grow from `store_bytes`, but at most the configured limit. Returns
+    /// `None` if there is neither such a limit nor a measurement of the disk.
     fn capacity_bytes(&self, store_bytes: u64) -> Option<u64> {
         let Some(usage) = self.member.disk.own().usage else {
             return self.config.max_disk_bytes;
         };
+
+        // Writes are refused when the spare space falls below `limit_bytes`, so they can use only the space above it.
         let usable_bytes = usage.spare_bytes().saturating_sub(usage.limit_bytes());
         let by_disk = usable_bytes.saturating_add(store_bytes).max(1);
         Some(by_disk.min(self.config.max_disk_bytes.unwrap_or(u64::MAX)))
@@ -113,8 +116,11 @@ impl Placement {
         let newest_timestamp = self.member.timestamps.newest_seen();
         let now_ms = newest_timestamp.unix_ms().max(now_unix_ms());
 
-        // Estimate the size of the old versions from two upper bounds: the size of the changes, and the space of the history.
-        // Measuring the history takes time, so for few changes, the size of the whole store is used instead.
+        // The size of the shard's old versions is not known, so report the smaller of two upper bounds:
+        //
+        // - `written_bytes`: the size of the shard's changes, at most the size to which the changelog is limited.
+        // - `stored_bytes`: the disk space of the shard's histories, which contain the old versions. Measuring it takes
+        //   time. If the first bound is small anyway, the size of the whole store is used instead.
         let written_bytes = state
             .changes
             .size_bytes

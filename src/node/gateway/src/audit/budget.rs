@@ -53,12 +53,19 @@ impl AuditBudgets {
             .entry(name.to_owned())
             .or_insert_with(|| self.caller_rate.limiter());
 
-        // Take from the caller's budget only if both suffice.
-        if own_budget.check(size_bytes, now).is_ok() && self.total.take(size_bytes, now).is_ok() {
-            own_budget.reserve(size_bytes, now);
-            return true;
+        // An entry must be taken from both budgets or from neither. So only check the caller's budget at first, and take
+        // from it after the total has accepted the entry.
+        let fits_own_budget = own_budget.check(size_bytes, now).is_ok();
+        if fits_own_budget {
+            let taken_from_total = self.total.take(size_bytes, now);
+            if taken_from_total.is_ok() {
+                // Unlike `take`, `reserve` can't fail.
+                own_budget.reserve(size_bytes, now);
+                return true;
+            }
         }
 
+        // Count the refused entry for the next summary.
         let is_named =
             self.refused.len() < MAX_SUMMARY_CALLERS || self.refused.contains_key(caller);
         let name = if is_named { caller } else { OTHERS };
@@ -68,6 +75,7 @@ impl AuditBudgets {
 
     /// Returns the number of entries over budget since the last call, by caller. Also forgets idle callers.
     pub(super) fn summarise(&mut self, now: Instant) -> BTreeMap<String, u64> {
+        // A budget that has grown back completely is the same as a new one.
         self.callers
             .retain(|_, bucket| !bucket.fill_time(now).is_zero());
         std::mem::take(&mut self.refused)

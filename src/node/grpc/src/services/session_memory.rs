@@ -128,7 +128,8 @@ impl SessionMemory {
         grown.await.map_err(status)
     }
 
-    /// Reserves memory for the data that arrives while the session doesn't read.
+    /// Reserves memory for the data that arrives while the session doesn't read: HTTP/2 lets the client send up to one
+    /// *window* of it. The reservation may exceed the account's share, and never waits.
     pub fn reserve_window(&self) -> Result<Reservation, Status> {
         let size_bytes = STREAM_WINDOW_BYTES as usize;
         let mut memory = self.account.reservation(Purpose::Connections);
@@ -136,7 +137,8 @@ impl SessionMemory {
             return Ok(memory);
         };
 
-        // The node's memory is nearly used up. A caller with few calls can still get some by the rule for short reads.
+        // The account is far above its share, or the node's memory is nearly used up. In the second case, an account that
+        // uses little memory still gets the kind of reservation that is meant for a running read. So try that once.
         let brief = self.call.reserve_for_read(size_bytes, Duration::ZERO);
         brief.now_or_never().unwrap_or(Err(error)).map_err(status)
     }
@@ -187,7 +189,8 @@ async fn decode(
     memory: MessageMemory,
 ) -> Result<ReceivedMessage, Status> {
     if decoded_bytes <= MAX_INLINE_DECODED_BYTES {
-        // Allocate the list in advance. `decoded_bytes` includes three structs for each request.
+        // Allocate the list in advance. `decoded_bytes` includes three structs for each request, so the division
+        // estimates the number of requests.
         let count = decoded_bytes / (3 * size_of::<SessionRequest>());
         let requests = Vec::with_capacity(count.min(MAX_REPLIES));
         let SessionRequests { requests } =

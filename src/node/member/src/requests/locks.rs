@@ -92,7 +92,7 @@ async fn acquire(
         last_blocked: None,
     };
 
-    // Stop at the first lock that is not granted.
+    // Stop at the first lock that is not granted, or that comes with a provisional value.
     let mut reply = v1::LockReply::default();
     for (key, position) in keys.iter().zip(0..) {
         let wait = acquirer.lock(key, position).await;
@@ -117,7 +117,8 @@ async fn acquire(
 
     // Tell the client whether a key has changed since the snapshot of its transaction.
     if request.read_ts != 0 {
-        // The new timestamp is closed now, so this read asks no other node.
+        // The read above was at a new timestamp, so the replica has all changes up to the older `read_ts`. This second
+        // read therefore asks no other node.
         let at = ReadAt::Snapshot(Timestamp(request.read_ts));
         let count = latest.value.len();
         let earlier = Box::pin(reader.get_many(&keys[..count], at)).await?;
@@ -153,15 +154,21 @@ impl LockAcquirer<'_> {
             None => KeyRange::single(key.clone()),
         };
         let locks = &reader.replica.unreplicated_locks;
+        // A provisional value is the whole reply, so it is an option only if the request reads a single key.
         let takes_provisional =
             request.allow_provisional && request.range.is_none() && request.keys.len() == 1;
-        // Only a transaction that holds other locks can be part of a deadlock.
+        // Only a transaction that holds other locks can be part of a deadlock. It has these from earlier requests, or
+        // on the earlier keys of this one.
         let may_deadlock = request.holds_others || position > 0;
 
         // Each attempt waits for the lock until `wake_at`. Between attempts, the holder is checked for a deadlock. The
         // first attempt doesn't wait, so that a deadlock is found at once.
         let mut wake_at = Instant::now();
-        let mut reported_holder = None;
+        let mut checked_holder = None;
+
+        // A blocked attempt leaves the lock in the queue. If a later attempt doesn't find it there, the lock has been
+        // released or has expired, and must not be queued again.
+        let mut has_queued = false;
 
         // The pause grows while the holder stays the same.
         let mut checks_of_holder = 0;
@@ -169,7 +176,7 @@ impl LockAcquirer<'_> {
             let options = LockOptions {
                 takes_provisional,
                 round: request.round,
-                has_queued: self.last_blocked == Some(position),
+                has_queued,
             };
             let lock = locks.lock_for_read(owner, range.clone(), options, wake_at);
             let holder = match lock.await {
@@ -179,18 +186,20 @@ impl LockAcquirer<'_> {
                 AcquireResult::Released => return LockWait::Unfinished,
                 AcquireResult::BlockedBy(holder) => holder,
             };
+            has_queued = true;
             self.last_blocked = Some(position);
             if wake_at >= wait_deadline {
                 return LockWait::Unfinished;
             }
             if !may_deadlock {
+                // The holder needs no checks, so a single further attempt waits for the remaining time.
                 wake_at = wait_deadline;
                 continue;
             }
 
-            // Report each new holder, and look again soon, because the holder can change.
-            if reported_holder != Some(holder) {
-                reported_holder = Some(holder);
+            // Search for a deadlock once for each new holder. Then look again soon, because the holder can change.
+            if checked_holder != Some(holder) {
+                checked_holder = Some(holder);
                 let search = is_deadlock(reader.router, owner, holder);
                 if timeout_at(wait_deadline, search).await == Ok(true) {
                     metrics::counter!("kvorum_deadlocks_total").increment(1);

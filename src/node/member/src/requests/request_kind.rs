@@ -15,6 +15,7 @@ kvorum_types::named_enum! {
     /// The names appear in metrics, traces and logs.
     #[derive(Clone, Copy)]
     pub enum RequestKind {
+        // Any request that only waits, whatever its type; see `is_wait`.
         Wait = "wait",
         Put = "put",
         Get = "get",
@@ -75,6 +76,7 @@ impl RequestKind {
                 Some(feature::INDEX) => Self::Index,
                 Some(feature::LEASE) => Self::Lease,
                 Some(feature::SAGA) => Self::Saga,
+                // Not reached: the remaining types, `Lock` and `Feature`, are always waits.
                 _ => Self::Wait,
             },
         }
@@ -111,6 +113,7 @@ impl RequestKind {
 /// Whether a request only waits for an event, and uses no resources in the meantime.
 pub fn is_wait(request: &Request) -> bool {
     match request {
+        // Without an end timestamp, a request for changes is a long poll, unless it only counts them.
         Request::ChangesPage(page) => page.up_to_ts == 0 && !page.count_only,
         Request::Lock(_) => true,
         _ => feature::is_wait(request),

@@ -12,7 +12,8 @@ use crate::cluster_map;
 use crate::node_context::NodeContext;
 use kvorum_types::{KeyRange, NodeId, Result, ShardDescriptor};
 
-/// Requests still succeed after a merge, so only this limit makes the cache notice one.
+/// The cache is refreshed at least this often while it is used. A failed request also causes a refresh, but requests still
+/// succeed after two shards were merged. So without this limit, the cache would not notice a merge.
 const MAX_AGE: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -28,6 +29,7 @@ pub struct CachedShard {
 struct CachedShards {
     /// In key order.
     shards: Vec<CachedShard>,
+    /// When the next refresh is due. `None` if it is due now: at the start, and after a request has failed.
     expires: Option<Instant>,
 }
 
@@ -44,7 +46,10 @@ impl CachedShards {
         }
     }
 
-    /// Returns whether the caller must refresh the cache. Meanwhile, other callers use the old entries.
+    /// Returns whether the caller must refresh the cache, because it has expired or has no shard for `key`.
+    ///
+    /// If so, the expiry is postponed right away, before the refresh has succeeded. So concurrent callers keep using the old
+    /// entries, instead of all reading the catalogue.
     fn begin_refresh(&mut self, key: &[u8], now: Instant) -> bool {
         let is_due = self.expires.is_none_or(|expires| expires <= now) || self.find(key).is_none();
         if is_due {
@@ -85,7 +90,7 @@ impl ShardCache {
             .map(|cached| (cached.shard.id, cached.leader))
             .collect();
         for (shard, leader) in placements {
-            // If the map names no leader, keep the node that has answered last.
+            // The id 0 means that the leader is unknown. Then keep the node that has answered last.
             let leader = match leader {
                 NodeId(0) => old_leaders.get(&shard.id).copied().flatten(),
                 leader => Some(leader),

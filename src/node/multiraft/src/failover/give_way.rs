@@ -116,8 +116,11 @@ impl Group {
         has_majority(voter_sets, |voter| nodes.contains(voter))
     }
 
-    /// Returns the most up-to-date voter among `healthier`, if this replica leads and they don't need it for a majority.
+    /// Returns the most up-to-date voter among `healthier`. Returns `None` if this replica doesn't lead in Raft, if the
+    /// healthier nodes are not a majority without it, or if all of them lag too far for a transfer.
     fn successor(&self, healthier: &BTreeSet<NodeId>) -> Option<NodeId> {
+        // A leader that is already giving way no longer publishes its leadership, so this only rules out another leader.
+        // If this replica doesn't lead in Raft either, `lag_of` returns `None` below, and there are no candidates.
         if self.leadership().other_leader().is_some() || !self.has_majority_among(healthier) {
             return None;
         }
@@ -143,7 +146,8 @@ impl Group {
         let core = self.core();
         core.replicate_without_delay();
 
-        // If the queue of the core is full, or the core has stopped, the followers hold an election.
+        // Poll the request only once, because the core may be stuck on the disk. If its queue is full, or it has stopped,
+        // the request is lost. The followers then miss the heartbeats, and hold an ordinary election.
         let trigger = core.raft.trigger();
         drop(trigger.transfer_leader(successor).now_or_never());
     }

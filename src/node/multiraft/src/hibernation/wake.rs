@@ -94,8 +94,11 @@ impl Group {
         });
     }
 
-    /// Whether this replica is a leader that was just woken. Until a majority has replied, Raft would
-    /// grant its vote. This state ends after `election_max`, because a group may need the vote of a leader without a majority.
+    /// Whether this replica is a leader that was just woken, and is still waiting for the replies of a majority.
+    ///
+    /// Without recent replies, Raft would let such a leader vote for a candidate, so [`check_vote`](Self::check_vote)
+    /// refuses the vote. That ends after `election_max`: the leader may really have lost its majority, and the group may
+    /// then need its vote to elect another one.
     fn is_waking_leader(&self) -> bool {
         self.activity.is_waking()
             && self.activity.quorum_check_start.elapsed() < self.env.timing.election_max
@@ -103,9 +106,9 @@ impl Group {
     }
 
     /// Returns an error if this replica must not vote for `candidate`, because the group hibernates or is waking up, and
-    /// its leader is running.
+    /// its leader is running. If this replica is the hibernating leader, the request also wakes it.
     pub(crate) fn check_vote(&self, candidate: NodeId) -> Result<()> {
-        let leader = match self.env.hibernation.role(self.id()) {
+        let running_leader = match self.env.hibernation.role(self.id()) {
             Some(HibernatingRole::Leader) => {
                 // The candidate doesn't know that the group has a leader. After waking up, this replica sends
                 // it heartbeats.
@@ -114,10 +117,11 @@ impl Group {
             }
             Some(HibernatingRole::Follower { leader }) if leader != candidate => leader,
             None if self.is_waking_leader() => self.node(),
+            // The candidate is the leader itself, or hibernation gives no reason to refuse. Raft decides as usual.
             Some(HibernatingRole::Follower { .. }) | None => return Ok(()),
         };
         Err(Error::unavailable(format!(
-            "shard {} was idle, and its leader, node {leader}, is running: node {} does not vote for another \
+            "shard {} was idle, and its leader, node {running_leader}, is running: node {} does not vote for another \
              leader",
             self.id(),
             self.node()

@@ -10,6 +10,8 @@
 //!              applied a little earlier: the later entries are the backlog of node 3
 //! ```
 //!
+//! The *backlog* of a member is the entries that this replica has applied, and that the member is thought to lack.
+//!
 //! A wrong estimate is safe. It only causes a copy.
 
 use std::collections::BTreeMap;
@@ -68,6 +70,7 @@ impl CatchUpLogs {
 
     fn budget(&self, env: &Env) -> BacklogBudget {
         let left_bytes = env.disk_budget.left_bytes().unwrap_or(u64::MAX);
+        // The space that would be free without the backlogs. Otherwise, keeping them would shrink their own budget.
         let free_bytes = left_bytes.saturating_add(self.kept_bytes);
         BacklogBudget {
             entries: env.timing.log_caches_bytes / CACHE_BYTES_PER_ENTRY,
@@ -103,7 +106,11 @@ impl CatchUpLogs {
             let is_up_to_date =
                 heartbeat.is_some_and(|heartbeat| heartbeat.is_up_to_date(group.id()));
 
-            // Only a leader knows the exact position.
+            // Update the member's position from the best evidence:
+            //
+            // 1. This replica leads, and the member has confirmed entries to it. The position is exact.
+            // 2. The member runs, and its heartbeat says that it is up to date. It has no backlog.
+            // 3. The member is down or behind. The position stays about where the member was last up to date.
             if let Some(replication) = &metrics.replication
                 && let Some(Some(matched)) = replication.get(node)
             {
@@ -116,17 +123,19 @@ impl CatchUpLogs {
                 member.record_behind(purged_index);
             }
 
-            // A member with a full disk refuses its backlog. Later deletions can reach it only in a copy.
+            // Keep no backlog for a member with a full disk. Entries are stored in order, and the member refuses the
+            // writes in its backlog. So the later deletions that would free its disk can reach it only in a copy.
             if heartbeat.is_some_and(|heartbeat| heartbeat.is_disk_full) {
                 continue;
             }
-            // A running member that lacks purged entries is receiving a copy. If this replica has to continue that copy,
-            // the later entries show which ranges have changed.
+
+            // If a running member lacks entries that are already purged, it is receiving a copy. Keep the rest of the log
+            // for it anyway: if this replica has to continue the copy, these entries show which ranges have changed.
             if is_running {
                 member.has_through = member.has_through.max(purged_index);
             }
 
-            // The backlog is kept if the log still has all of it.
+            // A backlog is useful only if it is not empty, and the log still has all of it.
             let after = member.has_through;
             let size_bytes = core.log.bytes_after(after);
             let is_in_log = (purged_index..applied_index).contains(&after);
@@ -142,7 +151,8 @@ impl CatchUpLogs {
 }
 
 fn is_cheaper_than_copy(group: &Group, backlog_bytes: u64) -> bool {
-    // The size of a shard omits its newest rows, so a backlog of the usual size of the log is always kept.
+    // A copy is about as large as the shard. But the estimate of this size omits the newest rows, so it can be far too
+    // low. Therefore always keep a backlog that is no larger than what a purge usually leaves: a third of the limit.
     backlog_bytes <= group.env.timing.log_keep_bytes / 3
         || backlog_bytes <= mvcc::approximate_bytes(&**group.engine(), group.state().stored_range())
 }
@@ -208,8 +218,11 @@ impl MemberPosition {
         }
     }
 
-    /// Notes that the member is down or behind. The log may have been purged since it was last up to date. It has those
-    /// entries too, because a purge keeps the newest ones.
+    /// Notes that the member is down or behind.
+    ///
+    /// If it was up to date at the last observation, it is assumed to have all entries that were purged until now. A purge
+    /// removes only the oldest entries, and an up-to-date member lacks only the newest. This doesn't hold for later purges,
+    /// so the position then stays where it is.
     fn record_behind(&mut self, purged_index: u64) {
         if self.was_up_to_date {
             self.has_through = self.has_through.max(purged_index);

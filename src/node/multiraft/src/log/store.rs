@@ -2,6 +2,9 @@
 //!
 //! A change takes effect in memory at once, and is queued for the node's shared [`LogWriter`]. *Truncating* removes the
 //! newest entries, which conflict with a new leader's. *Purging* removes the oldest, which have been applied.
+//!
+//! An entry has an *index*, and a *position*: the size of all entries up to its end, in bytes. The difference between two
+//! positions is the size of that part of the log.
 
 use std::io;
 use std::sync::Arc;
@@ -71,7 +74,7 @@ impl LogStore {
         let mut state = self.log.state.lock();
         for entry in entries {
             let index = entry.log_id.index;
-            // A log that has never had an entry can begin at any index.
+            // A log without entries, of which nothing was ever purged, can begin at any index.
             if state.last.is_none() && state.first == 0 {
                 state.first = index;
             }
@@ -116,17 +119,20 @@ impl LogStore {
         let keeps_entries = from > state.first;
         drop(state);
 
-        // This lookup takes the lock itself.
-        let position = if keeps_entries {
+        // Find the position of the last entry that is kept. The lookup takes the lock itself, which is why it was released.
+        let kept_position = if keeps_entries {
             self.log.position(from - 1)
         } else {
             None
         };
 
         let mut state = self.log.state.lock();
+        // This counter lets a concurrent read notice the truncation.
         state.changes += 1;
         state.cache.truncate_from(from);
-        state.end_position = position.unwrap_or(state.start_position);
+        state.end_position = kept_position.unwrap_or(state.start_position);
+
+        // In an empty log, `last` is the last purged entry. If there is none, the log is like a new one again.
         state.last = if keeps_entries { last } else { state.purged };
         if state.last.is_none() {
             state.first = 0;

@@ -10,6 +10,8 @@
 //! When a replica is removed, its records, log and rows are deleted. Until this is complete, a record marks
 //! the replica as removed, so that the deletion continues after a crash.
 //!
+//! In a merge, the right shard is first *frozen*, and its left neighbour then *absorbs* it: it takes over the rows.
+//!
 //! `check_free` ensures that the key range of a new replica doesn't overlap the rows of another one on this node.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -109,6 +111,8 @@ pub fn create_empty_replica(
     // Check the range first, and then whether the replica exists. A split frees the range and creates the
     // replica in one step. In the other order, a split between the two checks would remain unnoticed, and the
     // replica would be created twice.
+    //
+    // An empty replica has no rows that could replace those of a frozen one. The timestamp zero rules that exception out.
     check_free(engine, group, range, Timestamp::ZERO)?;
     if exists(engine, group)? {
         return Ok(false);
@@ -143,6 +147,7 @@ pub(crate) fn begin_removal(engine: &dyn Engine, group: ShardId, vote: Option<Vo
 /// Adds the deletion of an absorbed replica's records to `batch`. The replica that has absorbed it keeps the
 /// rows. After `batch` is synced, the caller must delete the log with [`forget`].
 pub(crate) fn put_absorbed(batch: &mut WriteBatch, group: ShardId) {
+    // The mark lists the rows to delete. None may be deleted here, so it gets the spans of an empty replica.
     let spans = AppliedRecord::empty(group).state.spans();
     put_removal(batch, group, RemovingRecord { spans, vote: None });
 }
@@ -160,10 +165,12 @@ fn put_removal(batch: &mut WriteBatch, group: ShardId, record: RemovingRecord) {
     }
 }
 
-/// Deletes the rows of all replicas that [`begin_removal`] has marked. The logs of these groups must already
-/// be deleted. This can take minutes, because the parts of shard histories that are shared with other replicas
-/// must be read. Stops early when `is_cancelled` returns true. Returns the number of replicas
-/// that were deleted. Skips the replicas for which `has_log` returns true.
+/// Deletes the rows of the replicas that [`begin_removal`] has marked, and then their marks. This can take minutes,
+/// because the parts of shard histories that are shared with other replicas must be read.
+///
+/// Skips the replicas for which `has_log` returns true: their marks are still needed to delete their logs after a crash.
+/// Returns the number of replicas that were deleted. If `is_cancelled` stops the work, all marks remain, and the result
+/// is 0.
 pub(crate) fn delete_removed(
     engine: &dyn Engine,
     lock: &RowWriteLock,

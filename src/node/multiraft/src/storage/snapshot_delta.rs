@@ -134,6 +134,7 @@ impl BlockCursor {
     /// Returns whether the next row of the range is in the set, and moves past it.
     pub fn contains_next(&mut self, row: &SnapshotRow) -> bool {
         let Some(bits) = self.blocks.0.get(self.block / 8) else {
+            // The set ends with its last nonzero byte, so neither this block nor a later one is in it.
             return false;
         };
         let is_contained = bits & (1 << (self.block % 8)) != 0;
@@ -180,13 +181,17 @@ impl<'e> ReusedRows<'e> {
         }
     }
 
-    /// Returns the next row, unless it sorts after `received`.
+    /// Returns the next reused row, unless it sorts after `received`.
+    ///
+    /// This is one step of a merge in key order. Before the receiver stores a row from the sender, it passes that row as
+    /// `received`, and calls this until the result is `None`. Without `received`, the calls return all remaining rows.
     pub fn next_before(&mut self, received: Option<&SnapshotRow>) -> Result<Option<SnapshotRow>> {
-        // A chunk may have no reused row.
+        // Refill the buffer from the base. This can take several chunks, because a chunk may have no reused row.
         while self.buffered.is_empty() && self.next < self.end && !self.cursor.has_ended() {
             let mut chunk = self
                 .spans
                 .read(&*self.base, &self.next, &self.end, READ_BYTES)?;
+            // The cursor advances with each row. `retain` visits the rows once each, in order.
             chunk.rows.retain(|row| self.cursor.contains_next(row));
             self.buffered = chunk.rows.into();
             self.next = chunk.next;

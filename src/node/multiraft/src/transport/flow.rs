@@ -1,7 +1,10 @@
 //! Flow control for log entries and other large frames, so that heartbeats wait behind only a small window of data.
 //!
 //! TCP accepts megabytes even if the link is narrow. So the sender asks for *receipts*, and keeps only as much in flight
-//! as was delivered during the last round trip and a margin. A frame that doesn't fit is sent in *pieces*:
+//! as was delivered during the last round trip and a margin. This amount is the *window*. A request for a receipt
+//! (`receipt?`) contains the number of bytes sent so far, and the receiver sends that number back.
+//!
+//! A frame that doesn't fit into the window is sent in *pieces*:
 //!
 //! ```text
 //! sent       piece  receipt?  piece  receipt?  heartbeat           piece  receipt?
@@ -75,7 +78,8 @@ impl FlowWindow {
             return 0;
         }
 
-        // With several messages in each window, the link doesn't fall idle before a receipt.
+        // Send at most half of the window at a time. The receipt for the first half then arrives while the second half is
+        // still in flight, so the link doesn't fall idle.
         available_bytes.min(window_bytes / 2)
     }
 
@@ -106,7 +110,8 @@ impl FlowWindow {
             .requests
             .partition_point(|request| request.position <= position);
         for request in self.requests.drain(..answered) {
-            // On an idle link, nothing was queued, so the measurement starts again.
+            // A request on an idle link has waited behind no earlier request's data, so it measures the link itself. Its
+            // round trip replaces the minimum even if it is longer, which lets the minimum follow a link that gets slower.
             let round_trip = now - request.sent_at;
             if self.was_idle || round_trip < self.min_round_trip {
                 self.min_round_trip = round_trip;
@@ -136,6 +141,8 @@ impl FrameReassembler {
         if frame.kind != FrameKind::Piece as u32 {
             return Ok(Some(frame));
         }
+
+        // A piece belongs to no group. Its `group` field holds the size of the whole encoded frame instead.
         let total_bytes = frame.group as usize;
         let max_bytes = super::MAX_MESSAGE_BYTES;
         if total_bytes > max_bytes || self.0.len() + frame.body.len() > total_bytes {

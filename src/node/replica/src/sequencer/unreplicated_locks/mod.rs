@@ -116,11 +116,14 @@ impl UnreplicatedLocks {
     ) -> AcquireResult {
         let ranges = KeyRange::merge(ranges);
 
-        // An owner that has a larger lock must not queue behind others that wait for that lock.
-        if self.update(|table| table.has_larger_lock(owner, &ranges)) {
+        // The owner may already hold a larger lock that covers these keys. It must not queue again: it would wait behind
+        // others that are waiting for its own larger lock.
+        let is_covered = self.update(|table| table.has_larger_lock(owner, &ranges));
+        if is_covered {
             return AcquireResult::Granted;
         }
 
+        // The ticket is the lock's place in the queue.
         let ticket = match self.update(|table| table.enter(owner, &ranges, kind)) {
             Ok(ticket) => ticket,
             Err(refusal) => return refusal,
@@ -133,12 +136,13 @@ impl UnreplicatedLocks {
         };
         let result = self.wait(waiter, deadline).await;
 
-        // The entry stays in the queue for the owner's next call.
+        // The deadline has passed. The entry stays in the queue, so that the owner's next call keeps its place.
         if let AcquireResult::BlockedBy(_) = result {
             return result;
         }
 
-        // A provisional value also grants the lock.
+        // If the entry still exists, the owner now holds the lock. This includes the result `Provisional`, for which the
+        // previous owner is still committing.
         if let Some(own) = self.table.lock().find(owner, &ranges) {
             own.state = LockState::Granted;
             own.is_locking_read = matches!(kind, WaiterKind::LockingRead(_));
@@ -164,8 +168,10 @@ impl UnreplicatedLocks {
         self.update(|table| table.locks.len())
     }
 
-    /// Locks up to `max_keys` of the keys for a locking scan, without waiting. Returns whether the owner has the lock, for
-    /// each key that was examined. Stops early if the shard has too many locks.
+    /// Locks up to `max_keys` of the keys for a locking scan, without waiting. Skips the keys that others have locked.
+    ///
+    /// Returns one flag for each key that was examined, in order: whether the owner now has its lock. There are fewer flags
+    /// than keys if `max_keys` was reached, or if the shard has too many locks.
     pub fn lock_free_keys<'k>(
         &self,
         owner: u128,
@@ -186,8 +192,11 @@ impl UnreplicatedLocks {
                 // The owner gets a key if nobody has locked it, or if it already has the lock.
                 let is_free = key.overlapping(&locked).is_empty();
                 let is_owned = is_free || !key.overlapping(&own).is_empty();
-                if is_free && !table.grant_for_scan(owner, key) {
-                    break;
+                if is_free {
+                    let has_room = table.grant_for_scan(owner, key);
+                    if !has_room {
+                        break;
+                    }
                 }
                 if is_owned {
                     owned_keys += 1;
