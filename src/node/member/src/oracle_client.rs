@@ -100,7 +100,9 @@ impl OracleClient {
 
         // This node doesn't lead the system shard, so ask the others.
         let nodes = self.candidates(&multiraft);
-        let timeout = if nodes.len() == 1 {
+        // With a single candidate, such as the known leader, no time must be saved for trying others.
+        let is_only_candidate = nodes.len() == 1;
+        let timeout = if is_only_candidate {
             LEADER_TIMEOUT
         } else {
             CANDIDATE_TIMEOUT
@@ -164,6 +166,9 @@ impl OracleClient {
     }
 
     /// Returns the other nodes that may lead the system shard, starting with the most likely one.
+    ///
+    /// With a running replica of that shard, this is only the leader that the replica knows. If it knows no other leader,
+    /// the list is empty, so the attempt fails and is retried. Without a replica, the list has all other nodes.
     fn candidates(&self, multiraft: &MultiRaft) -> Vec<NodeId> {
         if let Some(group) = running_system_group(multiraft) {
             return group.leadership().other_leader().into_iter().collect();

@@ -35,7 +35,8 @@ use kvorum_rows::engine::{
 use kvorum_rows::pending_operations::DiskOperation;
 use kvorum_types::{Direction, KeyRange, Result};
 
-/// A sync freezes a buffer that may have more deleted rows, such as locks, because every scan steps over them.
+/// A sync freezes the active buffer if it may contain more deletions than this, for example of locks. Scans step over each
+/// deletion in the active buffer, but skip a frozen buffer once it has been written back.
 const MAX_KEPT_DELETIONS: usize = 256;
 /// A view keeps at most this many prefetched rows. Their values are small, because large ones have their own family.
 const MAX_PREFETCHED_ROWS: usize = 256;
@@ -110,7 +111,10 @@ impl RecentWrites {
         self.active.buffer.append(segments, &mut self.active.end);
     }
 
-    /// Records that the active buffer was written back up to `end`. It may have been frozen in the meantime.
+    /// Records that the buffer which was active when a write-back began has been written back up to `end`.
+    ///
+    /// No buffer was pending at that time. So if one is pending now, a concurrent write has frozen the buffer that was
+    /// written back. It can't have been replaced again, because that needs the lock `writing`, which the caller holds.
     fn mark_written(&mut self, end: BufferPosition) {
         match &mut self.frozen {
             Some(frozen) if self.is_pending => frozen.written = end,
@@ -220,8 +224,9 @@ impl BufferedDatabase {
         let writing = self.writing.lock();
         self.write_both(&writing)?;
 
-        // The rows of the frozen buffer would hide those of `batch`, so discard it. But a concurrent write may have frozen
-        // another buffer, whose rows count as later than `batch`.
+        // Gets look in the frozen buffer before RocksDB, so its old rows would hide those of `batch`. Discard it: RocksDB
+        // has its rows now. The exception is a pending buffer, which a concurrent write has frozen after `write_both`.
+        // RocksDB lacks its rows, so it stays, and its rows count as later than `batch`.
         let mut recent = self.recent.lock();
         let outdated = if recent.is_pending {
             None
@@ -258,8 +263,8 @@ impl BufferedDatabase {
         self.write_all(&self.writing.lock())?;
         reached("buffers_written");
 
-        // RocksDB's flush can return when an earlier flush has ended. Then stop its writes, and flush until none is
-        // left.
+        // RocksDB's flush can return too early: when an earlier flush has ended, and this one is still queued. In that
+        // case, block further writes to RocksDB, and repeat the call until no flush is left.
         self.database.flush()?;
         if self.database.is_flushing()? {
             // Without further writes, each call completes at least one of the few queued flushes.
@@ -279,7 +284,7 @@ impl BufferedDatabase {
         self.write_pending(&self.writing.lock())
     }
 
-    /// Writes both buffers back. The active one is frozen for this.
+    /// Writes both buffers back. Unlike [`write_all`](Self::write_all), always freezes the active one if it has rows.
     fn write_both(&self, writing: &MutexGuard<'_, ()>) -> Result<()> {
         self.write_pending(writing)?;
 
@@ -301,7 +306,7 @@ impl BufferedDatabase {
         Ok(())
     }
 
-    /// Writes all batches so far to RocksDB.
+    /// Writes all batches so far to RocksDB, for a sync. The active buffer usually stays active, and keeps its rows.
     fn write_all(&self, writing: &MutexGuard<'_, ()>) -> Result<()> {
         self.write_pending(writing)?;
 

@@ -146,7 +146,8 @@ impl Compactor {
         let safe_point = state.safe_point;
         tracing::info!(shard = %state.descriptor.id, "compacting a replica to free the space of expired data");
 
-        // A compaction frees only large values that were already deleted. If expired ones remain, it must be repeated.
+        // Large values are stored separately, and a compaction doesn't drop them by itself: `delete_values` must delete
+        // them first. So if expired values are still undeleted now, this compaction leaves them, and must be repeated.
         let keys = range.clone();
         let had_expired_values = self
             .on_engine(move |engine| has_expired_values(engine, &keys, safe_point))
@@ -184,7 +185,9 @@ impl Compactor {
             0
         };
 
-        if space.is_due(before_bytes, min_bytes) {
+        // `is_due` also updates `space`: it counts the rounds until a compaction that has freed little is tried again.
+        let is_due = space.is_due(before_bytes, min_bytes);
+        if is_due {
             self.publish(member).await?;
             self.compact_ranges(member, family, &ranges).await?;
             let after_bytes = self.size_bytes(family, ranges).await?;
@@ -316,7 +319,8 @@ impl Compactor {
         Ok(true)
     }
 
-    /// Compacts the ranges, except for the smallest ones. Returns false if there is no space for the new files.
+    /// Compacts `ranges`, whose rows no replica needs. Skips those that are tiny compared with their mean size. Returns
+    /// false if there is no space for the new files.
     async fn compact_ranges(
         &self,
         member: &Member,
@@ -325,6 +329,7 @@ impl Compactor {
     ) -> Result<bool> {
         let total_bytes = self.size_bytes(family, ranges.to_vec()).await?;
         let family_bytes = self.size_bytes(family, vec![KeyRange::all()]).await?;
+        // The new files contain only the needed rows that share files with the ranges: at most the rest of the family.
         let kept_bytes = family_bytes.saturating_sub(total_bytes);
 
         for range in ranges {

@@ -25,8 +25,9 @@ const TICK: Duration = Duration::from_secs(1);
 /// Sweeps overlap by this time, because a row is applied after its commit timestamp.
 const OVERLAP_MS: u64 = 1_000;
 const COMPLETE_SWEEP_INTERVAL: Duration = Duration::from_secs(10);
-/// The pause after a sweep is this multiple of the time for its reads. This limits the cost of a backlog that other nodes
-/// must delete. For the interval between complete sweeps, the factor is applied twice.
+/// The pause after a sweep is this multiple of the time for its reads. The queue also has the rows of shards that other
+/// nodes lead, and each sweep reads them again until they are deleted. The pause limits the cost of such a backlog. For the
+/// interval between complete sweeps, the factor is applied twice.
 const PAUSE_FACTOR: u32 = 10;
 /// If a key is this late, its shard may have lost its leader while it was hibernating.
 const WAKE_AFTER_MS: u64 = 3_000;
@@ -78,7 +79,7 @@ struct DueKeys {
 #[derive(Default)]
 struct Sweep {
     now_unix_ms: u64,
-    /// The due time of the first row that belongs to a replica.
+    /// The due time of the oldest row in this sweep whose key belongs to a replica on this node.
     oldest_unix_ms: Option<u64>,
     read_time: Duration,
     /// The shards that are left for the next sweep, so that they don't delay the others again.
@@ -86,7 +87,8 @@ struct Sweep {
 }
 
 impl Sweep {
-    /// Returns the due time at which the next sweep begins.
+    /// Returns the due time at which the next sweep begins. That is the oldest row that this sweep has seen, because its
+    /// key may not have been deleted, but at least [`OVERLAP_MS`] before the end of this sweep.
     fn next_start_unix_ms(&self) -> u64 {
         let latest_unix_ms = self.now_unix_ms - OVERLAP_MS;
         self.oldest_unix_ms.unwrap_or(u64::MAX).min(latest_unix_ms)
@@ -107,7 +109,7 @@ impl Sweep {
             let engine = engine.clone();
             let read = move || expiry_queue::read_page(&*engine.view(), &range);
             let page = run_blocking("reading the expiry queue", read).await?;
-            let led = self.led_keys(member, page.keys);
+            let led = self.collect_led_keys(member, page.keys);
             self.read_time += began.elapsed();
 
             self.delete_in_shards(member, led).await;
@@ -135,8 +137,16 @@ impl Sweep {
         }
     }
 
-    /// Groups the due keys of the shards that this node leads.
-    fn led_keys(&mut self, member: &Member, due: Vec<(u64, Bytes)>) -> BTreeMap<ShardId, DueKeys> {
+    /// Groups due keys by shard, and returns those of the shards that this node leads. Each item of `due` is a due time
+    /// and a key, oldest first.
+    ///
+    /// Has two side effects, for all shards with a replica on this node: records the oldest due time of the sweep, and
+    /// wakes the shards whose keys are very late, so that they can elect a leader.
+    fn collect_led_keys(
+        &mut self,
+        member: &Member,
+        due: Vec<(u64, Bytes)>,
+    ) -> BTreeMap<ShardId, DueKeys> {
         let mut shards = BTreeMap::new();
         for (due_unix_ms, key) in due {
             let Some(replica) = member.replicas().containing(&key) else {
@@ -168,7 +178,9 @@ async fn delete(member: &Member, replica: &Replica, mut keys: Vec<Bytes>) -> Res
     keys.sort_unstable();
     let lock_deadline = Instant::now() + LOCK_TIMEOUT;
     let mut remaining = keys.len() as u64;
-    // A command that deletes some keys skips the locked ones. The next command waits for them.
+    // Each command names all keys. If the shard can delete some of them, it skips the locked ones, so the command is
+    // repeated. If only locked keys remain, the command waits for them until `lock_deadline`. The loop ends when all keys
+    // are deleted, or when a command deletes none.
     loop {
         let id = RequestId {
             seen_ts: member.timestamps.take(1).await?,

@@ -65,7 +65,8 @@ pub async fn revoke_oversized(
         .map_or(u64::MAX, DiskUsage::protected_bytes);
     let limit_bytes = disk_limit_bytes.min(changelog.protected_bytes.unwrap_or(u64::MAX));
 
-    // Revoke the oldest protections until the history of the others fits.
+    // Revoke the oldest protections until the history of the others fits into `limit_bytes`. A protection within the normal
+    // retention of the changelog is never revoked, because its history would be kept even without it.
     while let Some(oldest) = protections.oldest(now) {
         let size = history_after(member, oldest).await?;
         let age = Duration::from_millis(now.ms().saturating_sub(oldest.ms()));
@@ -99,9 +100,11 @@ pub async fn revoke_oversized(
     Ok(oldest)
 }
 
-/// Returns the timestamp up to which shards may delete their history. `now` must have been issued before this call.
-/// An owner chooses its timestamp after it has stored its protection. So either this read finds the protection, or the
-/// owner's timestamp is after `now`.
+/// Returns the timestamp up to which shards may delete their history: the oldest protected timestamp, but at most `now`.
+///
+/// `now` must have been issued before this call, which makes the result safe against new protections. Their *owner*, such
+/// as a backup, first stores the protection, and then chooses the timestamp at which it reads. So either this call finds
+/// the protection, or the owner's timestamp is after `now`.
 pub async fn deletable_through(member: &Member, now: Timestamp) -> Result<Timestamp> {
     let protections = member
         .call_system_leader(CALL, &ProtectionsCall::ReadLatest)
@@ -172,7 +175,8 @@ pub async fn update_gaps(member: &Member, known: &ProtectionsView) -> Result<()>
         return Ok(());
     }
 
-    // Confirm the change. This node may have seen a truncation, but not yet the new backup that allowed it.
+    // `known` may be outdated: this node may have applied the deletion of a changelog up to `truncated`, but not yet the
+    // record of the new backup that allowed it. That would look like a gap, so use the leader's latest protections.
     let latest = member
         .call_system_leader(CALL, &ProtectionsCall::ReadLatest)
         .await?;

@@ -33,8 +33,9 @@ pub fn problem(member: &Member) -> Option<Problem> {
 /// Returns an error if all other nodes in [`NodeConfig::join`] belong to other clusters, and no other member of this
 /// node's cluster is running. Otherwise, never returns.
 ///
-/// If another member is running, or `join` contains the address of a member, the error is only logged. That node may
-/// have lost its data, and may then have created a cluster of its own. This must not stop the remaining members.
+/// If another member is running, or `join` contains the address of a member, the error is only logged. The fault may
+/// then lie with the node in `join`: a member that has lost its data can create a cluster of its own at its old address.
+/// This must not stop the remaining members.
 pub async fn detect(connector: &Connector, config: &NodeConfig, member: &Member) -> Error {
     let cluster = member.cluster.to_string();
     let Some(foreign) = foreign_cluster_in(connector, &config.join, member).await else {
@@ -53,7 +54,7 @@ pub async fn detect(connector: &Connector, config: &NodeConfig, member: &Member)
     let has_other_members = lists_a_member
         || clusters_at(connector, &peer_addresses, member)
             .await
-            .contains(&cluster);
+            .contains(&Some(cluster));
     if has_other_members {
         tracing::error!(%error, "the node stays in its own cluster");
         return std::future::pending().await;
@@ -68,34 +69,41 @@ async fn foreign_cluster_in(
     join: &[String],
     member: &Member,
 ) -> Option<String> {
-    let own = member.cluster.to_string();
+    let own_cluster = Some(member.cluster.to_string());
     let mut backoff = Backoff::BACKGROUND;
     loop {
         let clusters = clusters_at(connector, join, member).await;
-        if clusters.contains(&own) {
+        if clusters.contains(&own_cluster) {
             return None;
         }
-        let are_all_known = clusters.iter().all(|id| !id.is_empty());
+        let are_all_known = clusters.iter().all(Option::is_some);
         if are_all_known {
-            return clusters.into_iter().next();
+            return clusters.into_iter().flatten().next();
         }
         backoff.wait().await;
     }
 }
 
-/// Returns the cluster ID of the node at each address, except for this node. The ID is empty if the node is
+/// Returns the cluster ID of the node at each address, except for this node. The ID is `None` if the node is
 /// unreachable, or doesn't belong to a cluster.
-async fn clusters_at(connector: &Connector, addresses: &[String], member: &Member) -> Vec<String> {
-    let own = member.record.store.to_string();
+async fn clusters_at(
+    connector: &Connector,
+    addresses: &[String],
+    member: &Member,
+) -> Vec<Option<String>> {
+    let own_store = member.record.store.to_string();
     let probes = addresses
         .iter()
         .map(|addr| peer_client::probe(connector, addr));
     let mut clusters = Vec::new();
     for reply in join_all(probes).await {
         match reply {
-            Ok(node) if node.store_id == own => {}
-            Ok(node) => clusters.push(node.cluster_id),
-            Err(_) => clusters.push(String::new()),
+            // The address is that of this node.
+            Ok(node) if node.store_id == own_store => {}
+            // The node has not joined a cluster yet.
+            Ok(node) if node.cluster_id.is_empty() => clusters.push(None),
+            Ok(node) => clusters.push(Some(node.cluster_id)),
+            Err(_) => clusters.push(None),
         }
     }
     clusters

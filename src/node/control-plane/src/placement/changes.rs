@@ -51,9 +51,11 @@ pub struct ReplicaChanges {
 
 struct FailedCommand {
     at: Instant,
-    /// The node that should have received a replica.
+    /// The node that should have received a replica, and that the driver now avoids. `None` if the command added no
+    /// replica, or if its move was only interrupted.
     add: Option<NodeId>,
-    /// The error message. `None` if a move was only interrupted, and after another command for the shard has begun.
+    /// The error message for operators. There is none if a move was only interrupted. It is cleared when the next command
+    /// for the shard begins, while the other fields still guide the driver.
     message: Option<String>,
 }
 
@@ -96,9 +98,11 @@ impl ReplicaChanges {
             .is_none_or(|before| size_bytes > 2 * before)
     }
 
-    /// Returns the load of a shard that this node leads. Must be called regularly. If the load could not be
-    /// divided recently, because most requests use the same key, [`ShardLoad::busy_percent`] and
-    /// [`ShardLoad::reads_per_s`] are 0.
+    /// Returns the load of a shard that this node leads. Must be called regularly.
+    ///
+    /// The driver splits shards with a high load. That is futile for a *hot* shard, for example if most requests use the
+    /// same key. So for `HOT_PAUSE` after such an attempt, a high load is reported as [`ShardLoad::is_indivisible`],
+    /// with 0 for [`ShardLoad::busy_percent`] and [`ShardLoad::reads_per_s`].
     pub fn load(&self, replica: &Replica) -> ShardLoad {
         let load = self.loads.of(replica);
         let mut hot = self.hot.lock();
@@ -238,7 +242,8 @@ impl ReplicaChanges {
         })
     }
 
-    /// Splits a shard at a key that divides its requests.
+    /// Splits a shard at a key that divides its writes, if these overload it, or else its reads. Does nothing if the load
+    /// has fallen in the meantime. If no key divides the requests, marks the shard as hot.
     async fn split_load(&self, member: &Weak<Member>, replica: &Arc<Replica>) -> Result<()> {
         let load = self.load(replica);
         let requests = if load.busy_percent > MAX_BUSY_PERCENT {

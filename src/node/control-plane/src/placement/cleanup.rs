@@ -2,6 +2,9 @@
 //!
 //! When the leader of a shard has removed a replica from the group, it informs the node that stores the
 //! replica. If this node is down, the placement driver informs it after its restart.
+//!
+//! Such a notice can be outdated, so the node asks the leader before it deletes anything. If the node is not a member of the
+//! group, the leader confirms this with a [`RemovalVote`]. Otherwise, it returns `None`.
 
 use futures::future::BoxFuture;
 
@@ -19,11 +22,12 @@ impl Placement {
     /// `Unavailable` if there is such a replica. It is then removed in the background.
     pub async fn check_no_leftover(&self, shard: ShardId) -> Result<()> {
         let member = &self.member;
-        // Wait for a removal in progress.
+        // A removal holds this lock, so taking it waits for a removal in progress.
         drop(member.replica_changes.lock().await);
         if member.multiraft().group(shard).is_none() {
             return Ok(());
         }
+        // The node has a replica. It is a leftover only if the leader says that the node is not a member.
         let is_removed = calls::ask_removal_vote(member, shard).await?.is_some();
         if !is_removed {
             return Ok(());
@@ -44,11 +48,11 @@ impl Placement {
         let member = self.member.clone();
         let manager = self.manager.clone();
         task::spawn(async move {
-            let is_removed = || -> BoxFuture<'static, Result<Option<RemovalVote>>> {
+            let ask_leader = || -> BoxFuture<'static, Result<Option<RemovalVote>>> {
                 let member = member.clone();
                 Box::pin(async move { calls::ask_removal_vote(&member, shard).await })
             };
-            let mut removed = manager.remove(shard, is_removed).await;
+            let mut removed = manager.remove(shard, ask_leader).await;
             if removed.is_err() {
                 // If the shard was merged, it has no leader that could confirm the removal.
                 removed = merge::remove_if_merged(&member, &manager, shard).await;

@@ -87,7 +87,8 @@ impl BudgetedFile {
         })
     }
 
-    fn admits(&self, caller: &str, line: &str) -> bool {
+    /// Takes the size of `line` from the budgets. If they don't suffice, counts the entry as omitted, and returns false.
+    fn take_budget(&self, caller: &str, line: &str) -> bool {
         self.budgets.lock().take(caller, line.len(), Instant::now())
     }
 }
@@ -149,7 +150,7 @@ impl AuditLog {
         if !is_moved && let Some(entry) = entry {
             let (on_disk, written) = oneshot::channel();
             files.push_action(entry, error, Some(on_disk));
-            // The channel is only ever closed, so this always returns an error.
+            // Nothing is sent on this channel. `on_disk` is dropped when the write has ended, which ends this wait.
             let _ = written.await;
         }
         result
@@ -173,7 +174,9 @@ impl AuditLog {
         metrics::counter!("kvorum_denied_requests_total").increment(1);
         if let Some(files) = &self.0 {
             let line = finish_line(new_entry(caller, action, target), Some(&error));
-            if files.denials.admits(&denied_caller(caller, action), &line) {
+            let budget_owner = denied_caller(caller, action);
+            let is_within_budget = files.denials.take_budget(&budget_owner, &line);
+            if is_within_budget {
                 files.denials.file.push(line, None);
             }
         }
@@ -272,7 +275,8 @@ impl AuditFiles {
     ) {
         let user = entry["user"].as_str().unwrap_or_default().to_owned();
         let line = finish_line(entry, error);
-        let file = if self.actions.admits(&user, &line) {
+        let is_within_budget = self.actions.take_budget(&user, &line);
+        let file = if is_within_budget {
             &self.actions.file
         } else {
             &self.excess

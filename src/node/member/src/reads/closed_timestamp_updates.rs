@@ -165,10 +165,13 @@ impl ClosedTimestampUpdater {
         }
     }
 
-    /// Updates the timestamp at which all `replicas` can be read without finding locks.
+    /// Advances the *node-wide* timestamp, at which all `replicas` can be read without finding locks. Bounded-staleness
+    /// reads of several shards use it. It is the minimum of the replicas' *resolved* timestamps: for each replica, the
+    /// newest timestamp at which it can be read without finding locks.
     fn update_node_wide(&self, replicas: &[Arc<Replica>]) {
-        // A search for locks is slow, because it steps over the tombstones of released locks. So if there are any locks,
-        // update the timestamp only if a read has recently used it.
+        // If a replica has locks, its resolved timestamp needs a search for them. That is slow, because it steps over the
+        // tombstones of released locks. So in this case, update the timestamp only if a read has recently used it.
+        // `begin_update` tells this, by counting down the rounds since the last such read.
         let is_wanted = self.known.begin_update();
         let has_locks = |replica: &Arc<Replica>| replica.group().state().counts.locks > 0;
         if !is_wanted && replicas.iter().any(has_locks) {
@@ -192,12 +195,14 @@ impl ClosedTimestampUpdater {
         };
         let closed = reply.closed;
         if closed == Timestamp::ZERO {
+            // None of the shards is in use at the leader, so it has taken no timestamp.
             return Ok(());
         }
 
+        // The timestamp was issued after `requested_at`, which limits its age for bounded-staleness reads.
         self.known.ages.lock().record(closed, requested_at);
         for (shard, index) in reply.indexes {
-            // If the leader was replaced, the next request goes to the new one.
+            // `accept` fails if the replica shows that the leader was replaced. The next request then goes to the new one.
             if let Some(replica) = self.context.replicas().of(shard)
                 && let Ok(index) = index.accept(Some(replica.group()))
             {

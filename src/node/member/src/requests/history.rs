@@ -84,8 +84,9 @@ impl HistoryStart {
 
     async fn find(&self, deadline: Instant) -> Result<Timestamp> {
         let system = self.context.multiraft().group(ShardId::SYSTEM);
-        // The system shard knows the start once its oracle has stored a ceiling, the limit for its timestamps.
-        // Otherwise, ask the oracle: advancing past zero only returns the start.
+        // The *ceiling* is the stored limit for the oracle's timestamps. The system shard sets the start of the history
+        // when it applies its first ceiling, so a replica with a ceiling knows the start. Without such a replica, ask the
+        // oracle. All timestamps are above zero already, so this call of `advance_past` serves only to get the start.
         let start = match system.map(|group| group.state()) {
             Some(state) if state.ceiling != Timestamp::ZERO => state.history_start,
             _ => advance_past(&self.context, Timestamp::ZERO, deadline).await?,
@@ -138,8 +139,11 @@ fn no_oracle() -> Error {
     Error::unavailable("the timestamp oracle doesn't reply: retry")
 }
 
-/// Discards the history of the shard that contains `key`, unless this was done after the request's `id` was created.
-/// Returns the end of the shard.
+/// Discards the history of the shard that contains `key`: all earlier snapshots and changes become unreadable. The reply
+/// has the end of the shard as `next`, which is the key for the following shard.
+///
+/// A retry must not move the start of the history again. So nothing is done if the shard's history starts after the
+/// request's `id` was created.
 pub async fn discard(
     rows: &InternalRows,
     key: Bytes,

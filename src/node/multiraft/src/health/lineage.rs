@@ -38,8 +38,12 @@ impl Lineage {
         first_entries.push_back(entry);
     }
 
-    /// Returns whether the log, which is known up to `last`, can never contain `entry`.
+    /// Returns whether the log, which is known up to `last`, can never contain `entry`. `false` means only that there is
+    /// no such proof.
+    ///
+    /// The ids of leaders never decrease along a log. This allows conclusions even for indexes outside the lineage.
     pub(crate) fn excludes(&self, entry: LogId, last: LogId) -> bool {
+        // The log has not reached this index. It can't continue with an entry of an older leader than that of `last`.
         if entry.index > last.index {
             return contradict(&entry, &last);
         }
@@ -49,7 +53,8 @@ impl Lineage {
             return first.leader_id != entry.leader_id;
         }
 
-        // The index is before the lineage, so its leader must be older than all that are listed.
+        // The index is before the first entry of the oldest listed leader. So in this log, a still older leader wrote it.
+        // That excludes an entry from the oldest listed leader, or from any later one.
         let oldest = self.0.front();
         oldest.is_some_and(|oldest| oldest.leader_id <= entry.leader_id)
     }

@@ -1,7 +1,12 @@
 //! Questions about a node as a whole: whether its data is damaged, and whether its disk works.
 //!
-//! A damaged node can be *quarantined*, which stops all its replicas. The *stall time* measures how much the disk holds
-//! a node up (see `failover::disk_stall`). The state of other nodes comes from their heartbeats.
+//! A damaged node can be *quarantined*, which stops all its replicas. The state of other nodes comes from their heartbeats.
+//!
+//! Each operation on the disk is allowed some time. After that, it is *overdue*. There are two measures of a bad disk:
+//!
+//! - An operation *hangs* if it has been overdue for most of the [health limit](crate::Timing::health_limit).
+//! - The *stall time* grows while any operation is overdue, and shrinks otherwise (see `failover::disk_stall`). So it
+//!   also reveals a disk on which many operations are slow, although none hangs.
 
 use std::sync::Arc;
 
@@ -49,13 +54,15 @@ impl Env {
         self.rollback_detector().damage.raise(&damage);
     }
 
-    /// Whether `node` would hand a leadership straight back, because its disk is full or stalled, and that of this node
-    /// is not.
+    /// Whether `node` would return a leadership that this node transfers to it.
+    ///
+    /// A node is *impaired* if its disk is full or stalled, and then hands its groups to healthier nodes. So a transfer
+    /// is pointless if `node` is impaired, and this node is not.
     pub fn would_give_way(&self, node: NodeId) -> bool {
         let heartbeats = self.recent_heartbeats();
-        let is_impaired = self.disk_budget.pressure() != DiskPressure::Normal
+        let is_this_node_impaired = self.disk_budget.pressure() != DiskPressure::Normal
             || self.disk_stall.lock().time >= self.timing.election_max;
-        if is_impaired {
+        if is_this_node_impaired {
             return false;
         }
         heartbeats
@@ -71,7 +78,11 @@ impl Env {
         overdue.filter(move |operation| operation.delay >= min_delay)
     }
 
-    /// Returns an operation that hangs, or else the last slow one if most other nodes have a much faster disk.
+    /// Returns the operation that shows this node's disk to be too slow, for the health report:
+    ///
+    /// - If operations hang, the one that is most overdue.
+    /// - Otherwise, the last overdue operation, if the stall time has reached the health limit, and most other nodes have
+    ///   a much shorter one. So a load that slows all disks alike is not reported.
     pub(super) fn slow_operation(&self) -> Option<OverdueOperation> {
         let stall = *self.disk_stall.lock();
         let is_stalled = stall.time >= self.timing.health_limit();
@@ -80,10 +91,10 @@ impl Env {
         let hanging = self
             .hanging_operations()
             .max_by_key(|operation| operation.delay);
-        if hanging.is_none() && is_slower_than_others {
-            stall.cause
-        } else {
-            hanging
+        match hanging {
+            Some(operation) => Some(operation),
+            None if is_slower_than_others => stall.cause,
+            None => None,
         }
     }
 
@@ -101,7 +112,7 @@ impl Env {
             && !self.rollback_detector().damage.is_quarantined()
     }
 
-    /// Writes what this node knows about the logs of the others. Can block.
+    /// Stores the *marks*: the longest known length of each other node's log; see [`RollbackDetector`]. Can block.
     pub fn save_marks(&self) {
         let peers = self.transport.peers.ids();
         if let Err(error) = self.rollback_detector().save_marks(&peers) {

@@ -143,7 +143,8 @@ impl RollbackDetector {
         codec::encode_message(&(self.own_mark(), self.marks.lock().get(&to))).into()
     }
 
-    /// Compares the marks in a Hello with those of this node.
+    /// Compares the marks in a Hello from the node `from` with those of this node. If `from` has seen a longer log of this
+    /// node at the same address, [reports the loss](Self::report_loss), but returns `Ok`.
     ///
     /// # Errors
     ///
@@ -162,13 +163,15 @@ impl RollbackDetector {
             return Ok(());
         };
         let seen = format!("node {from} has seen it reach {}", earlier.synced);
+        // Usually, a loss means that this node was restarted with a shorter log than the sender has seen.
         if own.lacks(&earlier) {
             self.report_loss(format!(
                 "its Raft log ended at {} when it started, but {seen}",
                 own.at_start
             ));
         } else if own.synced < earlier.synced {
-            // A snapshot of a virtual machine has restored the process, too.
+            // The log has become shorter without a restart: a snapshot of a virtual machine has put back both the disk and
+            // the process. `has_caught_up` was restored with the process, so it is outdated, and must not prevent a quarantine.
             self.has_caught_up.store(false, Ordering::Relaxed);
             self.report_loss(format!("its Raft log ends at {}, but {seen}", own.synced));
         }
@@ -177,7 +180,8 @@ impl RollbackDetector {
 
     /// Records that another node has seen a longer log of this node.
     pub fn report_loss(self: &Arc<Self>, evidence: String) {
-        // If the replicas have caught up, stopping them prevents nothing, and could stop the cluster.
+        // A quarantine stops the replicas, so that they don't vote as if they still had the lost entries. If they have
+        // already caught up with their leaders, stopping them prevents nothing, and could stop the cluster.
         let is_quarantined = !self.has_caught_up.load(Ordering::Relaxed);
         self.report(NodeDamage {
             kind: DamageKind::LostState,
@@ -189,7 +193,8 @@ impl RollbackDetector {
     /// Remembers the sender's mark from a Hello that has passed all checks.
     pub fn accept(&self, from: NodeId, marks: &[u8]) -> Result<()> {
         let mark = HelloMarks::decode(marks)?.sender;
-        // Keep the proof of a loss until the node has received it. Its next heartbeat replaces the mark.
+        // If the sender has lost records, the earlier mark is the proof, which this node's Hellos must still deliver to
+        // the sender. So don't replace it here. The marks in the sender's heartbeats replace it later.
         let has_lost_records = self
             .marks
             .lock()

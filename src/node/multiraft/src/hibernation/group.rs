@@ -60,8 +60,9 @@ impl Group {
             return None;
         }
 
-        // A request may arrive right now. It records its use, and then reads the state. This code does the opposite, so
-        // either the request wakes the replica, or the use is seen here.
+        // A request may arrive right now. It first records its use, and then checks whether the replica hibernates. This
+        // code first sets that flag, and then checks for a use. So either the request wakes the replica, or its use is seen
+        // here: as an idle time that is shorter than the one measured above.
         self.activity.set_hibernating();
         let was_just_used =
             self.is_used_in_background() || self.activity.used.elapsed() < idle_time;
@@ -150,7 +151,10 @@ impl Group {
         true
     }
 
-    /// A replica that hibernates without a role only waits for its turn to campaign, and may still be given a role.
+    /// Whether the replica already hibernates as a leader or as a follower.
+    ///
+    /// [`is_hibernating`](Self::is_hibernating) is also true in a second case: a replica that has just been opened, and must
+    /// not campaign yet, spends this delay hibernating. It has no role in the table, and may still be given one.
     fn hibernates_with_role(&self, table: &HibernationTable) -> bool {
         self.is_hibernating() && table.role(self.id()).is_some()
     }

@@ -16,8 +16,15 @@ struct ReceivedRange {
     snapshot_at: Option<LogId>,
     /// The keys of the shard in that snapshot.
     shard_keys: KeyRange,
-    /// The last entry that the replica had applied when it was compared. `None` if the range is staged.
-    kept_at: Option<LogId>,
+    location: RangeLocation,
+}
+
+/// Where the receiver has the rows of a range.
+enum RangeLocation {
+    /// Next to the store.
+    Staged,
+    /// In the outdated replica, which had applied the entry `replica_at` when it was compared with the snapshot.
+    Kept { replica_at: Option<LogId> },
 }
 
 /// Ranges that don't overlap, by their ends.
@@ -26,7 +33,7 @@ pub(super) struct ReceivedRanges(BTreeMap<RowPosition, ReceivedRange>);
 
 impl ReceivedRanges {
     pub fn record_staged(&mut self, range: &SnapshotRange, snapshot: &AppliedRecord) {
-        self.record(range, snapshot, None);
+        self.record(range, snapshot, RangeLocation::Staged);
     }
 
     pub fn record_kept(
@@ -35,10 +42,11 @@ impl ReceivedRanges {
         snapshot: &AppliedRecord,
         replica: &AppliedRecord,
     ) {
-        self.record(range, snapshot, replica.last_log_id);
+        let replica_at = replica.last_log_id;
+        self.record(range, snapshot, RangeLocation::Kept { replica_at });
     }
 
-    fn record(&mut self, range: &SnapshotRange, snapshot: &AppliedRecord, kept_at: Option<LogId>) {
+    fn record(&mut self, range: &SnapshotRange, snapshot: &AppliedRecord, location: RangeLocation) {
         // Forget the ranges that overlap the new one.
         while let Some(next) = self.next_after(&range.start)
             && next.range.start < range.end
@@ -51,7 +59,7 @@ impl ReceivedRanges {
             range: range.clone(),
             snapshot_at: snapshot.last_log_id,
             shard_keys: snapshot.state.stored_range().clone(),
-            kept_at,
+            location,
         };
         self.0.insert(range.end.clone(), received);
     }
@@ -66,8 +74,11 @@ impl ReceivedRanges {
         }
     }
 
-    /// Returns the first range that ends after `position`, if it was kept, and a comparison for `snapshot` would find the
-    /// same rows in the replica.
+    /// Returns the first range that ends after `position`, if it was kept, and the replica's rows needn't be read again to
+    /// compare them with `snapshot`. `replica` is the current applied record of the outdated replica.
+    ///
+    /// The earlier comparison is reusable if the replica has applied nothing since, and if `snapshot` covers the same keys
+    /// as the earlier snapshot and is not older.
     pub fn next_kept(
         &self,
         position: &RowPosition,
@@ -75,7 +86,10 @@ impl ReceivedRanges {
         replica: &AppliedRecord,
     ) -> Option<&SnapshotRange> {
         let next = self.next_after(position)?;
-        let is_replica_unchanged = next.kept_at.is_some() && next.kept_at == replica.last_log_id;
+        let RangeLocation::Kept { replica_at } = next.location else {
+            return None;
+        };
+        let is_replica_unchanged = replica_at.is_some() && replica_at == replica.last_log_id;
         // An older snapshot could need rows that the earlier comparison has ignored as expired.
         let is_comparable = next.snapshot_at <= snapshot.last_log_id
             && next.shard_keys == *snapshot.state.stored_range();

@@ -1,7 +1,8 @@
 //! Decides how long a leader can keep entries and commits from a follower, so that they share a message.
 //!
-//! A message costs both nodes much more CPU time than a small entry. While no reader needs the entries, a
-//! [spare follower](super::active_followers) gets them in batches:
+//! A message costs both nodes much more CPU time than a small entry. A follower is [*spare*](super::active_followers) if
+//! the leader and the faster followers form a majority without it. While no reader on a follower waits for the entries, a
+//! spare follower gets them in batches. If the others are slow to commit an entry, the batch ends early (*hedging*):
 //!
 //! ```text
 //! entries          1   2   3   4   5   6 ─ not applied in time ─╮
@@ -93,8 +94,12 @@ impl LogPositions {
     ) -> Option<SpareLimits> {
         let limits = SpareLimits::new(acknowledged.mean_bytes);
         let applied_index = self.applied.borrow().index;
-        // While a secondary index reads the changelog, every second entry is needed. So the last two entries count.
+        // Don't hold entries back if readers on followers have just needed one, because they will probably need the next
+        // ones, too. While a secondary index reads the changelog, only every second entry is needed. So "just" means
+        // either of the last two applied entries.
         let is_needed = *self.needed_index.borrow() >= applied_index.saturating_sub(1);
+
+        // If the entries are so large that a batch has room for at most one, waiting saves no message.
         let may_wait = !is_needed && limits.entries > 1;
         let is_spare = self
             .followers
@@ -118,6 +123,7 @@ impl LogPositions {
                 }
                 let is_applied = applied.wait_for(|applied| applied.index >= index);
                 if timeout(limits.hedge_delay, is_applied).await.is_err() {
+                    // The cause may last, so let no follower be spare for the next entries.
                     followers.pause(index);
                     return;
                 }

@@ -75,7 +75,8 @@ impl SnapshotSource {
         )))
     }
 
-    /// Opens a view of the current rows. This blocks on disk reads.
+    /// Opens a view of the current rows. This blocks on disk reads. `sender` is the leadership under which this node sends
+    /// the snapshot, or `None` for a copy within this process.
     ///
     /// # Errors
     ///
@@ -158,7 +159,8 @@ impl SnapshotSource {
 /// A received snapshot with staged and verified rows.
 #[derive(Debug)]
 pub struct ReceivedSnapshot {
-    /// `None` if the replica doesn't need the rows.
+    /// The names of the staged ranges. The list is empty if all ranges were kept. It is `None` only for a snapshot
+    /// [without rows](Self::without_rows).
     staged: Option<Vec<StagedName>>,
     kept: Box<KeptRanges>,
     /// The size of the largest staged range, for which the installation needs additional space.
@@ -168,7 +170,8 @@ pub struct ReceivedSnapshot {
     applied: AppliedRecord,
     /// Set by [`reserve`](Self::reserve). Snapshots that are copied on the same node need no reservation.
     pub(super) reserved: Option<ReservedRange>,
-    /// The absorbed shards, with the spans of their replicas on this node.
+    /// The shards that were merged into the snapshot's shard, but still have replicas on this node. Each has the *spans*
+    /// of its replica: the ranges of the store that contain its rows. Set by [`reserve`](Self::reserve).
     absorbed: Vec<(ShardId, ReplicaSpans)>,
 }
 
@@ -270,6 +273,7 @@ impl ReceivedSnapshot {
     /// `previous` contains the spans of the replica before the installation. Returns `None` for a snapshot without
     /// rows.
     pub(crate) fn into_record(self, previous: ReplicaSpans) -> Option<InstallingRecord> {
+        // The installation replaces the rows of the new state, of the absorbed replicas, and of the outdated replica.
         let absorbed = self.absorbed.into_iter().map(|(_, spans)| spans);
         let old_spans = absorbed.chain([previous]);
         let replaced = self.applied.state.spans().union(old_spans);

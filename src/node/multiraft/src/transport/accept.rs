@@ -2,6 +2,15 @@
 //!
 //! A request with a single response runs as a call of its own. An *append stream* carries the entries of one group, and
 //! has a task that sends its responses in order.
+//!
+//! The field `call` of a frame matches a response with its request. The meaning of the field `group` depends on the kind of
+//! the frame:
+//!
+//! | Kind | `group` contains |
+//! | --- | --- |
+//! | a Raft message of one group | the id of that group |
+//! | `Call` | an encoded [`CallId`]: what is called, and the class whose limit applies |
+//! | `Receipt` | a position in the peer's sent data, which this node sends back for flow control |
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -42,7 +51,7 @@ pub type HandlerResult = Result<Bytes, HandlerError>;
 
 /// Handles the requests that arrive on a connection.
 pub trait FrameHandler: Send + Sync + 'static {
-    /// Handles a request that has a single response.
+    /// Handles a request that has a single response. For [`FrameKind::Call`], `group` is an encoded `CallId`.
     fn answer(
         self: Arc<Self>,
         from: NodeId,

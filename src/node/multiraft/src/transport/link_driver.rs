@@ -90,7 +90,11 @@ impl LinkDriver {
             };
             self.publish_down(&error);
 
-            // If a connection that was working has just been lost, reconnect at once: a refusal shows that the process is gone.
+            // If a connection that was working has just been lost, reconnect without a pause. If the other process has
+            // died, that attempt is refused, which tells the failure detector sooner than a timeout would.
+            //
+            // `replies_due` is `election_max` after the last reply. So the first condition means that replies still
+            // arrived `election_max` after this attempt began. A connection that fails at once never skips the pause.
             let has_worked_for_a_while = self.link.replies_due() > began + 2 * timing.election_max;
             let has_recent_replies = !self.link.lacks_replies();
             if has_worked_for_a_while && has_recent_replies {
@@ -304,7 +308,7 @@ impl LinkDriver {
     async fn leave_silent_route(&self) -> OpenConnection {
         loop {
             sleep_until(self.link.replies_due()).await;
-            // If this process was paused, replies may be waiting.
+            // The silence may be due to a pause of this process. Give it time to read the replies that have arrived.
             sleep(self.transport.timing.heartbeat).await;
             if !self.link.lacks_replies() {
                 continue;

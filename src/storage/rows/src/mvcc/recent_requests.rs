@@ -4,8 +4,15 @@
 //! There is hardly ever one, but the read makes the engine index all recent rows. So the leader remembers the hashes of
 //! the rows that it has written lately, in two *generations*. When the newer one is full, it replaces the older one.
 //!
-//! The key of a row contains a timestamp, and the row is never written before that time. So if this timestamp is after the
-//! beginning of the older generation, and neither generation has the hash, then the row doesn't exist.
+//! Here, a *row* stands for its key, which has this layout:
+//!
+//! ```text
+//! shard that wrote it | earliest commit timestamp of the request | unique part of the request's id | written key
+//! ```
+//!
+//! A row is never written before the timestamp in its key. For example, suppose that the generations have all rows written
+//! after 100. A row with the timestamp 120 can only have been written in that time. So if neither generation has its hash,
+//! it doesn't exist. A row with the timestamp 90 may have been written earlier, and must be read from the engine.
 
 use std::collections::HashSet;
 use std::hash::BuildHasher;
@@ -76,7 +83,8 @@ impl RecentRequests {
 
     /// Whether `row` is certain not to exist.
     fn excludes(&self, row: &[u8]) -> bool {
-        // The generations say nothing about inherited histories, or about older rows.
+        // The generations have only the rows that this shard has written recently. After a split or a merge, the shard also
+        // reads rows that another shard wrote. Their keys begin with the id of that shard.
         let is_own = row.starts_with(&self.shard.0.to_be_bytes());
         let is_recent = shard_history::timestamp(row).is_some_and(|ts| ts > self.older.since);
         if !is_own || !is_recent {

@@ -27,6 +27,9 @@ use kvorum_types::{Error, ErrorKind, Result, codec};
 
 impl SnapshotCall {
     /// Passes the chunks of a range to a thread that stages them.
+    ///
+    /// `remaining_bytes` is the sender's estimate of the disk space for this range, all later ones, and the installation.
+    /// `reused` lists the blocks that the sender omits, and is `None` if it sends all rows.
     pub(super) async fn receive_range(
         self,
         mut chunks: Streaming<v1::SnapshotChunk>,
@@ -68,7 +71,8 @@ impl SnapshotCall {
         remaining_bytes: u64,
         reused: Option<ReusedBlocks>,
     ) -> Result<()> {
-        // Estimate this before the range takes any space.
+        // By how much would the rest of the snapshot exceed the available space? `remaining_bytes` includes this range, so
+        // compute this before the range takes any space. `take_space` uses the result only if the space runs out.
         let missing_bytes = self.group.env.disk_budget.excess_bytes(remaining_bytes);
         let mut receiver = RangeReceiver::begin(&**self.group.engine(), &self.snapshot.state)?;
         let mut reused = match reused {
@@ -129,6 +133,7 @@ impl SnapshotCall {
         Ok(())
     }
 
+    /// Opens the rows that the sender omits: from a staged range if there is one at their start, or else from the replica.
     fn open_base(&self, blocks: ReusedBlocks) -> Result<ReusedRows<'_>> {
         let engine = &**self.group.engine();
         let staged = staged_ranges::view_at(engine, self.group.id(), &blocks.start)?;
@@ -149,7 +154,9 @@ impl SnapshotCall {
             .lock()
             .record_failure(Instant::now());
 
-        // A replica is *crowded* if the snapshot fits only in its place. It then asks the placement driver to remove it.
+        // The replica is *crowded* if the snapshot doesn't fit next to it, but would fit if the replica's outdated rows were
+        // deleted. Setting `crowded_at` asks the placement driver to remove the replica. In any other case, removing it
+        // would not help, so the snapshot is only refused.
         let is_crowded =
             missing_bytes > 0 && self.group.has_data() && missing_bytes <= self.replica_bytes();
         if !is_crowded {

@@ -73,8 +73,16 @@ impl UnreplicatedLocks {
         Some(permit)
     }
 
-    /// Admits a commit whose wait has timed out, so that it doesn't starve at a busy key. Returns `None` if its client
-    /// could take locks itself, or if anything other than a locking read holds one of its keys.
+    /// Admits a commit whose wait in [`admit`](Self::admit) has timed out, although its keys are still locked.
+    ///
+    /// A client can hold the lock of a locking read for minutes, so a commit without locks could starve at a busy key.
+    /// Overtaking is safe: commits are validated regardless of these locks, so the lock's owner risks only a conflict.
+    ///
+    /// Returns `None`, and the command is not admitted, in these cases:
+    ///
+    /// - It is not a commit or a prepare.
+    /// - Its client would lock the keys in a later attempt (`can_lock`), and so gets its turn in the queue.
+    /// - Another transaction has been granted a lock on one of its keys, and that lock is not from a locking read.
     pub fn overtake(&self, id: RequestId, operation: &Operation) -> Option<WritePermit<'_>> {
         use TxnCommand::{Commit, CommitPrimary, Prepare};
         let Operation::Txn(Commit { part, .. } | CommitPrimary { part, .. } | Prepare { part, .. }) =
@@ -86,7 +94,7 @@ impl UnreplicatedLocks {
             return None;
         }
 
-        // Only a granted lock forbids this. One that still waits behind a locking read loses nothing.
+        // A lock that still waits doesn't forbid overtaking: its owner has not read the keys yet, and so loses nothing.
         let owner = id.unique;
         let ranges = blocked_ranges(operation);
         let forbids = |lock: &UnreplicatedLock| {
@@ -107,7 +115,8 @@ impl UnreplicatedLocks {
     }
 }
 
-/// The permit of an admitted command. Dropping it counts as a failure of the command.
+/// The permit of an admitted command. Dropping it removes the command's place in the queue. It also takes back a value
+/// that was handed on, unless [`end`](Self::end) has found that the command succeeded.
 pub struct WritePermit<'a> {
     locks: &'a UnreplicatedLocks,
     owner: u128,
@@ -121,6 +130,7 @@ impl WritePermit<'_> {
     /// Releases the locks of the command's transaction if its writes are now stored in this shard.
     pub fn end(mut self, operation: &Operation, outcome: &Outcome) {
         if has_stored_writes(operation, outcome) {
+            // The provisional value has come true, so `drop` must not take it back.
             self.handed_on = None;
             self.locks.release(self.owner);
         }
@@ -134,8 +144,8 @@ impl Drop for WritePermit<'_> {
                 .update(|table| table.locks.retain(|lock| lock.ticket != place));
         }
 
-        // The commit has failed, so the commits that use its provisional value will fail too. Reset their locks.
-        // Otherwise, they would hand on wrong values forever.
+        // If a value is still handed on, its commit is not known to have succeeded. The next owners have computed their
+        // own values from it, and would keep handing on values that never come true. So make their locks unconfirmed.
         if let Some(key) = &self.handed_on {
             self.locks.table.lock().revoke_handover(key);
         }

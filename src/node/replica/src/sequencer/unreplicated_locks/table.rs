@@ -11,6 +11,10 @@
 //!
 //! The *owner* of an entry is its transaction. Once a lock is *handed on*, the next owner may read the new value, although it
 //! is not replicated yet. That value is *provisional*.
+//!
+//! The request for a lock can be delayed, and arrive after its owner's release. The lock would then block others until it
+//! expires. So an owner numbers its locks between two releases with a *round*, and the table remembers recent releases. For
+//! example, after the release of round 2, it refuses the owner's requests of rounds 1 and 2, but accepts round 3.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -159,7 +163,9 @@ pub(super) struct QueuedWrite {
 }
 
 impl LockTable {
-    /// Adds or renews a lock, and returns its ticket.
+    /// Adds or renews a lock, and returns its ticket. A new lock is not granted yet: its owner must wait for its turn.
+    ///
+    /// Fails with `Released` for a locking read that comes too late, and with `TableFull` if there is no room.
     pub(super) fn enter(
         &mut self,
         owner: u128,
@@ -171,7 +177,8 @@ impl LockTable {
             return Ok(known.ticket);
         }
 
-        // A late request must not take a lock again that its owner has released.
+        // The table doesn't have this lock. If the same request has queued before, its lock has been removed since. If its
+        // round was released, the release has overtaken it. In both cases, the request must not take the lock again.
         if let WaiterKind::LockingRead(options) = kind
             && (options.has_queued || self.was_released(owner, options.round))
         {
@@ -266,6 +273,7 @@ impl LockTable {
         });
     }
 
+    /// Whether a recent release by `owner` includes `round`. Round 0 is never released.
     fn was_released(&self, owner: u128, round: u32) -> bool {
         let includes = |released: &ReleasedRound| {
             released.owner == owner && (1..=released.round).contains(&round)
@@ -290,7 +298,7 @@ impl LockTable {
         true
     }
 
-    /// Returns the ticket of the new lock, or `None` if there is no room.
+    /// Appends an entry, and returns its ticket, or `None` if there is no room. An empty table accepts any size.
     fn push(&mut self, owner: u128, ranges: Vec<KeyRange>, state: LockState) -> Option<u64> {
         let sizes = ranges
             .iter()
@@ -359,7 +367,8 @@ impl LockTable {
         own.state = LockState::HandedOn(value);
         std::mem::take(&mut own.changed).cancel();
 
-        // The earlier owners have handed on too, and their values are now outdated.
+        // This lock can have been granted while earlier locks on the key remained, because their owners had handed on.
+        // Their values are now outdated, so remove those locks.
         let ticket = own.ticket;
         self.locks
             .retain(|lock| lock.ticket >= ticket || lock.ranges != key);
