@@ -10,9 +10,12 @@ fn thread_count() -> usize {
     kvorum_platform::thread::parallelism().clamp(2, 8)
 }
 
-/// Runs work that is comparable to processing `size_bytes`. If the future is dropped before the work has begun, it is
-/// not done. The work itself must be bounded, and the call must have been admitted: its account leads to the node's
-/// limit on threads.
+/// Runs work that takes about as long as processing `size_bytes`. Light work runs at once, on this thread. Other work
+/// waits for a permit, and then runs on a thread that may block. If the future is dropped while it waits for the
+/// permit, the work is not done. Once it has begun, it can't be stopped, so it must be bounded.
+///
+/// The permits belong to the node, and are reached through the memory account of `caller`. A call has an account only
+/// after it has been admitted. Don't call this earlier, because the work would bypass the limit on threads.
 pub async fn run_work<T: Send + 'static>(
     caller: &CallMemory,
     size_bytes: usize,

@@ -19,7 +19,8 @@ use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_rows::engine::EngineActivity;
 use kvorum_types::{NodeId, Result};
 
-/// Reports whether the disk of a node is full.
+/// Reports whether the disk of a node is full. The request has the id of the sending node, and `None` if its disk is
+/// not full.
 pub const CALL: PeerCall<(NodeId, Option<FullDisk>), ()> = PeerCall::new(CallKind::DiskState);
 
 kvorum_replica::peer_calls!(CALL);
@@ -206,13 +207,15 @@ fn measure(multiraft: &MultiRaft, data_dir: &Path, min_free_bytes: Option<u64>) 
         ..usage
     });
 
-    // The budget is the space for entries and snapshots from other nodes. A follower that catches up must leave the
-    // margin free, and deletions must leave the floor free.
+    // Give the Raft groups three sizes. The *budget* (`replication_bytes`) is the space that entries and snapshots from
+    // other nodes may use. The *margin* is the part of the budget that a follower must leave free when it catches up.
+    // The *floor* is the part that deletions must leave free on an exhausted disk. Margin and floor exist for
+    // compactions, which need space for their new files before they can delete the old ones.
     let log_bytes = multiraft.log_bytes();
     let replication_bytes = usage.map(|usage| usage.replication_bytes(log_bytes));
     let margin_bytes = usage.map_or(0, |usage| usage.margin_bytes(log_bytes));
-    // A compaction needs space for its new files before it can delete the old ones.
-    multiraft.set_disk_floor(usage.map_or(0, |usage| 2 * usage.table_file_bytes()));
+    let floor_bytes = usage.map_or(0, |usage| 2 * usage.table_file_bytes());
+    multiraft.set_disk_floor(floor_bytes);
     multiraft.set_disk_budget(replication_bytes, margin_bytes);
 
     if let Some(activity) = multiraft.store_activity() {

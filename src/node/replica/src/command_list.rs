@@ -95,7 +95,9 @@ impl Replica {
         let outcomes = self.sequencer.execute_list(plan.commands, deadline).await?;
         let mut outcomes = outcomes.into_iter();
 
-        // Put each outcome at the position of its item. An item without an outcome keeps the reply `SendAlone`.
+        // There is one entry in `outcomes` for each command: first for the cleanup command, if there is one, and then
+        // for the separate items. Put each outcome at the position of its item in the list. An item that was left out
+        // of the plan, or has no outcome, keeps the reply `SendAlone`.
         let mut cleanup_outcome = None;
         if !plan.cleanup_items.is_empty() {
             cleanup_outcome = outcomes.next().flatten();
@@ -170,17 +172,20 @@ impl Replica {
             return None;
         }
 
-        // The command must not overtake one that waits for the lock of a transaction (rule R9).
-        if self
+        // The command must not overtake one that waits for the lock of a transaction (rule R9). If such a command
+        // conflicts with it, `join_others` returns a place in their queue. The item must not wait, so that place is
+        // dropped at once.
+        let has_conflicting_waiter = self
             .sequencer
             .locks
             .join_others(command.id, operation)
-            .is_some()
-        {
+            .is_some();
+        if has_conflicting_waiter {
             return None;
         }
 
-        // It must also pass the unreplicated locks without waiting.
+        // It must also pass the unreplicated locks, which exist only in the memory of the leader. With the current time
+        // as its deadline, `admit` returns `None` instead of waiting.
         let mut admission = None;
         if has_waiters {
             let admit = self

@@ -145,11 +145,17 @@ impl Replica {
         }
     }
 
-    /// Executes a command of a transaction's commit. If another transaction has locked a key, waits until the
-    /// lock is released. If the wait takes too long, returns the lock as the outcome, early enough for the
-    /// coordinator to report the lock to the client. Returns `None` without executing the command if it has waited too long
-    /// for an unreplicated lock. The transaction should then be aborted. `blocked_by` is the lock that has refused the command in a
-    /// list, if any.
+    /// Executes a command of a transaction's commit. If another transaction has locked a key, waits until the lock is
+    /// released. The result depends on how the wait ends:
+    ///
+    /// - The command was executed: returns its outcome.
+    /// - The lock of a prepared transaction remained for too long: returns an outcome that names this lock, early
+    ///   enough for the coordinator to report it to the client.
+    /// - An unreplicated lock remained for too long: returns `None` without executing the command. The transaction
+    ///   should then be aborted.
+    ///
+    /// The coordinator may first have sent the command in a *list* with the commands of other transactions, in which it
+    /// can't wait. `blocked_by` is the lock that has refused it there, if any.
     ///
     /// # Errors
     ///
@@ -167,7 +173,8 @@ impl Replica {
         if self.has_unreplicated_locks() {
             permit = Box::pin(self.wait_for_unreplicated_locks(txn, &operation, deadline)).await;
 
-            // If the wait has timed out, some commits may pass the locking reads of others.
+            // Without a permit, the wait has timed out. A commit whose client can't take locks itself would starve at a
+            // key that others keep locking. So `overtake` admits it anyway, if only locking reads hold its keys.
             if permit.is_none() {
                 permit = self.unreplicated_locks.overtake(txn, &operation);
             }
@@ -181,7 +188,8 @@ impl Replica {
             .await?;
         self.report_aborting_lock(&outcome);
         if let Some(permit) = permit {
-            // Other transactions may be waiting for this one's unreplicated locks.
+            // Other transactions may be waiting for this one's unreplicated locks, and will next need the keys that it
+            // has just prepared. So ask its coordinator in advance not to defer their release.
             self.report_prepared(txn, &operation, &outcome);
             permit.end(&operation, &outcome);
         }
@@ -227,7 +235,8 @@ impl Replica {
         self.unreplicated_locks.is_used() && self.is_leader()
     }
 
-    /// Waits for at most half of the time until `deadline`.
+    /// Waits until no unreplicated lock of another transaction blocks the command, and returns its permit to write.
+    /// Returns `None` if a lock remains for too long: at most half of the time until `deadline`.
     async fn wait_for_unreplicated_locks(
         &self,
         id: RequestId,

@@ -58,7 +58,8 @@ impl BlockCache {
         }
     }
 
-    /// Returns whether the next search for several keys should add its blocks to the cache.
+    /// Counts a search for several keys, and returns whether it should add its blocks to the cache. While the cache is
+    /// at least seven eighths full, only one in `SEARCHES_PER_ADMISSION` searches does.
     pub fn admits_search(&self) -> bool {
         let search = self.searches.fetch_add(1, Ordering::Relaxed);
         if search.is_multiple_of(SEARCHES_PER_ADMISSION) {
@@ -83,7 +84,8 @@ impl BlockCache {
         }
         layout.bytes_until_check = self.capacity_bytes / 2;
 
-        // Change the layout if the metadata has begun or ceased to fit.
+        // The metadata should be whole if it is known to fit into the cache, and partitioned otherwise. There is
+        // nothing to do if the last choice was the same.
         let fits = self.fits_metadata(db, table) == Some(true);
         if fits == layout.may_be_whole {
             return;
@@ -95,14 +97,17 @@ impl BlockCache {
             PARTITIONED_METADATA
         };
         let changed = db.set_options_cf(table, &[("block_based_table_factory", format)]);
-        // RocksDB also reports an error if it has changed the layout, but can't store its options.
+        // After an error, the layout is unknown: RocksDB also fails if it has changed the layout, but can't store its
+        // options. Whole metadata is the harmful case, so assume it. If it doesn't fit, the next check then tries
+        // again.
         layout.may_be_whole = fits || changed.is_err();
         tracing::debug!(format, ?changed, "chose the layout of indexes and filters");
     }
 
     /// Returns whether the metadata of a table needs at most two thirds of the cache, or `None` if this is unknown.
     fn fits_metadata(&self, db: &DB, table: &ColumnFamily) -> Option<bool> {
-        // The exact size needs the properties of all files, and there may be thousands.
+        // The exact size needs the properties of all files, and there may be thousands. So first check whether the
+        // number of keys already rules out that the metadata fits.
         let keys = db
             .property_int_value_cf(table, "rocksdb.estimate-num-keys")
             .ok()??;

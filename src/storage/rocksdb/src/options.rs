@@ -1,8 +1,9 @@
 //! RocksDB options for each family, with bounded memory.
 //!
-//! Each family is a *table*, which is a column family of RocksDB. Three families of the shard history have a second
-//! table, in which many rows are packed into one *block* (`has_blocks`). These are not the blocks of RocksDB's files
-//! and its block cache.
+//! Each family is a *table*, which is a column family of RocksDB. The *shard history* consists of the families with old
+//! versions, requests and changes, whose keys begin with a shard's id and a timestamp. Three of its families have a
+//! second table, in which many rows are packed into one *block* (see `blocks.rs`). `has_blocks` is true for this second
+//! table. These are not the blocks of RocksDB's files and its block cache.
 
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
@@ -30,22 +31,27 @@ const MEMTABLE_FILTER_SHARE: f64 = 0.015;
 
 /// Returns the default options for a family, with those that the bindings can set only from text.
 fn base_options(family: Family) -> Options {
-    // Most flushes contain a system row, such as the ceiling of the timestamps. A file with this row and the newest keys
-    // of an import or a restore overlaps all their earlier files, and can't move to the next level without a rewrite.
+    // RocksDB can move a file to the next level without rewriting it, but only if it overlaps no file there. An import
+    // or a restore writes ascending keys, so its files would qualify. However, most flushes also contain a system row,
+    // such as the ceiling of the timestamps, which sorts before all user keys. The file then spans all keys that were
+    // imported earlier. This option makes compactions begin a new file wherever the first byte of the key, its
+    // keyspace, changes.
     const FILES_BY_KEYSPACE: &str =
         "sst_partitioner_factory={id=SstPartitionerFixedPrefixFactory;length=1}";
     // When a snapshot is released, RocksDB rewrites the files that overlap no older ones, only to reset their sequence
     // numbers. For the shard history, this would double the writes (see findings/rocksdb-snapshots-rewrite-files.sh).
-    const THIRTY_DAYS: &str = "bottommost_file_compaction_delay=2592000";
+    // This option delays such rewrites by thirty days.
+    const DELAYED_REWRITES: &str = "bottommost_file_compaction_delay=2592000";
 
     let text = if family == Family::Current {
         FILES_BY_KEYSPACE
     } else if blocks_name(family).is_some() {
-        THIRTY_DAYS
+        DELAYED_REWRITES
     } else {
         return Options::default();
     };
-    // These options only save work, and RocksDB 7.8 doesn't have the delay.
+    // If RocksDB doesn't know an option, use the defaults. RocksDB 7.8 lacks the delay, and both options only save
+    // work.
     Options::default()
         .get_options_from_string(text)
         .unwrap_or_default()
@@ -148,8 +154,9 @@ impl RocksOptions {
                     };
                     options.set_compaction_filter_factory(filters);
                 }
-                // Most blocks expire without ever being read. But without compression, an old version could need a hundred
-                // times the space that it had, and a deletion would fill the disk.
+                // Most blocks of requests and changes expire without ever being read, so they are not compressed. The
+                // blocks of old versions are: a value may have been compressed to a hundredth of its size in `current`.
+                // Without compression, deleting such values would fill the disk with their old versions.
                 if has_blocks && family != Family::History {
                     options.set_compression_type(DBCompressionType::None);
                     options.set_bottommost_compression_type(DBCompressionType::None);

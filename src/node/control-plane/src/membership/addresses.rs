@@ -103,7 +103,13 @@ async fn find_original(
     Some(DuplicateNode::new(&original, &own.grpc_addr))
 }
 
-/// Whether there is a sign that a moved node is meant to work with the nodes at the addresses that it knows.
+/// Whether a node whose own address has changed may still connect to the other members at their stored addresses.
+///
+/// The node may be a copy that is meant to form a separate cluster with other copies. The stored addresses would lead
+/// it to the original cluster. So it uses them only if there is a sign that it belongs there:
+///
+/// - Its new address, or one in `--join`, is a stored address of a member, including its own old address.
+/// - `--join` lists no other node, and a member still runs at its stored address.
 async fn may_use_old_addresses(
     connector: &Connector,
     join: &[String],
@@ -116,6 +122,7 @@ async fn may_use_old_addresses(
     if is_known(&own.grpc_addr) || join.iter().any(is_known) {
         return true;
     }
+    // No address in `join` is known. So any address other than the node's own belongs to an unknown node.
     let lists_unknown_nodes = join.iter().any(|addr| *addr != own.grpc_addr);
     if lists_unknown_nodes {
         return false;
@@ -235,6 +242,7 @@ fn places_to_ask(member: &Member, join: &[String]) -> BTreeSet<String> {
     // Another member may now run at the address of a missing one.
     let mut addresses: BTreeSet<String> = missing.into_iter().map(|peer| peer.grpc_addr).collect();
     addresses.extend(join.iter().cloned());
+    // The address of a member is empty if it was forgotten.
     addresses.remove("");
     addresses.remove(&member.record.grpc_addr);
 

@@ -190,6 +190,7 @@ impl SurvivingData {
         self.committed_txns = ended.committed;
         self.rolled_back_txns = ended.rolled_back;
 
+        // `ended.rows` has one element for each view, so for each range that has a source.
         let sources = self
             .ranges
             .iter_mut()
@@ -283,7 +284,8 @@ impl SurvivingData {
             .filter_map(|(range, source)| Some((range, source.as_ref()?)))
     }
 
-    /// Calls `read` with a view of each range that has a source.
+    /// Calls `read` once, with all ranges that have a source, in key order. Each comes with a view that combines the
+    /// three layers of its source, and hides the unreadable keys.
     fn with_views<T>(&self, read: impl FnOnce(&[(&KeyRange, &dyn View)]) -> T) -> T {
         let stores: Vec<_> = self.nodes.iter().map(|node| node.store.view()).collect();
         let mut views = Vec::new();
@@ -377,8 +379,20 @@ impl IntactPart {
     }
 }
 
-/// Returns the keys that remain if a range is read from both ends, up to the first damage. It includes the last intact key
-/// before the damage, because a scan reads ahead.
+/// Returns the part of a range that must be left out because of damage, or `None` if all of it can be read.
+///
+/// A scan can't continue past damage. So the range is scanned from both ends, and everything between the two places at
+/// which the scans fail is given up:
+///
+/// ```text
+/// keys         a  b  c  (damage)  m  (damage)  x  y  z
+/// forward      ──────▶
+/// reverse                                      ◀──────
+/// unreadable         [c,                       x)
+/// ```
+///
+/// The result includes `c`, the last intact key before the damage. A scan reads ahead, so a later scan that included
+/// `c` could run into the damage.
 fn unreadable_part(view: &dyn View, range: &KeyRange) -> Result<Option<KeyRange>> {
     let front = IntactPart::read(view, range, Direction::Forward)?;
     if !front.ends_at_damage {

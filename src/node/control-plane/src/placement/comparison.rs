@@ -61,6 +61,16 @@ struct PartFailure {
     pause: Duration,
 }
 
+/// The result of comparing one part of a shard.
+enum PartVerdict {
+    /// No replica has differed from the majority in two consecutive comparisons.
+    Equal,
+    /// The replicas differ, but no majority agrees, so it is unknown which ones are wrong.
+    Disputed,
+    /// Some replicas differ from the majority, and have been marked as diverged.
+    Diverged,
+}
+
 impl ComparisonRound {
     fn new(parts: Vec<KeyRange>, end: Instant) -> Self {
         Self {
@@ -110,7 +120,8 @@ pub async fn run(member: Weak<Member>, interval: Duration) {
 
         for replica in led {
             let shard = replica.group().id();
-            // Begin at a random time, so that the comparisons of different shards are spread over the interval.
+            // For a new shard, insert a round without parts that ends at a random time. The first real round begins
+            // then, so the comparisons of different shards are spread over the interval.
             let round = rounds.entry(shard).or_insert_with(|| {
                 let first_at = Instant::now() + interval.mul_f64(rand::random());
                 ComparisonRound::new(Vec::new(), first_at)
@@ -150,10 +161,10 @@ async fn find_diverged(
         let Some(part) = part.intersect(&replica.group().state().descriptor.range) else {
             continue;
         };
-        match mark_diverged(member, replica, &part).await {
+        match compare_part(member, replica, &part).await {
             // The replica will be replaced, so its other parts don't matter.
-            Ok(true) => round.parts.clear(),
-            Ok(false) => round.failure = None,
+            Ok(PartVerdict::Diverged) => round.parts.clear(),
+            Ok(PartVerdict::Equal | PartVerdict::Disputed) => round.failure = None,
             Err(error) => {
                 let pause = round.postpone(part, Instant::now(), interval);
                 tracing::info!(%shard, %error, "the comparison of the replicas failed; it continues in {pause:?}");
@@ -177,19 +188,19 @@ async fn parts_of(replica: &Replica) -> Result<Vec<KeyRange>> {
     Ok(parts)
 }
 
-/// Marks the replicas that differ from the majority in `range`, and returns whether there are any. Without a majority,
-/// the leader reports a [`problem`] instead.
-async fn mark_diverged(member: &Member, replica: &Replica, range: &KeyRange) -> Result<bool> {
+/// Compares the replicas in `range`, and marks those that differ from the majority. A dispute is recorded instead, so
+/// that the leader reports a [`problem`].
+async fn compare_part(member: &Member, replica: &Replica, range: &KeyRange) -> Result<PartVerdict> {
     let shard = replica.group().id();
     // `None` is a dispute: the replicas differ, and no majority agrees.
     let first = diverged(&checksums(member, replica, range).await?);
     record_dispute(replica, range, first.is_none());
     let Some(mut nodes) = first else {
         tracing::error!(%shard, "the replicas differ, but there is no majority with the same data");
-        return Ok(false);
+        return Ok(PartVerdict::Disputed);
     };
     if nodes.is_empty() {
-        return Ok(false);
+        return Ok(PartVerdict::Equal);
     }
 
     // Confirm the result with a second comparison before a replica is replaced.
@@ -201,10 +212,14 @@ async fn mark_diverged(member: &Member, replica: &Replica, range: &KeyRange) -> 
             .send(member.multiraft(), node, &shard, MARK_TIMEOUT)
             .await?;
     }
-    Ok(!nodes.is_empty())
+    if nodes.is_empty() {
+        return Ok(PartVerdict::Equal);
+    }
+    Ok(PartVerdict::Diverged)
 }
 
-/// Replaces the result for `compared` in the ranges in which the replicas differ without a majority.
+/// Updates the list of *disputed* ranges, in which the replicas differ and no majority agrees. The keys of `compared`
+/// are in this list afterwards only if `is_disputed` is set.
 fn record_dispute(replica: &Replica, compared: &KeyRange, is_disputed: bool) {
     let state = replica.group().state();
     let mut disputed = replica.disputed_ranges.lock();

@@ -115,6 +115,7 @@ async fn ask_to_absorb(
         into: neighbour.id(),
         state: Bytes::from(codec::encode_message(&*state)),
     };
+    // Unless another node is known to lead the neighbour, send the request to this node.
     let leader = neighbour
         .leadership()
         .other_leader()
@@ -382,6 +383,8 @@ pub async fn remove_if_merged(
     let question = MergeStatusRequest {
         shard,
         start,
+        // The shard existed when this replica applied its last command. The replica knows of no freeze, so there is no
+        // later deadline to wait for.
         existed_at: state.closed,
         deadline: state.closed,
     };
@@ -391,8 +394,18 @@ pub async fn remove_if_merged(
     }
 }
 
-/// Answers [`calls::FIND_MERGE`]: finds out whether a shard was absorbed. Only the leader of the shard that now
-/// contains its first key, or of the shard that ends at this key, can answer.
+/// Answers [`calls::FIND_MERGE`]: finds out whether a shard was absorbed.
+///
+/// A merge removes the boundary at the first key of the absorbed shard, and only a split can create it again. So the
+/// answer follows from the range of the shard that is now to the left of that boundary. Only the leader of that shard
+/// can answer. For a shard that began at "m", and existed at time 50:
+///
+/// ```text
+/// another shard has the range        the shard in question
+/// [a, m), with this end since 20     is separate
+/// [a, z)                             was absorbed
+/// [a, m), with this end since 70     was absorbed, and a later split has chosen the same key
+/// ```
 ///
 /// # Errors
 ///
@@ -409,7 +422,8 @@ pub async fn answer_find_merge(
     } = request;
     let can_answer = |state: &ShardState| {
         let range = &state.descriptor.range;
-        // Frozen shards can't answer. They may have been absorbed themselves before `shard` existed.
+        // A frozen shard can't answer, because its range may be outdated: it may have been absorbed itself, even before
+        // `shard` existed.
         state.descriptor.id != shard
             && state.frozen.is_none()
             && (range.contains(&start) || range.end.as_ref() == Some(&start))
@@ -420,7 +434,8 @@ pub async fn answer_find_merge(
             continue;
         }
 
-        // Wait for all commands that may have been sequenced before the deadline of the merge.
+        // Until the deadline, a merge is still possible, so no shard can give a final answer. After it, wait until this
+        // replica has applied all commands with earlier timestamps, because one of them may be the merge.
         let now = member.timestamps.take(1).await?;
         if now <= deadline {
             break;
@@ -430,7 +445,7 @@ pub async fn answer_find_merge(
             .confirm_leadership(batches, Instant::now() + BOUNDARY_TIMEOUT)
             .await?;
 
-        // The shard is still separate only if its first key has been a boundary since the shard last existed.
+        // The range may have changed during the wait, so read it again.
         let state = group.state();
         if can_answer(&state) {
             let is_boundary = state.descriptor.range.end.as_ref() == Some(&start);

@@ -1,4 +1,8 @@
-//! The record with all users and roles. Nodes read and change it with calls to the leader of the system shard.
+//! The record with all users and roles, the *rules*. Nodes read and change it with calls to the leader of the system
+//! shard.
+//!
+//! The *version* of the rules is the commit timestamp of the record. Before the first change, there is no record, and
+//! the version is zero.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +18,12 @@ use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp};
 
-/// Returns the version and the record, unless the version is the one in the request.
+/// Fetches the rules if they have changed. The request is the version that the caller already has. The reply is
+/// `(version, encoded record)`, or `None` if the version is the same or there is no record.
 pub const GET_RULES: PeerCall<Timestamp, Option<(Timestamp, Bytes)>> =
     PeerCall::new(CallKind::GetRules);
-/// Changes the record. The request has an id for retries, and the name of the user or role.
+/// Changes the record. The request is `(id, name of the user or role, change)`. The record remembers the ids of recent
+/// changes, so a retry with the same random id doesn't apply the change twice.
 pub const CHANGE_RULES: PeerCall<(u128, String, AccessChange), ()> =
     PeerCall::new(CallKind::ChangeRules);
 
@@ -27,8 +33,7 @@ const RECORD: &str = "the record of users and roles";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Returns the current rules and their version, or `None` if the version is still `known`. Without a record, the
-/// version is zero.
+/// Returns the current version and rules, or `None` if the version is still `known` or there is no record.
 pub async fn read_rules(
     context: &NodeContext,
     known: Timestamp,
@@ -40,7 +45,8 @@ pub async fn read_rules(
     Ok(Some((version, codec::decode(&record, RECORD)?)))
 }
 
-/// Returns the rules and their version as this node's replica has applied them, or `None` if it has none.
+/// Returns the version and the rules as this node's replica of the system shard has applied them. They may be outdated.
+/// Returns `None` if the node has no such replica, or the replica has no record.
 pub fn read_local_rules(context: &NodeContext) -> Result<Option<(Timestamp, AccessRules)>> {
     let Some(system) = context.multiraft().group(kvorum_types::ShardId::SYSTEM) else {
         return Ok(None);
@@ -66,6 +72,8 @@ pub fn read_local_rules(context: &NodeContext) -> Result<Option<(Timestamp, Acce
 pub async fn change_rules(context: &NodeContext, name: &str, change: AccessChange) -> Result<()> {
     let request = (rand::random::<u128>(), name.to_owned(), change);
     let deadline = Instant::now() + CHANGE_TIMEOUT;
+    // After any error that is not final, the change may have been stored. It is sent again with the same id until the
+    // deadline.
     let is_final = |error: &Error| matches!(error.kind, ErrorKind::Invalid | ErrorKind::Corrupt);
     let may_retry = |error: &Error| !is_final(error) && Instant::now() < deadline;
     let call = || context.call_system_leader(CHANGE_RULES, &request);

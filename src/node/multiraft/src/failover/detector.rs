@@ -25,6 +25,8 @@ impl Env {
         self.failures.suspects.lock().contains(&node) && self.seems_failed(node)
     }
 
+    /// Whether a node has been silent for too long, or has refused a connection. It becomes a *suspect* only if this is
+    /// still true after the grace period in `detect`.
     fn seems_failed(&self, node: NodeId) -> bool {
         self.suspicion_time(node)
             .is_some_and(|time| time <= Instant::now())
@@ -35,7 +37,8 @@ impl Env {
         let last_message = self.transport.existing_link(node)?.last_message();
         match last_message {
             Some(arrival) => Some(arrival + self.timing.failure_timeout()),
-            // The node has refused a connection.
+            // A link forgets the time of its last message when the node refuses a connection. No timeout is needed
+            // then.
             None => Some(Instant::now()),
         }
     }
@@ -51,7 +54,7 @@ async fn detect(registry: &GroupRegistry) {
     let env = &registry.env;
     loop {
         // Sleep until the first node may have been silent for too long, or a connection is refused.
-        let trusted = trusted_nodes(env);
+        let trusted = refresh_suspects(env);
         let mut due = Instant::now() + env.timing.failure_timeout();
         for node in &trusted {
             if let Some(time) = env.suspicion_time(*node) {
@@ -69,7 +72,9 @@ async fn detect(registry: &GroupRegistry) {
             continue;
         }
 
-        // If the timer was late, this process was paused or is overloaded, and messages may be waiting.
+        // The silence may be the fault of this process: if it was paused or is overloaded, messages may have arrived
+        // without being read. A late timer is a sign of this. So wait about as long again as the timer was late, within
+        // limits, and then check once more.
         let heartbeat = env.timing.heartbeat;
         let grace_period = due.elapsed().clamp(heartbeat / 25, heartbeat * 2);
         sleep(grace_period).await;
@@ -84,8 +89,9 @@ async fn detect(registry: &GroupRegistry) {
     }
 }
 
-/// Returns the nodes that are not suspected. First forgets the suspects that have returned or were removed.
-fn trusted_nodes(env: &Env) -> Vec<NodeId> {
+/// Forgets the suspects that have sent a message again, or were removed from the cluster. Returns the *trusted* nodes:
+/// all other nodes that are not suspects.
+fn refresh_suspects(env: &Env) -> Vec<NodeId> {
     let mut nodes = env.transport.peers.ids();
     let mut suspects = env.failures.suspects.lock();
     suspects.retain(|node| nodes.contains(node) && env.seems_failed(*node));

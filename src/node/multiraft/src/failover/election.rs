@@ -48,7 +48,9 @@ async fn replace_leader(group: &Arc<Group>, failed: NodeId) -> Result<()> {
     }
     *group.suspected_leader.lock() = Some(vote.leader_id);
 
-    // Pretend that the leader hands over to itself. On this replica, that only lifts the rule against campaigning.
+    // openraft lifts the rule against campaigning and voting when a leader announces a transfer of its leadership. So
+    // pretend that the failed leader has announced one. Its target is that leader itself, so the request doesn't make
+    // this replica campaign at once.
     let request = TransferLeaderRequest::new(vote, failed, None);
     let response = core
         .raft
@@ -58,7 +60,9 @@ async fn replace_leader(group: &Arc<Group>, failed: NodeId) -> Result<()> {
     response.map_err(|error| group.stopped(error))?;
     group.wake();
 
-    // The voters take turns, so that they rarely campaign at the same time. Different shards prefer different nodes.
+    // The remaining voters take turns, so that they rarely campaign at the same time. Each sleeps for `turn` steps
+    // before its first attempt. The turn depends on the id of the shard, so that different shards prefer different
+    // nodes.
     let mut voters = group.members().voters;
     voters.retain(|voter| *voter != failed);
     let Some(position) = voters.iter().position(|voter| *voter == group.node()) else {
@@ -70,7 +74,8 @@ async fn replace_leader(group: &Arc<Group>, failed: NodeId) -> Result<()> {
     let step = group.env.timing.heartbeat / 10;
     sleep(step * turn as u32).await;
     for attempt in 1..=MAX_ATTEMPTS {
-        // Another attempt would interrupt an election that has begun.
+        // A pre-vote changes no vote. So if the vote has changed, a real election has begun, which another attempt
+        // would interrupt.
         let has_begun = core.metrics.borrow_watched().vote != vote;
         if has_begun || !group.env.is_suspected(failed) {
             break;
@@ -82,7 +87,11 @@ async fn replace_leader(group: &Arc<Group>, failed: NodeId) -> Result<()> {
 }
 
 impl Group {
-    /// Refuses a vote while a leader that was suspected sends messages again. openraft no longer protects it.
+    /// Fails if this replica must not vote for `candidate`, because its leader was suspected wrongly and sends messages
+    /// again.
+    ///
+    /// Normally, openraft refuses such a vote. But `replace_leader` has lifted that rule for the suspected leader, so
+    /// this function applies it instead.
     pub(crate) fn protect_returned_leader(&self, candidate: NodeId) -> Result<()> {
         let Some(leader) = *self.suspected_leader.lock() else {
             return Ok(());

@@ -41,6 +41,9 @@ impl Group {
     }
 
     /// Returns why the replica can't serve requests, or `None` if it can. Doesn't wake the group.
+    ///
+    /// Each call is also an observation on which later calls depend: it records the replica's lag, and whether it
+    /// hibernates.
     pub(super) fn outage(&self, node_heartbeats: &RecentHeartbeats) -> Option<ReplicaOutage> {
         let outage = match self.leadership() {
             Leadership::Stopped { .. } => Some(ReplicaOutage::Stopped),
@@ -52,6 +55,8 @@ impl Group {
             Leadership::Leading(_) => self.leader_outage(node_heartbeats),
         };
 
+        // The failure of a leader wakes its hibernating followers. `is_election_queued` must then still know that they
+        // were hibernating.
         if self.is_hibernating() {
             *self.progress.hibernated.lock() = Some(Instant::now());
         }
@@ -64,13 +69,15 @@ impl Group {
             return Some(ReplicaOutage::ElectionQueued);
         }
         if lacks_leader || outage == Some(ReplicaOutage::Stopped) {
-            // The group may have continued without this replica.
+            // The group may have continued without this replica. Forget that it has kept up, so that it must prove this
+            // again.
             *self.progress.lag.lock() = LagTracker::default();
         }
         outage
     }
 
-    /// Whether the replica has been frozen for much longer than a merge usually takes.
+    /// Whether the replica has been frozen for much longer than a merge usually takes. The first call that sees a
+    /// freeze starts the clock.
     pub(super) fn has_stalled_merge(&self) -> bool {
         let Some(frozen_at) = self.state().frozen.as_ref().map(|frozen| frozen.at) else {
             return false;
@@ -103,6 +110,8 @@ impl Group {
             .count();
         let has_live_majority = 2 * (live_others + 1) > voters.len();
 
+        // The replica must have been healthy and idle until recently. Once it has been awake for longer than `limit`,
+        // the missing leader counts as an ordinary outage.
         let kept_up = self.progress.lag.lock().keeps_up;
         let last_hibernated = *self.progress.hibernated.lock();
         let limit = self.env.timing.health_limit();
@@ -127,7 +136,8 @@ impl Group {
         };
 
         let committed_index = self.progress.leader_commit.load(Ordering::Relaxed);
-        if !self.keeps_up_with(committed_index) {
+        let keeps_up = self.observe_lag(committed_index);
+        if !keeps_up {
             return Some(ReplicaOutage::Behind {
                 applied_index: self.applied_index(),
                 committed_index,
@@ -146,7 +156,7 @@ impl Group {
         let last_index = metrics.last_log_index.unwrap_or(0);
         drop(metrics);
 
-        let applies_entries = self.keeps_up_with(last_index);
+        let applies_entries = self.observe_lag(last_index);
         if applies_entries && has_quorum {
             return None;
         }
@@ -197,13 +207,16 @@ impl Group {
             return true;
         }
 
-        // While no answers to Raft heartbeats can be expected, the node heartbeat is sufficient.
+        // A hibernating leader sends no Raft heartbeats, and a leader that has only just begun to wait for answers may
+        // not have any yet. In these cases, the node heartbeat is sufficient.
         let expects_no_answers =
             self.is_hibernating() || self.activity.quorum_check_start.elapsed() < limit;
         expects_no_answers && node_heartbeat.is_some()
     }
 
-    fn keeps_up_with(&self, index: u64) -> bool {
+    /// Records how far the replica has applied the log, which it should apply up to `index`. Returns whether it keeps
+    /// up, according to this observation and the earlier ones; see [`LagTracker`].
+    fn observe_lag(&self, index: u64) -> bool {
         let applied = self.applied_index();
         let limit = self.env.timing.health_limit();
         let mut lag = self.progress.lag.lock();

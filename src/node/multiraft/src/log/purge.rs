@@ -70,19 +70,20 @@ impl PurgePlanner {
         let env = &registry.env;
         let written_bytes = env.writer.status.bytes.load(Ordering::Relaxed);
         let used_bytes = env.writer.segments.used_bytes();
-        let is_too_large =
+        let purges_by_size =
             self.schedule
-                .is_due(used_bytes, written_bytes, env.timing.log_keep_bytes);
+                .begin_if_due(used_bytes, written_bytes, env.timing.log_keep_bytes);
 
-        // The limit for the size concerns all groups. The other limits are checked only for the groups of this scan.
-        let groups = if is_too_large {
+        // A purge by size concerns all groups. Otherwise, only the count and the age of the entries are checked, and
+        // only in the groups that `scan` selects for this round.
+        let groups = if purges_by_size {
             registry.groups()
         } else {
             self.scan.next_in(registry)
         };
         self.catch_up.update(registry, &groups);
         let mut size_targets = HashMap::new();
-        if is_too_large {
+        if purges_by_size {
             size_targets = targets_by_size(&groups, env);
         }
 
@@ -108,7 +109,9 @@ struct PurgeSchedule {
 }
 
 impl PurgeSchedule {
-    fn is_due(&mut self, used_bytes: u64, written_bytes: u64, limit_bytes: u64) -> bool {
+    /// Counts one check, and returns whether it must purge the logs because of their size. If so, records the purge.
+    /// `used_bytes` is the size of the entries that are in the logs now, and `written_bytes` the total of all writes.
+    fn begin_if_due(&mut self, used_bytes: u64, written_bytes: u64, limit_bytes: u64) -> bool {
         self.checks_to_skip = self.checks_to_skip.saturating_sub(1);
         let may_repeat =
             self.checks_to_skip == 0 || written_bytes - self.written_bytes >= limit_bytes / 2;
@@ -160,7 +163,9 @@ fn purge_index(
         };
     }
 
-    // Snapshots that are being sent, and members that are down or behind, still need their entries.
+    // The receiver of a snapshot (a *copy*) needs the entries that follow the snapshot. Members that are down or behind
+    // need the entries that they have missed. Each limit is the last index that may be purged, or `None` if nobody
+    // needs entries for that reason.
     let for_copies = group.env.snapshot_sender.copies.purge_limit(group);
     let for_absent = *group.catch_up_after.lock();
     let mut index = target?.min(applied);
@@ -199,8 +204,18 @@ fn targets_by_size(groups: &[Arc<Group>], env: &Env) -> HashMap<ShardId, u64> {
     targets
 }
 
-/// Returns the index up to which a group is purged for the size. `purge_point` returns the group's last index that is not
-/// in the newest bytes of the files, for a given number of bytes. `unneeded` is the result of [`last_unneeded`].
+/// Returns the index up to which a group is purged because all logs together exceed `limit_bytes`.
+///
+/// Usually, only the entries in the newest third of the limit are kept. Older entries are spared if they are still
+/// needed, for example by a slow follower, but only back to the *ceiling* of `CEILING_FACTOR` times the limit:
+///
+/// ```text
+/// oldest ─────────── ceiling ─────────────────── a third of the limit ────── newest
+///     always purged          purged unless needed                     kept
+/// ```
+///
+/// `purge_point(n)` returns the group's last index that is not in the newest `n` bytes of the files. `unneeded` is the
+/// result of [`last_unneeded`].
 ///
 /// In all these indexes, `None` stands for no entry, and is less than any other index.
 fn size_target(
@@ -216,7 +231,8 @@ fn size_target(
     without_needed.max(at_ceiling)
 }
 
-/// Returns the last index in the log that neither this replica nor a connected follower needs.
+/// Returns the last index in the log that is needed neither by this replica, nor by a connected follower, nor by the
+/// receiver of a snapshot. Returns `None` if the log is empty, or if even its first entry is needed.
 pub(crate) fn last_unneeded(group: &Group, env: &Env) -> Option<u64> {
     let core = group.core();
     let (first, _) = core.log.bounds()?;
@@ -253,7 +269,7 @@ mod tests {
         let purges = |used_bytes: u64, bytes_per_check: u64| {
             let mut schedule = PurgeSchedule::default();
             (0..20_u64)
-                .filter(|check| schedule.is_due(used_bytes, check * bytes_per_check, 144))
+                .filter(|check| schedule.begin_if_due(used_bytes, check * bytes_per_check, 144))
                 .count()
         };
         assert_eq!(

@@ -21,9 +21,10 @@ const STAGED_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The state of a replica between the calls of a sender.
 pub(crate) struct IncomingCopy {
-    /// The kept ranges of the current snapshot.
+    /// The ranges that the installation of the current snapshot will leave in place.
     pub(super) kept: KeptRanges,
-    /// The ranges of all snapshots since the last installation.
+    /// The history of the ranges of all snapshots since the last installation. If a transfer is interrupted and
+    /// continues with a newer snapshot, the receiver offers these ranges to the sender as a basis.
     pub(super) received: ReceivedRanges,
     /// The time of the last call, or of the start of the replica.
     called_at: Instant,
@@ -46,7 +47,10 @@ impl IncomingCopy {
         self.applied_index = applied_index;
     }
 
-    /// A replica that has applied nothing since the last call still needs the copy, however long its sender is absent.
+    /// Whether the staged ranges are no longer needed. `applied_index` is the replica's current applied index.
+    ///
+    /// If the replica has applied entries since the last call of a sender, it follows the log again, and needs no
+    /// snapshot. If it has applied nothing, it still needs the snapshot, however long the sender is absent.
     fn is_abandoned(&self, applied_index: u64) -> bool {
         applied_index > self.applied_index && self.called_at.elapsed() >= STAGED_TTL
     }
@@ -57,6 +61,8 @@ pub(crate) async fn discard_abandoned(registry: Arc<GroupRegistry>) {
     let mut timer = AlignedTimer::new(STAGED_CHECK_INTERVAL);
     let closing = &registry.env.closing;
     while closing.run_until_cancelled(timer.tick()).await.is_some() {
+        // Until the node has started all replicas, a replica that is missing from the registry can't be told from a
+        // removed one.
         if registry.is_complete()
             && let Err(error) = check_staged(&registry).await
         {
@@ -71,9 +77,11 @@ pub(crate) async fn check_staged(registry: &GroupRegistry) -> Result<()> {
     let list = |env: &Env| staged_ranges::by_group(&*env.engine);
     let staged = env.run_blocking("listing staged ranges", list).await?;
     for shard in staged.into_keys() {
-        if !needs_staged_ranges(registry, shard)
-            && let Some(_lock) = env.rows.receiving.try_lock(shard)
-        {
+        if needs_staged_ranges(registry, shard) {
+            continue;
+        }
+        // If the lock is held, a transfer or an installation is using the ranges. The next round checks them again.
+        if let Some(_lock) = env.rows.receiving.try_lock(shard) {
             let discard = move |env: &Env| staged_ranges::discard(&*env.engine, shard, |_| true);
             env.run_blocking("discarding staged ranges", discard)
                 .await?;

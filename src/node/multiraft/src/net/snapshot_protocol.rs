@@ -1,7 +1,14 @@
 //! The messages with which a leader copies its replica to another node.
 //!
-//! A snapshot is sent in *ranges* of rows, each with a digest. The *base* is the rows that the receiver already has at a
-//! position. The receiver *stages* the ranges next to its store, and *installs* them when it has all.
+//! A snapshot is sent in *ranges* of rows, each with a digest. A *position* identifies a place in the order of all
+//! rows. The *base* is the rows that the receiver already has at a position: in its outdated replica, or from the
+//! interrupted transfer of an earlier snapshot. Each range ends up in one of two states:
+//!
+//! - *Kept*: the replica already has exactly these rows. Nothing is sent, and they stay where they are.
+//! - *Staged*: the receiver stores the rows next to its store. To save traffic, the rows are divided into *blocks*, and
+//!   the blocks that are also in the base are *reused* instead of sent.
+//!
+//! When the receiver has all ranges, it *installs* them, which replaces its replica.
 //!
 //! ```text
 //! sender                                     receiver
@@ -29,10 +36,12 @@ pub(super) const MAX_RANGE_BYTES: u64 = 64 * 1024 * 1024;
 /// ones, and the installation.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum SnapshotRequest {
+    /// Asks which rows the receiver already has at `start`. The reply is an [`OfferReply`].
     Offer {
         start: RowPosition,
         remaining_bytes: u64,
     },
+    /// Asks the receiver to compare its base with the digest of this range. The reply is a [`CompareReply`].
     Compare(SnapshotRange),
     /// The rows of one range follow, except for the reused ones.
     Range {
@@ -40,9 +49,7 @@ pub(crate) enum SnapshotRequest {
         reused: Option<ReusedBlocks>,
     },
     /// `digest` is the `list_digest` of all ranges. The reply is openraft's response.
-    Install {
-        digest: u128,
-    },
+    Install { digest: u128 },
 }
 
 #[derive(Serialize, Deserialize)]

@@ -8,6 +8,7 @@
 //! the entry changes                                 is it needed?
 //! the locks, range or members of the shard          yes
 //! system keys                                       yes
+//! nothing, because Raft itself has written it       yes
 //! the keys of users                                 only if a follower has recently asked for a read index
 //! the rows of sagas, workflows or indexes           no: they have no changelog, and therefore no subscribers
 //! ```
@@ -54,7 +55,8 @@ impl NeededIndex {
         });
     }
 
-    /// Notes that a follower has asked for the read index, which was `index`.
+    /// Notes that a follower has asked for the read index, which was `index`. It may read again, so the changes in the
+    /// next `READER_ENTRIES` entries count as needed.
     pub fn note_reader(&self, index: u64) {
         self.readers_until
             .fetch_max(index + READER_ENTRIES, Ordering::Relaxed);
@@ -79,6 +81,7 @@ impl NeededIndex {
     }
 
     /// Raises the index if the entries between two applied states are needed; see the table at the top of this file.
+    /// `has_system_keys` tells whether these entries write system keys.
     pub(super) fn note_applied(
         &self,
         before: &AppliedRecord,
@@ -87,7 +90,9 @@ impl NeededIndex {
     ) {
         let old = &before.state;
         let new = &after.state;
-        // Nodes read system keys from their own replicas.
+        // A change of keys is needed only if a follower may be reading. Nodes read system keys from their own replicas,
+        // so these always have readers. For other keys, a follower must recently have asked for a read index. `changes`
+        // counts the rows of the changelog, so it ignores the keys that have no changelog.
         let has_readers =
             has_system_keys || after.index() <= self.readers_until.load(Ordering::Relaxed);
         let has_changes_for_readers = has_readers && old.changes != new.changes;
@@ -96,7 +101,8 @@ impl NeededIndex {
             || old.descriptor != new.descriptor
             || before.membership != after.membership;
 
-        // Each command advances the timestamp `closed`, but Raft's own entries don't.
+        // Each command advances the closed timestamp. If that is unchanged, Raft has written the entries itself, for
+        // example as the first entry of a new leader.
         let is_from_raft = old.closed == new.closed;
 
         if has_changes_for_readers || changes_shard || is_from_raft {

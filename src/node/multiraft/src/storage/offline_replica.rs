@@ -28,9 +28,11 @@ pub struct OfflineReplica {
     pub gap: Option<Error>,
 }
 
-/// A range of which a replica has all rows; see [`RangeCopy::owned`].
+/// A range of which a replica has all rows. If the replicas of several shards claim the same keys, `closed` and `proof`
+/// decide between them; see [`RangeCopy::owned`].
 struct OwnedRange {
     range: KeyRange,
+    /// The closed timestamp of the last applied state with this range.
     closed: Timestamp,
     proof: OwnershipProof,
 }
@@ -70,7 +72,9 @@ impl OfflineReplica {
             Err(error) => gap = Some(error),
         }
 
-        // Besides the absorbed ranges, the replica has the range that is in the store.
+        // Besides the absorbed ranges, the replica has the range that is in the store. If that range was frozen, the
+        // replica of the left neighbour may claim it too, because of an uncommitted merge in its log. An entry that
+        // ends the freeze proves that this merge has failed, so `Unfrozen` overrules that claim.
         let is_unfrozen = stored.frozen.is_some() && stored.frozen != replay.state.frozen;
         let proof = if is_unfrozen {
             OwnershipProof::Unfrozen
@@ -126,7 +130,8 @@ impl Replay<'_> {
         mut applied: AppliedRecord,
     ) -> Result<()> {
         while let Some(next) = log.read(shard, self.last.index + 1)? {
-            // In a damaged log, the record that has truncated this entry may be missing.
+            // In an intact log, the leader of an entry is never older than that of the previous entry. An older one
+            // shows that the entry had been truncated, and that damage has destroyed the record of the truncation.
             let id = next.entry.log_id;
             if id.leader_id < self.last.leader_id {
                 break;
@@ -136,7 +141,9 @@ impl Replay<'_> {
             let mut batch = WriteBatch::new();
             let result = applied.apply(&mut next_state, &self.rows, &mut batch, next.entry)?;
             self.has_diverged |= result.has_diverged;
-            // If a neighbour has been unfrozen, neither this entry nor a later one was committed.
+            // The end of the log may not be committed. A neighbour is unfrozen only if its merge has failed. So if this
+            // entry absorbs a neighbour that is no longer frozen for it, neither this entry nor a later one was
+            // committed.
             let Some(absorbed) = frozen_ranges(view, &result.absorbed, &next_state)? else {
                 break;
             };
@@ -150,7 +157,14 @@ impl Replay<'_> {
     }
 }
 
-/// Whether the entries after the applied index follow the applied entry, and not an entry that it has replaced.
+/// Whether the log can be applied on top of the store, whose rows end with the entry `applied`.
+///
+/// Returns `false` if the log has a different entry at that index. The later entries then continue that other entry,
+/// and don't fit the rows in the store.
+///
+/// # Errors
+///
+/// `Corrupt` if entries after `applied` have been purged, so that there is a gap between the store and the log.
 fn continues_after(log: &SegmentLog, shard: ShardId, applied: LogId) -> Result<bool> {
     if let Some(purged) = log.summary(shard).purged
         && purged.index > applied.index

@@ -9,6 +9,10 @@
 //! The *window* limits the bulk bytes that the other node has not confirmed with a *receipt*. A *position* is the total
 //! size of the bulk frames up to some point. A frame that exceeds the window is sent in *pieces*.
 //!
+//! Frames of the kind `Receipt` travel in both directions. The sender of bulk frames adds one with its position, as a
+//! request. The other node returns a frame with the same position (`send_receipt`), which frees space in the sender's
+//! window (`record_receipt`).
+//!
 //! [`StallTimer`] uses the receipts to tell a slow connection from a stalled one.
 
 use std::sync::Arc;
@@ -195,9 +199,13 @@ impl SendQueue {
 }
 
 impl QueuedMessages {
-    /// Returns the next message, which contains as many queued frames as the size limits allow. Returns
-    /// `None` when all senders have been dropped. After [`SendQueue::end_with`], returns the error to send to
-    /// the peer. Frames are discarded while `is_blocked` returns true. Not cancel safe.
+    /// Returns the next message, which contains as many queued frames as the size limits allow. Returns `None` when all
+    /// senders have been dropped. After [`SendQueue::end_with`], returns the error to send to the peer. Not cancel
+    /// safe.
+    ///
+    /// `is_blocked` tells whether an injected network fault cuts this connection. Frames are then discarded instead of
+    /// sent. Receipts, and the remaining pieces of a frame, are still sent, so that the flow control of both nodes
+    /// stays consistent.
     pub async fn next(&mut self, is_blocked: impl Fn() -> bool) -> Option<Result<Frames, Status>> {
         loop {
             // Wait until there may be something to send. A frame that ends the wait becomes the first of its lane.
@@ -264,7 +272,8 @@ impl QueuedMessages {
     ) {
         let now = Instant::now();
         let window_bytes = self.flow.window.lock().available_bytes(now);
-        // The window may have shrunk since the caller found room in it. `first` must be sent anyway.
+        // The window may have shrunk since the caller found room in it. But `first` has already left its lane, and
+        // would be lost if the loop did not run. So always allow a minimum size.
         let available_bytes = window_bytes.max(RECEIPT_BYTES) as usize;
         let max_bytes = available_bytes.min(MESSAGE_BYTES);
         let max_frames = frames.len() + MESSAGE_FRAMES;

@@ -41,7 +41,14 @@ pub enum WaitContent {
     Changes { before_images: bool },
 }
 
-/// The result of waiting for changes.
+/// The result of waiting for changes. There are three cases:
+///
+/// ```text
+///                                                     page                  available
+/// no changes before the timeout                       empty                 None
+/// changes, which are included                         has the changes       Some
+/// changes, which the caller must request separately   empty                 Some
+/// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChangesWait {
     /// The changes after the requested position. Empty with [`WaitContent::Timestamp`], if the changes are too
@@ -65,7 +72,7 @@ impl ChangesWait {
 
 /// The result of one read of the changelog.
 struct NewChanges {
-    /// May be empty even if there are changes.
+    /// Empty if there are no changes, but also if `read_page` has omitted them. `has_changes` tells these cases apart.
     page: ChangesPage,
     has_changes: bool,
     /// The lock before which the page has ended.
@@ -155,8 +162,9 @@ impl Replica {
             locks: state.counts.locks,
         };
 
-        // The replica publishes its state before its closed timestamp, so the counters may already
-        // include changes above the closed timestamp.
+        // The replica publishes its state before its closed timestamp, so the counters may already include changes
+        // above `closed_ts()`. The state has its own closed timestamp, which covers these changes, so use the later
+        // one.
         let closed_after = self.closed_ts().max(state.closed);
         Ok(Observation {
             closed_before,
@@ -179,7 +187,8 @@ impl Replica {
             read_page(state, view, &request, content, &call)
         };
 
-        // Try this thread first, and the disk only if necessary.
+        // Try this thread first, which must not wait for the disk. Switch to a thread that may block if the read is too
+        // long (`Ok(None)`), or if it needs a row that is not in memory (the error `not_cached`).
         let mut new = match self.read_few_changes(&range, after, &read) {
             Ok(Some(new)) => new,
             Err(error) if !is_not_cached(&error) => return Err(error),
@@ -199,8 +208,9 @@ impl Replica {
         Ok(new)
     }
 
-    /// Like [`read_changelog`](Self::read_changelog), but on this thread, and without the disk. Returns `None` if the shard
-    /// has locks, or more than a few changes after `after`.
+    /// Like [`read_changelog`](Self::read_changelog), but on this thread, and without the disk. Returns `None` without
+    /// calling `read` if the shard has locks, if it has more than `MAX_INLINE_CHANGES` changes after `after`, or if
+    /// these can't be protected from garbage collection.
     fn read_few_changes<T>(
         &self,
         range: &KeyRange,
@@ -239,7 +249,8 @@ fn read_page(
     let wants_values = has_changes && content != WaitContent::Timestamp;
     let is_small = plan.rest.is_none() && max_bytes <= MAX_WAKING_PAGE_BYTES;
 
-    // Reserve twice the size, because encoding copies the page.
+    // The values are read only if memory has been reserved for them. Reserve twice their size, because encoding copies
+    // the page.
     let mut memory = None;
     if wants_values && is_small {
         memory = call.reserve(Purpose::Results, 2 * max_bytes).ok();

@@ -233,7 +233,9 @@ impl SequencerTask {
         };
         let payload = evaluation.payload.take();
 
-        // Hold the results back until they are valid.
+        // The results may depend on the rows of earlier batches that are still in flight, and this leader may have been
+        // replaced. So they are held back until they are *valid*: the batch's entry has been applied, or, if it has
+        // none, the previous batch is valid and a majority has confirmed the leadership.
         let in_flight =
             self.add_to_pipeline(token, evaluation, batch.callers, timestamps.unconfirmed);
         let validity = in_flight.slot.validity.clone();
@@ -277,11 +279,15 @@ impl SequencerTask {
         count: u64,
         newest_read: Timestamp,
     ) -> Result<BatchTimestamps> {
-        // The leader of the system shard is the oracle. Its batch confirms the leadership, so the timestamps needn't.
+        // The oracle normally confirms its leadership with a majority before it issues timestamps. But the oracle is
+        // the leader of the system shard, and a batch of that shard confirms the same leadership before its results are
+        // released. So such a batch can use *unconfirmed* timestamps, and save a round trip.
         if self.group.id() == ShardId::SYSTEM
             && let Some(unconfirmed) = self.timestamps.take_unconfirmed(token, count)
         {
-            // If this leader has been replaced, reads can already have timestamps from its successor.
+            // A batch must be above all timestamps that were read at this leader. If this leader has been replaced
+            // without knowing it, a read may have brought a larger timestamp from its successor. In that case, discard
+            // the unconfirmed timestamps, and take the usual path.
             let first = unconfirmed.first();
             if first > newest_read {
                 return Ok(BatchTimestamps {
@@ -329,7 +335,7 @@ impl SequencerTask {
             let replica = self.group.replica();
             run_blocking(move || replica.set_diverged()).await?;
 
-            // This fails now, so that the batch is not proposed.
+            // `leader_token` fails for a diverged replica, so this returns an error, and the batch is not proposed.
             self.leader_token()?;
         }
         Ok(evaluation)

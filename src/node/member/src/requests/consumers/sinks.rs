@@ -1,8 +1,12 @@
 //! The consumers of sinks. Each stores the last report of the sink's active process, which also serves as a lease.
 //!
 //! A *sink* copies changes to another system, its *target*. Several processes may run the same sink, but only one is
-//! active. Its *lease* lasts `lease_ms` from its last report. Until then, another process can open the consumer only
-//! with `reset`.
+//! active. Its *lease* lasts `lease_ms` from its last report, whose time is stored in the consumer's field
+//! `acknowledged`. Until then, another process can open the consumer only with `reset`, which also starts the sink
+//! over.
+//!
+//! Some targets can't store how far they have been written. The report then has this position, the *checkpoint*, and
+//! the state of the target at that position, the *receipt*.
 
 use bytes::Bytes;
 use prost::Message;
@@ -37,9 +41,11 @@ impl ConsumerState {
         )))
     }
 
-    /// Opens the consumer of a sink. Returns it unchanged for a retry, or if another process holds the lease and
-    /// `reset` is not set. `now` is a new timestamp. Leases are compared with `clock`, the oracle's time, which can
-    /// be earlier.
+    /// Opens the consumer of a sink, and stores the first `report` of the opening process. Returns `old` unchanged for
+    /// a retry, or if another process holds the lease and `reset` is not set.
+    ///
+    /// `now` is a new timestamp, and can be ahead of the oracle's clock. Leases are measured with `clock`, the time of
+    /// that clock, so that they don't end early.
     pub(super) fn open_sink(
         old: Option<Self>,
         open: &v1::OpenConsumer,
@@ -55,6 +61,8 @@ impl ConsumerState {
         if let Some(old) = &old
             && let Some(last) = old.sink_report()?
         {
+            // `opening` is a random id of the call that has opened the consumer. A call without one never counts as a
+            // retry.
             let is_retry = !open.opening.is_empty() && old.opening == open.opening;
             let is_held_by_other =
                 last.process != report.process && has_lease(&last, old.acknowledged, clock);
@@ -62,7 +70,9 @@ impl ConsumerState {
                 return Ok(old.clone());
             }
 
-            // A process that a reset replaces may keep sending events until its lease would have ended.
+            // If another process still holds the lease here, this call is a reset that takes it away. That process may
+            // keep sending events until its lease would have ended. `replaced_until_ts` tells this process and all
+            // later ones how long that can be.
             let replaced_until = if is_held_by_other {
                 lease_end(&last, old.acknowledged)
             } else {
@@ -70,8 +80,9 @@ impl ConsumerState {
             };
             report.replaced_until_ts = last.replaced_until_ts.max(replaced_until.0);
 
-            // Keep the checkpoint even after a reset. The new process may fail before it has cleared the target, and
-            // without the checkpoint, the next one would miss deletions.
+            // Keep the checkpoint even after a reset. The new process may fail before it has cleared the target.
+            // Without the checkpoint, the next process wouldn't know that the target has old rows, and would miss
+            // deletions.
             report.checkpoint = last.checkpoint;
             report.receipt = last.receipt;
             if !open.reset {

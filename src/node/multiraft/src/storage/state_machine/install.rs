@@ -39,10 +39,14 @@ impl ReplicaStateMachine {
             }
         };
         received.check(self.replica.group, meta)?;
-        // Entries can be applied while the snapshot is queued. The error then restarts the replica with its old rows.
+        // The snapshot omits the *kept* ranges, in which a comparison has shown that this replica already has the right
+        // rows. If the replica has applied entries while the snapshot was queued, these rows may have changed. The
+        // error then restarts the replica with its old rows.
         received.check_kept(&replica.applied())?;
 
-        // Hold the reservation and the locks until the rows have been replaced.
+        // Hold three guards until the rows have been replaced. The reservation keeps the snapshots of other shards out
+        // of this key range. `staged_lock` prevents changes of the received rows. `installing` excludes the work that
+        // requires that no rows change.
         let _reserved = received.reserved.take();
         let staged_lock = received.lock.take();
         let _installing = self.rows.write_lock.installing.read().await;
@@ -99,9 +103,12 @@ impl Installation {
     fn run(self) -> Result<()> {
         let replica = &self.replica;
         let rows = &self.rows;
+        // A split may be in the engine, but not published yet. Reads of the shard that was split could then see the
+        // rows that this replica writes.
         rows.write_lock.wait_for_splits();
 
-        // If the left neighbour has absorbed this replica, ignore the snapshot. The replica will be stopped soon.
+        // A replica may write only while its fence is open. The fence is closed if the left neighbour has absorbed this
+        // replica. In that case, ignore the snapshot: the replica will be stopped soon.
         let Some(_permission) = self.fence.enter() else {
             return Ok(());
         };
@@ -109,7 +116,8 @@ impl Installation {
         // After this write, a restart completes the installation.
         rows.absorbed.begin(&self.absorbed);
         replica.engine.write(self.batch, Durability::Synced)?;
-        // The counter is odd from here until the new state is published. Readers get no view in that time.
+        // `installs` is incremented before and after the rows are replaced, as in a seqlock. While it is odd, the rows
+        // may not match the published state, so readers get no view.
         replica.installs.fetch_add(1, Ordering::AcqRel);
         reached("install_recorded");
         if !self.absorbed.is_empty() {

@@ -1,7 +1,12 @@
 //! A bounded set of *spans*: ranges of keys that contain only tombstones. Forgetting a span is always correct.
 //!
-//! Each inserted span has the next *generation*, so generations show the age of spans. A span is *used* when a scan
-//! finds it, and *cut* when one of its keys is written.
+//! Spans are numbered in the order of their insertion. This number is their *generation*. A view ignores the spans of
+//! later generations than its own, because their keys may not have been deleted yet when it was created. A span is
+//! *used* when a scan finds it, and *cut* when one of its keys is written.
+//!
+//! A scan can skip a span only if it reads at or after the span's newest tombstone. Merging two adjacent spans keeps
+//! the later timestamp and the later generation, so fewer scans can skip the result. Adjacent spans are therefore
+//! merged only if there are too many.
 
 use bytes::Bytes;
 
@@ -20,7 +25,7 @@ pub(super) struct DeletedSpan {
     pub range: KeyRange,
     /// No tombstone in the range is newer.
     pub newest: Timestamp,
-    /// The generation since which the span is true.
+    /// The generation of the span. After a merge, it is the later one of the two parts.
     pub generation: u64,
     /// The value of [`SpanSet::uses`] at the last use.
     last_use: u64,
@@ -151,8 +156,8 @@ impl SpanSet {
         self.spans.splice(overlapping, remaining);
     }
 
-    /// Limits the number of adjacent spans. Merges those whose generations are closest compared with their age, so
-    /// recent spans stay short.
+    /// Merges spans until the run of adjacent spans that contains `position` has at most `MAX_ADJACENT_SPANS`.
+    /// `generation` is the newest generation. Old spans are merged first, so recent spans stay short.
     fn merge_around(&mut self, position: usize, generation: u64) {
         // Find the spans that are connected with the one at `position`.
         let mut first = position;
