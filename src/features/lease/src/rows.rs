@@ -1,7 +1,8 @@
 //! Reads the rows of leases, and commits the transactions that delete them.
 //!
 //! An *attachment* is a row that says that a key was written with a lease. It is *current* if the key still has this
-//! lease. A `grant` tells apart leases that had the same id, and an `epoch` identifies the term of a lessor.
+//! lease. A `grant` tells apart leases that had the same id, and an `epoch` identifies the term of a *lessor*: the
+//! leader of the system shard, which expires leases. A lease's *record* is the row that describes the lease itself.
 //!
 //! A lease with many keys is deleted in several transactions:
 //!
@@ -251,7 +252,10 @@ impl LeaseRows<'_> {
                 .record
                 .as_ref()
                 .is_some_and(|record| !record.is_ending);
-            let is_last = if had_conflict && accepts_keys {
+            let only_marks = had_conflict && accepts_keys;
+
+            // This transaction is the last one if it deletes all remaining keys.
+            let is_last = if only_marks {
                 false
             } else {
                 self.delete_keys(id, lease.at, &mut part, &mut permit)
@@ -301,7 +305,8 @@ impl LeaseRows<'_> {
             {
                 if !record.is_ending {
                     self.check_unused(protected, lease.at, permit).await?;
-                    // The commit fails if a protected key is attached in the meantime.
+                    // Add the protected ranges to the read set, so that the commit fails if such a key is attached in
+                    // the meantime. If there are too many ranges, use the range of all attachments of the lease.
                     part.ranges = if protected.len() < limits::MAX_TXN_RANGES {
                         protected.to_vec()
                     } else {

@@ -12,6 +12,10 @@
 //!
 //! A slice that matches no neighbour remains a shard, because a merge would copy it again. Replicas move for a merge
 //! only if the shard is tiny, or if there are too many shards.
+//!
+//! A *slice* is a part of a shard that is split off in order to move it. A *share* is the data of the cluster divided by
+//! the number of nodes. The *weight* of a node is the size of its replicas, with a minimum for each, and the *gap* is
+//! the difference between the weights of two nodes. *Alignment* moves the replicas of two neighbours to the same nodes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -41,7 +45,9 @@ pub(super) fn load_splits(
     shards: &[&PlacementShard],
 ) -> Vec<PlacementDecision> {
     let nodes = cluster.available().count();
-    // The load of both parts is unknown for some seconds after a split.
+
+    // Count the shards that already carry load. After a split, the load of both parts is unknown for some seconds.
+    // They count as loaded meanwhile, or further shards would be split before the first split has shown its effect.
     let mut loaded = 0;
     for shard in &view.shards {
         if shard.is_loaded() || shard.awaits_load() {
@@ -97,7 +103,8 @@ pub(super) fn size_split(
         return None;
     }
 
-    // Both parts get a whole number of shares.
+    // Both parts get a whole number of shares. For example, 2.8 shares are rounded to 3, and are split into 1 and 2,
+    // at 33%.
     let share_bytes = cluster.sizes.exceeded_share(shard)?;
     let shares = (bytes + share_bytes / 2) / share_bytes;
     let percent = shares / 2 * 100 / shares;
@@ -177,11 +184,13 @@ fn balancing_slice(
         return None;
     }
 
-    // Aim below half of the gap, because the leader may enlarge the slice to keep related keys together.
+    // Moving half of the gap would even out the nodes. Aim at only 40% of it, because the leader may enlarge the slice
+    // to keep related keys together. `percent` is this size as a percentage of the shard.
     let percent = (gap_bytes * 40 / shard.bytes).clamp(1, 66);
     let change = replicas::even_out(cluster, &shard.part(percent))?.change;
 
-    // Cut the slice from the side on which it can be merged.
+    // Cut the slice from the side on which it can be merged after its move. A split's percentage is the size of its
+    // left part, so a slice at the right end needs the complement.
     let has_same_nodes = |neighbour| has_all_voters_after(neighbour, shard, &change);
     let matches_left = view
         .shards

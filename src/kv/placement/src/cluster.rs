@@ -1,4 +1,13 @@
 //! The state and load of the nodes, and the best node for a new replica or leader.
+//!
+//! Four tests of a node are easy to confuse:
+//!
+//! | Test | The node |
+//! | --- | --- |
+//! | *replies* | is not down, whatever state an operator has given it |
+//! | *alive* | replies, and is not marked as lost |
+//! | *available* | replies, and is active: not lost, draining or decommissioning |
+//! | *staying* | keeps its replicas: it is active or draining, and has not been down beyond the grace period |
 
 use std::collections::BTreeMap;
 
@@ -176,7 +185,8 @@ impl<'a> ClusterLoad<'a> {
         self.nodes.get(&id).map_or(0, |load| load.weight)
     }
 
-    /// Returns the weight of a node that could become a voter of the shard, without its learner.
+    /// Returns the weight of the other shards on a node that could become a voter of this shard. If the node is already
+    /// a learner of the shard, its weight includes that replica, which must not count against it as a candidate.
     pub(super) fn other_weight(&self, id: NodeId, shard: &PlacementShard) -> u64 {
         if shard.learners.contains(&id) {
             self.weight(id).saturating_sub(self.sizes.weight(shard))
@@ -316,8 +326,11 @@ impl<'a> ClusterLoad<'a> {
         best.map(|load| load.node.id)
     }
 
-    /// Returns the best new leader for the shard. Voters on active nodes come first. Among them, the node
-    /// that leads the fewest shards is chosen.
+    /// Returns the best new leader among the other voters that are alive. These criteria decide, in this order:
+    ///
+    /// 1. The replica has not diverged from the majority.
+    /// 2. The node is available.
+    /// 3. The node leads the fewest shards.
     pub(super) fn best_leader(&self, shard: &PlacementShard) -> Option<NodeId> {
         let others = shard
             .voters

@@ -1,5 +1,8 @@
 //! Write constraints, which ensure that a feature checks every new value in a range of keys.
 //!
+//! A *rule* is a row of the feature that says what to check, such as the state of a unique index. A constraint contains
+//! only the key of this row, which also identifies the constraint.
+//!
 //! The coordinator of a transaction learns the constraints from a shard. The feature then reads its rule at the start
 //! timestamp, and adds reads and writes. So all attempts of a commit have the same content (rule R8).
 //!
@@ -8,7 +11,8 @@
 //! the feature writes the rule
 //! Enforced    in all shards   aborts the transactions that may have started before the rule, and waits for their locks
 //! the feature ends the rule
-//! Ended       in all shards   the same; the constraint stays as long as earlier requests can be retried
+//! Ended       in all shards   aborts the transactions that may have started before the end of the rule, and waits for
+//!                             their locks; the constraint stays as long as earlier requests can be retried
 //! ```
 //!
 //! Deletions are never checked.
@@ -55,7 +59,8 @@ impl WriteConstraints {
         self.0.is_empty()
     }
 
-    /// Returns whether a key is constrained, or was constrained during the lifetime of a request id.
+    /// Returns whether a key is constrained, or was constrained during the lifetime of a request id. Unlike
+    /// [`covers`](Self::covers), this includes the constraints that have ended.
     pub fn has_covered(&self, key: &[u8]) -> bool {
         self.0
             .iter()
@@ -137,7 +142,8 @@ impl WriteConstraints {
         Self(needed.cloned().collect())
     }
 
-    /// Adds the constraints of an absorbed shard. If the stages differ, some keys reach the later one only `now`.
+    /// Adds the constraints of an absorbed shard. If both shards have a constraint in different stages, the merged
+    /// shard gets the later stage. The keys of one shard enter that stage only with the merge, so it counts from `now`.
     pub(super) fn absorb(&mut self, other: &Self, now: Timestamp) {
         for theirs in &other.0 {
             match self

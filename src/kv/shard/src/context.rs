@@ -69,7 +69,9 @@ impl CommandContext<'_, '_> {
     ///
     /// # Errors
     ///
-    /// `Unavailable` if the version has expired only because the timestamp is ahead of the clock.
+    /// `Unavailable` if the version has expired only because the timestamp is ahead of the clock. After the oracle has
+    /// moved to another node, its timestamps can be `lead_ms` ahead. Treating the key as absent would then make it
+    /// expire early.
     pub fn existing<'r>(&self, row: Option<&'r VersionRow>) -> Result<Option<&'r VersionRow>> {
         let Some(row) = row else { return Ok(None) };
         if row.version.exists_at(self.timestamp) {
@@ -143,11 +145,15 @@ impl CommandContext<'_, '_> {
     }
 
     /// Returns whether the command's transaction may wait for `holder` while it has locks in other shards (rule R9).
+    /// Ids are ordered by start timestamp, and waiting only for older transactions can't form a cycle.
     pub fn may_wait_for(&self, holder: TxnId) -> bool {
         holder < self.id || self.may_wait_for_younger
     }
 
     /// Stops the command if it has exceeded its budget for written rows.
+    ///
+    /// The meter adds up what it is told, and the evaluator reports the written bytes once, after the command. So they
+    /// are reported here only if they exceed the budget, which makes the meter return the error that stops the command.
     pub fn check_written(&self) -> Result<()> {
         if self.written_bytes() > self.meter.budget().written_bytes {
             self.meter

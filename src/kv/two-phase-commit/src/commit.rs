@@ -153,8 +153,12 @@ impl TxnCommit {
         self.part.writes.iter().map(TxnWrite::key).min()
     }
 
-    /// Returns whether the commands after the commit may wait for other log entries. The tasks that watch internal rows
-    /// don't notice locks, and a deleted range needs many commands in a row.
+    /// Returns whether the *cleanup*, the commands that release the locks after the commit, may be delayed so that it
+    /// shares log entries with other commands. Two kinds of transactions must not delay it:
+    ///
+    /// - Those that write internal rows. Background tasks watch such rows for new versions, and don't notice locks. A
+    ///   version is only written when its lock is released, so the delay would also hold up these tasks.
+    /// - Those that delete ranges. Their cleanup takes many commands in a row, and each of them would be delayed.
     pub fn may_defer_cleanup(&self) -> bool {
         let is_user_key = |write: &TxnWrite| write.key().first() == Some(&keyspace::USER);
         self.part.deletions.is_empty() && self.part.writes.iter().all(is_user_key)

@@ -15,6 +15,9 @@
 //! Once the transaction is committed or must be aborted, all further steps are shared with recovery (see
 //! [`completion`](super::completion)).
 //!
+//! A *part* is the reads and writes of the transaction in one shard. A prepared shard replies with a *window*: the
+//! commit timestamps that it allows, from its prepare timestamp until the first expiry of a key that was read.
+//!
 //! [parallel commits]: https://www.cockroachlabs.com/blog/parallel-commits/
 
 use std::collections::BTreeMap;
@@ -35,7 +38,7 @@ use kvorum_types::{
 struct Participants {
     /// The `Commit` command, if the transaction touches only one shard. The other fields are then empty.
     only_call: Option<CallId>,
-    /// The participants that have to be prepared.
+    /// The participants to which a prepare was sent, including those that have not replied yet.
     prepared: BTreeMap<CallId, ParticipantState>,
     /// The part in the shard of the primary key, if it is committed after all other participants have been
     /// prepared.
@@ -52,6 +55,17 @@ struct ParticipantState {
     part: TxnPart,
     /// `None` until the part is prepared.
     window: Option<CommitWindow>,
+}
+
+/// What the coordinator knows when it aborts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CommitChance {
+    /// A shard has rejected its prepare, or the windows have no timestamp in common. The abort may replace a STAGING
+    /// record.
+    Impossible,
+    /// All prepares may have been applied without this coordinator's knowledge, which would have committed the
+    /// transaction. The abort must check this first.
+    Possible,
 }
 
 /// The state machine that executes the commit of one transaction.
@@ -189,7 +203,9 @@ impl Coordinator {
             Outcome::Txn(TxnOutcome::Committed { commit_ts }) => {
                 let mut spans = self.lock_spans();
                 if self.participants.last_call != Some(call) {
-                    // After a split, the other coordinator may have locked keys of our last part (rule R7).
+                    // Our `CommitPrimary` has not made this commit. We never lock the part in `last`, but another
+                    // coordinator may have seen it divided by a split, and prepared some of its keys. These locks must
+                    // be released too (rule R7).
                     spans.extend(self.participants.last.as_ref().and_then(TxnPart::span));
                 }
                 self.completion.set_lock_spans(spans);
@@ -209,16 +225,24 @@ impl Coordinator {
                     .get(&call)
                     .and_then(|participant| participant.part.span());
                 self.completion.unlocked.extend(span);
-                self.abort(true, TxnResult::Aborted { reason }, actions);
+                self.abort(
+                    CommitChance::Impossible,
+                    TxnResult::Aborted { reason },
+                    actions,
+                );
             }
             // An earlier attempt of this prepare may have succeeded, so the transaction may be committed in
-            // spite of this refusal. `false` makes the abort check this first.
+            // spite of this refusal.
             Outcome::Refused(Refusal::TooOld { .. }) => {
                 let reason = AbortReason::RolledBack;
-                self.abort(false, TxnResult::Aborted { reason }, actions);
+                self.abort(
+                    CommitChance::Possible,
+                    TxnResult::Aborted { reason },
+                    actions,
+                );
             }
             Outcome::Refused(refusal @ Refusal::FutureId { .. }) => {
-                self.abort(false, TxnResult::Refused(refusal), actions);
+                self.abort(CommitChance::Possible, TxnResult::Refused(refusal), actions);
             }
             _ => self.completion.calls.mark_failed(call),
         }
@@ -264,7 +288,11 @@ impl Coordinator {
         let Some(window) = window else { return };
         if let Some(at) = window.missed_expiry() {
             let reason = AbortReason::Expired { at };
-            return self.abort(true, TxnResult::Aborted { reason }, actions);
+            return self.abort(
+                CommitChance::Impossible,
+                TxnResult::Aborted { reason },
+                actions,
+            );
         }
 
         // A parallel commit has happened with its last prepare, so the client doesn't wait for the record.
@@ -321,8 +349,8 @@ impl Coordinator {
     }
 
     /// Aborts the transaction and reports `result`, unless the transaction turns out to be committed already.
-    /// Set `certain` only if a commit is impossible: a shard has rejected the prepare, or the window is empty.
-    fn abort(&mut self, certain: bool, result: TxnResult, actions: &mut Vec<TxnAction>) {
+    fn abort(&mut self, chance: CommitChance, result: TxnResult, actions: &mut Vec<TxnAction>) {
+        let certain = chance == CommitChance::Impossible;
         self.completion.set_lock_spans(self.lock_spans());
         self.completion.abort_result = Some(result);
         self.completion.abort(certain, actions);
@@ -425,6 +453,10 @@ impl Coordinator {
                 .acknowledge(TxnResult::Aborted { reason }, actions);
             return self.completion.finish(actions);
         }
-        self.abort(false, TxnResult::Aborted { reason }, actions);
+        self.abort(
+            CommitChance::Possible,
+            TxnResult::Aborted { reason },
+            actions,
+        );
     }
 }

@@ -9,8 +9,10 @@ use kvorum_gateway::FRAME_HEADER_BYTES;
 use kvorum_memory::Reservation;
 use kvorum_protobuf_json::{FieldNames, WireJson};
 
-/// Converts the response in a gRPC frame. In a stream, the JSON is a line with the field `result`. If the JSON doesn't
-/// fit into `memory`, the reservation grows first.
+/// Converts the response in a gRPC frame. In a stream, the JSON is a line with the field `result`.
+///
+/// `memory` is the caller's reservation for the response. Before the JSON is allocated, it is resized to cover both the
+/// frame and the JSON. Small responses need no reservation: the caller passes an empty one, which stays empty.
 pub fn response(
     method: &MethodDescriptor,
     frame: &[u8],

@@ -162,11 +162,14 @@ impl RunCopier {
             .map(|run| run.run_id.clone())
             .unwrap_or_default();
         let run_ids = known.unfinished_runs(&latest_id, &progress.run_id);
+
+        // The open run that the previous visit has copied, with its number of transitions in the source at that time.
         let last_copy = known.copied.take();
         for run_id in run_ids {
             let is_latest = run_id == latest_id;
 
-            // An earlier command may have finished this run.
+            // `is_begun` means that the target holds this run, so the copy continues it. If the target has the run
+            // without holding it, an earlier command has finished it.
             let is_begun = run_id == progress.run_id && progress.is_held;
             if !is_begun && self.target.has_run(id, &run_id).await? {
                 known.record_copy(&run_id, true);
@@ -184,8 +187,14 @@ impl RunCopier {
                 continue;
             };
 
-            // The target's latest run has been deleted from the source, or must be copied again after this run. Delete it, and
-            // start over.
+            // The target can only append a run after its latest one, and only if that one has closed. Two things can
+            // therefore be in the way of a run that has not begun:
+            //
+            // - The target holds another run. That run has been deleted from the source, or belongs after this one.
+            // - The target already has the source's latest run, which must remain the latest.
+            //
+            // In both cases, delete the target's latest run, and start over. If it is still in the source, it is copied
+            // again later.
             let target_has_latest = !latest_id.is_empty() && progress.run_id == latest_id;
             if !is_begun && (progress.is_held || target_has_latest) {
                 let delete = WorkflowCall::Delete(progress.run_id.clone());
@@ -205,6 +214,8 @@ impl RunCopier {
                 progress = self.copy_run(&run, known, &progress).await?;
             }
             known.copied = if progress.is_held { Some(state) } else { None };
+
+            // Only the latest run can be open. If another one is, the source has changed since `latest` was read.
             if progress.is_held && !is_latest {
                 return Err(CopyError::Unsettled(
                     "its runs have changed during the copy".to_owned(),

@@ -3,7 +3,8 @@
 //! A user row's *contribution* is what the index stores for it: entries, a text document, or its share of a group's count
 //! and sum. A [`Delta`] is the contribution before and after one change.
 //!
-//! A [`CombinedDeltas`] keeps only the first and the last state of each user row, so the states in between are never written:
+//! A [`CombinedDeltas`] holds a *batch*: the changes that will be written together. It keeps only the first and the last
+//! state of each user row, so the states in between are never written:
 //!
 //! ```text
 //! dept/7:  FR -> IT,  IT -> DE,  DE -> ES       delete ("FR", dept/7), put ("ES", dept/7)
@@ -160,15 +161,18 @@ impl CombinedDeltas {
             Err(error) => delta.rejected = Some(error),
         }
 
-        // `add` takes the row's previous state from the batch.
+        // If the batch already contains the row, `add` replaces the delta's `before` with the row's first state in the
+        // batch. So there is no need to compute it.
         if self.rows.contains_key(key) {
             return Ok(delta);
         }
         match contribution(before) {
+            // The change doesn't affect the index, so the delta is empty.
             Ok(before) if before == delta.change.after => {
                 delta.change = ContributionChange::default()
             }
-            // The old covering fields are not needed any more, and can be large.
+            // The value of an entry has copies of the covering fields, which can be large. Deleting or overwriting the
+            // old entry needs only its key, so drop the value.
             Ok(RowContribution::Entry { key, .. }) if !definition.spec().covering.is_empty() => {
                 delta.change.before = RowContribution::Entry {
                     key,
@@ -231,7 +235,8 @@ impl CombinedDeltas {
             .collect())
     }
 
-    /// Returns the changed documents of a `text` index, if there are any.
+    /// Returns the changed documents of a `text` index, if there are any. `halvings` is how often the size limit for
+    /// merged segments is halved, because earlier batches took too long.
     pub(super) fn text_changes<'b>(
         &'b self,
         definition: &'b IndexDefinition,

@@ -11,6 +11,14 @@
 //! The *head* is the row that each transition reads and writes. The *guards* are the keys that a transition reads: the
 //! head, and the rows in which others can leave input. The *index entries* are the stored timer and the ready tasks of a
 //! process. `load.rs` has the first step of the diagram, and `publish.rs` has the step after the commit.
+//!
+//! The operation runs on a *copy* of the process in memory, which another writer may have made obsolete. The copy is
+//! trusted at first, but the operation's result is returned only in one of these cases:
+//!
+//! - The operation has writes, and their commit succeeds. The transaction reads the guards at the timestamp at which
+//!   the copy last matched the rows, so it conflicts if any of them has changed since.
+//! - It has no writes, and this attempt has compared the copy with the rows, before or after the operation.
+//! - It has no writes, and has set `may_be_stale` to accept an obsolete copy.
 
 use std::sync::Arc;
 
@@ -64,6 +72,7 @@ impl<E: ProcessEngine> Driver<E> {
         Err(error)
     }
 
+    /// Runs the operation once on the copy in `slot`, and commits its writes if it has any.
     async fn attempt<T: Send>(
         self: &Arc<Self>,
         key: &Bytes,
@@ -71,6 +80,7 @@ impl<E: ProcessEngine> Driver<E> {
         freshness: Freshness,
         operation: &mut ProcessOperation<'_, E::State, T>,
     ) -> Result<Attempt<T>> {
+        // `is_current` is true if `prepare` has just read the latest rows, or has compared the copy with them.
         let (process, is_current) = self.prepare(key, slot, freshness).await?;
         self.engine()?.refresh(&mut process.state).await?;
         let guards = E::guards(key, &process.state);
@@ -83,17 +93,23 @@ impl<E: ProcessEngine> Driver<E> {
         let changed_tasks = changed_tasks.as_deref();
 
         if writes.is_empty() {
-            // Without a commit, no conflict reveals an outdated copy.
+            // Without a commit, no conflict reveals an outdated copy. So read the guards to verify it.
             let needs_check = !may_be_stale && !is_current;
-            if needs_check && !self.check(key, process).await? {
-                return Ok(Attempt::Outdated);
+            if needs_check {
+                // The check also updates the copy: it marks it as outdated, or gives it the new inputs.
+                let is_unchanged = self.check(key, process).await?;
+                if !is_unchanged {
+                    return Ok(Attempt::Outdated);
+                }
             }
             let timer_ms = process.index_entries.timer_ms;
             self.publish(key, process, timer_ms, changed_tasks);
             return Ok(Attempt::Done(result));
         }
 
-        // Until the commit has succeeded, the copy doesn't match the rows. Without its reservation, it counts as outdated.
+        // The operation has changed the copy, so it is ahead of the rows until the commit succeeds. A copy has no
+        // separate dirty flag: it counts as outdated whenever it has no memory reservation. So take the reservation
+        // out, and put it back only after the commit. After any failure, the next attempt then reads the rows again.
         let reservation = process.memory.take();
 
         // The same transaction replaces the rows of the timer and of the changed tasks.
@@ -119,6 +135,7 @@ impl<E: ProcessEngine> Driver<E> {
         Ok(Attempt::Done(result))
     }
 
+    /// Commits `writes` unless a guard has changed since `process.as_of`. Then advances the timestamps of the copy.
     async fn commit(
         &self,
         key: &Bytes,

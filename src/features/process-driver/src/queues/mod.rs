@@ -123,7 +123,8 @@ pub struct TaskQueues<M> {
 
 struct QueuesState<M> {
     queues: HashMap<String, TaskQueue<M>>,
-    /// The windows with which a queue begins when it enters memory.
+    /// The windows with which a queue begins when it enters memory. Normally they are unread, so that the queue reads
+    /// its rows. If a subqueue had no rows at the start, and no task was dropped from memory since, this read is skipped.
     initial: ReadyQueue,
     /// For each subqueue, whether tasks have ever been dropped from memory. Its rows must then be read again.
     has_dropped_tasks: [bool; 2],
@@ -234,6 +235,7 @@ impl<M> TaskQueues<M> {
             clocks.extend(queue.ready.virtual_clocks.values_mut());
         }
 
+        // A key's *lead* is how far its last finish tag is ahead of its clock. Find the largest lead that is not kept.
         let mut leads: Vec<u64> = clocks.iter().flat_map(|clock| clock.leads()).collect();
         leads.sort_unstable();
         let first_forgotten = leads.iter().nth_back(MAX_FAIRNESS_KEYS / 2);
@@ -260,6 +262,9 @@ impl<M> TaskQueues<M> {
     }
 
     /// Adds or removes tasks. Returns whether the number of tasks in memory has changed.
+    ///
+    /// `is_stored` says whether these tasks have rows in this queue. A task can wait in several queues, but has a row
+    /// only in `task.queue`.
     fn change_tasks(
         &self,
         name: &str,
@@ -271,6 +276,9 @@ impl<M> TaskQueues<M> {
             change(&mut queue.ready);
             (count != queue.ready.count(), queue.ready.is_complete())
         });
+
+        // If a queue's tasks are not all in memory, its backlog is counted by a scan of its rows. These rows have just
+        // changed, so the last scan is out of date.
         if is_stored && !is_complete {
             self.inner.lock().backlog_scan.is_current = false;
         }

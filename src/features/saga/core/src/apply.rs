@@ -4,6 +4,9 @@
 //!
 //! Each attempt of a task has a *fencing token* (`fence`), which identifies it in the worker's reports, and a *lease*:
 //! the time until which the worker must report or send a heartbeat.
+//!
+//! The *pivot* is the step after which a saga can only go forward. If it is unknown whether the pivot took effect, its
+//! *check* task finds out. A saga *halts* before it compensates: it waits for its running actions, and retries none.
 
 use std::collections::BTreeMap;
 
@@ -259,7 +262,7 @@ impl<'d> SagaMachine<'d> {
                 .map_err(|why| TransitionError::InvalidResult { why })?;
         }
 
-        // Only a check has this output. It says whether the pivot took effect.
+        // The output of a check is `true` if the pivot took effect. For other tasks, this flag is not used.
         let took_effect = &*output == b"true";
         self.complete_task(task_ref, output);
         if task_ref.kind == TaskKind::Check {
@@ -508,6 +511,9 @@ impl<'d> SagaMachine<'d> {
     }
 
     /// Restarts all timeouts after the transaction that started the saga has been committed.
+    ///
+    /// The saga's times were computed from `created_ms`, but it could not run before the commit. So they are all
+    /// postponed by the time since its creation.
     fn start_committed(&mut self) -> Result<(), TransitionError> {
         let delay_ms = self.now_ms.saturating_sub(self.state.created_ms);
         let postpone = |at_ms: &mut u64| *at_ms = at_ms.saturating_add(delay_ms);

@@ -56,7 +56,8 @@ fn spec_from_proto(request: &v1::SagaSchedule) -> Result<ScheduleSpec> {
     })
 }
 
-/// Runs work that may search for the next time of a cron expression.
+/// Runs work that may search for the next time of a cron expression. Such a search can use much CPU time, so it waits
+/// for its turn at `limiter`.
 async fn search<T>(
     limiter: &ComputeLimiter,
     deadline: Instant,
@@ -239,7 +240,9 @@ impl SagaEngine {
         deadline: Instant,
     ) -> Result<v1::SagaSchedules> {
         self.check_in_shard(name)?;
-        // The lock only saves conflicts. Its holder may be waiting for another shard.
+        // The lock is not needed for correctness, because saving the record fails if it has changed since it was
+        // loaded. The lock only avoids such conflicts. Its holder may be starting a saga in an unavailable shard, so
+        // continue without the lock after a timeout.
         let _lock =
             tokio::time::timeout(LOCK_TIMEOUT, self.driver.lock_record(&key_of(name))).await;
         let mut loaded = self.driver.load_record(key_of(name)).await?;

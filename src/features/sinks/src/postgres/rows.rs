@@ -231,19 +231,26 @@ impl<'a> TableWriter<'a> {
                 .check_unchanged(self.connection, &before)
                 .await?;
         }
-        // If each row depends on the next one, the reverse order needs only one more attempt.
+
+        // Retry the refused rows in reverse order. If each row can only be written after the next one, the original
+        // order would write one row per attempt, while the reverse order writes them all in one.
         changes.written = changes.refused.iter().rev().map(|(row, _)| *row).collect();
         Ok(())
     }
 
-    /// Deletes the outdated rows of refused keys, and tries to insert the new ones, which lets rows exchange unique
-    /// values. Returns the rows that are still refused.
+    /// Deletes the outdated rows of refused keys, and tries to insert the new ones. Returns the rows that are still
+    /// refused. Fails if the deletion would affect a foreign key, a trigger or a column that a user has added.
+    ///
+    /// A key whose update was refused still has its old value in the table, which must not stay there. Deleting these
+    /// rows can also remove the obstacle: if two rows exchange unique values, neither can be updated first, but both
+    /// can be inserted once their old rows are gone.
     async fn replace_refused<'e>(&self, changes: TableChanges<'e>) -> Result<Vec<RefusedRow<'e>>> {
+        // Choose the kinds of triggers that forbid the replacement. The deletion always fires those for deletions.
         let mut operations = ON_DELETE;
         if changes.violates(&SqlState::UNIQUE_VIOLATION)
             || changes.violates(&SqlState::EXCLUSION_VIOLATION)
         {
-            // An insertion may succeed in place of the update.
+            // The insertion may then succeed. It would fire the triggers for insertions, and skip those for updates.
             operations |= ON_INSERT | ON_UPDATE;
         }
         let refused = changes.refused;
@@ -262,7 +269,10 @@ impl<'a> TableWriter<'a> {
                 refusal.reason
             )));
         }
-        if self.delete(&keys).await? == 0 {
+
+        // If no old row existed, the table is unchanged, and another attempt would be refused again.
+        let deleted_rows = self.delete(&keys).await?;
+        if deleted_rows == 0 {
             return Ok(refused);
         }
         self.write_accepted(&refused.iter().map(|(row, _)| *row).collect_vec())

@@ -34,7 +34,8 @@ pub async fn prepare(
     let mut has_rows = false;
     for table in &layout.tables {
         let name = table.quoted();
-        if create_table(connection, &name, ROW_COLUMNS).await? && stored.is_some() {
+        let was_missing = create_table(connection, &name, ROW_COLUMNS).await?;
+        if was_missing && stored.is_some() {
             damage.get_or_insert(format!("the table {name} no longer exists"));
         }
         check_table(connection, table, sink).await?;
@@ -43,6 +44,8 @@ pub async fn prepare(
             .await?;
     }
 
+    // Only a rebuild can repair damage. Until it has cleared the tables, the stored layout is null, so that the old
+    // checkpoint is still rejected if the sink restarts in between.
     let description = match damage {
         Some(reason) if !sink.rebuild => return Err(errors::needs_rebuild(reason)),
         Some(_) => None,
@@ -94,7 +97,10 @@ pub async fn clear(connection: &Connection, layout: &Layout) -> Result<()> {
             get::<String>(key, 0)?
         )));
     }
-    // After TRUNCATE, an older snapshot would find the tables empty. A table can't be altered while checks are deferred.
+
+    // Use DELETE, because after TRUNCATE, readers with an older snapshot would find the tables empty. The deletions
+    // can leave deferred checks of constraints, and PostgreSQL can't add columns to a table with such checks. So run
+    // them now, and then defer the constraints again.
     let deletions = tables
         .iter()
         .map(|table| format!("DELETE FROM {table};"))
@@ -156,7 +162,8 @@ async fn exists(connection: &Connection, table: &str) -> Result<bool> {
         .await
 }
 
-/// Returns whether the table was missing. `IF NOT EXISTS` would need the privilege `CREATE` even for an existing table.
+/// Creates a table unless it exists. Returns whether it was missing. `IF NOT EXISTS` would need the privilege `CREATE`
+/// even for an existing table.
 async fn create_table(connection: &Connection, table: &str, columns: &str) -> Result<bool> {
     let is_missing = !exists(connection, table).await?;
     if is_missing {

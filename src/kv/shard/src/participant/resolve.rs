@@ -47,6 +47,7 @@ pub fn resolve_locks(
 pub struct ReleasedLocks {
     /// The key of the first released lock. For a range lock, this is the start of the range.
     pub first: Option<Bytes>,
+    /// Whether a staged write was turned into a version.
     wrote: bool,
     /// The first key that is still locked, if the command has reached its limit.
     rest: Option<Bytes>,
@@ -77,6 +78,8 @@ pub fn release(
                 break;
             }
             previous_key = Some(held.key.clone());
+
+            // This lock may come from a prepare that has only read, and so leaves no version that proves the commit.
             if has_several_prepares && !held.is_write() {
                 record_commit(context, &held.key, commit_ts)?;
             }
@@ -97,8 +100,13 @@ pub fn release(
             if let Some(value) = value {
                 refer_to_lock(context, &held, value, writes_before);
             }
-            // A replaced index entry doesn't prove the commit. Only the first lock of a prepare has `others`.
-            if mvcc::is_index_entry(&held.key) && (held.others.is_some() || !released.wrote) {
+
+            // A late prepare normally recognises the commit by a version with the transaction's id. For index entries,
+            // this id can't be found any more once the version has been replaced. So record the commit explicitly: at
+            // the first lock of each prepare, which is the one that lists the others, and at the first write here.
+            let is_first_of_prepare = held.others.is_some();
+            let is_first_write = !released.wrote;
+            if mvcc::is_index_entry(&held.key) && (is_first_of_prepare || is_first_write) {
                 record_commit(context, &held.key, commit_ts)?;
             }
             released.wrote = true;
@@ -116,7 +124,8 @@ fn refer_to_lock(
     value: &Bytes,
     writes_before: usize,
 ) {
-    // The closed timestamp is still that of the previous entry.
+    // Replicas copy the omitted value from their stored lock, so an earlier entry must have written this lock. During
+    // a batch, `closed` is still the last timestamp of the previous entry, and locks of this batch are newer.
     let is_in_earlier_entry = held.prepare_ts <= context.state.closed;
     // A larger value has a row of its own.
     let is_inline = value.len() <= limits::MAX_INLINE_VALUE_BYTES;

@@ -7,6 +7,9 @@
 //! ("ann", 1) ("ann", 2) | ("bob", 1) ("bob", 2) ("bob", 3) ("bob", 4)      split at ("bob",), not in the middle
 //! ```
 //!
+//! The *depth* is the number of leading tuple elements that define a group. The depths 1, 2 and 3 are tried in turn. The
+//! last resort is the depth `None`, at which each key is its own group, except for keys that must never be separated.
+//!
 //! Like CockroachDB's [load-based splitting], a split for load counts the sampled requests on each side of a key, and
 //! those that cross it. CockroachDB has separate limits for imbalance and for crossing requests. Here, a single limit
 //! applies to the work that remains for the busier shard.
@@ -72,6 +75,8 @@ pub fn split_key_for_size(
             None => None,
         };
 
+        // The candidates are the start of the key's group, and the start of the next one. A candidate at or before the
+        // first row would leave the left part empty.
         let mut candidates = Vec::new();
         for key in [&key].into_iter().chain(&key_in_next_group) {
             if let Some(at) = group_start(key, depth)
@@ -81,8 +86,10 @@ pub fn split_key_for_size(
                 candidates.push((deviation_bytes, at));
             }
         }
+
+        let is_last_resort = depth.is_none();
         if let Some((deviation_bytes, at)) = candidates.into_iter().min()
-            && (deviation_bytes <= tolerance_bytes || depth.is_none())
+            && (deviation_bytes <= tolerance_bytes || is_last_resort)
         {
             return Ok(Some(at));
         }

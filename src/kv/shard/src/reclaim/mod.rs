@@ -8,6 +8,10 @@
 //! | overwritten values | [`GarbageTotals`] | half of the shard, and the overwrites have stopped |
 //! | expired parts of shard histories | the size of [`unneeded_ranges`] | half of their family |
 //! | removed replicas | the size of [`unneeded_ranges`] | [`MIN_GARBAGE_BYTES`] |
+//!
+//! A version has *expired* once it was superseded at or before the shard's *safe point*, below which no read is allowed.
+//! A *round* is one of the node's periodic checks for garbage. After a split or merge, a shard *inherits* the histories
+//! of other shards, which contain earlier rows of its keys.
 
 #[cfg(test)]
 mod tests;
@@ -96,8 +100,13 @@ struct CompactionBackoff {
 }
 
 impl CompactionBackoff {
-    fn next_round_is_due(&mut self) -> bool {
+    /// Counts a round in which a compaction is wanted.
+    fn count_round(&mut self) {
         self.waited_rounds += 1;
+    }
+
+    /// Whether enough rounds have been counted: 1 after a complete compaction, and 4, 16, ... after incomplete ones.
+    fn has_elapsed(&self) -> bool {
         self.waited_rounds >= 4_u64.saturating_pow(self.failures)
     }
 
@@ -115,7 +124,9 @@ impl CompactionBackoff {
 pub struct GarbageTracker {
     /// Totals from before a split or merge can't be compared with later ones.
     range_since: Timestamp,
+    /// The value of `expired` at the last complete compaction. Like all totals, it is cumulative.
     compacted: GarbageTotals,
+    /// The shard's totals in the newest sample that the safe point has passed.
     expired: GarbageTotals,
     /// Totals that the safe point has not reached yet, oldest first.
     #[serde(skip)]
@@ -145,9 +156,18 @@ impl GarbageTracker {
         } else {
             0
         };
-        deleted_bytes + overwritten_bytes >= MIN_GARBAGE_BYTES
-            && deleted_bytes + overwritten_bytes / 8 >= size_bytes() / 16
-            && self.backoff.next_round_is_due()
+        if deleted_bytes + overwritten_bytes < MIN_GARBAGE_BYTES {
+            return false;
+        }
+
+        // Deletions must reach 1/16 of the shard. Overwrites count an eighth as much, so they must reach half of it.
+        let weighted_bytes = deleted_bytes + overwritten_bytes / 8;
+        if weighted_bytes < size_bytes() / 16 {
+            return false;
+        }
+
+        self.backoff.count_round();
+        self.backoff.has_elapsed()
     }
 
     /// Records a compaction, and whether it has removed all expired rows.
@@ -193,6 +213,7 @@ impl GarbageTracker {
 /// Tracks the size of the [`unneeded_ranges`] of a family. It is approximate, and may never reach zero.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReclaimableSpace {
+    /// The size that the last compaction has left behind, or a smaller size that was seen since.
     left_bytes: u64,
     backoff: CompactionBackoff,
 }
@@ -201,8 +222,18 @@ impl ReclaimableSpace {
     /// Returns whether the ranges should be compacted. Call this once in each round.
     pub fn is_due(&mut self, unneeded_bytes: u64, min_bytes: u64) -> bool {
         self.left_bytes = self.left_bytes.min(unneeded_bytes);
-        unneeded_bytes >= min_bytes.max(MIN_GARBAGE_BYTES)
-            && (unneeded_bytes > 2 * self.left_bytes || self.backoff.next_round_is_due())
+        if unneeded_bytes < min_bytes.max(MIN_GARBAGE_BYTES) {
+            return false;
+        }
+
+        let is_mostly_new = unneeded_bytes > 2 * self.left_bytes;
+        if is_mostly_new {
+            return true;
+        }
+
+        // The last compaction has failed to free at least half of these bytes, so the next one may fail too.
+        self.backoff.count_round();
+        self.backoff.has_elapsed()
     }
 
     /// Records the size of the ranges before and after a compaction.

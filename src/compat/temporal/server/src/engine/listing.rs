@@ -5,6 +5,9 @@
 //! This file also counts runs. Both kinds of call have a time budget: they may stop early, and return the partition or
 //! the position at which the next call continues. A *step* is one row, or one step of the index's scanner. A *slow*
 //! query is so long that even a single row may take long, so its rows are evaluated outside of the async runtime.
+//!
+//! A page *covers* a position if an entry there would still belong on it. A partition is *marked* if some of its runs
+//! have changed since they were indexed.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -107,9 +110,13 @@ impl RunListBudget {
         }
     }
 
-    /// Counts a step that the next call would not have to repeat, and returns whether the call must end.
-    fn ends_after_step(&mut self) -> bool {
+    /// Counts a step that the next call would not have to repeat.
+    fn count_step(&mut self) {
         self.steps += 1;
+    }
+
+    /// Whether the call must end. Until it has taken `min_steps`, it has the longer limit [`MAX_SLOW_CALL_TIME`].
+    fn is_spent(&self) -> bool {
         let until = if self.steps > self.min_steps {
             self.until
         } else {
@@ -135,7 +142,10 @@ async fn add_runs(
     let mut scanner = ListScanner::new(&plan, snapshot, false);
     for partition in partitions.by_ref() {
         scanner.open(partition, &scan.after).await?;
-        // The page can't advance before the queued reads. Each takes about as long as opening a partition.
+
+        // Opening a partition queues its first reads, and the page can't advance until those of all opened partitions
+        // are done. Each read takes about as long as opening a partition. So stop opening further partitions once the
+        // time so far and the time for the queued reads exceed the limit.
         let expected_time = began.elapsed() * (1 + scanner.first_reads_per_partition() as u32);
         if expected_time > MAX_PARTITIONS_TIME {
             break;
@@ -144,14 +154,19 @@ async fn add_runs(
 
     on_marked(std::mem::take(&mut scanner.marked));
 
-    // Take steps until the page is full, or the time is up. Only a page that has advanced may end early.
+    // Take steps until the page is full, or the time is up. Only a page that has advanced beyond `scan.after` may end
+    // early, because the next call would otherwise start at the same position, and the list would never finish.
     let mut budget = RunListBudget::new(began, is_slow(scan));
     while let Some(position) = scanner.position()
         && page.covers(&position)
     {
-        if position > scan.after && budget.ends_after_step() {
-            page.end_at(position);
-            break;
+        let has_advanced = position > scan.after;
+        if has_advanced {
+            budget.count_step();
+            if budget.is_spent() {
+                page.end_at(position);
+                break;
+            }
         }
 
         let visit = |position: Bytes, row: Bytes| {
@@ -160,7 +175,8 @@ async fn add_runs(
             if is_covered && query.matches(&run) {
                 page.insert(position.clone(), run.encode_to_vec().into());
             }
-            if budget.ends_after_step() {
+            budget.count_step();
+            if budget.is_spent() {
                 page.end_at(position);
                 return Ok(ControlFlow::Break(()));
             }
@@ -251,7 +267,8 @@ impl WorkflowEngine {
                     if query.matches(&entry) {
                         page.insert(position.clone(), entry.encode_to_vec().into());
                     }
-                    if budget.ends_after_step() {
+                    budget.count_step();
+                    if budget.is_spent() {
                         page.end_at(position);
                     }
                     Ok(ControlFlow::Continue(()))
@@ -342,9 +359,13 @@ impl WorkflowEngine {
             counts.merge(scanner.open(partition, &last).await?);
             self.index_soon(std::mem::take(&mut scanner.marked));
             while let Some(position) = scanner.position() {
-                if position > last && budget.ends_after_step() {
-                    let next = Some((partition, position));
-                    return Ok(CountProgress { counts, next });
+                let has_advanced = position > last;
+                if has_advanced {
+                    budget.count_step();
+                    if budget.is_spent() {
+                        let next = Some((partition, position));
+                        return Ok(CountProgress { counts, next });
+                    }
                 }
 
                 // A step returns runs that are known to match, and rows for which the query must be evaluated.
@@ -354,7 +375,8 @@ impl WorkflowEngine {
                     let run = decode_listing(&row)?;
                     counts.add(run.status, query.matches(&run).into());
                     last = position;
-                    if budget.ends_after_step() {
+                    budget.count_step();
+                    if budget.is_spent() {
                         return Ok(ControlFlow::Break(()));
                     }
                     Ok(ControlFlow::Continue(()))

@@ -1,4 +1,8 @@
 //! Resets, and the answers to rebuilt parents that ask for their children.
+//!
+//! A *reset* creates a new run from the first events of an earlier one, its *base*. A run is *rebuilt* if a reset or an
+//! import has created it from events. Its children may have sent their results to the run that was copied, so it asks
+//! them again. A *chain* is a first run with its retries, cron runs and continuations.
 
 use super::state::WorkflowEngine;
 use crate::calls::WorkflowCall;
@@ -12,6 +16,8 @@ use kvorum_temporal_workflow::time::unix_ms;
 use kvorum_temporal_workflow::{ApiCode, ApiResult, ObjectName, ignore_not_found, require};
 
 impl WorkflowEngine {
+    /// Resets a workflow, and returns the id of the new run. The events are read without the workflow's lock, so this
+    /// starts over if the workflow changes before the transition.
     pub(super) async fn reset(
         &self,
         name: &ObjectName,
@@ -34,13 +40,14 @@ impl WorkflowEngine {
                 }
             });
 
-            // Otherwise, another run has begun, or a signal or an update has arrived in the meantime.
+            // Without a run id, `source` is outdated: another run has begun, or a signal or an update has arrived.
             if let (Some(run_id), _) = reset.await? {
                 return Ok(run_id);
             }
         }
     }
 
+    /// Collects the events for a reset: those of the base, and the signals and updates to reapply from its successors.
     async fn reset_source(
         &self,
         name: &ObjectName,
@@ -68,6 +75,9 @@ impl WorkflowEngine {
     }
 
     /// Applies a message from another workflow, or answers a parent that asks for the result of its child.
+    ///
+    /// The receipt of such a question contains no result. If the child has closed, its result goes to the parent as a
+    /// separate message.
     pub(super) async fn receive(
         &self,
         name: &ObjectName,
@@ -90,6 +100,8 @@ impl WorkflowEngine {
             }
             Err(error) => return Err(error),
         };
+
+        // The parent wants no result of a child that had closed before `since_ms`.
         if unix_ms(&event.event_time) < since_ms {
             return Ok(String::new());
         }

@@ -45,7 +45,8 @@ pub fn is_sticky(queue_key: &str) -> bool {
     has_kind(queue_key, QueueKind::Sticky)
 }
 
-/// Returns the labels for the backlog of a queue. The empty key stands for many queues.
+/// Returns the labels for the backlog of a queue. The driver reports the backlogs of all queues beyond its limit
+/// together, under the empty key. This key gets the label for "other" as its namespace and name.
 pub fn queue_labels(queue_key: &str) -> MetricLabels {
     let kinds = [QueueKind::Workflow, QueueKind::Activity, QueueKind::Nexus];
     let kind = kinds.into_iter().find(|kind| has_kind(queue_key, *kind));
@@ -80,8 +81,11 @@ impl RecentWorkers {
     pub fn record(&self, key: &str, poll: &TaskPoll) {
         let now = Instant::now();
         let mut queues = self.queues.lock();
-        if !queues.contains_key(key) && !self.add_entry(key, MAX_RECENT_BYTES) {
-            return;
+        if !queues.contains_key(key) {
+            if !self.is_below(MAX_RECENT_BYTES) {
+                return;
+            }
+            self.count_entry(key);
         }
 
         let new = || PolledQueue {
@@ -97,22 +101,26 @@ impl RecentWorkers {
         }
 
         for identity in &poll.identities {
-            let is_known = queue.workers.contains_key(identity);
-            let has_room = queue.workers.len() < MAX_WORKERS_PER_QUEUE;
-            if is_known || (has_room && self.add_entry(identity, MAX_RECENT_BYTES / 2)) {
-                queue.workers.insert(identity.clone(), now);
+            if !queue.workers.contains_key(identity) {
+                let has_room = queue.workers.len() < MAX_WORKERS_PER_QUEUE
+                    && self.is_below(MAX_RECENT_BYTES / 2);
+                if !has_room {
+                    continue;
+                }
+                self.count_entry(identity);
             }
+            queue.workers.insert(identity.clone(), now);
         }
     }
 
-    /// Counts a new entry, unless the total has reached `max_bytes`.
-    fn add_entry(&self, name: &str, max_bytes: usize) -> bool {
-        let has_capacity = self.size_bytes.load(Ordering::Relaxed) < max_bytes;
-        if has_capacity {
-            self.size_bytes
-                .fetch_add(name.len() + ENTRY_OVERHEAD_BYTES, Ordering::Relaxed);
-        }
-        has_capacity
+    fn is_below(&self, max_bytes: usize) -> bool {
+        self.size_bytes.load(Ordering::Relaxed) < max_bytes
+    }
+
+    /// Adds the memory of a new queue or worker to the total.
+    fn count_entry(&self, name: &str) {
+        self.size_bytes
+            .fetch_add(name.len() + ENTRY_OVERHEAD_BYTES, Ordering::Relaxed);
     }
 
     pub fn is_active(&self, key: &str) -> bool {

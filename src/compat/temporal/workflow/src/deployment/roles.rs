@@ -2,6 +2,9 @@
 //!
 //! New tasks go to the current version, except for a percentage that goes to the ramping one. A version that has lost
 //! its role *drains* until a count finds no open run that is pinned to it.
+//!
+//! A [`RoutingChange`] is one of two requests. Without `ramp_percent`, it makes its version current. With it, it makes
+//! the version ramping at this percentage. A ramp of 0% to the empty build id removes the ramp.
 
 use super::changes::{DeploymentRequest, RoutingChange};
 use super::state::{Deployment, Drainage};
@@ -54,7 +57,8 @@ impl Deployment {
         let build_id = &*request.build_id;
         let identity = &*request.identity;
 
-        // A repeated request succeeds, although its token is outdated.
+        // Each change invalidates the conflict token, so the retry of a successful request has an outdated one. It must
+        // still succeed, so a request that changes nothing returns before its token is checked.
         let old = self.roles();
         let new = old.after(build_id, change.ramp_percent);
         if new == old {

@@ -107,7 +107,9 @@ pub struct WorkflowRun {
     pub(super) root: Option<Proto<WorkflowExecution>>,
     pub(super) priority: Option<Proto<Priority>>,
 
+    /// When this run began. For a run that a reset has created, this is the time of the reset.
     pub(super) started_ms: u64,
+    /// The time of the run's first event. It is earlier than `started_ms` if a reset has copied this event.
     pub(super) original_started_ms: u64,
     /// The start time plus the start delay.
     pub execution_ms: u64,
@@ -137,7 +139,8 @@ pub struct WorkflowRun {
     pub previous_started_id: i64,
     /// The queue of the worker that has the workflow in its cache.
     pub sticky: Option<StickyQueue>,
-    /// Why the latest workflow task suggests continue-as-new. Its event must not change with the limits.
+    /// Why the latest workflow task suggests continue-as-new. The reasons depend on the namespace's limits. They are
+    /// stored so that the task's started event stays the same if these limits change.
     pub(super) continuation_reasons: Vec<i32>,
     pub versions: RunVersions,
     /// The points in this run have an empty run id.
@@ -412,8 +415,9 @@ impl WorkflowRun {
         earlier(own_ms, self.expires_ms)
     }
 
-    /// Returns the timeout of a workflow task. It grows from the fourth attempt on. SDKs let a task time out if it
-    /// fails repeatedly, so this is its backoff.
+    /// Returns the timeout of a workflow task. If a task fails repeatedly, SDKs stop reporting the failure, and let the
+    /// task time out. So the timeout is also the pause between attempts. As a backoff, the fourth attempt gets 5 s
+    /// more, and this addition doubles with each attempt, up to 10 minutes.
     pub(super) fn attempt_timeout_ms(&self, attempt: i32) -> u64 {
         let backoff_ms: u64 = if attempt < 4 {
             0
@@ -488,7 +492,9 @@ impl PendingActivity {
             length_ms: self.schedule_to_start_ms,
         };
 
-        // Of equal timeouts, the first in the list wins.
+        // Of timeouts that expire at the same time, the first in the list wins, so the lists are ordered by when the
+        // timeouts began. The first attempt begins to wait together with the total timeout, and then reports
+        // `ScheduleToStart`. A paused activity doesn't wait for a worker, so only its total timeout runs.
         let first = match self.phase {
             ActivityPhase::Running(started_ms) => {
                 let attempt = ActivityTimeout {

@@ -66,13 +66,17 @@ pub async fn pass_on_marker(
         return Ok(());
     };
 
-    // The deletion of a version begins with its checkpoint. So if the successor is replaced too, either this
-    // transaction fails, or that deletion finds the marker.
+    // The successor may itself be replaced and deleted concurrently, and the marker must not get lost then. Deleting a
+    // version first deletes its checkpoint, and only then looks for a marker to pass on. The transaction below reads
+    // the successor's checkpoint. If the checkpoint is deleted first, the transaction fails, and the caller retries.
+    // Otherwise, the marker is written before the deletion looks for it.
     let start = store.now().await?;
     let checkpoint = checkpoint_key(successor);
     let (_, stored) = store
         .get(checkpoint.clone(), ReadAt::Snapshot(start), deadline)
         .await?;
+
+    // A version has no state until its builder has announced the constraint that makes writes check the index.
     let state = read_state(store, successor, start, deadline).await?;
     if stored.is_none() || state.is_none() {
         return Err(Error::unavailable(

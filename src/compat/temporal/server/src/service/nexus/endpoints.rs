@@ -13,6 +13,8 @@ use kvorum_temporal_workflow::nexus::endpoint::{
 };
 use kvorum_temporal_workflow::{ApiError, ApiResult, Proto, checks, require};
 
+/// The calls about all endpoints go to the shard with this partition.
+const ENDPOINT_PARTITION: u8 = 0;
 const DEFAULT_PAGE_ENTRIES: usize = 100;
 const MAX_PAGE_ENTRIES: usize = 1_000;
 /// Clients accept responses of up to 4 MiB.
@@ -22,7 +24,8 @@ fn is_visible(call: &TemporalCall, endpoint: &Endpoint) -> bool {
     target_of(endpoint).is_some_and(|target| call.may_read(&target.namespace))
 }
 
-/// The audit log names the endpoint, whose name or id has not been checked yet.
+/// Authorizes a change of the endpoint with this name or id. The text goes into the audit log before it has been
+/// validated, so it is truncated to the maximum length of a name.
 async fn authorize(call: &TemporalCall, endpoint: &str) -> ApiResult<()> {
     call.authorize(&format!("{endpoint:.MAX_NAME_BYTES$}"))
         .await
@@ -60,7 +63,7 @@ async fn change(
 ) -> ApiResult<Option<Endpoint>> {
     check_id(&id)?;
     let change = ShardCall::Endpoints(EndpointCall::Change(id, Box::new(change)));
-    let endpoint: Option<Proto<Endpoint>> = call.router.call(0, &change).await?;
+    let endpoint: Option<Proto<Endpoint>> = call.router.call(ENDPOINT_PARTITION, &change).await?;
     Ok(endpoint.map(|endpoint| endpoint.0))
 }
 
@@ -190,7 +193,7 @@ async fn stored_page(
         from_id,
         max_entries,
     });
-    let Proto(page) = call.router.call(0, &list).await?;
+    let Proto(page) = call.router.call(ENDPOINT_PARTITION, &list).await?;
     Ok(page)
 }
 

@@ -169,7 +169,11 @@ impl Workflow {
         self.send_nexus(scheduled_id, NexusMessage::FindEndpoint { id, name });
     }
 
-    /// Each message gets a receiver name of its own, so that it doesn't wait for other messages.
+    /// Adds a Nexus message to the outbox. `position` identifies it among the messages of the run. For a message of an
+    /// operation, this is the id of the event that has scheduled the operation.
+    ///
+    /// The outbox delivers messages with the same receiver name in order. Nexus messages need no order, and the engine
+    /// finds their real receivers itself. So each gets a made-up name of its own, and never waits for another message.
     pub(super) fn send_nexus(&mut self, position: i64, message: NexusMessage) {
         self.send(
             position,

@@ -12,7 +12,8 @@
 //! The *original* is the run on the other server. Its *description* supplies the state that no event shows, such as the
 //! attempts of activities, and is compared with the state that the events have rebuilt.
 //!
-//! `Workflow::hold` is a map with the single key `()`. It has an entry while the run is held.
+//! `Workflow::hold` is a map with the single key `()`. It has an entry while the run is held. Its value is the id of the
+//! run's last event if a description has confirmed the run up to there, and otherwise `UNCONFIRMED`.
 
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +28,9 @@ use crate::machine::state::{ActivityPhase, PendingActivity, Workflow, WorkflowTa
 use crate::machine::transition::WorkflowTransition;
 use crate::proto::Proto;
 use crate::time::{optional_unix_ms, unix_ms};
+
+/// The value of the hold while no description has confirmed the imported events. Such a run can't be released.
+const UNCONFIRMED: u64 = 0;
 
 /// A part of a run. Repeating it has no effect.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -89,7 +93,7 @@ impl WorkflowTransition<'_> {
 
         // The hold stores the last event that a description has confirmed. New events invalidate that, and any task that
         // only the description has shown.
-        self.workflow.hold.insert((), 0);
+        self.workflow.hold.insert((), UNCONFIRMED);
         if let Some(task) = &self.run().task
             && task.kind != WorkflowTaskKind::Recorded
         {
@@ -311,12 +315,16 @@ impl WorkflowTransition<'_> {
         let Some(described_id) = self.workflow.hold.remove(&()) else {
             return Ok(());
         };
-        require!(described_id > 0, "the run is only partly imported")?;
+        require!(
+            described_id != UNCONFIRMED,
+            "the run is only partly imported"
+        )?;
 
         // No task was ready during the hold. Marking the activities as changed puts them into their queues.
         self.workflow.activities.touch(|_| true);
 
-        // Temporal gives a reset run no results of children that had closed before the reset.
+        // A child that has closed may have sent its result only to the original, so ask the children again. A run that
+        // a reset has created asks only for results since its start, because Temporal gives it no earlier ones.
         let run = self.run();
         let since_ms = if run.started_ms > run.original_started_ms {
             run.started_ms
@@ -339,7 +347,8 @@ impl WorkflowTransition<'_> {
 
     /// Fails if an operation other than the import has changed a held run. Call this after each operation.
     pub fn check_hold(&mut self) -> ApiResult<()> {
-        // Each step of the import writes the hold.
+        // Each step of the import writes the hold, and no other operation does so while the run stays held. So a
+        // changed hold identifies the current operation as an import.
         let is_import = self.workflow.hold.has_changed(&());
         if self.workflow.is_held() && !is_import && self.has_changes() {
             let message = "the workflow is being imported. Nothing was done: retry when the import has finished";
