@@ -313,7 +313,8 @@ impl MemoryAccount {
         // The smaller a reservation and its account, the more of the pool it may use.
         let is_idle = own_bytes <= IDLE_BYTES;
         let fits = if request.is_small() && is_idle {
-            // The node's own work must not block these either.
+            // These may use the whole pool. The node's own account has no limit and could fill it, so the memory of
+            // that account doesn't count here.
             all_bytes + more_bytes <= pool.size_bytes + pool.node_bytes.load(Relaxed)
         } else if request.is_small() {
             fits_below(15) && fits_share_plus(pool.size_bytes / 32)
@@ -340,7 +341,11 @@ impl MemoryAccount {
         Ok(())
     }
 
-    /// Checks that a brief reservation can be kept. Otherwise, idle accounts could fill the part for small ones.
+    /// Checks that a brief reservation may be kept for the result of its read.
+    ///
+    /// An idle account gets a large brief reservation up to 15/16 of the pool, in the part that is meant for small ones.
+    /// If many accounts kept such reservations, they would fill this part. So a large one is refused here if more than
+    /// 14/16 of the pool are in use.
     pub(crate) fn check_kept(&self, request: MemoryRequest) -> Result<(), ExceededLimit> {
         let is_full = self.0.pool.used_bytes.load(SeqCst) > self.0.pool.size_bytes / 16 * 14;
         let is_exempt = request.is_small() || matches!(self.0.owner, AccountOwner::Node);
@@ -392,7 +397,8 @@ impl MemoryAccount {
                 if is_final(&result) {
                     return;
                 }
-                // Each refusal shows again that the memory is short.
+                // Retry periodically even if nothing is released. Each refusal for lack of memory renews `refused_at`, so
+                // `is_memory_short` stays true during the wait.
                 let _ = tokio::time::timeout(RECHECK_INTERVAL, released).await;
             }
         };

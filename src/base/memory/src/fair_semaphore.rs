@@ -9,6 +9,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const QUEUES: usize = 256;
 
 /// A semaphore of which one caller gets at most half. Others don't wait behind the caller's further requests.
+///
+/// A caller needs two permits: first one from its own queue, and then one from `all`. A queue has half as many permits
+/// as `all`, so the caller's excess requests wait in its queue, where they don't delay other callers. The queue is chosen
+/// by a hash of the caller's account, so a few accounts may share one.
 pub struct FairSemaphore {
     all: Arc<Semaphore>,
     queues: Vec<Arc<Semaphore>>,

@@ -13,9 +13,13 @@ use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 const FRAME_BYTES: usize = 16 * 1024;
 const BUFFER_BYTES: usize = 16 * FRAME_BYTES;
 
-/// A stream that skips the first flush after a full frame. Its user must flush it whenever its task is woken.
+/// A stream that skips the first flush after a full frame, because more frames probably follow.
+///
+/// If none follows, the frame must not stay in the buffer. So a skipped flush wakes the current task, and the stream's
+/// user must flush whenever its task is woken, as the HTTP/2 library does. That second flush is not skipped.
 pub(crate) struct CoalescingStream<S> {
     inner: BufWriter<S>,
+    /// Whether the last write had the size of a full frame, and no flush has been skipped for it yet.
     expects_more: bool,
 }
 

@@ -30,7 +30,9 @@ pub fn snapshot(call: EtcdCall, _: pb::SnapshotRequest) -> MessageStream<pb::Sna
     Box::pin(async_stream::try_stream! {
         let mut manifest = begin(&call).await?;
         let header = call.header(manifest.ts);
-        // The size is unknown until the end, but some clients stop at `remaining_bytes` 0. So it is a lower bound.
+        // Cuts a part of the archive into responses. Some clients stop when `remaining_bytes` is 0, but the size of the
+        // archive is unknown until its end. So the field is a lower bound: the rest of this part plus `later_bytes`,
+        // which is 1 for all parts but the last.
         let responses = move |part: Vec<u8>, later_bytes: usize| {
             let mut rest = Bytes::from(part);
             std::iter::from_fn(move || {
@@ -123,13 +125,15 @@ fn sections(prefix: &Bytes) -> Vec<(Section, KeyRange)> {
     ]
 }
 
-/// Removes the first page from `range`, adds it to the manifest, and returns its file. An empty page has no file.
+/// Removes the first page from `range`, adds it to the manifest, and returns the contents of its file. An empty page has
+/// no file, so the result is then empty.
 async fn next_file(
     call: &EtcdCall,
     manifest: &mut Manifest,
     section: Section,
     range: &mut KeyRange,
 ) -> Result<Vec<u8>, Status> {
+    // Without keys, this only checks that the caller would still be admitted.
     call.check_keys(&[], &[]).await?;
     let page = call
         .client
@@ -137,6 +141,7 @@ async fn next_file(
         .read_for_backup(range, manifest.ts)
         .await
         .or_status()?;
+    // After the last page, the start moves to the end of the range, which makes the range empty.
     range.start = page.next.or(range.end.clone()).unwrap_or_default();
     let id = manifest.id();
     let rows = page.rows;

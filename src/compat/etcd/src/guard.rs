@@ -1,4 +1,11 @@
 //! The checks that precede a write: alarms, and those of etcd's permissions that kvorum's own requests don't have.
+//!
+//! A write normally runs with the caller's permissions, and kvorum checks its keys. Two rules of etcd need more:
+//!
+//! - To add a key to another user's lease, the caller must be allowed to write the other keys of this lease.
+//! - A *write-only* grant allows writes without reads. But to execute a write of etcd, even a deletion, this node must
+//!   read the keys. So the keys are checked here, and the write then runs as an *elevated* call, which has the node's
+//!   own permissions.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +22,7 @@ use kvorum_gateway::{CallRoute, UserPermissions};
 use kvorum_protocol::v1::lease_request::What;
 use kvorum_types::KeyRange;
 
-/// Checks a put or a deletion. Returns the call that must execute it, if that is another one: see [`authorize`].
+/// Checks a put or a deletion. Returns the elevated call that must execute it, or `None` if `call` itself executes it.
 pub async fn check_write(
     call: &EtcdCall,
     needs_space: bool,
@@ -69,12 +76,13 @@ fn may_write_all(call: &EtcdCall, user: &UserPermissions) -> bool {
         .allows_range(AccessLevel::Write, &call.prefix().stored_range(&all_keys()))
 }
 
+/// Whether the caller lacks the permission to write some keys. Other callers satisfy both of etcd's rules anyway.
 fn is_limited(call: &EtcdCall) -> bool {
     call.admitted.is_restricted() && !may_write_all(call, &call.admitted.user)
 }
 
-/// Checks the leases of a request. For a caller with write-only grants, also checks all keys, and returns a call with
-/// the node's permissions, because even a deletion must read keys.
+/// Checks the leases of a request. For a caller with write-only grants, also checks all keys, and returns an elevated
+/// call. Returns `None` for other callers.
 async fn authorize(call: &EtcdCall, request: &TxnRequest) -> Result<Option<EtcdCall>, Status> {
     let mut leases = BTreeSet::new();
     // The keys whose previous values the response contains. They count as read.
@@ -133,6 +141,7 @@ async fn check_lease(call: &EtcdCall, id: u64) -> Result<(), Status> {
         .await
         .or_status()?
         .leases;
+    // The list has the lease without its keys, or is empty if the lease doesn't exist. Then there is nothing to check.
     let user = &call.admitted.user.name;
     if leases.iter().all(|lease| lease.owner == *user) {
         return Ok(());

@@ -22,12 +22,16 @@ const LISTED_LEASE_BYTES: usize = 16;
 /// The memory for a renewal in progress.
 const RENEWAL_BYTES: usize = 8 * 1024;
 
-/// Sends a request about the lease `id`. Returns the lease in the reply, if any, and the header for the response.
+/// Sends a request about the lease `id`. Returns the lease in the reply, and the header for the response.
+///
+/// For a grant, the lease is `None` if the id is already in use. For other requests, it is `None` if there is no lease
+/// with this id.
 async fn send(
     call: &EtcdCall,
     id: i64,
     what: What,
 ) -> Result<(Option<Lease>, Option<pb::ResponseHeader>), Status> {
+    // In a grant, the id 0 lets the cluster choose an id. So no lease has this id, and other requests need not be sent.
     if id == 0 && !matches!(what, What::GrantTtlMs(_)) {
         return Ok((None, call.recent_header()));
     }
@@ -58,7 +62,8 @@ pub async fn grant(
         return Err(errors::ttl_too_large());
     }
 
-    call.check_alarms(true).await?;
+    let needs_space = true;
+    call.check_alarms(needs_space).await?;
     let ttl = request.ttl.max(MIN_TTL_S);
     let (lease, header) = send(
         call,
@@ -79,7 +84,8 @@ pub async fn revoke(
     call: &EtcdCall,
     request: pb::LeaseRevokeRequest,
 ) -> Result<pb::LeaseRevokeResponse, Status> {
-    call.check_alarms(false).await?;
+    let needs_space = false;
+    call.check_alarms(needs_space).await?;
     let (lease, header) = send(call, request.id, What::Revoke(true)).await?;
     if lease.is_none() {
         return Err(errors::lease_not_found());
@@ -95,6 +101,7 @@ pub fn keep_alive(
         let call = call.clone();
         async move {
             let id = request?.id;
+            // Without keys, this only checks that the caller would still be admitted. A stream can outlive that right.
             call.check_keys(&[], &[]).await?;
             let memory = call
                 .memory
@@ -105,6 +112,7 @@ pub fn keep_alive(
             Ok(pb::LeaseKeepAliveResponse {
                 header,
                 id,
+                // A TTL of 0 tells the client that the lease no longer exists.
                 ttl: lease.map_or(0, |lease| seconds(lease.ttl_ms)),
             })
         }

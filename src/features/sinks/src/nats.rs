@@ -253,7 +253,10 @@ impl Session {
             Ok(_) => Ok(true),
             Err(error) if error.kind() == LastRawMessageErrorKind::NoMessageFound => {
                 let state = &stream.cached_info().state;
-                Ok(state.messages < state.last_sequence)
+                // Sequence numbers count all messages that were ever stored. If fewer messages are left, some were
+                // deleted, and their subjects are unknown.
+                let has_deleted_messages = state.messages < state.last_sequence;
+                Ok(has_deleted_messages)
             }
             Err(error) => Err(self.error(&error)),
         }
@@ -330,7 +333,9 @@ impl Target for Nats {
         let mut session = self.connect(sink).await?;
         let name = self.options.stream.as_ref().unwrap_or(&sink.name);
 
-        // The receipt of the last checkpoint has the stream's last sequence number at that time.
+        // Each checkpoint of the sink stores the result of `receipt`: the fingerprint, and the stream's last sequence
+        // number. Without a checkpoint, there is no number, and `acknowledged` is 0. Only while nothing has been
+        // acknowledged may a missing stream be created.
         let sequence = destination::check(
             &sink.receipt,
             &session.fingerprint,

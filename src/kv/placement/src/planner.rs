@@ -1,4 +1,14 @@
 //! Applies the placement rules in order of urgency, and limits the number of decisions.
+//!
+//! Each set of shards in this list is a subset of the previous one:
+//!
+//! - `Planner::shards` can get a decision: they have a working leader, and no change is running or has just failed.
+//! - *Free* shards also have no decision in this plan yet, and are not in joint consensus. Their leaders can move.
+//! - *Stable* shards also have no learners. They can be split and merged.
+//!
+//! A *move* replaces a replica. It is *unfinished* if it was interrupted, and a later plan must continue it. A *slice* is a
+//! part that is split off a shard so that it can move, when no whole shard can. To *align* two neighbours is to bring
+//! their replicas to the same nodes, which their merge requires.
 
 use std::cmp::Reverse;
 
@@ -32,6 +42,8 @@ pub fn plan(view: &ClusterView, policy: &PlacementPolicy) -> Vec<PlacementDecisi
     planner.change_replicas();
     planner.relieve_leaders();
     planner.split_shards(view);
+
+    // An operator pauses the automatic changes by setting `max_moves` to 0.
     let is_active = policy.max_moves > 0;
     let mut merge = None;
     if is_active && planner.cluster.knows_sizes {
@@ -203,16 +215,22 @@ impl<'a> Planner<'a> {
             MAX_SPLITS.min(room).saturating_sub(running)
         };
         splits.truncate(allowed);
+
+        // The sizes of the new shards are unknown, so the rest of this plan must neither merge nor balance by size.
         if !splits.is_empty() {
             self.cluster.knows_sizes = false;
         }
         self.decisions.extend(splits);
     }
 
-    /// Splits off a slice if nothing else can move. After a failure, an earlier slice may still be waiting.
+    /// Splits off a slice if nothing else can move.
+    ///
+    /// This waits until every shard that is not stalled can get a decision. A shard that is left out, for example because
+    /// its move has just failed, may be an earlier slice that still has to move. Another slice would then be needless.
     fn split_slice(&mut self, view: &ClusterView) {
         let running = view.shards.iter().filter(|shard| !shard.is_stalled).count();
-        if self.is_idle(view) && self.shards.len() == running && view.shards.len() < MAX_SHARDS {
+        let is_none_left_out = self.shards.len() == running;
+        if self.is_idle(view) && is_none_left_out && view.shards.len() < MAX_SHARDS {
             self.decisions.extend(boundaries::slice(
                 &self.cluster,
                 view,

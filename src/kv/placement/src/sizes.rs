@@ -2,6 +2,9 @@
 //! number of shards follows the number of nodes.
 //!
 //! For example, 6 GiB on six nodes is a *share* of 1 GiB. With three replicas, the average node stores 3 GiB.
+//! The *gap* between two nodes is the difference between the data that they store. A *slice* is a part that is split off
+//! a shard to close a gap, when no whole shard can move.
+//!
 //! Sizes are estimates, so each limit keeps a distance from the limit of the rule that could reverse its effect.
 
 use super::{ClusterView, PlacementPolicy, PlacementShard};
@@ -66,10 +69,14 @@ impl SizeLimits {
     /// Returns whether a replica should move between two nodes whose weights differ by `gap_bytes`. A move that
     /// reverses the gap must at least halve it.
     pub(super) fn is_worth_moving(&self, shard: &PlacementShard, gap_bytes: u64) -> bool {
-        gap_bytes > self.node_bytes * MOVE_PERCENT / 100 && 4 * self.weight(shard) <= 3 * gap_bytes
+        let is_gap_large = gap_bytes > self.node_bytes * MOVE_PERCENT / 100;
+        // One node loses the weight and the other gains it, so the gap changes by twice the weight. A weight of 3/4 of
+        // the gap leaves half of the gap, in the other direction.
+        is_gap_large && 4 * self.weight(shard) <= 3 * gap_bytes
     }
 
-    /// Returns half of the smallest gap between two nodes for which a slice is split off.
+    /// Returns the size of the smallest slice. Moving a slice closes a gap of twice its size, so this is half of the
+    /// smallest gap for which a slice is split off.
     pub(super) fn min_slice_bytes(&self) -> u64 {
         (self.node_bytes * SLICE_PERCENT / 200).max(2 * self.resolution_bytes)
     }

@@ -1,10 +1,13 @@
 //! The watchers of one stream at one feed, and how far each of them has come.
 //!
+//! A *feed* is the node's subscription to the changelog of some shards. It keeps the latest revisions in a cache.
+//!
 //! A watcher is either *attached*, and receives its events from the feed's cache, or *behind*, and catches up from the
 //! changelog in steps. The events that those behind still need are the *backlog*.
 //!
-//! The group also schedules progress notifications: for idle watchers, and for *announced lists*, which say that a
-//! client waits until its watcher of a prefix reaches a revision.
+//! The group also schedules *progress notifications*, which tell a client that a watcher has all events up to a
+//! revision. Idle watchers get them periodically. An *announced list* causes them too: it says that a client has listed
+//! a prefix at some revision, and waits until its watcher of this prefix has reached that revision.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -34,7 +37,8 @@ pub struct WatcherGroup {
     attached_keys: RangeSet,
     /// The number of watchers that were removed since `attached_keys` was computed.
     removed: usize,
-    /// The watchers that need a progress notification, and the revision that it must reach.
+    /// The watchers that need a progress notification, each with its *target*: the revision that the notification must
+    /// reach. The target is 0 if any revision will do.
     notifications: BTreeMap<i64, i64>,
 }
 
@@ -79,6 +83,7 @@ impl WatcherGroup {
         if self.removed > self.by_id.len() {
             self.attached_keys = self.keys(self.by_id.keys(), MAX_STREAM_RANGES);
             self.removed = 0;
+            // With `i64::MAX`, this only replaces the stream's keys, and asks for no earlier revisions.
             self.feed
                 .cache()
                 .attach(self.stream, &self.attached_keys, i64::MAX);
@@ -120,7 +125,8 @@ impl WatcherGroup {
         self.notify_lists();
         let target = self.notifications.values().copied().chain(requested).max();
 
-        // Watchers that are behind wait until the feed is live.
+        // Ask to be woken when the feed advances. Notifications need this to reach their targets. Watchers that are
+        // behind need it too, because their steps only start once the feed is live.
         if target.is_some() || !self.behind.is_empty() {
             self.feed
                 .request_progress(self.stream, target.unwrap_or_default());
@@ -183,19 +189,26 @@ impl WatcherGroup {
     pub fn take_notifications(&mut self, position: i64) -> Vec<i64> {
         let mut due = Vec::new();
         self.notifications.retain(|id, target| {
+            // Drop the notification of a watcher that is behind, because it doesn't have all events up to `position`.
             if self.behind.contains(id) {
                 return false;
             }
             let Some(watcher) = self.by_id.get_mut(id) else {
                 return false;
             };
-            // A notification must not be older than a watcher's start: its client would resume the watch too early.
-            // Partial progress is reported too, because frequent lists keep raising the target.
-            if watcher.after < position || (watcher.after == position && *target <= position) {
+
+            // Progress is reported even if it falls short of the target. Frequent lists keep raising the target, so
+            // the watcher might otherwise never be notified. But a watcher that is ahead of `position` gets nothing:
+            // after a reconnect, its client would resume at `position`, and receive events that it doesn't want.
+            let has_advanced = watcher.after < position;
+            let is_target_reached = *target <= position;
+            if has_advanced || (watcher.after == position && is_target_reached) {
                 watcher.after = position;
                 due.push(*id);
             }
-            *target > position
+
+            // The notification stays scheduled until its target is reached.
+            !is_target_reached
         });
         due
     }
@@ -224,8 +237,11 @@ impl WatcherGroup {
         }
     }
 
-    /// Returns the attached watchers, or the watchers of a step, that have events in these consecutive revisions. Moves
-    /// each of them to just before its first event.
+    /// Returns the watchers that have events in these consecutive revisions, and advances each of them to just before its
+    /// first event.
+    ///
+    /// If the revisions come from a step of catching up, `of_step` has the watchers of this step, and only they are
+    /// considered. If it is `None`, the revisions come from the feed's cache, and are for the attached watchers.
     pub fn due(
         &mut self,
         revisions: &RevisionBatch,

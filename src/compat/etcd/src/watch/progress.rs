@@ -19,7 +19,9 @@ const HOLD_TIME: Duration = Duration::from_millis(500);
 pub struct RequestedProgress {
     /// The revision that the next answer must reach. Later requests don't raise it, or they could postpone it forever.
     pub oldest: i64,
+    /// The revision of the latest request. If the next answer doesn't reach it, another answer follows.
     pub newest: i64,
+    /// The time until which the events after `oldest` may be held back.
     pub hold_until: Instant,
 }
 
@@ -44,6 +46,8 @@ impl RequestedProgress {
         if watchers.groups.len() <= 1 || Instant::now() < self.hold_until {
             return self;
         }
+        // Since the hold has ended, a feed may have delivered events after the requested revision. The answer must not
+        // be older than these events, so the new attempt aims at the position of the feed that is furthest ahead.
         let mut revision = self.newest;
         for feed in watchers.feeds() {
             revision = revision.max(feed.cache().position);
@@ -52,6 +56,8 @@ impl RequestedProgress {
     }
 
     /// Whether the stream may answer with `position`, up to which its attached watchers have all events.
+    ///
+    /// The answer applies to every watcher. So none may still be catching up, and none may be past `position`.
     pub fn is_reached(&self, position: i64, watchers: &StreamWatchers) -> bool {
         position >= self.oldest
             && watchers.groups.values().all(|group| {

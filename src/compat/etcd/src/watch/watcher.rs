@@ -148,7 +148,8 @@ impl UnsentEvents {
             Err(error) => return Err(errors::with_details(errors::timed_out(), &error.message)),
         };
 
-        // The records now count as part of the events, and no longer as the result of a read.
+        // The read has charged the records to the call. From now on, they are part of the events. So grow the
+        // reservation of the events, and then release all that the call has reserved since `mark`.
         for (key, record) in keys.iter().zip(&records) {
             self.size_bytes += key.len();
             if let Some(record) = record {
@@ -172,7 +173,10 @@ impl UnsentEvents {
     }
 }
 
-/// Returns the records that one or more of the first `keys` had at the timestamp `at`, even if they had expired.
+/// Returns the records that the first of `keys` had at the timestamp `at`, even if they had expired.
+///
+/// The result covers at least one key, but not necessarily all: it ends when the values become large, and before an
+/// expired key. The caller then asks again for the remaining keys.
 async fn read_replaced(
     client: &Client,
     keys: &[Bytes],
@@ -184,7 +188,8 @@ async fn read_replaced(
         .await?;
     let mut records: Vec<_> = records.into_iter().take_while(Option::is_some).collect();
 
-    // A get doesn't return an expired key, but a scan can.
+    // Each key had a previous value, so a missing record means that the key had expired. A get doesn't return such a
+    // key, but a scan can. Only the first key is read in this way, so that each call makes progress.
     if records.is_empty()
         && let Some(expired) = keys.first()
     {

@@ -88,7 +88,12 @@ fn selected_elements(filter: &FilterExpr, list: &str) -> u64 {
 }
 
 impl QueryPlan {
-    /// Whether this is the first entry of its row that the key filter selects, in the direction of the scan.
+    /// Whether this is the first entry of its row that the key filter selects, in the direction of the scan. A query returns
+    /// the row only at that entry. `key` has the fields of the entry's key, and `stored` has those of its value, which
+    /// include the whole list.
+    ///
+    /// For example, a forward scan for `tags > "a"` finds a row with `["c", "a", "b"]` at "b" and at "c". The result is
+    /// true at "b". At "c" it is false, because the list shows that "b" is selected too, and comes earlier.
     pub(super) fn is_first_entry(&self, key: &[Datum], stored: &[Datum]) -> bool {
         let Some((list_column, field)) = self.definition.list_column() else {
             return true;
@@ -163,6 +168,8 @@ impl ScannedRows {
                 continue;
             }
             if shared_entries == MAX_SHARED_ENTRIES {
+                // The next page must begin with this row. A forward scan continues at an inclusive start, and a backward
+                // scan at an exclusive end.
                 let rest = if plan.direction == Direction::Forward {
                     key
                 } else {
@@ -175,6 +182,7 @@ impl ScannedRows {
             }
             shared_entries += 1;
             let row = layout::read_key(&plan.definition, &plan.header, &key)?;
+            // The user key follows the last field.
             let user_key = &key[row.ends[row.fields.len()]..];
             let shared_key = Some(layout::shared_key(&plan.definition, user_key));
             rows.push(ScannedRow {

@@ -1,7 +1,8 @@
 //! Index queries. Any replica of the index's first shard can serve them, and reads the other shards as needed.
 //!
 //! All pages of a query, and the index's checkpoint, are read at the same timestamp. So the checkpoint's
-//! watermark is valid for every returned row.
+//! watermark is valid for every returned row. The *watermark* is the timestamp up to which the index contains all changes
+//! of user rows. It differs from the *read timestamp*, at which the rows of the index itself are read.
 
 use std::time::Duration;
 
@@ -60,7 +61,8 @@ impl VersionReader<'_> {
         let plan = match plan(&definition, &query) {
             Ok(plan) => plan,
             Err(error) => {
-                // The query may be meant for a newer version. The client looks for it if this one was deleted.
+                // The query may use a field that only a newer version of the index has. So if this version was deleted,
+                // return the `TooOld` of this read instead of `error`. It makes the client look for the newer version.
                 self.stored_checkpoint(at).await?;
                 return Err(error);
             }
@@ -148,8 +150,11 @@ impl VersionReader<'_> {
         })
     }
 
-    /// Returns the timestamp at which to read an index version, and its checkpoint. While a transaction is written in
-    /// parts, this is a timestamp before the first part.
+    /// Returns the timestamp at which to read an index version, and its checkpoint.
+    ///
+    /// The index rows for a large user transaction are written in several parts, and a query must not see only some of
+    /// them. So while the state is `Partial`, this returns a timestamp before the first part, and the checkpoint from that
+    /// time. The latest watermark is valid there too, because it precedes the large transaction.
     async fn checkpoint(&self, at: ReadAt) -> Result<(Timestamp, IndexCheckpoint)> {
         let (at, latest) = self.built_checkpoint(at).await?;
         let IndexState::Partial { read_ts, .. } = latest.state else {

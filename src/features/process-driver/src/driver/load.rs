@@ -14,13 +14,24 @@ use crate::work_memory::WorkKind;
 use kvorum_types::{ReadAt, Result};
 
 impl<E: ProcessEngine> Driver<E> {
-    /// Returns a usable copy of a process, and whether it is known to be current.
+    /// Returns a copy of a process for a transition, and leaves it in `slot`, the process's place in the cache.
+    ///
+    /// The flag is true if this call has read the latest head. If it is false, the copy may be outdated without being
+    /// marked as such. A commit then fails with a conflict, but a transition without writes needs [`check`](Self::check).
+    ///
+    /// | Case | Source of the copy | Flag |
+    /// | --- | --- | --- |
+    /// | cached, and checked less than `MAX_CACHE_AGE` ago | memory | false |
+    /// | cached, but older or `Freshness::Checked`, and the head is unchanged | memory | true |
+    /// | not cached, `Freshness::New`, and a recent snapshot has no head | that snapshot | false |
+    /// | any other | the latest rows | true |
     pub(super) async fn prepare<'s>(
         &self,
         key: &Bytes,
         slot: &'s mut Option<CachedProcess<E::State>>,
         freshness: Freshness,
     ) -> Result<(&'s mut CachedProcess<E::State>, bool)> {
+        // If the check finds another head, it marks the copy as outdated, and the process is read again below.
         let mut is_current = false;
         if let Some(process) = slot.as_mut()
             && !process.is_outdated()
@@ -34,7 +45,8 @@ impl<E: ProcessEngine> Driver<E> {
             return Ok((slot.insert(process), is_current));
         }
 
-        // For a new process, a recent snapshot suffices, because the commit conflicts if the process exists by now.
+        // The caller expects that the process doesn't exist, so a recent snapshot suffices. If the process was created
+        // after this snapshot, the commit fails with a conflict.
         if freshness == Freshness::New && slot.is_none() {
             let recent_ts = self.store().recent().await?;
             let process = self.load(key, ReadAt::Snapshot(recent_ts)).await?;
@@ -104,6 +116,8 @@ impl<E: ProcessEngine> Driver<E> {
         let guards = E::guards(key, &process.state);
         let (as_of, rows) = self.store().read(&guards, ReadAt::Latest).await?;
 
+        // The guards are the keys that a transition depends on: the two possible keys of the head (open and closed),
+        // of which at most one exists, and the keys of the possible inputs.
         let mut head_ts = None;
         let mut inputs = Vec::new();
         for (guard, row) in guards.into_iter().zip(rows) {

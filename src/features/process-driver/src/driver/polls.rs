@@ -76,6 +76,7 @@ impl<E: ProcessEngine> Driver<E> {
                 PollResult::Ready(tasks) => {
                     let mut received = receive(self.dispatch_all(tasks, queue, worker));
                     received.receive_all().await;
+                    // If none of the tasks could be dispatched, the next attempt takes others.
                     if !received.tasks.is_empty() || limit.cancelled.is_cancelled() {
                         return Ok(std::mem::take(&mut received.tasks));
                     }
@@ -106,15 +107,23 @@ impl<E: ProcessEngine> Driver<E> {
         ))
     }
 
-    /// Reads nothing while a backup is being restored. No task can be taken then.
+    /// Reads the first stored tasks of a queue into memory, unless they are there already.
+    ///
+    /// The driver must be ready for this: it must know the time, and that no backup is being restored. If it isn't ready
+    /// within `START_TIMEOUT`, nothing is read.
     async fn read_next_tasks(&self, queue: &str) -> Result<()> {
-        if self.starting.is_cancelled() || timeout(START_TIMEOUT, self.ready()).await.is_ok() {
+        let mut is_ready = self.starting.is_cancelled();
+        if !is_ready {
+            is_ready = timeout(START_TIMEOUT, self.ready()).await.is_ok();
+        }
+        if is_ready {
             self.queues.read_next(queue).await?;
         }
         Ok(())
     }
 
-    /// Each transition has a task of its own, so that it completes even if the worker disconnects.
+    /// Dispatches tasks to a worker, and returns the channel on which they arrive. Each dispatch is a transition of the
+    /// task's process. It is spawned, so that it completes even if the worker disconnects and the poll is dropped.
     fn dispatch_all(
         self: &Arc<Self>,
         tasks: Vec<QueuedTask>,

@@ -37,7 +37,10 @@ impl<E: ProcessEngine> Driver<E> {
         }
     }
 
-    /// Sets the timer of a process, queues its tasks, and delivers its outbox. `changed_tasks` is `None` for all tasks.
+    /// Sets the timer of a process, queues its tasks, and delivers its outbox.
+    ///
+    /// `old_timer_ms` is the time in the timer's row before the transition. `changed_tasks` lists the numbers of the tasks
+    /// that the transition may have changed. If it is `None`, any task may have changed.
     pub(super) fn publish(
         self: &Arc<Self>,
         key: &Bytes,
@@ -63,7 +66,10 @@ impl<E: ProcessEngine> Driver<E> {
             }
         }
 
-        // The stored timer can be earlier than the real one. Once it has passed, only a timer in memory remains.
+        // The time in the timer's row can be earlier than the time at which the process is due: a timeout is rounded
+        // down, and a process with undelivered messages stores 0. While the row's time is in the future, the row wakes
+        // the process. After that, the row would fire again and again, so a timer in memory with the exact time takes
+        // its place.
         let stored_ms = index_entries.timer_ms;
         let has_passed = stored_ms.is_some_and(|stored_ms| stored_ms <= now_ms);
         if !was_published || old_timer_ms != stored_ms {
@@ -74,6 +80,7 @@ impl<E: ProcessEngine> Driver<E> {
         let due_ms = timer_in_memory.map(|timer| timer.due_ms);
         self.timers.set(key, due_ms);
 
+        // In tests, the clock jumps to the next timer, but only while no process has work to do.
         if self.clock.skips() {
             let mut busy = self.busy.lock();
             busy.remove(key);
@@ -82,7 +89,8 @@ impl<E: ProcessEngine> Driver<E> {
             }
         }
 
-        // This must follow the timer, which may have overwritten the timer of a delivery that has just ended.
+        // A delivery that ends sets the timer in memory, so that the remaining messages are sent. `timers.set` above may
+        // have overwritten this timer. So the outbox must be checked after that call, or these messages could be stuck.
         self.deliver_outbox(key, state);
     }
 

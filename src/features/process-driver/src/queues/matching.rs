@@ -47,7 +47,7 @@ impl<M> TaskOffer<M> {
         &self.poller.worker
     }
 
-    /// Returns the task if the worker has disconnected.
+    /// Sends a task to the worker. Gives the task back if the worker has disconnected.
     pub(crate) fn send(mut self, task: M) -> Option<M> {
         let unsent = self.poller.send.send(task).err();
         self.is_used = unsent.is_none();
@@ -69,7 +69,9 @@ impl<M> Drop for TaskOffer<M> {
 /// The result of an attempt to pair ready tasks with waiting workers.
 pub struct TaskMatches<M> {
     pub pairs: Vec<(QueuedTask, Poller<M>)>,
-    /// The queues whose next tasks must be read first. A queue counts as being read while its lock is shared.
+    /// The queues that must read stored tasks or reserve permits before they can continue, each with its name and a clone
+    /// of its `reading` lock. `is_being_read` is true while such a clone exists. So the caller keeps the clone until its
+    /// read has ended, and no second read is started meanwhile.
     unread: Vec<(String, Arc<AsyncMutex<()>>)>,
     /// The time after which a rate limit permits further tasks, or a read may have to be repeated.
     pub delay: Option<Duration>,
@@ -205,6 +207,8 @@ impl<M> TaskQueues<M> {
                 continue;
             }
 
+            // Pair tasks until the tasks in memory, the workers or the permits run out. The queue's size is subtracted
+            // from the total before, and its new size is added afterwards.
             inner.size_bytes -= queue.ready.size_bytes();
             let mut delay = queue.permits.delay();
             while delay.is_none()
@@ -226,6 +230,7 @@ impl<M> TaskQueues<M> {
                 if !queue.is_being_read() {
                     matches.unread.push((name.clone(), queue.reading.clone()));
                 }
+                // Look at this queue again later, in case the read has to be repeated.
                 delay = Some(Backoff::REQUEST.steady_delay());
             }
             if let Some(delay) = delay {
@@ -233,6 +238,7 @@ impl<M> TaskQueues<M> {
                     matches.delay = Some(delay);
                 }
             } else {
+                // A task can be taken right now, but no poller has taken it.
                 for watcher in queue.watchers.drain(..) {
                     // The worker may have disconnected.
                     let _ = watcher.send(());

@@ -126,10 +126,12 @@ fn find_abort_reason(
 
     let view = context.view();
     let meter = context.meter;
-    // Short ranges are checked now. The driver validates long ones before it submits the command again.
+    // Ranges are checked for changes in one of two ways. At first, the command has no `validation`, and the rows are
+    // scanned here, up to a budget. If the ranges are too long for that, the scan pauses and the command is interrupted.
+    // The replica then scans them outside of the command, and submits the command again with the result in `validation`.
     let step = match context.validation {
         Some(validation) => {
-            // Once the progress is complete, so is the expiry.
+            // Read the progress first: if it says that the scan is complete, the expiry covers all of its rows.
             let progress = validation.progress();
             *expires_at = Timestamp::earlier(*expires_at, validation.expires_at());
             progress
@@ -150,7 +152,8 @@ fn find_abort_reason(
     }
 }
 
-/// Returns whether a key is listed as read only in order to lock it for its condition.
+/// Returns whether a key has a condition, but is not written. Such a key is listed in `reads` just so that it gets a
+/// lock. It may have changed since the start timestamp, as long as the condition holds.
 fn has_only_a_condition(part: &TxnPart, key: &Bytes) -> bool {
     part.conditions.iter().any(|condition| condition.key == key)
         && part.writes.iter().all(|write| write.key() != key)
@@ -180,7 +183,9 @@ fn stage_writes(
     part: &TxnPart,
     mut expires_at: Option<Timestamp>,
 ) -> Result<ValidationResult> {
-    // An expiry counts from the start timestamp, so that all attempts of a prepare find the same one.
+    // The result depends on the rows that conditions and additions read, so it ends when the first of them expires.
+    // Only an expiry after the start timestamp counts. Unlike the command's timestamp, that timestamp is the same in all
+    // attempts of a prepare, so they all find the same expiry.
     let mut depend_on = |row: Option<&VersionRow>| {
         expires_at = Timestamp::earlier(expires_at, after_start(of_row(row), context.id.seen_ts));
     };

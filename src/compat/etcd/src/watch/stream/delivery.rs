@@ -29,7 +29,8 @@ impl WatchStream {
     /// Fills the outbox with the next events up to `through`, and with the progress notifications that are due.
     pub(super) fn take_from_feeds(&mut self, through: i64) {
         let requested = self.requested_progress.map(|progress| progress.newest);
-        // The revision up to which all groups have delivered their events, or 0 if one of them has more.
+        // The revision up to which all groups have delivered their events. If a group has more to deliver, this is
+        // unknown. It is then set to 0, which is below any requested revision, so no progress request is answered.
         let mut reached = i64::MAX;
         let mut notifications = Vec::new();
         for group in self.watchers.groups.values_mut() {
@@ -56,6 +57,7 @@ impl WatchStream {
         if let Some(progress) = self.requested_progress
             && progress.is_reached(reached, &self.watchers)
         {
+            // Without watchers, `reached` is still `i64::MAX`, and the newest request can be answered.
             let position = if self.watchers.groups.is_empty() {
                 progress.newest
             } else {
@@ -103,7 +105,8 @@ impl WatchStream {
             tokio::task::yield_now().await;
         }
 
-        // Get the memory for the response. A step of catching up may have reserved more than it needs.
+        // Get the memory for the response. If the revisions come from a step of catching up, the step's `EndOfStep` is
+        // the last entry of the outbox, and holds its reservation. First take the part that the revisions don't occupy.
         if let Some(PendingResponse::EndOfStep { reserved, .. }) = self.outbox.back_mut() {
             let reserved_bytes = reserved.memory.size_bytes();
             let spare_bytes = reserved_bytes.saturating_sub(reserved.caught_up.size_bytes);
@@ -124,7 +127,8 @@ impl WatchStream {
             return Ok(());
         };
 
-        // An event can't express the restore of a key. So the client is told to list its keys again.
+        // A key that is restored from a backup keeps its old `mod_revision`, but clients take that field for the revision
+        // of the event. So the watcher is cancelled as compacted instead, which makes its client list the keys again.
         let restore = batch
             .iter()
             .rfind(|revision| revision.has_restored(&watcher.range));
@@ -143,7 +147,8 @@ impl WatchStream {
             .and_then(|event| event.kv.as_ref())
             .map(|kv| kv.mod_revision);
 
-        // These are added at the front, so they are sent in the reverse order.
+        // Up to three entries are added at the front of the outbox, so the last one is added first. They are sent in this
+        // order: the selected events, a revision whose events were too many for the cache, and the remaining revisions.
         if count < due.len() {
             self.outbox.push_front(PendingResponse::Events {
                 id,

@@ -67,8 +67,11 @@ impl WatchStream {
             return Ok(());
         };
 
-        // Ignore the watchers that no longer need the step. Only an outage keeps `failing_since` set.
+        // Ignore the watchers that no longer need the step.
         step.watchers.retain(|id| group.behind.contains(id));
+
+        // `failing_since` measures how long the shards have been unavailable. It is cleared here, and only the last arm
+        // below, for unavailable shards, sets it again. So any other result ends the measurement.
         let failing_since = self.failing_since.take().unwrap_or_else(Instant::now);
         match result {
             Ok(reserved) => {
@@ -83,6 +86,8 @@ impl WatchStream {
             }
             // The changelog has been truncated. The watchers that needed that part are checked one by one.
             Err(error) if error.kind == ErrorKind::TooOld => {
+                // The changelog has only the changes after `oldest`. If the error doesn't say where that is, at least
+                // the first revision of the step is missing.
                 let reported = error.oldest.map_or(0, |oldest| oldest.0.cast_signed());
                 let oldest = reported.max(step.after + 1);
                 for id in step.watchers {
@@ -125,8 +130,10 @@ impl WatchStream {
         }
     }
 
-    /// Handles a watcher that begins before `oldest`, where the changelog starts. Lets it continue if its key is
-    /// unchanged, and otherwise cancels it as compacted.
+    /// Handles a watcher that needs revisions up to `oldest`, which have been truncated from the changelog.
+    ///
+    /// If the stored row shows that the watched key has not changed in the lost revisions, the watcher has missed
+    /// nothing, and continues after them. Otherwise, it is cancelled as compacted.
     pub(super) async fn skip_truncated(&mut self, id: i64, oldest: i64) -> Result<(), Status> {
         let Some(watcher) = self.watchers.get(id) else {
             return Ok(());

@@ -3,6 +3,13 @@
 //!
 //! An *action* is one start of the workflow. Its *nominal* time comes from the specification, and its *due* time adds
 //! the jitter. A *manual* action comes from a trigger or a backfill.
+//!
+//! ```text
+//! times ── enqueue ──> waiting ── overlap policy ──> starting ── the driver starts the workflow ──> running
+//! ```
+//!
+//! A specification may have no time for years, so the search for its next time has a limit of work. A search that
+//! reaches this limit is *interrupted*. It reports how far it has come, and a later call continues from there.
 
 use std::mem::take;
 
@@ -37,7 +44,7 @@ impl ScheduleRecord {
     }
 
     /// Returns when [`advance`](Self::advance) has work again, unless a request arrives or the running
-    /// workflow closes first.
+    /// workflow closes first. `Some(0)` means at once.
     pub fn wake_ms(&self) -> Option<u64> {
         let can_start = |action| self.running.is_none() || self.overlap_policy(action) == AllowAll;
         let can_backfill =
@@ -66,7 +73,8 @@ impl ScheduleRecord {
         Some(last_event_ms + FINISHED_RETENTION_MS)
     }
 
-    /// Returns the time at which the driver must next process the schedule.
+    /// Returns the time at which the driver must next process the schedule. Besides [`wake_ms`](Self::wake_ms), which
+    /// covers only `advance`, this includes pending effects, the next poll of the running workflow, and the expiry.
     pub fn due_ms(&self, now_ms: u64) -> Option<u64> {
         let effect_ms = if self.next_effect().is_some() {
             Some(now_ms)
@@ -150,6 +158,7 @@ impl ScheduleRecord {
                 self.enqueue(WaitingAction {
                     nominal_ms: time.nominal_ms,
                     due_ms: time.due_ms,
+                    // Unspecified, so the schedule's current policy applies.
                     overlap_policy: 0,
                     is_manual: false,
                 });
@@ -214,7 +223,7 @@ impl ScheduleRecord {
                 AllowAll if self.starting.len() < MAX_PLANNED_STARTS => self.plan(action, false),
                 AllowAll => self.waiting.push(action),
                 _ if is_idle && successor.is_none() => successor = Some(action),
-                // The earlier action would be stopped immediately, so it is not started.
+                // This action would stop the workflow of the previous `successor` at once, so it replaces that action.
                 CancelOther | TerminateOther if is_idle => successor = Some(action),
                 BufferOne if is_one_waiting => self.counters.skipped += 1,
                 BufferOne | BufferAll | CancelOther | TerminateOther => {
@@ -225,6 +234,7 @@ impl ScheduleRecord {
             }
         }
 
+        // The starts that `AllowAll` has planned above may have used up the limited number of actions.
         match successor {
             Some(action) if action.is_manual || self.is_active() => self.plan(action, true),
             Some(_) => self.counters.dropped += 1,

@@ -1,4 +1,8 @@
 //! Checks and applies the requests that create and change a schedule. A rejected request changes nothing.
+//!
+//! The *specification* of a schedule yields times, and each time causes an *action*: one start of the workflow. A
+//! schedule is *active* unless it is paused, or has used up a limited number of actions. An action is *overdue* if its
+//! time has passed but has not been handled yet, for example after an outage.
 
 use prost::Message;
 
@@ -121,7 +125,8 @@ impl ScheduleRecord {
         Ok(())
     }
 
-    /// Fails if more actions are overdue than one step can enqueue. New times would drop the others.
+    /// Fails if more actions are overdue than one call of `enqueue_due_times` takes. An update that changes the times
+    /// makes one such call, and then skips all past times. So it would lose the remaining actions.
     fn check_overdue_actions_fit(&self, now_ms: u64) -> ApiResult<()> {
         if !self.is_active() {
             return Ok(());
@@ -178,23 +183,28 @@ impl ScheduleRecord {
         }
 
         // A patch asks for a pause or an unpause by setting the notes for it.
-        for (paused, notes) in [(true, patch.pause), (false, patch.unpause)] {
-            if notes.is_empty() {
-                continue;
-            }
-            // Actions missed while the schedule was paused are skipped.
-            if !self.is_active() {
-                self.skip_past_times(now_ms);
-            } else if paused {
-                // After an outage, actions can be overdue.
-                self.enqueue_due_times(now_ms);
-            }
-            self.definition.state.paused = paused;
-            self.definition.state.notes = notes;
-            self.revision += 1;
+        if !patch.pause.is_empty() {
+            self.set_paused(true, patch.pause, now_ms);
+        }
+        if !patch.unpause.is_empty() {
+            self.set_paused(false, patch.unpause, now_ms);
         }
         self.remember(request_id);
         Ok(())
+    }
+
+    fn set_paused(&mut self, paused: bool, notes: String, now_ms: u64) {
+        if !self.is_active() {
+            // The times that have passed while the schedule was paused, or had no actions left, must cause no actions.
+            self.skip_past_times(now_ms);
+        } else if paused {
+            // After an outage, times from before the pause can still be unhandled. Enqueue their actions now, because
+            // the unpause would skip them.
+            self.enqueue_due_times(now_ms);
+        }
+        self.definition.state.paused = paused;
+        self.definition.state.notes = notes;
+        self.revision += 1;
     }
 
     fn is_repeated(&self, request_id: &str) -> ApiResult<bool> {

@@ -1,4 +1,17 @@
 //! Gives the tasks of a queue to the workers that poll it.
+//!
+//! A task is stored with its workflow, so each shard has only a part of a queue. The *frontend* is the node that has
+//! received a worker's poll (see `service/matching.rs`). It makes two kinds of calls to the engines of the shards:
+//!
+//! - A *poll* takes one task. If the workflows have only one shard, it also waits for the task there.
+//! - A *peek* waits until the shard has a task, but doesn't take it. With several shards, the frontend peeks at all of
+//!   them, and then polls one that has tasks. Waiting polls at all shards could take several tasks for one worker.
+//!
+//! The process driver owns the queues. It pairs a poll with a task, and calls back into the engine to start the task:
+//!
+//! ```text
+//! poll ──> the driver takes a task from the queue ──> dispatch_queued commits its start ──> poll returns the task
+//! ```
 
 use tokio::time::Instant;
 
@@ -53,6 +66,7 @@ impl WorkflowEngine {
         Ok(())
     }
 
+    /// Takes at most one task for a worker. The reply also tells the frontend how many tasks are left in memory.
     pub(super) async fn poll(
         &self,
         poll: &TaskPoll,
@@ -61,8 +75,11 @@ impl WorkflowEngine {
         let key = self.record_poll(poll).await?;
         let worker = poll.identities.first().map_or("", String::as_str);
 
-        // A poll waits here only if there are no other shards. The sender learns of them from the reply.
-        if self.partitions.len() < SAGA_PARTITIONS {
+        // The frontend asks a poll to wait only if it believes that there is a single shard. After a split, this is
+        // no longer true, and a wait here would miss the tasks of the other shards. So reply at once. The frontend
+        // learns of the split from the reply, and changes to peeks.
+        let has_all_partitions = self.partitions.len() >= SAGA_PARTITIONS;
+        if !has_all_partitions {
             limit.until = Instant::now();
         }
 
@@ -72,7 +89,8 @@ impl WorkflowEngine {
         self.polls.lock().remove(&poll.id);
         let mut task = tasks?.pop();
 
-        // A task that arrives for a cancelled poll goes back to its queue.
+        // The token is cancelled when the worker has gone, and also when the driver stops. Only in the first case does
+        // a task go back to its queue. In the second, the worker still waits for it.
         let is_cancelled = limit.cancelled.is_cancelled() && !self.driver.stopping.is_cancelled();
         if is_cancelled && let Some(unwanted) = task.take() {
             self.driver.return_task(unwanted);
@@ -83,13 +101,15 @@ impl WorkflowEngine {
         })
     }
 
-    /// Starts a task that was taken from its queue, and sends it to a worker. Does nothing if it is no longer ready.
+    /// Starts a task that the driver has taken from its queue, and sends it to the poll that `offer` stands for. Does
+    /// nothing if the task is no longer ready.
     pub(super) async fn dispatch_queued(
         &self,
         name: &ObjectName,
         task: WorkflowTaskId,
         offer: TaskOffer<DispatchedTask>,
     ) -> ApiResult<()> {
+        // A query doesn't change its workflow, so there is no start to commit.
         if let WorkflowTaskId::Query(query) = task {
             let query_task = self
                 .query_task(name, query, is_sticky(offer.queue()))
@@ -106,11 +126,13 @@ impl WorkflowEngine {
                 Ok(start(transition, task, &offer))
             })
             .await?;
-        if let Some((ready, task)) = started {
-            self.driver
-                .queues
-                .record_event(&ready, QueueEvent::Dispatched, self.clock.now_ms());
-            self.send_task(&run, task, offer).await;
+        if let Some((queue_entry, worker_task)) = started {
+            self.driver.queues.record_event(
+                &queue_entry,
+                QueueEvent::Dispatched,
+                self.clock.now_ms(),
+            );
+            self.send_task(&run, worker_task, offer).await;
         }
         Ok(())
     }

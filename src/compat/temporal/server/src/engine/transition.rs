@@ -6,8 +6,10 @@
 //! publish   notifies the waiting calls; then the started tasks are sent
 //! ```
 //!
-//! A *pin* ties a run to one version of its workers. If that version could be considered drained without this run, its
-//! deployment must record the pin first. The transition is then undone, and repeated afterwards.
+//! A *pin* ties a run to one version of its workers. A version is *drained*, and its workers may be stopped, once a
+//! periodic count finds no open run that is pinned to it. A count can miss a run that is just being committed. So if
+//! the version is unused, or its next count is due soon, the pin is *recorded* in the version's deployment first, which
+//! postpones the count. The transition is undone for this, and repeated afterwards.
 
 use std::sync::Arc;
 
@@ -84,7 +86,8 @@ pub fn ready_task(workflow: &Workflow, task: WorkflowTaskId) -> Option<ReadyTask
     })
 }
 
-/// Gives a task to a worker. Also returns where it was waiting, or `None` if it isn't ready.
+/// Marks a task as started by the worker of `offer`. Returns the entry that the task had in its queue, and the message
+/// for the worker. Returns `None` if the task is not ready in the queue that this worker polls.
 pub fn start(
     transition: &mut WorkflowTransition<'_>,
     task: WorkflowTaskId,
@@ -178,7 +181,7 @@ impl WorkflowEngine {
                 recorded = Some(version);
             };
 
-            // Only now may callers and workers see its effects.
+            // The transition is committed, so callers and workers may now see its effects.
             self.recheck_routes(&process.state.workflow);
             let run = match effects.change {
                 Some(change) => self.publish(&mut process, change),
@@ -212,6 +215,7 @@ impl WorkflowEngine {
         let mut effects = TransitionEffects::default();
 
         // After an error, or if a pin must be recorded first, the transition is dropped, which undoes it.
+        // The empty list tells the driver that no task has changed. `None` would stand for all tasks.
         let unchanged = || ProcessChange {
             tasks: Some(Vec::new()),
             ..ProcessChange::default()

@@ -50,9 +50,15 @@ pub fn status_group(status: i32) -> u8 {
     FIRST_STATUS + status.clamp(0, 0x3f) as u8
 }
 
-/// Closed runs are sorted by close time. Within an age group, the start time is never far from it.
-pub fn age_group((first_ms, second_ms): (i64, i64)) -> u8 {
-    let age_ms = first_ms.unsigned_abs().max(second_ms.unsigned_abs());
+/// Returns the age group of a run, from the distances between its listed time and its start and execution times.
+///
+/// Closed runs are listed by their close time, but queries also filter by the start time. All runs of an age group have
+/// started at most [`max_age_ms`] from their listed time. So for each group, a range of start times becomes a slightly
+/// wider range of the list. The groups end at about 1 s, 4 s, 16 s and so on.
+pub fn age_group((since_start_ms, since_execution_ms): (i64, i64)) -> u8 {
+    let age_ms = since_start_ms
+        .unsigned_abs()
+        .max(since_execution_ms.unsigned_abs());
     let bits = u64::BITS - age_ms.leading_zeros();
     FIRST_AGE + bits.saturating_sub(FIRST_AGE_BITS).div_ceil(2) as u8
 }
@@ -70,7 +76,10 @@ pub fn is_indexed(name: &str) -> bool {
         || SYSTEM_ATTRIBUTES.iter().all(|system| system.0 != name)
 }
 
-/// Most runs are their own root, and most parents are roots. So these attributes share their terms, which saves rows.
+/// Returns the bytes with which all terms of an attribute begin.
+///
+/// The ids of a run, of its parent and of its root have the same prefix. Most runs are their own root, and most parents
+/// are roots. So these ids are often equal, and then need only one term instead of several.
 pub fn attribute_prefix(name: &str, value_type: IndexedValueType) -> Vec<u8> {
     let shared = match name {
         "RootWorkflowId" | "ParentWorkflowId" => "WorkflowId",

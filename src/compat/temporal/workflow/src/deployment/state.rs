@@ -308,7 +308,9 @@ impl Deployments {
         missing
     }
 
-    /// Whether a run must be recorded for a version before it is pinned to this version.
+    /// Whether a run must be announced to the deployment before it is pinned to this version. This is the case if the
+    /// version is not in use, or if its next count is so close that it could miss the run. The announcement makes an
+    /// unused version draining, and postpones the count.
     pub fn may_miss_pin(&self, version: &WorkerVersion, now_ms: u64) -> bool {
         self.version(version)
             .is_some_and(|state| state.may_miss_pin(now_ms))
@@ -316,7 +318,10 @@ impl Deployments {
 
     /// Records that all shards follow a revision.
     pub fn confirm_propagation(&mut self, revision: u64, now_ms: u64) {
-        // Until now, a shard may have treated a replaced version as current, and pinned runs without recording them.
+        // A run is pinned to a current version without an announcement. Until now, a shard may have treated a replaced
+        // version as current, and the commits of such runs may still be in flight. So if the first count since the
+        // version has lost its role is due soon, restart its interval. Before that count, `checked_ms` still equals
+        // `deactivated_ms`.
         let changed = self
             .by_name
             .values_mut()

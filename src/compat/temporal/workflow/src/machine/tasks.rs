@@ -42,7 +42,10 @@ impl WorkflowTransition<'_> {
         }
     }
 
-    /// Schedules a workflow task, unless there is one already. This ends the start delay, unless the task is dropped.
+    /// Schedules a workflow task, unless there is one already. `kind` is `Recorded` or `Speculative`. After a failed task,
+    /// it is ignored, and the new task is transient.
+    ///
+    /// This ends the start delay. The delay only returns if the task is speculative, and is dropped without an effect.
     pub(super) fn schedule_task_of_kind(&mut self, kind: WorkflowTaskKind) {
         let now_ms = self.now_ms;
         // A standalone activity or Nexus operation has no workflow tasks.
@@ -52,7 +55,8 @@ impl WorkflowTransition<'_> {
             return;
         }
 
-        // The task begins without an event. A retry gets none, so that repeated failures don't fill the history.
+        // Each task is first created without an event. `record_task` below then writes the event, and changes the kind to
+        // `Recorded`. A retry gets no event, so that repeated failures don't fill the history.
         run.is_delayed = false;
         let is_retry = run.failed_tasks > 0;
         run.task = Some(PendingWorkflowTask {
@@ -111,7 +115,8 @@ impl WorkflowTransition<'_> {
             event_id,
             at_ms: self.now_ms,
             identity: identity.to_owned(),
-            // One transition can complete a task and start the next, but never starts two.
+            // The worker's token contains this number, to identify the start. The number of the transition is unique
+            // enough: one transition can complete a task and start the next, but never starts two.
             number: self.run().transitions,
             history_bytes: self.run().history_bytes,
             update_ids: messages
@@ -215,7 +220,8 @@ impl WorkflowTransition<'_> {
         };
         if failed.identity != SERVER_IDENTITY {
             self.report_problem("WorkflowTaskFailed", failed.cause());
-            // With this cause, new events have only arrived while the workflow was about to close.
+            // `UnhandledCommand` only means that new events arrived while the workflow was about to close. Nothing is
+            // wrong with the workflow, so the metrics don't count it as a failure.
             if failed.cause() != WorkflowTaskFailedCause::UnhandledCommand {
                 self.observe(WorkflowTaskId::Workflow, MetricEvent::TaskFailed);
             }
@@ -304,7 +310,8 @@ impl WorkflowTransition<'_> {
             self.record(event(task.scheduled_id, started_id));
         }
 
-        // The next task only repeats this one if no new events have arrived.
+        // While `failed_tasks` is above 0, the next task is a transient retry. This requires that a worker has seen this
+        // task, and that no new events have arrived since.
         let is_repeated = task.started.is_some() && !self.workflow.has_buffered_events();
         let run = self.run_mut();
 

@@ -1,5 +1,8 @@
 //! The handler's side of Nexus operations: attaches callbacks, and sends an outcome to them.
 //!
+//! The *handler* of an operation starts a workflow or an update, and attaches a *callback* to it: the address to which
+//! the outcome must be sent. A *chain* consists of a run and those that continue it, such as its retries.
+//!
 //! A callback belongs to a run or to one of its updates. An empty `update_id` stands for the run.
 //!
 //! ```text
@@ -171,7 +174,8 @@ impl WorkflowTransition<'_> {
         }
     }
 
-    /// Fails the waiting callbacks of the updates for which `is_lost` is true.
+    /// Fails the waiting callbacks of the updates that will never complete. `is_lost` decides this from the progress of an
+    /// update, which is `None` if the run doesn't know the update.
     fn abandon_update_callbacks(&mut self, is_lost: fn(Option<&UpdateProgress>) -> bool) {
         for AttachedCallback { update_id, .. } in self.waiting_callbacks() {
             let belongs_to_run = update_id.is_empty();
@@ -180,7 +184,8 @@ impl WorkflowTransition<'_> {
             }
 
             match self.workflow.update(&update_id) {
-                // A reset has copied the update. The run that completed it has sent the callback.
+                // Completing an update sends its callbacks. So this one can only be waiting because a reset has copied
+                // the completed update from an earlier run. That run has sent the outcome, so drop the callback.
                 Some(UpdateProgress::Completed(_)) => self
                     .workflow
                     .callbacks
@@ -195,8 +200,11 @@ impl WorkflowTransition<'_> {
         }
     }
 
-    /// Sends the callbacks of an update that is about to end. Until it is accepted, the handler still waits for the
-    /// response, and learns the outcome from there.
+    /// Sends or drops the callbacks of an update that is about to end.
+    ///
+    /// If no worker has accepted the update yet, the handler's call that has requested it is still waiting. The response
+    /// to this call contains the outcome, so the callbacks are dropped. This doesn't apply to an update that a reset has
+    /// admitted again, which has no `request`.
     pub(crate) fn end_update_callbacks(
         &mut self,
         id: &str,
@@ -235,7 +243,8 @@ impl WorkflowTransition<'_> {
             return;
         };
 
-        // The position is part of the message's key in the outbox. Those of all other messages are positive.
+        // The message needs a position in the outbox that no other message of the run has. Other messages use positive
+        // event ids. A callback is sent only once, so the negated number of the first receiver is unique.
         let position = -first.number.cast_signed();
         for receiver in &receivers {
             if let Some(callback) = self.workflow.callbacks.get_mut(&receiver.number) {

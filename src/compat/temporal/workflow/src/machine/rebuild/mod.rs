@@ -13,7 +13,10 @@ use crate::api::history::{HistoryEvent, history_event::Attributes as Event};
 use crate::time::unix_ms;
 
 impl WorkflowTransition<'_> {
-    /// Appends a copy of an event. For new events, the workflow task causes the event. Here, the event determines the task.
+    /// Appends a copy of a recorded event, and updates the run's pending workflow task to match it.
+    ///
+    /// Normally, a transition first changes the workflow task, and then writes an event about the change. In a rebuild,
+    /// only the events exist, so the state of the task must be derived from them.
     fn replay(&mut self, event: HistoryEvent) {
         let run = self.run_mut();
         let event_id = event.event_id;
@@ -54,9 +57,13 @@ impl WorkflowTransition<'_> {
         self.append(event);
     }
 
-    /// Asks each started child to repeat its result if it has closed at `since_ms` or later. The first message may have
-    /// gone to a closed run, or to the parent's original on another server.
+    /// Asks each started child to repeat its result if it has closed at `since_ms` or later.
+    ///
+    /// A child sends its result to its parent when it closes, and the rebuilt run may have missed this message. Before a
+    /// reset, it may have gone to the run that was reset, after that run had closed. Before an import, it may have gone
+    /// to the original of this run on the other server.
     fn ask_children(&mut self, since_ms: u64) {
+        // The key of a child is the id of the event that has initiated it. Its run id is empty until it has started.
         let children = self.workflow.children.iter();
         let started: Vec<_> = children
             .filter(|(_, child)| !child.run_id.is_empty())

@@ -2,6 +2,9 @@
 //!
 //! A task's *route* is the version to whose queue it was sent. A *pinned* run stays on one version, and other runs
 //! follow the routing of their deployment. An *eager* task goes directly to a worker, in the response to its call.
+//! The *routing* of a queue names its *current* version, and a *ramping* version that gets a percentage of the workflows.
+//! A run's *target* is the version that its pin or this routing selects now, so it can differ from its last route.
+//!
 //! The version `None` stands for workers without versioning.
 
 use std::collections::BTreeMap;
@@ -81,6 +84,7 @@ impl Workflow {
     }
 
     /// Chooses the route of an activity on `queue`. It follows a pinned run if the run's version polls that queue.
+    /// `None` sends the activity to workers without versioning.
     fn activity_route(&self, queue: &str) -> Option<TaskRoute> {
         let all = &self.settings.deployments;
         let run = self.run();
@@ -98,9 +102,10 @@ impl Workflow {
 
         // If the run will move to the activity's version, it must move first. Otherwise, older code of the workflow could
         // receive the result of a newer activity.
-        let must_move = run.previous_started_id > 0
-            && target != run.versions.completed_route
-            && target == self.target_version();
+        let has_completed_task = run.previous_started_id > 0;
+        let last_ran_on_other_version = target != run.versions.completed_route;
+        let must_move =
+            has_completed_task && last_ran_on_other_version && target == self.target_version();
         if must_move {
             Some(TaskRoute::Held)
         } else {
@@ -127,8 +132,11 @@ impl Workflow {
         self.activity_route(&activity.queue) == worker_route
     }
 
-    /// Whether that worker may also run the next workflow task. `is_continuation` is true if it needs the task for its
-    /// local activities. An upgrade waits for those.
+    /// Whether the worker that has just completed a workflow task may also run the next one. It may if its version is
+    /// still the run's target.
+    ///
+    /// `is_continuation` is true if the worker has requested the next task to continue its local activities. These exist
+    /// only in that worker, so a run that isn't pinned stays there even if its target has changed.
     pub(crate) fn may_keep_worker(&self, is_continuation: bool) -> bool {
         let versions = &self.run().versions;
         (is_continuation && versions.pinned().is_none()) || self.target_version() == versions.route
