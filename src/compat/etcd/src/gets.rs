@@ -23,12 +23,20 @@ const CONCURRENT_BATCHES: usize = 2;
 /// After this time, the callers read their keys separately. So an unavailable shard only briefly delays the others.
 const TIMEOUT: Duration = Duration::from_millis(100);
 
+/// A key, and the channel for its record and for the timestamp of the read.
 type QueuedGet = (Bytes, oneshot::Sender<(Option<Record>, Timestamp)>);
 
 pub struct GetBatcher {
     node: Arc<dyn GatewayNode>,
-    /// The reads for the next batches, or `None` if no task is sending batches.
-    queue: Mutex<Option<Vec<QueuedGet>>>,
+    queue: Mutex<GetQueue>,
+}
+
+#[derive(Default)]
+struct GetQueue {
+    /// The reads for the next batches.
+    gets: Vec<QueuedGet>,
+    /// Whether a task is executing [`GetBatcher::run`]. It will then also send the reads in `gets`.
+    is_running: bool,
 }
 
 impl GetBatcher {
@@ -46,10 +54,11 @@ impl GetBatcher {
         {
             // The first read of an idle batcher starts the task that sends the batches.
             let mut queue = self.queue.lock();
-            if queue.is_none() {
+            if !queue.is_running {
                 tokio::spawn(self.clone().run());
+                queue.is_running = true;
             }
-            queue.get_or_insert_default().push((key, sender));
+            queue.gets.push((key, sender));
         }
         result.await.ok()
     }
@@ -57,12 +66,11 @@ impl GetBatcher {
     /// Removes the queued reads. If there are none, records that no task is sending batches, and returns `None`.
     fn take_queued(&self) -> Option<Vec<QueuedGet>> {
         let mut queue = self.queue.lock();
-        let gets = queue.take()?;
-        if gets.is_empty() {
+        if queue.gets.is_empty() {
+            queue.is_running = false;
             return None;
         }
-        *queue = Some(Vec::new());
-        Some(gets)
+        Some(std::mem::take(&mut queue.gets))
     }
 
     /// Sends batches until no reads are queued.

@@ -53,7 +53,7 @@ impl LeaseFeature {
         self.node.rows.containing(keyspace::LESSOR_EPOCH)
     }
 
-    /// Returns the current term, if this node has already taken over.
+    /// Returns the current term, if this node has already taken over. Discards a term whose leadership has ended.
     pub(super) fn current_term(&self) -> Option<Arc<LessorTerm>> {
         let leadership = self
             .system()
@@ -172,11 +172,12 @@ struct LessorCall<'a> {
     term: Arc<LessorTerm>,
     rows: &'a LeaseRows<'a>,
     id: u64,
-    /// Empty if the caller may use all leases.
+    /// The name of the caller. Empty if the caller may use all leases, as an administrator may.
     user: &'a str,
 }
 
 impl LessorCall<'_> {
+    /// Creates the lease, and starts its timer. The reply has no lease if another one already has the id.
     async fn grant(&self, ttl_ms: u64, request_id: Option<RequestId>) -> Result<v1::LeaseReply> {
         let request_id = match request_id {
             Some(request_id) => request_id,
@@ -199,6 +200,7 @@ impl LessorCall<'_> {
             )));
         }
 
+        // Without TLS, the client is unknown. So the lease gets an owner that lets every user use it.
         let is_anonymous = self.user.is_empty() && !self.lessor.node.security.uses_tls();
         let owner = if is_anonymous {
             lease::SHARED_OWNER
@@ -265,14 +267,18 @@ impl LessorCall<'_> {
         }
     }
 
+    /// Whether the lease was granted to the caller, or the caller may use all leases. A list shows only these leases.
     fn owns(&self, record: &LeaseRecord) -> bool {
         self.user.is_empty() || record.owner == self.user
     }
 
+    /// Whether the caller may read, renew and revoke the lease. Unlike [`owns`](Self::owns), this includes the shared
+    /// leases, whose clients are unknown because they were granted without TLS or were imported.
     fn may_use(&self, record: &LeaseRecord) -> bool {
         self.owns(record) || record.owner.starts_with(lease::SHARED_OWNER)
     }
 
+    /// Restarts the timer of the lease. The reply has no lease if it doesn't exist, or has expired.
     async fn keep_alive(&self) -> Result<v1::LeaseReply> {
         loop {
             let LeaseSnapshot { at, record, .. } = self.read().await?;
@@ -289,7 +295,8 @@ impl LessorCall<'_> {
                     return Ok(reply(Some(describe(self.id, &record, record.ttl_ms)), at));
                 }
                 LeaseRenewal::Expired => return Ok(reply(None, at)),
-                // The lease may have expired since its record was read, so read it again.
+                // The lease had no timer. Either this lessor has not seen it yet, or it has expired and was deleted after
+                // the read above. Read the record again to find out. If it still exists, the timer is now running.
                 LeaseRenewal::Started => {}
             }
         }
@@ -393,7 +400,7 @@ impl LessorCall<'_> {
         Ok(v1::LeaseReply { leases, ts: at.0 })
     }
 
-    /// Describes a lease, unless it has expired.
+    /// Describes a lease, unless it has expired. Starts its timer if this lessor doesn't have one for it yet.
     fn describe_running(&self, id: u64, record: &LeaseRecord) -> Option<v1::Lease> {
         let remaining_ms = self
             .term

@@ -22,20 +22,24 @@ use bytes::{Buf, Bytes};
 use kvorum_types::codec::keyspace::SAGA;
 use kvorum_types::{KeyRange, TxnWrite};
 
-/// The stored time of a timeout is rounded down to a multiple of this, so that most steps don't move the row.
+/// The stored time of a timeout is rounded down to a multiple of this. Each step of a process sets a new timeout, and
+/// the time is part of the row's key. With rounding, steps in quick succession have the same key, and need no write.
 const TIMEOUT_PRECISION_MS: u64 = 8_192;
 /// Added to the length of a queue's name in the rows of tasks with a fairness key.
 const KEYED_FLAG: u16 = 1 << 15;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ProcessTimer {
+    /// When the process must run.
     pub due_ms: u64,
-    /// The time in the row. From then on, the timer is kept in memory.
+    /// The time in the row, which can be earlier than `due_ms`. The process is loaded at this time, and a timer in memory
+    /// covers the rest of the wait.
     pub(crate) stored_ms: u64,
 }
 
 impl ProcessTimer {
-    /// For a process with undelivered messages, which a new leader must load at once.
+    /// For a process with undelivered messages. Its row has the time 0, so a new leader loads the process at once.
+    /// `due_ms` is `None` if nothing else is due.
     pub fn urgent(due_ms: Option<u64>) -> Self {
         Self {
             due_ms: due_ms.unwrap_or(u64::MAX),
@@ -43,7 +47,8 @@ impl ProcessTimer {
         }
     }
 
-    /// `is_timeout` is true while a worker runs a task, whose result is going to replace the timer.
+    /// Returns a timer for `due_ms`. `is_timeout` is true if it limits a task that a worker is running. Such a timer
+    /// rarely fires, because the task's result usually replaces it. So its stored time is rounded down.
     pub fn at(due_ms: u64, is_timeout: bool) -> Self {
         let early_ms = if is_timeout {
             due_ms % TIMEOUT_PRECISION_MS
@@ -188,6 +193,7 @@ pub fn parse_timer(position: &[u8]) -> (u64, &[u8]) {
         .map_or((0, &[]), |(at_ms, name)| (u64::from_be_bytes(*at_ms), name))
 }
 
+/// Returns the partition in the key of a head. In this file, `process` is always such a key.
 pub fn partition(process: &[u8]) -> u8 {
     process[1]
 }
@@ -197,7 +203,8 @@ fn name(process: &[u8]) -> &[u8] {
     &process[3..]
 }
 
-/// `list` is the kind of the row, for tasks followed by the queue.
+/// Returns the key of a row. `list` is the part between the partition and the position: the kind of the row, and for a
+/// task also `LENGTH QUEUE`.
 pub fn row_key(partition: u8, list: &[u8], position: &[u8]) -> Bytes {
     [&[SAGA, partition], list, position].concat().into()
 }

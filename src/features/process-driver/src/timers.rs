@@ -1,7 +1,11 @@
 //! Timers: when each process is next due.
 //!
-//! *Stored* timers are rows, of which the next ones are in memory. *Transient* timers exist only in memory. They repeat
-//! failed work, and wake the processes whose stored time has passed, for example because of heartbeats.
+//! *Stored* timers are rows. The earliest of them are kept in memory, in a [`PrefetchWindow`]. *Transient* timers exist
+//! only in memory, and have two uses:
+//!
+//! - They retry work that has failed.
+//! - They wake a process that is due later than its row says. For example, a heartbeat extends a timeout without moving
+//!   the row. When the stored timer fires too early, a transient one takes over.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -46,6 +50,8 @@ struct TimersState {
 }
 
 impl TimersState {
+    /// Returns a time before which nothing is due, or `u64::MAX` if there are no timers. For stored timers that are not
+    /// in memory, this is the time up to which their rows have been read.
     fn first_ms(&self) -> u64 {
         let stored_ms = self
             .stored
@@ -82,6 +88,7 @@ impl Timers {
         }
     }
 
+    /// Changes the timers. Then limits their memory, and wakes `next_due` if the first timer has become earlier.
     fn change(&self, change: impl FnOnce(&mut TimersState)) {
         let mut inner = self.inner.lock();
         let before_ms = inner.first_ms();
@@ -174,7 +181,9 @@ impl Timers {
                     .begin_read(|cursor| parse_timer(cursor).0 <= now_ms)
             };
 
-            // Limit the first read, unless the clock skips: it would jump to the end of the read.
+            // The first read of a partition covers only `FIRST_READ_MS`. Until the rest is read, the end of this period
+            // counts as the time of the next timer. A test clock that skips to the next timer would jump there, although
+            // nothing is due. So with such a clock, the read has no end.
             let first_end = if clock.skips() {
                 None
             } else {

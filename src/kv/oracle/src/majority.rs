@@ -10,6 +10,10 @@
 //! 12:00    down     18:00       12:00
 //! 12:00    down     06:00       06:00, so the oracle continues from its last timestamp
 //! ```
+//!
+//! A majority does not help if all wall clocks jump together, for example because of a faulty time server. So each
+//! node also reports a *steady* time, which ignores large jumps. A clock *has jumped* if its two times differ by more than
+//! `MAX_JUMP_MS`. The result never exceeds the latest steady time of a clock that has not jumped.
 
 use serde::{Deserialize, Serialize};
 
@@ -43,7 +47,8 @@ pub struct ClockComparison {
     own_unix_ms: u64,
     /// The wall clocks, latest first. Never empty.
     walls_unix_ms: Vec<u64>,
-    /// The latest time of a clock that has not jumped. If all have jumped, the earliest time without the jumps.
+    /// The upper limit for the majority's time: the latest steady time among the clocks that have not jumped. If all
+    /// have jumped, it is the earliest steady time of any clock.
     latest_steady: PhysicalMs,
     nodes: usize,
 }
@@ -56,7 +61,7 @@ impl ClockComparison {
         nodes: usize,
     ) -> Self {
         let mut walls_unix_ms = Vec::with_capacity(nodes);
-        let mut steady_ms = 0;
+        let mut latest_unjumped_ms = 0;
         let mut earliest_ms = u64::MAX;
         for sample in others.into_iter().chain([own]) {
             walls_unix_ms.push(sample.wall_unix_ms);
@@ -64,7 +69,7 @@ impl ClockComparison {
             let wall = PhysicalMs::from_unix_ms(sample.wall_unix_ms);
             let has_jumped = wall.0.abs_diff(sample.steady_ms) > MAX_JUMP_MS;
             if !has_jumped {
-                steady_ms = steady_ms.max(sample.steady_ms);
+                latest_unjumped_ms = latest_unjumped_ms.max(sample.steady_ms);
             }
         }
 
@@ -73,7 +78,8 @@ impl ClockComparison {
         Self {
             own_unix_ms: own.wall_unix_ms,
             walls_unix_ms,
-            latest_steady: PhysicalMs(steady_ms.max(earliest_ms)),
+            // `earliest_ms` is larger only if all clocks have jumped, which leaves the other value at 0.
+            latest_steady: PhysicalMs(latest_unjumped_ms.max(earliest_ms)),
             nodes,
         }
     }
@@ -95,6 +101,7 @@ impl ClockComparison {
 
     /// Returns the [majority's time](Self::majority_time), or the earliest known time if too few clocks are known.
     pub fn cautious_time(&self) -> PhysicalMs {
+        // The clocks are sorted latest first. So a majority has reached the time at the index `nodes / 2`.
         let rank = (self.nodes / 2).min(self.clocks() - 1);
         PhysicalMs::from_unix_ms(self.walls_unix_ms[rank]).min(self.latest_steady)
     }

@@ -1,7 +1,13 @@
 //! Compares the replicas that serve requests with those that should exist.
 //!
-//! An orchestrator stops a node when all of its nodes are ready. It counts a node that is down, but not one that an empty
-//! node has replaced. So a *new node* is not ready until all shards are complete, wherever their new replicas go.
+//! The result decides whether a node reports that it is ready. An orchestrator such as Kubernetes stops a node for a
+//! rolling restart only when all nodes are ready. So while a shard lacks a replica, some node must not be ready:
+//!
+//! - If a voter is down or behind, its own node is not ready. The node *owes* this replica.
+//! - If an empty *new node* has replaced a lost one, the orchestrator no longer sees the lost node. So the new node is not
+//!   ready until all shards are complete, even if their new replicas go to other nodes.
+//! - If a shard has too few voters, no node owes the missing replica. One node is then chosen as the *awaited* node, and
+//!   is not ready.
 
 use serde::{Deserialize, Serialize};
 
@@ -100,14 +106,17 @@ impl Redundancy {
             stop_obstacle: stop_obstacle(view, node, &serves),
             running: running.map(|known| known.id).collect(),
             owed,
+            // If the cluster is meant to have fewer than three replicas, it is normal that shards have fewer.
             is_awaited: wanted >= 3 && awaited_node(view) == Some(node),
             under_replicated,
         }
     }
 }
 
-/// Returns the node that reports the shards with fewer than three intact voters. No voter is to blame for them. So
-/// a single node answers for all of them, and the others stay ready.
+/// Returns the awaited node, if a shard with a leader has fewer than three voters that have not diverged.
+///
+/// Each such shard proposes a node, and the one with the highest id is chosen. One node is enough to delay the
+/// orchestrator, and all others stay ready to serve clients.
 fn awaited_node(view: &ClusterView) -> Option<NodeId> {
     let mut awaited = None;
     for shard in &view.shards {
@@ -151,7 +160,8 @@ fn obstacle(
         );
     }
 
-    // This is `Some` only if no candidate has enough space.
+    // `space_obstacle` is `None` for a node with enough space, and one such node makes the whole result `None`. So there
+    // is a reason only if there are candidates, and all of them are too full.
     let too_full: Option<Vec<_>> = candidates(view, shard)
         .map(|node| space_obstacle(node, shard))
         .collect();

@@ -2,6 +2,14 @@
 //!
 //! Each rule examines one shard, and returns a change if the shard needs one. The planner applies the rules
 //! by urgency, and limits the number of changes.
+//!
+//! The rules compare nodes in two ways:
+//!
+//! - The *weight* of a node measures its data. It is the total size of its shards, where each small shard counts with
+//!   the same minimum size.
+//! - A shard is [*loaded*](PlacementShard::is_loaded) if it has a high CPU load or many reads, whatever its size.
+//!
+//! A node is *available* if it replies and is active, so that it can receive replicas and leaderships.
 
 use std::cmp::Reverse;
 
@@ -117,7 +125,8 @@ fn replace_diverged(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option
     })
 }
 
-/// Like [`replace_diverged`], for a replica that takes the space for its own snapshot.
+/// Like [`replace_diverged`], for a *crowded* replica: one that needs a snapshot, but whose node has space for the
+/// snapshot only after the outdated replica has been removed.
 fn replace_crowded(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
     let node = shard
         .voters
@@ -229,7 +238,7 @@ fn add_missing(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<Repl
 
 /// Removes a replica if there are too many. Prefers a replica that is down. If there is none, keeps the
 /// leader's replica. Of the others, prefers one that shares a zone with another replica, and then the one on
-/// the node with the highest load.
+/// the node with the highest weight.
 fn remove_surplus(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
     let actual = shard.voters.len();
     let wanted = cluster.wanted_replicas();
@@ -309,6 +318,8 @@ fn balancing_target(
     keeps_zones(cluster, shard, from, to).then_some(to)
 }
 
+/// Returns whether a move doesn't reduce the number of zones that have a voter. This is so if the replica moves to a
+/// zone without another voter, or if another voter stays in the zone that it leaves.
 fn keeps_zones(
     cluster: &ClusterLoad<'_>,
     shard: &PlacementShard,
@@ -343,7 +354,8 @@ fn balancing_move(
     let to_bytes = cluster.other_weight(to, shard);
     let gap_bytes = from_bytes.saturating_sub(to_bytes);
 
-    // `share_load` would reverse such a move.
+    // Don't move a node's only loaded replica to a node that already has one. The first node would then be idle, and
+    // `share_load` would move a loaded replica back to it.
     let gathers_load =
         shard.is_loaded() && cluster.loaded_replicas(from) == 1 && cluster.loaded_replicas(to) > 0;
     if gathers_load || !cluster.sizes.is_worth_moving(shard, gap_bytes) {
@@ -377,8 +389,8 @@ fn balancing_move(
     Some(BalancingMove { change, gap_bytes })
 }
 
-/// Moves a replica of a loaded shard to a node without any, if the leader also leads another one of `loaded`.
-/// Busy shards can be too small to matter for [`even_out`].
+/// Moves a replica of a loaded shard to a node that has no loaded replicas. Does so only if the shard's leader also leads
+/// another shard in `loaded`. This rule is needed because [`even_out`] compares only data, and loaded shards can be small.
 pub(super) fn share_load(
     cluster: &ClusterLoad<'_>,
     shard: &PlacementShard,

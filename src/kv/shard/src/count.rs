@@ -146,6 +146,10 @@ pub struct KeyCounter<'a> {
 
 impl KeyCounter<'_> {
     /// Counts a page of `range` with the spans [within](CountedSpans::within) it. Also returns the spans to remember.
+    /// There are none if this call has learned nothing new, so that the replica keeps those that it has.
+    ///
+    /// Walks through the range from its start. Where a known span begins, adds its number of keys. Elsewhere, scans the
+    /// *gap* up to the next known span. The page ends early at a lock, or after `MAX_SCANNED_KEYS`.
     ///
     /// # Errors
     ///
@@ -167,7 +171,7 @@ impl KeyCounter<'_> {
         while scanned_keys < MAX_SCANNED_KEYS
             && let Some(start) = page.next.clone()
         {
-            let mut is_kept = true;
+            let mut is_remembered = true;
             let span = if let Some(span) = known.next_if(|span| span.range.start == start) {
                 span
             } else {
@@ -186,10 +190,13 @@ impl KeyCounter<'_> {
                 };
                 scanned_keys += self.work_of(&scanned);
 
-                // A few keys at the edge of the range must not replace the span that contains them.
+                // A remembered span can cross the edge of the range. It is then not in `known`, and its part inside
+                // the range is a gap. Remembering this part would remove the whole span, because spans don't overlap.
+                // So a gap at the edge is remembered only if it is too large for one scan.
                 let is_at_edge = gap.start == range.start || gap.end == range.end;
-                is_kept = scanned.next.is_some() || !is_at_edge;
-                has_new_spans |= is_kept;
+                let exceeds_one_scan = scanned.next.is_some();
+                is_remembered = exceeds_one_scan || !is_at_edge;
+                has_new_spans |= is_remembered;
 
                 // The span includes the expired keys, but the page must not.
                 for (_, record) in &scanned.rows {
@@ -208,7 +215,7 @@ impl KeyCounter<'_> {
             } else {
                 span.range.end.clone()
             };
-            if is_kept {
+            if is_remembered {
                 spans.push(span);
             }
         }
@@ -313,7 +320,8 @@ impl KeyCounter<'_> {
             self.replay(Family::History, &rows, &mut spans)?;
         }
 
-        // A span that has grown is divided, so that the edges of ranges remain cheap.
+        // Drop the spans that have grown too large. The next scan divides their keys into new spans. Large spans are
+        // costly, because a count must scan its part of each span that crosses the edge of its range.
         spans.retain(|span| span.keys <= 2 * self.span_keys as u64);
         spans.retain(|span| span.first_expiry.is_none_or(|first| first > self.at));
         for span in &mut spans {
@@ -322,7 +330,11 @@ impl KeyCounter<'_> {
         Ok(spans)
     }
 
-    /// Leaves out the spans with locks whose transactions could still add rows to the needed part of the history.
+    /// Copies to `unlocked` those of `spans` whose history is not affected by a lock.
+    ///
+    /// A transaction that holds a write lock can commit at or after its prepare timestamp, and its changes are not in the
+    /// history yet. So a span can be corrected only if all its locks were prepared after both its own timestamp and that
+    /// of the count. A span that already has the timestamp of the count needs no correction.
     fn add_unlocked(&self, spans: &[CountedSpan], unlocked: &mut Vec<CountedSpan>) -> Result<()> {
         let (Some(first), Some(last)) = (spans.first(), spans.last()) else {
             return Ok(());
@@ -363,6 +375,7 @@ impl KeyCounter<'_> {
                 continue;
             }
 
+            // A key that was written in between may expire earlier than the other keys of the span.
             if is_written && changed_keys.insert(key.clone()) {
                 let expiry = of_row(mvcc::at(self.view, &key, self.at)?.as_ref());
                 span.first_expiry = Timestamp::earlier(span.first_expiry, expiry.timestamp());
@@ -377,6 +390,7 @@ impl KeyCounter<'_> {
             if is_value {
                 // The number may be negative until both families have been applied.
                 let delta = if is_written { 1 } else { -1 };
+                // If the count is earlier than the span, the change must be undone.
                 let delta = if is_in_count { delta } else { -delta };
                 span.keys = span.keys.wrapping_add_signed(delta);
             }

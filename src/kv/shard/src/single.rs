@@ -1,4 +1,7 @@
 //! Single-key commands: put, delete and compare-and-swap.
+//!
+//! A retry must return the outcome of the first attempt (rule R8 in docs/architecture/rules.md). If that attempt has
+//! written a version, the retry finds its request id there. An attempt without a version *records* its outcome instead.
 
 use bytes::Bytes;
 
@@ -45,7 +48,8 @@ pub(super) fn put(
     expiry: Expiry,
 ) -> Result<Outcome> {
     let current = context.current(key)?;
-    // A put records its outcome only at a constrained key. Otherwise, an earlier attempt is found by its version.
+    // A put normally writes a version, and records nothing. The exception is a key under a write constraint, such as a
+    // unique index: `write` refuses the put, and records this. So look for a record only if the key has had a constraint.
     if context.state.constraints.has_covered(key)
         && let Some(first) = outcome::recorded(context, key)?
     {
@@ -81,7 +85,9 @@ pub(super) fn compare_and_swap(
 ) -> Result<Outcome> {
     let current = match check_key(context, key)? {
         KeyCheck::Duplicate(first) => return Ok(outcome::of_version(&first.version)),
-        // A recorded mismatch lacks the value that the first attempt found, so a retry reads it again.
+        // A recorded mismatch lacks the value that the first attempt found, so a retry reads the key again at the
+        // timestamp of that attempt. `excess` is set if the command has already exceeded the largest budget. The retry
+        // then can't return the outcome.
         KeyCheck::Answered(Outcome::NotMatched { .. }) if context.excess.is_some() => {
             return Err(outcome_too_costly());
         }
@@ -92,6 +98,8 @@ pub(super) fn compare_and_swap(
         KeyCheck::Answered(outcome) => return Ok(outcome),
         KeyCheck::Ready(current) => current,
     };
+
+    // Record a refusal because of the budget, so that a delayed copy of the command can't succeed later.
     if let Some(excess) = context.excess {
         let refused = Outcome::Refused(Refusal::OverBudget(excess));
         return Ok(outcome::record(context, key, refused));

@@ -172,7 +172,7 @@ impl WatchHub {
         self.feeds.lock().remove(&feed.shards);
         feed.is_retired.store(true, Ordering::Release);
 
-        // This frees the revisions, and wakes the streams.
+        // Restarting the cache of the retired feed frees its revisions, and wakes its streams.
         self.update(&feed, |cache| cache.restart_at(0));
     }
 
@@ -319,7 +319,8 @@ impl WatchHub {
         let mut changes = self.changes(&client, ranges, after)?;
         changes.request_progress(timestamp(target));
 
-        // Read until the batch is full, or has reached the feed. In any case, wait for some progress.
+        // Read until the batch is full, or has reached `target`, the position of the feed. Even if `after` is already
+        // at the target, wait until `through` has advanced, because a step without progress is an error.
         let mut revisions = Vec::new();
         let mut size_bytes = 0;
         let mut through = after;
@@ -333,8 +334,11 @@ impl WatchHub {
             }
 
             let Ok(delivery) = timeout_at(until, changes.recv()).await else {
-                // Wait longer for the first result of a slow shard, but don't keep the permit for an unavailable one.
-                if through > after || !feed.is_live() || began.elapsed() >= CATCH_UP_TIMEOUT {
+                // The time of the step is over. If it has made progress, return what it has read. Otherwise, a shard is
+                // slow or unavailable. While the feed is live, the shard is only slow, so extend the step, up to
+                // `CATCH_UP_TIMEOUT`. If the feed is not live either, give up, so that other streams get the permit.
+                let has_progress = through > after;
+                if has_progress || !feed.is_live() || began.elapsed() >= CATCH_UP_TIMEOUT {
                     break;
                 }
                 until += CATCH_UP_STEP;

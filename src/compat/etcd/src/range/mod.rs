@@ -31,6 +31,8 @@ pub async fn respond(call: &EtcdCall, request: RangeRequest) -> Result<GrpcRepli
     respond_at(call, &request, None).await
 }
 
+/// Reads and encodes the response. With `times`, reads at these timestamps: [`read_serializable`] passes them when this
+/// node is cut off from the cluster. Without them, the read is linearizable.
 async fn respond_at(
     call: &EtcdCall,
     request: &RangeRequest,
@@ -54,7 +56,10 @@ pub async fn range(call: &EtcdCall, request: RangeRequest) -> Result<RangeRespon
     Box::pin(collect(call, &request, 0)).await
 }
 
-/// Reads the newest value of one key. `get_many` reads at a new timestamp, which clients need as the revision.
+/// Reads the newest value of one key.
+///
+/// The header of the response needs a current revision. So the key is read with `get_many`, either in a batch or alone,
+/// because that call reads at a new timestamp and returns it.
 async fn get(call: &EtcdCall, request: &RangeRequest) -> Result<RangeResponse, Status> {
     let key = call.prefix().stored(&request.key);
     kvorum_protocol::validate::key(&key).or_status()?;
@@ -75,7 +80,9 @@ async fn get(call: &EtcdCall, request: &RangeRequest) -> Result<RangeResponse, S
     if let Some(record) = record {
         collector.add(&call.prefix().key_value(&key, record), KeyValue::clone);
     } else if request.limit == 1 {
-        // Kubernetes begins a consistent list of `KEY/` with this read, and then waits for its watcher to reach `at`.
+        // Before Kubernetes lists the keys below `KEY/` from its cache, it reads the missing key `KEY` with the limit 1,
+        // only to learn the current revision. It then waits until its watcher of `KEY/` has reached that revision.
+        // Announce this wait to the watches.
         let prefix = [&request.key[..], b"/"].concat();
         call.api
             .node
@@ -155,7 +162,11 @@ pub fn range_stream(
     })
 }
 
-/// Chooses the timestamps for a serializable stream, which can't start again. A count shows whether all shards reply.
+/// Chooses the timestamps for a serializable stream.
+///
+/// [`read_serializable`] may abandon a read, and repeat it with older timestamps. A stream can't start again once it has
+/// sent a part. So this function first counts the keys, which needs a reply from each shard of the range, and returns
+/// the timestamps with which the count has succeeded.
 async fn readable_times(call: &EtcdCall, request: &RangeRequest) -> Result<RangeTimes, Status> {
     let counting = &RangeRequest {
         count_only: true,

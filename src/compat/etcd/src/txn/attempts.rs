@@ -5,6 +5,8 @@
 //! response, and are read again just before the commit timestamp. So the contenders for a lock, which each put a key
 //! and read all the others, don't conflict. These ranges are also read before the commit, so that a response over the
 //! budget is refused before anything is written.
+//!
+//! A *scan* is the read of such a range, or of a range that the transaction deletes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,7 +41,8 @@ struct EvaluatedEtcdTxn {
     scans: Vec<RangeScan>,
 }
 
-/// Returns the response and its revision. `accessed` contains the stored keys of all branches.
+/// Returns the response and its revision. `accessed` contains the stored keys of all branches. `operations` is the number
+/// of comparisons and operations in the request, for estimates of the work.
 pub async fn run(
     call: &EtcdCall,
     request: &Arc<TxnRequest>,
@@ -175,7 +178,8 @@ async fn evaluate(
     snapshot.set_savepoint();
     snapshot.read_scans(call, &scans).await?;
 
-    // Execute the branch to find its writes, and the size of its response.
+    // Execute the branch to find its writes, and the size of its response. The commit timestamp is not known yet, so
+    // the timestamp after that of the snapshot takes its place.
     let shared_branch = branch.clone();
     let own_call = call.clone();
     let execute = move |snapshot: &mut TxnSnapshot| {
@@ -205,7 +209,9 @@ impl EvaluatedEtcdTxn {
             scans,
         } = self;
 
-        // The ranges that the commit has not validated may have changed before it.
+        // The scans were read at the start timestamp. The commit has checked that small deleted ranges were unchanged.
+        // But the ranges that were only read, and those that were deleted as a whole, may have changed in between. So
+        // discard the scans, and repeat them just before the commit. Without a commit, `at` is the start timestamp.
         let is_validated =
             snapshot.large_deletions.is_empty() && scans.iter().all(|scan| scan.deletes);
         if at != snapshot.at && !is_validated {
@@ -233,8 +239,8 @@ fn commit_request(
 ) -> Result<v1::CommitRequest, Status> {
     let mut deleted = KeyRange::merge(snapshot.large_deletions.clone());
     if !deleted.is_empty() {
-        // The deleted ranges replace the writes within them. But a commit needs one written key, which stores its
-        // outcome.
+        // A range that is deleted as a whole needs no writes for its single keys. But a commit needs at least one written
+        // key, which stores its outcome. So cut the first written key out of the ranges, and keep its write.
         let kept = writes.first().map(|(key, _)| KeyRange::single(key.clone()));
         deleted = deleted
             .iter()

@@ -32,6 +32,7 @@ struct EventChunks<'a> {
     revision: i64,
     /// The stored keys that have not been read.
     rest: Option<KeyRange>,
+    /// The events that have been read from the changelog, but not returned yet.
     unsent: Option<UnsentEvents>,
 }
 
@@ -50,7 +51,7 @@ impl<'a> EventChunks<'a> {
         self.rest.is_none() && self.unsent.is_none()
     }
 
-    /// Returns the next events, and adds their memory to the call's next response. Returns none only at the end.
+    /// Returns the next events, and adds their memory to the call's next response. The list is empty only at the end.
     async fn next(&mut self) -> Result<Vec<Event>, Status> {
         loop {
             if let Some(mut unsent) = self.unsent.take().filter(|unsent| !unsent.is_empty()) {
@@ -71,7 +72,8 @@ impl<'a> EventChunks<'a> {
     async fn read(&mut self, range: KeyRange) -> Result<(), Status> {
         let mut memory = self.call.memory.reservation(Purpose::Responses);
         loop {
-            // As in a step of catching up, the page counts for the node, and no caller waits for memory while it has a permit.
+            // The hub allows only a few reads of the changelog at once, and returns a permit with the events. The read
+            // runs in its own task, so that its page counts for the node's memory, and not for this call's.
             let call = self.call.clone();
             let range = range.clone();
             let revision = self.revision;
@@ -92,7 +94,8 @@ impl<'a> EventChunks<'a> {
                 return Ok(());
             }
 
-            // There is no memory for this part. Wait for it, and read the part again.
+            // There is no memory for this part. Release the permit, so that the wait for memory doesn't block the
+            // reads of other streams. Then read the part again.
             drop((part, permit));
             memory.shrink_to(0);
             memory
@@ -140,6 +143,12 @@ fn cancellation(head: WatchResponse, revision: i64, max_bytes: usize) -> WatchOu
 }
 
 /// Returns the events of a watcher in a revision, or a response that cancels the watcher.
+///
+/// Events that fit into one chunk are sent as one response. For more events, the first of these cases applies:
+///
+/// 1. The watcher has requested `fragment`: each chunk is a response.
+/// 2. The stream `allows_pieces`: one response is sent in several pieces, so that it is never in memory as a whole.
+/// 3. Otherwise, the response is built in memory. If it exceeds the budget for a response, the watcher is cancelled.
 pub fn send(
     call: EtcdCall,
     watch_id: i64,
@@ -187,6 +196,11 @@ pub fn send(
     Box::pin(outputs)
 }
 
+/// Sends one response in pieces: first `head` with the total length, and then each chunk. Concatenated protobuf messages
+/// decode as one message with the events of all of them.
+///
+/// `left_bytes` is the size of the events, as measured by an earlier read. If a compaction has removed previous values
+/// since then, the events no longer have the announced size, and the stream fails.
 fn pieces(
     mut chunks: EventChunks<'_>,
     head: WatchResponse,

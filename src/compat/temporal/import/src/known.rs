@@ -1,4 +1,5 @@
-//! What the import has learned about one workflow id of the *source*, which is the Temporal server.
+//! What the import has learned about one workflow id of the *source*, which is the Temporal server. The *target* is
+//! kvorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,8 +39,10 @@ pub(crate) struct CopiedRun {
 #[derive(Default)]
 pub(crate) struct KnownRun {
     started_ms: u64,
+    /// Whether the run is known to have closed. It may not have been copied yet.
     is_closed: bool,
-    /// Whether the run is closed and needs no more work.
+    /// Whether the target has a complete copy of the closed run. An open run is never finished, because it can still
+    /// change after it was copied.
     pub is_finished: bool,
 }
 
@@ -72,6 +75,8 @@ impl KnownWorkflow {
         self.runs.values().filter(|run| run.is_closed).count()
     }
 
+    /// Whether the import has work left for this workflow: it can be moved, and either none of its runs is known yet, or
+    /// one of them is not finished.
     pub fn needs_visit(&self) -> bool {
         self.obstacle.is_none()
             && (self.runs.is_empty() || self.runs.values().any(|run| !run.is_finished))

@@ -183,6 +183,7 @@ impl IndexReader {
         };
 
         // When the reader skips ahead, continue within these rows if possible, instead of starting a new scan.
+        // `needed` is the part of `known` that the reader has not skipped.
         let mut needed = known.clone();
         for (key, value) in rows {
             if !needed.contains(&key) {
@@ -198,6 +199,8 @@ impl IndexReader {
             }
         }
 
+        // All given rows are processed. Continue in the unscanned part of `range` if the reader still needs some of
+        // it. Otherwise, the reader's current range has no more rows.
         let ScanAction::SeekTo(next) = self.next_scan() else {
             return Ok(ScanAction::Done);
         };
@@ -229,6 +232,8 @@ impl IndexReader {
         let Some(range) = self.plan.ranges.front() else {
             return;
         };
+
+        // Going forward, the bound is the first key to read. In reverse, it is the end of the keys to read.
         let open_group_prefix = self.group.take().map(|group| group.prefix);
         let bound = match (open_group_prefix, self.plan.direction) {
             (Some(prefix), Direction::Forward) => prefix,
@@ -283,11 +288,13 @@ impl IndexReader {
         // The key has only one element of a list, and a `nocase` field in folded form. Return the original values.
         let spec = self.plan.definition.spec();
         let mut fields = named_fields(&spec.on, &row.fields);
+        // These are stored in the entry's value, after the covering fields.
         let value_fields = layout::value_fields(&self.plan.definition).zip(&covering);
         for (field, original) in value_fields.skip(spec.covering.len()) {
             fields.insert(field.name.clone(), original.to_json());
         }
 
+        // In the key of an entry, the user's key follows the last field.
         let user_key_start = row.ends[row.fields.len()];
         let item = EntryItem {
             key: key.slice(user_key_start..),

@@ -29,7 +29,11 @@ pub struct CachedProcess<S> {
     pub(super) checked_at: Instant,
     /// Whether the timers and queues in memory have received the `index_entries`.
     pub(super) is_published: bool,
-    /// `None` if this copy is outdated or incomplete. The process must then be read again.
+    /// The memory that this copy has reserved in the node's budget for caches.
+    ///
+    /// Only a copy with a reservation may be used. So `None` also marks the copy as *outdated*, and the process must then
+    /// be read again. This happens after a transaction with an unknown outcome, for example, or if the copy has exceeded
+    /// the budget.
     pub(super) memory: Option<CacheReservation>,
 }
 
@@ -52,8 +56,9 @@ pub struct LockedProcess<'d, E: ProcessEngine> {
 }
 
 impl<E: ProcessEngine> LockedProcess<'_, E> {
-    /// Applies the cache policy and the memory budget. Returns whether the copy stays in memory.
-    fn stays(&mut self) -> bool {
+    /// Applies the cache policy, and adjusts the copy's reservation to its new size. Returns whether the copy stays in
+    /// memory. A pinned copy always stays, but is shrunk and marked as outdated if it has no reservation.
+    fn apply_cache_policy(&mut self) -> bool {
         let Some(process) = self.slot.as_mut() else {
             return false;
         };
@@ -64,13 +69,16 @@ impl<E: ProcessEngine> LockedProcess<'_, E> {
             return false;
         }
 
-        if let Some(memory) = &mut process.memory
-            && memory.resize(E::size_bytes(&process.state))
-        {
+        let fits_budget = match &mut process.memory {
+            Some(memory) => memory.resize(E::size_bytes(&process.state)),
+            None => false,
+        };
+        if fits_budget {
             return true;
         }
 
-        // The copy is outdated, or exceeds the budget. If it is pinned, the part that is not stored must stay.
+        // The copy is outdated, or exceeds the budget. A pinned copy has information that is not stored, and would be
+        // lost with it. `shrink` keeps this information.
         process.mark_outdated();
         E::shrink(&mut process.state);
         policy == CachePolicy::Pin
@@ -79,7 +87,8 @@ impl<E: ProcessEngine> LockedProcess<'_, E> {
 
 impl<E: ProcessEngine> Drop for LockedProcess<'_, E> {
     fn drop(&mut self) {
-        if !self.stays() {
+        let stays = self.apply_cache_policy();
+        if !stays {
             *self.slot = None;
             self.processes.evict(&self.key);
         }

@@ -42,9 +42,18 @@ impl QueueRate {
 pub type PermitSource =
     Box<dyn Fn(QueueRate) -> BoxFuture<'static, Result<Duration>> + Send + Sync>;
 
-/// The permits of a queue in one shard.
+/// The permits of a queue in one shard. Each permit allows one task to be dispatched.
+///
+/// | State | Dispatching a task |
+/// | --- | --- |
+/// | no `rate` | is always allowed, and needs no permit |
+/// | the rate is 0 | is never allowed |
+/// | `count` is 0 | must wait for a reservation: see [`missing`](Self::missing) and [`grant`](Self::grant) |
+/// | `delayed_until` is in the future | must wait until then |
+/// | otherwise | uses one permit |
 #[derive(Default)]
 pub struct QueuePermits {
+    /// The queue's limit, or `None` if it is unlimited.
     rate: Option<QueueRate>,
     /// The number of permits that are left.
     count: u32,
@@ -61,6 +70,7 @@ impl QueuePermits {
 
     pub fn set_rate(&mut self, rate: Option<QueueRate>) {
         match &rate {
+            // The limit is unchanged or lower. Keep the reservation, but no more permits than a new one would have.
             Some(rate) if rate.tasks_per_s <= self.reserved_per_s => {
                 self.count = self.count.min(rate.permits_per_reservation());
             }
@@ -88,7 +98,8 @@ impl QueuePermits {
         self.set_rate(rate);
     }
 
-    /// Returns the time until another task is permitted, or `None` if it is now.
+    /// Returns the time until another task is permitted, or `None` if it is now. Without permits, this time is unknown,
+    /// and the result only says when to check again.
     pub fn delay(&self) -> Option<Duration> {
         if self.rate()?.tasks_per_s <= 0.0 || self.count == 0 {
             return Some(UNKNOWN_DELAY);
@@ -107,6 +118,7 @@ impl QueuePermits {
         true
     }
 
+    /// Returns the permit of a task that was counted by [`take`](Self::take), but not dispatched.
     pub fn refund(&mut self) {
         if self.rate.is_some() {
             self.count = self.count.saturating_add(1);

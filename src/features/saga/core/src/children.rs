@@ -23,6 +23,8 @@ impl SagaMachine<'_> {
         }
     }
 
+    /// Fails the step whose child can't be started. `created_ms` is the start time of the parent that has sent the
+    /// message. If it differs, the event is meant for another saga that had the same id.
     pub(super) fn child_start_failed(
         &mut self,
         token: TaskToken,
@@ -42,6 +44,8 @@ impl SagaMachine<'_> {
         Ok(())
     }
 
+    /// Completes or fails the step of a child that has closed. Sets `outcome_unknown` if the step fails although the
+    /// child may have had effects.
     pub(super) fn child_closed(
         &mut self,
         token: TaskToken,

@@ -11,6 +11,10 @@ use super::{StepKind, TaskStatus};
 use kvorum_definitions::saga::limits;
 
 impl SagaMachine<'_> {
+    /// Stores a signal, and lets a step that is waiting for it consume it.
+    ///
+    /// The last check fails after the state has changed. This is safe because `apply` works on a copy of the state,
+    /// which it discards after an error.
     pub(super) fn signal(&mut self, signal: Signal) -> Result<(), TransitionError> {
         self.check_open()?;
         self.check_is_awaited(&signal.name)?;
@@ -26,7 +30,9 @@ impl SagaMachine<'_> {
             )));
         }
 
-        // A paused saga consumes no signals, so the one that it is waiting for needs room of its own.
+        // The signals that no step has consumed yet have a size limit. A step that is already waiting normally consumes
+        // its signal at once, so that it doesn't count. But in a paused saga, this signal stays stored. Raise the limit
+        // for it, so that it is accepted even if signals for later steps have used up the limit.
         let mut max_waiting_bytes = limits::MAX_SAGA_PAYLOAD_BYTES;
         if self.is_waiting_for(&signal.name) {
             max_waiting_bytes += limits::MAX_SAGA_PAYLOAD_BYTES;
@@ -41,7 +47,7 @@ impl SagaMachine<'_> {
         self.state.signals.push(signal);
         self.advance();
 
-        // Check this last, so that signals for later steps can't block the one that the saga is waiting for.
+        // Check the limit only now, when `advance` has removed the signals that steps could consume.
         let waiting_bytes: usize = self
             .state
             .signals

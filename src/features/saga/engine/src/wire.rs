@@ -212,22 +212,42 @@ pub(super) fn record_to_proto(
     record: HistoryEntry,
 ) -> v1::SagaHistoryEntry {
     let step = record.step.and_then(|step| definition.step(step));
-    let (what, kind, attempt, detail) = history_text(record.kind);
+    let text = history_text(record.kind);
     v1::SagaHistoryEntry {
         number,
         at_unix_ms: record.at_ms,
         step: step.map(|step| step.name.clone()).unwrap_or_default(),
-        event: what.to_owned(),
-        kind: kind.map(TaskKind::name).unwrap_or_default().to_owned(),
-        attempt,
-        detail,
+        event: text.event.to_owned(),
+        kind: text.task.map(TaskKind::name).unwrap_or_default().to_owned(),
+        attempt: text.attempt,
+        detail: text.detail,
     }
 }
 
-/// Returns the name of the event, the kind of its task, the attempt (or 0), and a detail.
-fn history_text(what: HistoryEntryKind) -> (&'static str, Option<TaskKind>, u32, String) {
-    let plain = |what| (what, None, 0, String::new());
-    let with_detail = |what, detail| (what, None, 0, detail);
+/// How the history shows an event.
+struct HistoryText {
+    event: &'static str,
+    /// `None` if the event is not about a task.
+    task: Option<TaskKind>,
+    /// 0 if the event is not about one attempt.
+    attempt: u32,
+    detail: String,
+}
+
+fn history_text(what: HistoryEntryKind) -> HistoryText {
+    let with_detail = |event: &'static str, detail: String| HistoryText {
+        event,
+        task: None,
+        attempt: 0,
+        detail,
+    };
+    let plain = |event: &'static str| with_detail(event, String::new());
+    let of_task = |event: &'static str, kind: TaskKind, attempt: u32, detail: String| HistoryText {
+        event,
+        task: Some(kind),
+        attempt,
+        detail,
+    };
     match what {
         HistoryEntryKind::Started => plain("started"),
         HistoryEntryKind::Waiting => plain("waiting"),
@@ -235,10 +255,10 @@ fn history_text(what: HistoryEntryKind) -> (&'static str, Option<TaskKind>, u32,
             kind,
             attempt,
             worker,
-        } => ("dispatched", Some(kind), attempt, worker),
-        HistoryEntryKind::Returned { kind } => ("returned", Some(kind), 0, String::new()),
+        } => of_task("dispatched", kind, attempt, worker),
+        HistoryEntryKind::Returned { kind } => of_task("returned", kind, 0, String::new()),
         HistoryEntryKind::Completed { kind, attempt } => {
-            ("completed", Some(kind), attempt, String::new())
+            of_task("completed", kind, attempt, String::new())
         }
         HistoryEntryKind::AttemptFailed {
             kind,
@@ -247,14 +267,14 @@ fn history_text(what: HistoryEntryKind) -> (&'static str, Option<TaskKind>, u32,
             backoff_ms,
         } => {
             let detail = format!("{}; next attempt in {backoff_ms} ms", failure.message);
-            ("attempt_failed", Some(kind), attempt, detail)
+            of_task("attempt_failed", kind, attempt, detail)
         }
         HistoryEntryKind::Failed {
             kind,
             attempts,
             failure,
-        } => ("failed", Some(kind), attempts, failure.message),
-        HistoryEntryKind::Withdrawn { kind } => ("withdrawn", Some(kind), 0, String::new()),
+        } => of_task("failed", kind, attempts, failure.message),
+        HistoryEntryKind::Withdrawn { kind } => of_task("withdrawn", kind, 0, String::new()),
         HistoryEntryKind::Signalled { name } => with_detail("signalled", name),
         HistoryEntryKind::Compensating { reason } => with_detail("compensating", reason),
         HistoryEntryKind::CancelRequested { reason } => with_detail("cancel_requested", reason),

@@ -50,6 +50,7 @@ pub(super) fn prepare(
 
     let mut missing = Vec::new();
     for range in ranges {
+        // Abort if the command has exceeded the largest budget, or if there is a lock for which it may not wait.
         let mut reason = context.excess.map(AbortReason::OverBudget);
         if reason.is_none()
             && let Some(lock) = lock::find_conflict(context, Access::Delete(range))?
@@ -64,6 +65,7 @@ pub(super) fn prepare(
             return Ok(Outcome::Txn(TxnOutcome::Aborted { reason }));
         }
 
+        // Find the parts of the range that an earlier attempt has not locked.
         let locked: Vec<_> = own_locks(context, range)?
             .iter()
             .map(StoredLock::range)
@@ -127,6 +129,7 @@ pub(super) fn release(
             return Ok(Some(released.start));
         }
 
+        // `rest` is the key at which the deletion has stopped. It is `None` if all of `released` is finished.
         let rest = match decision {
             Decision::Committed { commit_ts } if held.deletes_at(commit_ts) => {
                 has_deleted = true;
@@ -135,8 +138,11 @@ pub(super) fn release(
             Decision::Committed { .. } | Decision::Aborted => None,
         };
 
-        // Shorten the lock, or remove it.
-        released.end = rest.clone().or(released.end);
+        if let Some(rest) = &rest {
+            released.end = Some(rest.clone());
+        }
+
+        // Replace the lock with its parts before and after the finished keys, if there are any.
         lock::remove(context, &held);
         for kept in held.range().without([&released]) {
             lock::insert(context, held.with_range(kept));
@@ -148,7 +154,8 @@ pub(super) fn release(
     Ok(None)
 }
 
-/// Writes tombstones for the first keys of a range. Returns the first key that it has not examined.
+/// Writes tombstones for the first keys of a range. Returns the first key that it has not examined, or `None` if it has
+/// finished the range.
 fn delete_first_keys(
     context: &mut CommandContext<'_, '_>,
     range: &KeyRange,

@@ -21,6 +21,13 @@
 //! slower, because it would also have to skip the deleted rows of earlier locks. The row keys of read and
 //! range locks end with the transaction id, and for ranges also with the end of the range.
 //!
+//! ```text
+//! KEY   01                  a write lock
+//! KEY   02 TXN              a read lock
+//! START 03 TXN 01 END       a lock on a range; without an end, the row key ends with TXN 00
+//! START 04 TXN 01 END       a deletion lock, in the same format
+//! ```
+//!
 //! [Percolator]: https://www.usenix.org/legacy/event/osdi10/tech/full_papers/Peng.pdf
 
 use std::collections::HashSet;
@@ -116,6 +123,10 @@ pub fn deletions(view: &dyn View, counts: TxnCounts, range: &KeyRange) -> Result
 }
 
 /// Returns the deletion locks that overlap a range, and don't start before the key `first`.
+///
+/// Locks are sorted by their start, so a lock that begins before the range can still reach into it. The search therefore
+/// goes backwards from the end of the range. A deletion lock never overlaps a write lock or another deletion lock. So
+/// once the search finds one of these at or before the start of the range, no earlier deletion lock can reach the range.
 pub fn deletions_from(view: &dyn View, first: &Bytes, range: &KeyRange) -> Result<Vec<StoredLock>> {
     let mut locks = Vec::new();
     let rows = mvcc::family_range(
@@ -129,9 +140,9 @@ pub fn deletions_from(view: &dyn View, first: &Bytes, range: &KeyRange) -> Resul
         match input.first() {
             Some(&DELETION_LOCK) => locks.push(decode(&row, &value)?),
             Some(&WRITE_LOCK) => {}
+            // A deletion lock can overlap the read locks of its own transaction, so these don't end the search.
             _ => continue,
         }
-        // No earlier deletion lock extends beyond the key of this lock.
         if is_before {
             break;
         }
@@ -186,12 +197,14 @@ pub fn oldest_write_lock(
     Ok(oldest)
 }
 
+/// Returns the range locks and deletion locks that begin exactly at the key `start`.
 pub fn range_locks_from<'v>(
     view: &'v dyn View,
     start: &[u8],
 ) -> impl Iterator<Item = Result<StoredLock>> + use<'v> {
-    let [first, end] =
-        [RANGE_LOCK, DELETION_LOCK + 1].map(|kind| row_of_kind(start, kind).freeze());
+    // The two kinds have consecutive numbers.
+    let first = row_of_kind(start, RANGE_LOCK).freeze();
+    let end = row_of_kind(start, DELETION_LOCK + 1).freeze();
     rows(view, &KeyRange::new(first, Some(end)), Direction::Forward)
 }
 

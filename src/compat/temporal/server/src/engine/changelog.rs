@@ -28,10 +28,13 @@ impl WorkflowEngine {
         name: &ObjectName,
         writes: &mut Vec<TxnWrite>,
     ) -> ApiResult<()> {
+        // Add the marks.
         let has_listing_rows = mark_buckets(writes);
         if !has_listing_rows {
             return Ok(());
         }
+
+        // The indexer visits a partition once it has enough changes.
         self.unindexed_changes[usize::from(name.partition())].fetch_add(1, Ordering::Relaxed);
         if name.kind() != ExecutionKind::Workflow {
             return Ok(());
@@ -47,7 +50,8 @@ impl WorkflowEngine {
             _ => return Ok(()),
         };
 
-        // With a user key, the transaction spans several shards.
+        // The user key can be in another shard, and a transaction across shards locks its keys. Normally, many workflows
+        // write the same mark, and would all wait for this lock. So this workflow gets its own marks.
         unshare_marks(writes, &name.id);
 
         // The new value of each user key, or `None` if it is deleted.
@@ -65,7 +69,8 @@ impl WorkflowEngine {
             ]
             .concat();
 
-            // When a run closes, its listing row moves. The new row then takes precedence.
+            // When a run closes, its listing row gets another key. `writes` then has a deletion and a put for the same
+            // run, in any order. The put must win, so a deletion never replaces a summary.
             let summary = summaries.entry(keyspace::user_key(&key)).or_insert(None);
             if let TxnWrite::Put { value, .. } = write {
                 let info = WorkflowExecutionInfo::decode(&value[..])

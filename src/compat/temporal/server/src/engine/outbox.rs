@@ -28,7 +28,8 @@ pub fn next_batch(workflow: &Workflow) -> OutboxMessages {
 }
 
 impl WorkflowEngine {
-    /// Fails if no message was delivered.
+    /// Sends a batch of messages, and removes those with a final result from the outbox. A permanent error is a final
+    /// result too. Fails if there are only temporary errors.
     pub(super) async fn deliver_batch(
         &self,
         name: &ObjectName,
@@ -52,20 +53,23 @@ impl WorkflowEngine {
         let mut receipts: Vec<_> = join_all(deliveries).await.into_iter().flatten().collect();
         receipts.sort_by_key(|(index, _)| *index);
 
-        // A message with a temporary error stays in the outbox.
-        let is_temporary =
-            |receipt: &MessageReceipt| receipt.as_ref().is_err_and(ApiError::is_temporary);
-        let last_failure = receipts
-            .extract_if(.., |(_, receipt)| is_temporary(receipt))
-            .last();
-        if receipts.is_empty()
-            && let Some((_, Err(error))) = last_failure
+        // A message with a temporary error stays in the outbox, so only the other receipts are confirmed.
+        let mut final_receipts: Vec<(usize, MessageReceipt)> = Vec::new();
+        let mut temporary_error = None;
+        for (index, receipt) in receipts {
+            match receipt {
+                Err(error) if error.is_temporary() => temporary_error = Some(error),
+                receipt => final_receipts.push((index, receipt)),
+            }
+        }
+        if final_receipts.is_empty()
+            && let Some(error) = temporary_error
         {
             return Err(error);
         }
 
         let confirmed = self.advance(name, |transition| {
-            for (index, receipt) in &receipts {
+            for (index, receipt) in &final_receipts {
                 let (key, message) = &batch[*index];
                 transition.confirm(*key, message, receipt);
             }
@@ -86,6 +90,7 @@ impl WorkflowEngine {
             let receipt = match message.nexus() {
                 // An operation or a callback must not get lost, so every error causes a retry.
                 Some(nexus) => match Box::pin(self.deliver_nexus(sender, *key, nexus)).await {
+                    // `deliver_nexus` has stored the result itself, so `confirm` ignores this receipt.
                     Ok(()) => Ok(String::new()),
                     Err(error) => Err(ApiError::unavailable(error.message)),
                 },

@@ -140,26 +140,31 @@ impl WorkflowEngine {
         let needed_tasks = run.run.completed_tasks + remaining_tasks;
         let mut changes = None;
         loop {
+            // Don't wait for a run whose start is delayed beyond the time limit.
             let delay =
                 Duration::from_millis(run.run.execution_ms.saturating_sub(self.clock.now_ms()));
             if run.run.is_delayed && delay > limit.until.saturating_duration_since(Instant::now()) {
                 return Err(not_ready("Workflow task is not scheduled yet."));
             }
 
-            // A query that is already waiting outlasts the timeouts of a slow worker.
-            if changes.is_none() && run.run.failed_tasks >= 2 && run.run.is_running() {
+            // Refuse the query if the workflow's tasks were already failing when it arrived. Later failures don't end
+            // the wait, because they may only be the timeouts of a slow worker.
+            let is_first_check = changes.is_none();
+            if is_first_check && run.run.failed_tasks >= 2 && run.run.is_running() {
                 return Err(not_ready(
                     "Unable to query workflow due to Workflow Task in failed state.",
                 ));
             }
+
+            // A worker can answer only after it has completed at least one workflow task of the run.
+            let has_completed_task = run.run.previous_started_id > 0;
             if !run.run.is_running() && run.run.previous_started_id == 0 {
                 return Err(not_ready(
                     "Workflow execution closed before WorkflowTaskStarted event",
                 ));
             }
-            let has_started = run.run.previous_started_id > 0;
             let has_caught_up = !run.run.has_task() || run.run.completed_tasks >= needed_tasks;
-            if has_started && has_caught_up {
+            if has_completed_task && has_caught_up {
                 return Ok(run);
             }
 
@@ -188,13 +193,16 @@ impl WorkflowEngine {
         // Queries change nothing, so one that may have been lost can simply be sent again.
         const REPEAT_AFTER: Duration = Duration::from_secs(5);
         for attempt in 0.. {
-            self.offer_query(&run.name, id, attempt == 0);
+            let is_first_attempt = attempt == 0;
+            self.offer_query(&run.name, id, is_first_attempt);
             match limit
                 .wait(tokio::time::timeout(REPEAT_AFTER, &mut answered))
                 .await?
             {
                 Some(Ok(answer)) => return answer.map_err(|_| timed_out()),
+                // `REPEAT_AFTER` has passed without an answer.
                 Some(Err(_)) => {}
+                // The time limit of the call has passed.
                 None => break,
             }
 

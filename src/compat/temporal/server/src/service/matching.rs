@@ -2,6 +2,15 @@
 //!
 //! With one shard, the poll waits at that shard. With several, the polls of a queue wait on this node, and share one *peek*
 //! per shard, which returns when the shard has tasks. The polls then take turns among these shards.
+//!
+//! ```text
+//! 1. start_peeks    asks each shard without known tasks how many it has; the peek takes no task
+//! 2. end_call       stores the answer as the shard's backlog, and wakes the waiting polls
+//! 3. claim_task     a poll subtracts one from a backlog, so that other polls don't go for the same task
+//! 4. the poll takes a task at that shard, without waiting; `end_call` stores the backlog in the reply
+//! ```
+//!
+//! A backlog is only an estimate, because other nodes take tasks too. A poll that gets no task begins again.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -99,11 +108,12 @@ impl TaskMatcher {
 
 impl WatchedQueue {
     /// Claims a task, and returns its shard. The shards with tasks take turns, beginning after `last_shard`.
-    fn next_shard(&mut self) -> Option<u8> {
+    fn claim_task(&mut self) -> Option<u8> {
         let ready = self
             .shards
             .iter_mut()
             .filter(|(_, tasks)| tasks.backlog > 0);
+        // With wrapping arithmetic, the difference is the distance from `first_choice` in the circle of partitions.
         let first_choice = self.last_shard.wrapping_add(1);
         let (shard, tasks) = ready.min_by_key(|(shard, _)| shard.wrapping_sub(first_choice))?;
         tasks.backlog -= 1;
@@ -161,7 +171,7 @@ impl PendingPoll {
                 .entry(poll.id)
                 .or_insert_with(|| poll.identities.concat());
             self.start_peeks(queue, &shards);
-            (queue.next_shard(), queue.changed.clone().notified_owned())
+            (queue.claim_task(), queue.changed.clone().notified_owned())
         });
         let Some(shard) = next_shard else {
             tokio::select! {
@@ -176,7 +186,8 @@ impl PendingPoll {
             .call::<PollReply>(shard, &ShardCall::Poll(poll.clone()))
             .await;
 
-        // A shard that has tasks but returned none is rate-limited. A peek waits until it can dispatch again.
+        // If the shard reports a backlog but has returned no task, it is rate-limited. Polling it again would be a busy
+        // loop. So record no backlog: this causes a new peek, which waits until the shard can dispatch again.
         let backlog = match &reply {
             Ok(reply) if reply.task.is_some() => reply.backlog,
             _ => 0,

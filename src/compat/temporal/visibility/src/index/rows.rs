@@ -1,7 +1,17 @@
-//! The keys and values of the index.
+//! The keys and values of the index with which runs are listed and counted.
 //!
-//! A *bucket* holds the runs of about 16 seconds of a list. Its *mark* says that it has changed since it was indexed. A
-//! *posting* lists the runs of a bucket that have one *term*, such as a value of an attribute.
+//! A *list* consists of all runs of one namespace and one [`ExecutionKind`]. Each run has a *listing row*, which describes
+//! it. The part of this row's key after the namespace is the run's *position* in the list. It begins with a [`SortKey`],
+//! which puts open runs before closed ones, and newer runs before older ones. The sort key contains the run's *listed
+//! time*: its start time while it is open, and its close time afterwards.
+//!
+//! ```text
+//! 03 PARTITION 25 NAMESPACE 00 SORT-KEY ID-LENGTH WORKFLOW-ID RUN-ID      a listing row
+//! ```
+//!
+//! The index divides each partition's part of a list into *buckets* of about 16 seconds of listed time. A bucket's *mark*
+//! says that its listing rows have changed since it was indexed. A *posting* lists the runs of a bucket that have one
+//! *term*, such as a value of an attribute.
 //!
 //! ```text
 //! 03 PARTITION 2f 00 LIST                 the totals of the list
@@ -11,6 +21,13 @@
 //!
 //! LIST = EXECUTION-KIND NAMESPACE 00
 //! ```
+//!
+//! `BUCKET` is the first sort key of the bucket. `HASH` is the hash of a workflow id: see [`unshare_marks`].
+//!
+//! For example, a run of the type `order` starts at 20,000 ms. It belongs to the bucket of the open runs that started
+//! from 16,384 to 32,767 ms. Later times sort first, so the run's offset in this bucket is 32,767 - 20,000 = 12,767. The
+//! transaction that starts the run writes its listing row and the mark of the bucket. Later, the indexer adds the run to
+//! the bucket's posting for the term `WorkflowType = 'order'`, and deletes the mark.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -62,6 +79,7 @@ pub fn sort_key_in(key: &[u8], prefix_bytes: usize) -> SortKey {
     sort_key
 }
 
+/// Returns the first sort key of the bucket that contains `sort_key`.
 pub fn bucket_of(sort_key: SortKey) -> SortKey {
     sort_key - sort_key % BUCKET_MS
 }
@@ -76,7 +94,8 @@ pub fn keys_in(prefix: &[u8], span: Range<SortKey>) -> KeyRange {
     KeyRange::new(key_at(prefix, span.start), Some(key_at(prefix, span.end)))
 }
 
-/// The number of runs in each group, such as the runs with one status. Empty groups are omitted.
+/// The number of runs in each group, such as the runs with one status. The module `terms` defines the numbers of the
+/// groups. Empty groups are omitted.
 #[derive(Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct ListTotals(pub BTreeMap<u8, i64>);
 
@@ -85,6 +104,7 @@ impl ListTotals {
         self.0.get(&group).copied().unwrap_or(0)
     }
 
+    /// Adds the counts of `other`, multiplied by `factor`. The factor -1 subtracts them.
     pub fn add(&mut self, other: &Self, factor: i64) {
         for (group, count) in &other.0 {
             *self.0.entry(*group).or_default() += factor * count;
@@ -109,10 +129,15 @@ pub struct ListPosting(pub Vec<PostedRun>);
 pub struct PostedRun {
     /// The distance from the first sort key of the bucket.
     pub offset_ms: u16,
-    /// Distinguishes the runs with the same sort key.
+    /// Numbers the runs with the same sort key, from 0.
     pub ordinal: u32,
     pub status: i32,
-    /// The time in the position minus the start time, and minus the execution time.
+    /// The age of the run at its listed time, measured in two ways:
+    ///
+    /// - `.0` is the listed time minus the start time. This is 0 for an open run, and the duration of a closed one.
+    /// - `.1` is the listed time minus the execution time. This is negative for an open run with a delayed start.
+    ///
+    /// With these, a query can check both times without reading the listing row.
     pub ages_ms: (i64, i64),
 }
 
@@ -228,6 +253,7 @@ impl<'n> ListPartition<'n> {
         key_at(&self.prefix(SUMMARIES, &[]), bucket)
     }
 
+    /// Returns the prefix of a term's postings in all buckets.
     pub fn postings(&self, term: &[u8]) -> Bytes {
         self.prefix(POSTINGS, term)
     }
@@ -277,7 +303,10 @@ pub fn mark_buckets(writes: &mut Vec<TxnWrite>) -> bool {
     true
 }
 
-/// Gives a workflow its own marks. A transaction across shards locks its keys, and would otherwise delay other workflows.
+/// Appends the hash of the workflow id to the marks in `writes`, so that no other workflow writes the same keys.
+///
+/// Normally, all workflows of a bucket write the same mark. But a transaction across shards locks the keys that it writes.
+/// With a shared mark, the other workflows of the bucket would have to wait for this lock.
 pub fn unshare_marks(writes: &mut [TxnWrite], workflow_id: &str) {
     for write in writes {
         if let TxnWrite::Put { key, .. } = write

@@ -39,18 +39,24 @@ impl WorkflowEngine {
             .lock()
             .get(name)
             .map(|routing| routing.namespace.registration_id);
+
+        // A namespace that was deleted and registered again has another registration id, and counts as unknown.
         if known_id == Some(cached.registration_id) {
-            return Ok(self.follow(cached));
+            return Ok(self.adopt_routing(cached));
         }
 
-        // This engine doesn't know the namespace yet. An earlier leader may have used a newer routing than the cached one.
+        // This engine doesn't know the namespace yet. An earlier leader of the shard may have used a newer routing than
+        // the one in this node's cache, so read the current settings. If the namespace has deployments, this read must
+        // succeed. If the cache shows none, wait only briefly, so that its workflows can continue while the shard with
+        // the settings is unavailable.
         let read = Box::pin(self.read_routing(name));
-        if cached.deployments.revision > 0 {
+        let has_deployments = cached.deployments.revision > 0;
+        if has_deployments {
             return read.await;
         }
         match tokio::time::timeout(FIRST_READ_TIMEOUT, read).await {
             Ok(Ok(current)) => Ok(current),
-            _ => Ok(self.follow(cached)),
+            _ => Ok(self.adopt_routing(cached)),
         }
     }
 
@@ -61,9 +67,10 @@ impl WorkflowEngine {
             .current_namespace(name)
             .await
             .inspect_err(|error| self.forget_deleted(name, error))?;
-        Ok(self.follow(current))
+        Ok(self.adopt_routing(current))
     }
 
+    /// Forgets the routing of a namespace if reading its settings has failed permanently, as it does after a deletion.
     fn forget_deleted(&self, name: &str, error: &ApiError) {
         if !error.is_temporary() {
             self.routings.lock().remove(name);
@@ -84,7 +91,7 @@ impl WorkflowEngine {
 
     /// Adopts the routing of `namespace` unless a newer one is known, and begins to move the waiting tasks if necessary.
     /// Returns the settings with the newest routing.
-    fn follow(&self, namespace: Arc<Namespace>) -> Arc<Namespace> {
+    fn adopt_routing(&self, namespace: Arc<Namespace>) -> Arc<Namespace> {
         let mut routings = self.routings.lock();
         let routing = match routings.get_mut(&namespace.name) {
             Some(known) if known.namespace.registration_id == namespace.registration_id => known,

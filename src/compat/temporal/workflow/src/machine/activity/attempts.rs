@@ -159,7 +159,8 @@ impl WorkflowTransition<'_> {
             .activities
             .get(&id)
             .ok_or(RetryState::InternalServerError)?;
-        if activity.cancel_event_id > 0 {
+        let is_cancel_requested = activity.cancel_event_id > 0;
+        if is_cancel_requested {
             return Err(RetryState::CancelRequested);
         }
 
@@ -169,11 +170,13 @@ impl WorkflowTransition<'_> {
         let next = activity.attempt.saturating_add(1);
         let policy = Some(&*activity.retry_policy);
         let (attempt, delay_ms) = if is_standalone && activity.is_reset {
+            // An operator has reset the activity during this attempt, so it begins again at once.
             (1, 0)
         } else {
             match retry::delay_ms(policy, activity.attempt, Some(failure), left_ms) {
                 Ok(delay_ms) => (next, delay_ms),
-                // The pause itself may have made the last attempt fail.
+                // The retry policy allows no further attempt. But the activity was paused while it was running, and the
+                // worker may have failed the attempt only because of that. So it gets another one when it is unpaused.
                 Err(RetryState::MaximumAttemptsReached | RetryState::Timeout)
                     if activity.is_paused && !is_standalone =>
                 {
@@ -183,6 +186,7 @@ impl WorkflowTransition<'_> {
             }
         };
 
+        // Only a standalone activity remembers when its last failed attempt had started.
         let started_ms = if is_standalone {
             activity.started_ms()
         } else {
@@ -194,7 +198,10 @@ impl WorkflowTransition<'_> {
         Ok(())
     }
 
-    /// Ends the running attempt, and applies the parts of a reset that have waited for this.
+    /// Ends the running attempt, and schedules the attempt with the number `attempt` for `ready_ms`.
+    ///
+    /// An operator's reset can discard the heartbeat details, and restore the original options. While an attempt is
+    /// running, these changes are only noted in the activity's extras. They are applied here.
     pub(super) fn await_attempt(&mut self, id: i64, attempt: i32, ready_ms: u64) {
         let now_ms = self.now_ms;
         let extras = self
@@ -299,7 +306,9 @@ impl WorkflowTransition<'_> {
         };
         let Err(state) = retry_result else { return };
 
-        // If no time is left for a retry, the failure names the overall timeout.
+        // The activity fails for good. `RetryState::Timeout` means that no time is left for another attempt. The failure
+        // then names the overall timeout, `ScheduleToClose`, with a message about retries. The exceptions, which keep
+        // their own kind and message, are the timeout in the queue, and the overall timeout of a standalone activity.
         let keeps_kind = kind == TimeoutType::ScheduleToStart
             || (is_standalone && kind == TimeoutType::ScheduleToClose);
         let failure = match state {

@@ -7,6 +7,12 @@
 //!
 //! The *base run* is the run whose events are copied. Signals and updates after the reset point are *reapplied* to the
 //! new run, unless the request excludes them.
+//!
+//! The *latest run* is the workflow's newest run before the reset, and is terminated if it is still running. It can be the
+//! base run, a run in which the base run has continued as new, or an unrelated run with the same workflow id.
+//!
+//! An *answer* is an event that reports the result of a command, such as a delivered signal or a closed child. If the
+//! command precedes the reset point and its answer follows it, the new run gets a copy of the answer.
 
 use prost::Message;
 
@@ -100,7 +106,8 @@ impl ResetSource {
         )
     }
 
-    /// Returns the id of the run whose events must be added next.
+    /// Moves on to the run in which the current one has continued as new, and returns its id. The caller must add its
+    /// events next. Returns `None` if there is no such run, or if the request reapplies neither signals nor updates.
     pub fn next_run(&mut self, request: &ResetWorkflowExecutionRequest) -> Option<String> {
         let next_run_id = self.next_run_id.take()?;
         if !reapplies_signals(request) && !reapplies_updates(request) {
@@ -141,6 +148,8 @@ impl WorkflowTransition<'_> {
         }
 
         let base = &source.base;
+
+        // The source was read before this transition. It is outdated if its last run has added events since then.
         let is_latest = self.run().id == source.run_id;
         if is_latest && self.run().last_event_id != source.last_event_id {
             return Ok(None);
@@ -160,7 +169,9 @@ impl WorkflowTransition<'_> {
         if self.run().is_running() {
             self.interrupt_task();
             let terminated = self.terminated_event(&request.reason, RESET_IDENTITY);
-            if self.run().first_id == base.first_id {
+            // Runs that continue each other have the same first run.
+            let is_in_chain_of_base = self.run().first_id == base.first_id;
+            if is_in_chain_of_base {
                 // The new run takes over the parent, and the children that were initiated before the reset point.
                 let children = started_children(source.kept.iter().chain(later.clone()));
                 self.end_run(Status::Terminated, terminated, &children)
@@ -201,7 +212,8 @@ impl WorkflowTransition<'_> {
         }
 
         self.adopt_callbacks(callbacks);
-        // The results of children may have gone to the base run after it had closed.
+        // A child may have sent its result to the base run after that run had closed, so that no event records it. Ask
+        // the children that have closed at any time to send their results again.
         if !base.is_running() {
             self.ask_children(0);
         }
@@ -256,6 +268,8 @@ impl WorkflowTransition<'_> {
             let is_awaited = self.workflow.outbox.contains_key(&message_key);
             return if is_awaited { Some(answer) } else { None };
         }
+
+        // Otherwise, the event may close a child. It must then refer to the child's start event in the new run.
         let (initiated_id, started_id) = start_reference(&mut answer)?;
         let child = self.workflow.children.get(&initiated_id)?;
         if child.started_id <= 0 {
@@ -265,7 +279,8 @@ impl WorkflowTransition<'_> {
         Some(answer)
     }
 
-    /// Several runs can have used the same update id, but one run can't.
+    /// Returns whether the event admits an update whose id the new run already has. Updates are reapplied from several
+    /// runs, which may have used the same id. But within the new run, each id must be unique.
     fn is_known_update(&self, event: &Event) -> bool {
         let Event::WorkflowExecutionUpdateAdmittedEventAttributes(admitted) = event else {
             return false;
