@@ -152,6 +152,7 @@ async fn measure(
     results: &mut Results,
 ) -> Result<()> {
     match section {
+        BenchSection::Overview => transactions::overview::run(options, results).await,
         BenchSection::Operations => run::all(options, results).await,
         BenchSection::Curve => compare::curve(options, results).await,
         BenchSection::EtcdApi => compare::etcd_api(options, results).await,

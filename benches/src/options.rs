@@ -11,6 +11,7 @@ pub const GROWTH_KEYS: u64 = 8_000_000;
 /// A part of the benchmark, with its own clusters and its own file of results.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum, Debug)]
 pub enum BenchSection {
+    Overview,
     Operations,
     Curve,
     EtcdApi,

@@ -23,6 +23,7 @@ pub struct Results {
     peak_memory_kib: BTreeMap<&'static str, u64>,
     /// The results that don't belong to a load, with one value for each round.
     metrics: BTreeMap<String, Vec<f64>>,
+    pub postgres_version: Option<String>,
 }
 
 /// Identifies a row of the results. Rows are sorted by these fields.
@@ -374,6 +375,7 @@ impl Results {
             "fixed_ops_per_s": options.rate,
             "cores": std::thread::available_parallelism().map_or(0, std::num::NonZero::get),
             "peak_memory_kib": self.peak_memory_kib,
+            "postgres_version": self.postgres_version,
             "metrics": self.metrics,
             "results": cells,
         })

@@ -233,9 +233,11 @@ pub fn of(section: BenchSection, options: &BenchOptions) -> Vec<Target> {
         BenchSection::Snapshot => {
             vec![Target::named(SNAPSHOT_RATIO, AtMost(2.0)).was("history of all shards")]
         }
-        BenchSection::Curve | BenchSection::Ycsb | BenchSection::Tpcc | BenchSection::FixedRate => {
-            Vec::new()
-        }
+        BenchSection::Overview
+        | BenchSection::Curve
+        | BenchSection::Ycsb
+        | BenchSection::Tpcc
+        | BenchSection::FixedRate => Vec::new(),
     };
     targets.retain(|target| !options.targets || target.earlier.is_some());
     targets

@@ -11,7 +11,7 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tokio::time::sleep;
 
-use super::loads::{ROWS, ReadThenWrite, RowId, Table};
+use super::loads::{ROWS, ReadThenWrite, RowId, RowWrite, Table};
 use crate::Result;
 use crate::servers::{ServerSetup, Servers};
 
@@ -93,6 +93,15 @@ impl KvorumStore {
             .read_only(|txn| async move { txn.get_many(keys).await })
             .await?;
         Ok(values(read.value)?)
+    }
+
+    pub async fn read_one(&self, row: RowId) -> Result<i64> {
+        let record = self.client.get(key(row)).await?.ok_or("a row is missing")?;
+        Ok(record.counter()?)
+    }
+
+    pub async fn write_one(&self, write: RowWrite) -> Result<()> {
+        self.put(write.row, write.value.to_string().into()).await
     }
 
     pub async fn scan(&self, first: RowId, count: u64) -> Result<Vec<i64>> {

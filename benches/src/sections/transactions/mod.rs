@@ -1,7 +1,11 @@
 //! The section `transactions`: the servers' CPU time for transactions, in kvorum and in a replicated PostgreSQL.
+//!
+//! The section [`overview`] uses the same stores and loads.
 
+mod etcd_store;
 mod kvorum_store;
 mod loads;
+pub mod overview;
 mod postgres_store;
 
 use std::collections::BTreeMap;
@@ -18,7 +22,7 @@ use crate::Result;
 use crate::options::{BenchOptions, BenchSection};
 use crate::report::Results;
 use kvorum_store::KvorumStore;
-use loads::{Store, TxnLoad};
+use loads::{SQL_CLIENTS, Store, TxnLoad};
 use postgres_store::PostgresStore;
 
 const WARM_UP: Duration = Duration::from_millis(500);
@@ -213,7 +217,7 @@ async fn start(cluster: Cluster, options: &BenchOptions) -> Result<RunningCluste
                 .ok_or("there is no baseline")?;
             Store::Kvorum(Box::new(KvorumStore::start(program, shards).await?))
         }
-        Cluster::Postgres => Store::Postgres(Box::new(PostgresStore::start().await?)),
+        Cluster::Postgres => Store::Postgres(Box::new(PostgresStore::start(SQL_CLIENTS).await?)),
     };
     loads::populate(&store).await?;
     Ok(RunningCluster {

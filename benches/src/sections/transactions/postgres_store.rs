@@ -1,7 +1,8 @@
 //! The rows of the section in PostgreSQL: a primary and two standbys, of which one must have synced each commit.
 //!
 //! All statements are prepared. A transaction has one statement for its reads and one for its writes. `BEGIN` and
-//! `COMMIT` are pipelined with them, so it needs two round trips from its client, as in kvorum.
+//! `COMMIT` are pipelined with them, so it needs two round trips from its client, as in kvorum. A single statement
+//! needs no `BEGIN`: it reads one snapshot at any isolation level.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls, Row, Statement};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::loads::{ReadThenWrite, RowId, SQL_CLIENTS};
+use super::loads::{ReadThenWrite, RowId, RowWrite};
 use crate::Result;
 use crate::servers::{cpu_time_with_children, wait_for};
 
@@ -23,9 +24,12 @@ const READ: &str = "SELECT id, value FROM bench WHERE id = ANY($1)";
 const LOCK: &str = "SELECT id, value FROM bench WHERE id = ANY($1) ORDER BY id FOR UPDATE";
 const WRITE: &str = "INSERT INTO bench SELECT * FROM unnest($1::bigint[], $2::bigint[]) \
                      ON CONFLICT (id) DO UPDATE SET value = excluded.value";
+const READ_ONE: &str = "SELECT value FROM bench WHERE id = $1";
+const WRITE_ONE: &str = "UPDATE bench SET value = $2 WHERE id = $1";
 const SCAN: &str = "SELECT id, value FROM bench WHERE id >= $1 AND id < $2 ORDER BY id";
 
 pub struct PostgresStore {
+    pub version: String,
     /// One for each client.
     sessions: Vec<Session>,
     /// The primary comes last, so that it is stopped last.
@@ -37,6 +41,8 @@ struct Session {
     read: Statement,
     lock: Statement,
     write: Statement,
+    read_one: Statement,
+    write_one: Statement,
     scan: Statement,
     _connection: AbortOnDropHandle<Result<(), tokio_postgres::Error>>,
 }
@@ -68,17 +74,12 @@ impl Session {
         client
             .batch_execute("SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off")
             .await?;
-        client
-            .batch_execute("SET default_transaction_isolation = serializable")
-            .await?;
-        // Read-only transactions need no predicate locks while nobody writes.
-        client
-            .batch_execute("SET default_transaction_read_only = on")
-            .await?;
         Ok(Self {
             read: client.prepare(READ).await?,
             lock: client.prepare(LOCK).await?,
             write: client.prepare(WRITE).await?,
+            read_one: client.prepare(READ_ONE).await?,
+            write_one: client.prepare(WRITE_ONE).await?,
             scan: client.prepare(SCAN).await?,
             client,
             _connection,
@@ -89,9 +90,9 @@ impl Session {
     async fn attempt(&self, txn: &ReadThenWrite<'_>) -> Result<bool> {
         let ids: Vec<i64> = txn.reads.iter().copied().map(id_of).collect();
         let begin = if txn.locks {
-            "BEGIN ISOLATION LEVEL READ COMMITTED, READ WRITE"
+            "BEGIN ISOLATION LEVEL READ COMMITTED"
         } else {
-            "BEGIN READ WRITE"
+            "BEGIN ISOLATION LEVEL SERIALIZABLE"
         };
         let read = if txn.locks { &self.lock } else { &self.read };
         let (begun, rows) = tokio::join!(biased; self.client.batch_execute(begin), async { self.client.query(read, &[&ids]).await });
@@ -121,7 +122,7 @@ impl Session {
 }
 
 impl PostgresStore {
-    pub async fn start() -> Result<Self> {
+    pub async fn start(clients: usize) -> Result<Self> {
         let primary = Postgres::start().await?;
         // Formatting and writing a message for each conflict would cost CPU time.
         primary
@@ -145,14 +146,19 @@ impl PostgresStore {
             Ok((count == STANDBYS.to_string()).then_some(()))
         })
         .await?;
-        eprintln!("PostgreSQL {}", primary.sql("SHOW server_version").await?);
+        let version = primary.sql("SHOW server_version").await?;
+        eprintln!("PostgreSQL {version}");
 
         let mut sessions = Vec::new();
-        for _ in 0..SQL_CLIENTS {
+        for _ in 0..clients {
             sessions.push(Session::open(&primary.url()).await?);
         }
         servers.push(primary);
-        Ok(Self { sessions, servers })
+        Ok(Self {
+            version,
+            sessions,
+            servers,
+        })
     }
 
     pub fn cpu_time(&self) -> Result<Duration> {
@@ -178,6 +184,28 @@ impl PostgresStore {
         let session = &self.sessions[client];
         let ids: Vec<i64> = rows.iter().copied().map(id_of).collect();
         values_of(&ids, &session.client.query(&session.read, &[&ids]).await?)
+    }
+
+    pub async fn read_one(&self, client: usize, row: RowId) -> Result<i64> {
+        let session = &self.sessions[client];
+        let found = session
+            .client
+            .query_one(&session.read_one, &[&id_of(row)])
+            .await?;
+        Ok(found.get(0))
+    }
+
+    pub async fn write_one(&self, client: usize, write: RowWrite) -> Result<()> {
+        let session = &self.sessions[client];
+        let id = id_of(write.row);
+        let updated = session
+            .client
+            .execute(&session.write_one, &[&id, &write.value])
+            .await?;
+        if updated == 0 {
+            return Err("a row is missing".into());
+        }
+        Ok(())
     }
 
     pub async fn scan(&self, client: usize, first: RowId, count: u64) -> Result<Vec<i64>> {
