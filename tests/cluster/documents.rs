@@ -4,11 +4,13 @@
 //!
 //! A block marked `sh` contains only commands. In a block marked `console`, a line that begins with `$ ` is a
 //! command, and the lines below it are its output. In the output, words with five or more digits may differ:
-//! they are timestamps and times.
+//! they are timestamps and times. `…` stands for any text, also of several lines.
 
 use std::fmt::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
+
+use kvorum_test_support::build_dir;
 
 use crate::support::{Cluster, kvorum, share_machine};
 
@@ -128,6 +130,35 @@ fn comparable(output: &str) -> Vec<Vec<&str>> {
         .collect()
 }
 
+/// Returns whether an output is the one that a document shows.
+fn is_shown(actual: &str, shown: &str) -> bool {
+    let normalise = |output| {
+        let lines: Vec<String> = comparable(output)
+            .iter()
+            .map(|words| words.join(" "))
+            .collect();
+        lines.join("\n")
+    };
+    let actual = normalise(actual);
+    let shown = normalise(shown);
+
+    // The first part must begin the output, and the last one must end it.
+    let parts: Vec<&str> = shown.split('…').collect();
+    let [first, middle @ .., last] = &parts[..] else {
+        return actual == shown;
+    };
+    let Some(mut rest) = actual.strip_prefix(first) else {
+        return false;
+    };
+    for part in middle {
+        let Some((_, after)) = rest.split_once(part) else {
+            return false;
+        };
+        rest = after;
+    }
+    rest.ends_with(last)
+}
+
 /// Runs all commands of a document in an empty directory, and compares their output with the document.
 fn check(document: &str) {
     check_with_tools(document, "");
@@ -177,10 +208,9 @@ pub fn run(mut bash: Command, document: &str) -> String {
     );
     for (step, actual) in steps.iter().zip(text.split(END_OF_STEP)) {
         if let Some(expected) = &step.output {
-            assert_eq!(
-                comparable(actual),
-                comparable(expected),
-                "the output of this command differs from the document; now it is:\n{}{actual}",
+            assert!(
+                is_shown(actual, expected),
+                "the output of this command differs from the document; now it is:\n{}{actual}\ninstead of:\n{expected}",
                 step.commands
             );
         }
@@ -190,8 +220,24 @@ pub fn run(mut bash: Command, document: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_in_the_readme_print_what_it_shows() {
+    assert!(
+        build_dir().join("kvorum-jepsen").exists(),
+        "the README uses kvorum-jepsen: run scripts/test, or cargo build --package kvorum-jepsen"
+    );
     let _machine = share_machine().await;
-    tokio::task::spawn_blocking(|| check(README))
+
+    // Another cluster may have the default port. tests/installed.sh runs the commands unchanged, in its own network.
+    let (address, _reservation) = kvorum_launcher::reserve_address().expect("a free port");
+    let (_, port) = address.split_once(':').expect("a port");
+    let document = README.replace("7400", port);
+    assert!(steps(&document).len() > 5, "expected more steps");
+
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let mut bash = shell(directory.path(), &build_dir().display().to_string());
+    bash.env("KVORUM_ENDPOINTS", &address);
+    // On a busy machine, the election after the kill can take long.
+    bash.env("KVORUM_DEADLINE", "120s");
+    tokio::task::spawn_blocking(move || run(bash, &document))
         .await
         .expect("the documented output");
 }
@@ -254,6 +300,19 @@ malformed
     tokio::task::spawn_blocking(check)
         .await
         .expect("the documented output");
+}
+
+#[test]
+fn an_ellipsis_stands_for_any_text() {
+    let shown = "…\nappend: valid …\nnote: 2 shards";
+    assert!(is_shown(
+        "a\nb\nappend: valid (c)\nd\n  note: 2 shards\n",
+        shown
+    ));
+    assert!(!is_shown("a\nappend: invalid (c)\nnote: 2 shards", shown));
+    assert!(!is_shown("a\nappend: valid (c)\nnote: 2 shards\nd", shown));
+    assert!(!is_shown("b a", "a…"));
+    assert!(!is_shown("a b", "a"));
 }
 
 #[test]

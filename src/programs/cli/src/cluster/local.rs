@@ -1,6 +1,7 @@
 //! `kvorum cluster local`: run a development cluster on this machine, one process per node.
 
 use std::fs::File;
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -29,6 +30,7 @@ use kvorum_types::{Error, Result};
 const EXAMPLES: &str = "\
 Examples:
   kvorum cluster local --nodes 3 --dir dev
+  kvorum cluster local --nodes 3 --dir dev --port 7400
   kvorum cluster local --nodes 3 --dir dev --shards 16
   kvorum cluster local --nodes 3 --dir dev --tls
   kvorum cluster local --nodes 3 --dir dev --etcd
@@ -36,8 +38,8 @@ Examples:
   export KVORUM_ENDPOINTS=$(jq -r '[.nodes[].grpc] | join(\",\")' dev/cluster.json)
 
 dev/cluster.json lists the ID, process ID, gRPC and HTTP address, data directory and log file of each node. \
-It is written when the cluster is ready, and updated when a node is restarted. Nodes that exit are restarted \
-automatically. Ctrl-C and SIGTERM stop all nodes cleanly. To restart the cluster, run the same command \
+It is written when the cluster is ready, and updated when a node is restarted. dev/node-1.pid has the process ID of \
+the first node. Nodes that exit are restarted automatically. Ctrl-C and SIGTERM stop all nodes cleanly. To restart the cluster, run the same command \
 again.";
 
 const CERTIFICATES: &str = "certs";
@@ -54,6 +56,11 @@ pub struct Args {
     /// The directory for the nodes' data and logs and for cluster.json. It is created if it does not exist.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
+    // The first node is the first leader. A client that knows only this port keeps its node if that leader is killed.
+    /// The gRPC port of the last node. With 7400, commands and clients need no endpoints. All other ports are chosen
+    /// automatically.
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    port: Option<u16>,
     /// The number of shards of a new cluster. A single shard is fastest on one machine.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=MAX_SHARDS as i64))]
     shards: u32,
@@ -231,7 +238,25 @@ fn configure_nodes(
             log: dir.join(format!("node-{}.log", index + 1)),
         });
     }
+
+    if let Some(port) = args.port
+        && let Some(last) = nodes.last_mut()
+    {
+        last.grpc = free_address(port)?;
+    }
     Ok(nodes)
+}
+
+/// Returns the local address with this port. Fails if it is in use, because the supervisor would mistake the other program
+/// for its own node.
+fn free_address(port: u16) -> Result<String> {
+    let address = format!("127.0.0.1:{port}");
+    match TcpListener::bind(&address) {
+        Ok(_) => Ok(address),
+        Err(error) => Err(Error::unavailable(format!(
+            "can't listen on {address}, so no node was started: {error}. Stop the program that uses this port, or omit --port"
+        ))),
+    }
 }
 
 /// Waits until all nodes reply, bootstraps the cluster if it is new, and waits until it is ready.
@@ -359,6 +384,14 @@ mod tests {
         assert_eq!(ClusterFile::read(&path).expect("read"), Some(file));
         std::fs::write(&path, "{").expect("written");
         assert!(ClusterFile::read(&path).is_err());
+    }
+
+    #[test]
+    fn a_port_that_is_in_use_is_refused() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let port = listener.local_addr().expect("an address").port();
+        let error = free_address(port).expect_err("in use");
+        assert!(error.message.contains("omit --port"), "{error}");
     }
 
     #[test]

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::context::CliContext;
+use crate::exit::file_error;
 use crate::{admin, output};
 use kvorum_launcher::{NodeOptions, Process, Signal, log_tail};
 use kvorum_pacing::Backoff;
@@ -109,7 +110,14 @@ impl NodeProcess {
             .map_err(|error| Error::unavailable(error.to_string()))?;
         self.entry.pid = process.id();
         (self.process, self.since) = (Some(process), Instant::now());
-        Ok(())
+
+        let path = self.pid_file();
+        std::fs::write(&path, format!("{}\n", self.entry.pid))
+            .map_err(|error| file_error(&path, "write", &error))
+    }
+
+    fn pid_file(&self) -> PathBuf {
+        self.entry.data.with_extension("pid")
     }
 
     /// Restarts the node whenever it exits, if `restarts` is set, and passes the ID of each new process to
@@ -199,6 +207,14 @@ impl NodeProcess {
             Ok(Some(_)) => {}
             Ok(None) => self.log("did not stop in time and was killed"),
             Err(error) => self.log(&format!("can't be stopped: {error}")),
+        }
+
+        // Another process can now get this ID.
+        if let Err(error) = std::fs::remove_file(self.pid_file()) {
+            self.log(&format!(
+                "can't delete {}: {error}",
+                self.pid_file().display()
+            ));
         }
     }
 }
