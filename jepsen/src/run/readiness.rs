@@ -11,6 +11,11 @@
 //!
 //! A gap between two replies discards the evidence. The node may have been unready in the meantime, or the harness may
 //! have had no CPU time to send probes and to receive their replies.
+//!
+//! Readiness promises no latency. A node requires only that each *step* takes less than two seconds: to hear the leader,
+//! to hear a majority, to apply an entry. A write has many steps in a row, so on an overloaded machine, it can take more
+//! than five seconds on a node that is rightly ready. The monitor therefore measures how slow the node is, and adds ten
+//! times the latency of its slowest successful reply to the limit. A node that replies quickly gains almost nothing.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -34,13 +39,19 @@ use crate::nemesis::ClockFaults;
 
 pub const FALSE_READINESS: &str = "false-readiness";
 
-/// How long a node may claim to be ready while a probe doesn't succeed.
-const LIMIT: Duration = Duration::from_secs(5);
+/// How long a fast node may claim to be ready while a probe doesn't succeed.
+const BASE_LIMIT: Duration = Duration::from_secs(5);
+/// A probe may take this many times as long as the slowest successful request, in addition to [`BASE_LIMIT`].
+const SLOWNESS_FACTOR: u32 = 10;
+/// The limit for the slowest nodes.
+const MAX_LIMIT: Duration = Duration::from_secs(60);
 const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest time between two replies that still counts as continuous.
 const MAX_GAP: Duration = Duration::from_millis(500);
 /// The time between two attempts of a probe. Earlier attempts continue, so a slow reply counts, too.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(500);
+/// The concurrent attempts of one probe. More would add to the overload of a slow node.
+const MAX_ATTEMPTS: usize = 11;
 
 /// Watches all nodes.
 pub(super) struct ReadinessMonitor {
@@ -115,18 +126,21 @@ async fn check(
         .chain([ServingProbe::Timestamp])
         .map(|probe| (probe, Mutex::new(Some("no reply".to_owned()))))
         .collect();
+    let slowness = Slowness::default();
     let served = join_all(
         probes
             .iter()
-            .map(|(probe, failure)| probe.repeat(&client, failure)),
+            .map(|(probe, failure)| probe.repeat(&client, failure, &slowness)),
     );
     let watched = async {
         loop {
             sleep(STATUS_INTERVAL).await;
             let sent = Instant::now();
             let status = cluster.status(node).await;
+            slowness.record(sent.elapsed());
+
             // A node notices that others are silent only as its own clock advances.
-            claim.limit = clock_faults.true_age(LIMIT, tokio::time::Instant::now());
+            claim.limit = clock_faults.true_age(slowness.limit(), tokio::time::Instant::now());
             if let Some(outcome) = claim.observe(sent, status.as_ref(), Instant::now()) {
                 return outcome;
             }
@@ -140,8 +154,29 @@ async fn check(
         }
         outcome = watched => (outcome == ClaimOutcome::False).then(|| {
             let failures = probes.iter().filter_map(|(probe, why)| Some(format!("{probe:?}: {}", why.lock().take()?)));
-            failures.take(3).collect::<Vec<_>>().join("; ")
+            let failures = failures.take(3).collect::<Vec<_>>().join("; ");
+            format!("{failures} (its slowest successful reply took {} ms)", slowness.latency().as_millis())
         }),
+    }
+}
+
+/// The highest latency of a successful request during one claim.
+#[derive(Default)]
+struct Slowness(Mutex<Duration>);
+
+impl Slowness {
+    fn record(&self, latency: Duration) {
+        let mut highest = self.0.lock();
+        *highest = latency.max(*highest);
+    }
+
+    fn latency(&self) -> Duration {
+        *self.0.lock()
+    }
+
+    /// Returns how long the node may claim to be ready while a probe doesn't succeed.
+    fn limit(&self) -> Duration {
+        (BASE_LIMIT + SLOWNESS_FACTOR * self.latency()).min(MAX_LIMIT)
     }
 }
 
@@ -156,20 +191,45 @@ enum ServingProbe {
 
 impl ServingProbe {
     /// Returns when an attempt has succeeded. `failure` is then `None`, and contains the last error until then.
-    async fn repeat(&self, client: &KvClient<Channel>, failure: &Mutex<Option<String>>) {
+    async fn repeat(
+        &self,
+        client: &KvClient<Channel>,
+        failure: &Mutex<Option<String>>,
+        slowness: &Slowness,
+    ) {
+        let attempt = async || {
+            let sent = Instant::now();
+            let result = self.send(client.clone(), slowness.limit()).await;
+            result.map(|()| sent.elapsed())
+        };
         let mut attempts = FuturesUnordered::new();
         let mut timer = tokio::time::interval(ATTEMPT_INTERVAL);
-        while failure.lock().is_some() {
+        loop {
             tokio::select! {
-                _ = timer.tick() => attempts.push(self.send(client.clone())),
-                Some(result) = attempts.next() => *failure.lock() = result.err().map(|error| error.message().to_owned()),
+                _ = timer.tick() => {
+                    if attempts.len() < MAX_ATTEMPTS {
+                        attempts.push(attempt());
+                    }
+                }
+                Some(result) = attempts.next() => match result {
+                    Ok(latency) => {
+                        slowness.record(latency);
+                        *failure.lock() = None;
+                        return;
+                    }
+                    Err(error) => *failure.lock() = Some(error.message().to_owned()),
+                },
             }
         }
     }
 
-    async fn send(&self, mut client: KvClient<Channel>) -> Result<(), tonic::Status> {
+    async fn send(
+        &self,
+        mut client: KvClient<Channel>,
+        deadline: Duration,
+    ) -> Result<(), tonic::Status> {
         let header = Some(v1::Header {
-            deadline_ms: LIMIT.as_millis() as u32,
+            deadline_ms: deadline.as_millis() as u32,
             ..Default::default()
         });
         match self {
@@ -229,7 +289,7 @@ impl ReadinessClaim {
             keys,
             since: now,
             confirmed: now,
-            limit: LIMIT,
+            limit: BASE_LIMIT,
         })
     }
 
@@ -330,6 +390,32 @@ mod tests {
             outcome(Some(&ready(&["", "\x02"])), 4000),
             (3000, ClaimOutcome::Interrupted)
         );
+    }
+
+    /// Observes a node that is always ready, and whose other requests have succeeded with these latencies. Returns after
+    /// how many milliseconds its claim is false.
+    fn false_after_ms(latencies_ms: &[u64]) -> u64 {
+        let slowness = Slowness::default();
+        for latency_ms in latencies_ms {
+            slowness.record(Duration::from_millis(*latency_ms));
+        }
+
+        let began = Instant::now();
+        let status = ready(&["", "\x02"]);
+        let mut claim = ReadinessClaim::begin(&status, began).unwrap();
+        claim.limit = slowness.limit();
+        let is_false = |ms: &u64| {
+            let now = began + Duration::from_millis(*ms);
+            claim.observe(now, Some(&status), now) == Some(ClaimOutcome::False)
+        };
+        (100..100_000).step_by(100).find(is_false).unwrap()
+    }
+
+    #[test]
+    fn only_a_slow_node_gets_more_time_and_not_without_limit() {
+        assert_eq!(false_after_ms(&[2, 5, 1]), 5100);
+        assert_eq!(false_after_ms(&[150, 2300, 400]), 28_100);
+        assert_eq!(false_after_ms(&[20_000]), 60_100);
     }
 
     #[test]
