@@ -2,6 +2,9 @@
 //!
 //! Each seed uses only a few kinds of faults, because some faults hide the effects of others. For example, no merge
 //! begins while nodes are down.
+//!
+//! Each seed first derives a plan with a light load. A third of the seeds then replace the load and the faults with those
+//! of a [swarm test](swarm). They draw these choices from a second generator, so the light plans don't depend on them.
 
 use std::time::Duration;
 
@@ -9,18 +12,29 @@ use kvorum_jepsen::hosts::Capabilities;
 use kvorum_jepsen::nemesis::{self, FaultAction, Nemesis, PlannedFault};
 use kvorum_jepsen::report::Parameters;
 use kvorum_jepsen::run::bugs::{BUG_CASES, BugCase};
+use kvorum_jepsen::run::swarm::{self, pick};
 use kvorum_jepsen::run::{RECOVERY_TIMEOUT, TestRun};
-use kvorum_jepsen::workload::{WorkloadKind, WorkloadReadLevel};
+use kvorum_jepsen::workload::{KeySpread, WorkloadKind, WorkloadReadLevel};
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 
 use crate::steps;
-use crate::summary::{SeedOverrides, SeedRequest};
+use crate::summary::{LoadKind, SeedOverrides, SeedRequest};
+
+/// Lower seeds never choose a heavy load, so that tests and examples take only seconds.
+const FIRST_HEAVY_SEED: u64 = 1000;
+/// The name of heavy loads in [`FIXED_SEEDS`].
+const HEAVY_LOAD: &str = "heavy-load";
+const MAX_HEAVY_RATE: u32 = 1000;
+/// A heavy load writes much more data. Its limits in bytes are this many times as high, so that the number of shards,
+/// files and chunks stays within what a run can handle.
+const HEAVY_SIZE_FACTOR: u64 = 16;
 
 pub struct SeedPlan {
     pub run: TestRun,
+    pub load: LoadKind,
     pub schedule: Vec<PlannedFault>,
     pub settings: ExtremeSettings,
     pub monitor_interval: Duration,
@@ -40,6 +54,7 @@ pub struct ExtremeSettings {
     pub write_back_bytes: Option<u64>,
     pub snapshot_bytes_per_s: Option<u64>,
     pub snapshot_chunk_bytes: Option<u64>,
+    pub snapshot_range_bytes: Option<u64>,
     pub max_shard_bytes: Option<u64>,
     /// How long a node must be down before its replicas are replaced.
     pub grace_ms: Option<u64>,
@@ -66,6 +81,7 @@ impl ExtremeSettings {
             write_back_bytes: maybe(50, &[512, 8192]),
             snapshot_bytes_per_s: maybe(20, &[65_536]),
             snapshot_chunk_bytes: maybe(50, &[256, 4096]),
+            snapshot_range_bytes: None,
             max_shard_bytes: maybe(15, &[8192, 32_768]),
             grace_ms: maybe(20, &[5000]),
             changelog_bytes: maybe(50, &[1024]),
@@ -84,11 +100,20 @@ impl ExtremeSettings {
         }
         settings
     }
-}
 
-/// Returns a random element. `values` must not be empty.
-pub fn pick<T: Copy>(rng: &mut SmallRng, values: &[T]) -> T {
-    values[rng.random_range(0..values.len())]
+    fn scale_to_heavy_load(&mut self) {
+        let sizes = [
+            &mut self.log_segment_bytes,
+            &mut self.write_back_bytes,
+            &mut self.snapshot_bytes_per_s,
+            &mut self.snapshot_chunk_bytes,
+            &mut self.max_shard_bytes,
+        ];
+        for size in sizes.into_iter().flatten() {
+            *size *= HEAVY_SIZE_FACTOR;
+        }
+        self.snapshot_range_bytes = Some(2048 * HEAVY_SIZE_FACTOR);
+    }
 }
 
 /// Returns all workloads but `python`, which is `append` with another client.
@@ -123,6 +148,8 @@ impl SeedPlan {
         let mut plan = Self::random(request, &mut SmallRng::seed_from_u64(request.seed));
         if let Some(bug) = &request.bug {
             plan.focus_on(&bug_case(bug)?)?;
+        } else {
+            plan.choose_load(request);
         }
         plan.apply(&request.overrides)?;
         let all = plan.full_schedule();
@@ -172,6 +199,7 @@ impl SeedPlan {
                 _ => pick(rng, &[5, 5, 8, 15]),
             },
             clients: rng.random_range(2..=4),
+            key_spread: KeySpread::Usual,
             seed: request.seed,
             shards: pick(rng, &[1, 1, 2, 2, 3]),
             deadline_ms: pick(rng, &[2000, 4000, 4000, 10_000]),
@@ -194,11 +222,43 @@ impl SeedPlan {
                 keep_data: false,
                 recovery_timeout: RECOVERY_TIMEOUT,
             },
+            load: LoadKind::Light,
             schedule: Vec::new(),
             settings: ExtremeSettings::random(workload, rng),
             monitor_interval: Duration::from_secs(2),
             probe_pause: rng.random_ratio(1, 4).then_some(Duration::from_secs(3)),
             adds_crashes: rng.random_ratio(1, 3),
+        }
+    }
+
+    /// Replaces the light load with a heavy one, if the seed or the request chooses this.
+    fn choose_load(&mut self, request: &SeedRequest) {
+        let seed = request.seed;
+        let rng = &mut swarm::generator(seed);
+        let may_be_heavy = seed >= FIRST_HEAVY_SEED && !added_after(seed).contains(&HEAVY_LOAD);
+        let own_choice = if rng.random_ratio(1, 3) && may_be_heavy {
+            LoadKind::Heavy
+        } else {
+            LoadKind::Light
+        };
+        self.load = request.overrides.load.unwrap_or(own_choice);
+        if self.load == LoadKind::Light {
+            return;
+        }
+
+        swarm::choose_heavy_load(&mut self.run.parameters, MAX_HEAVY_RATE, rng);
+        self.settings.scale_to_heavy_load();
+
+        self.run.parameters.nemeses = common_faults(seed);
+        self.run.parameters.nemeses = swarm::choose_faults(self.run.kinds(), rng);
+        self.adds_crashes = false;
+
+        // Some steps of a commit occur only on busy nodes, so light loads rarely crash at them.
+        let parameters = &mut self.run.parameters;
+        if parameters.workload.commits_across_shards() && rng.random_ratio(1, 2) {
+            parameters.shards = parameters.shards.max(2);
+            parameters.nemeses.truncate(1);
+            parameters.nemeses.extend([Nemesis::CrashInCommit; 3]);
         }
     }
 
@@ -306,13 +366,24 @@ fn parse_faults(names: &str) -> Result<Vec<Nemesis>, String> {
 /// The seeds of past defects, and the faults that were added after them.
 pub const FIXED_SEEDS: &str = include_str!("../seeds.txt");
 
-fn random_faults(seed: u64, rng: &mut SmallRng) -> Vec<Nemesis> {
+/// Returns the choices that a seed must not make, because it is listed before them in [`FIXED_SEEDS`].
+fn added_after(seed: u64) -> Vec<&'static str> {
     let below = FIXED_SEEDS
         .lines()
         .skip_while(|line| !line.starts_with(&format!("{seed} ")));
-    let newer: Vec<_> = below.filter_map(|line| line.strip_prefix("+ ")).collect();
+    below.filter_map(|line| line.strip_prefix("+ ")).collect()
+}
+
+/// Returns the faults that a seed can choose for any workload and load.
+fn common_faults(seed: u64) -> Vec<Nemesis> {
+    let newer = added_after(seed);
     let mut kinds = fault_kinds();
-    kinds.retain(|kind| !newer.contains(&kind.name()));
+    kinds.retain(|kind| *kind != Nemesis::CrashInCommit && !newer.contains(&kind.name()));
+    kinds
+}
+
+fn random_faults(seed: u64, rng: &mut SmallRng) -> Vec<Nemesis> {
+    let mut kinds = common_faults(seed);
     kinds.shuffle(rng);
     kinds.truncate(rng.random_range(2..=6));
     // This fault has dozens of targets, so it is chosen more often.
@@ -374,7 +445,7 @@ mod tests {
 
     #[test]
     fn the_seeds_cover_all_workloads_and_faults() {
-        let plans: Vec<_> = (0..500).map(|seed| plan(seed, None).unwrap()).collect();
+        let plans: Vec<_> = (1000..1500).map(|seed| plan(seed, None).unwrap()).collect();
         let faults = plans
             .iter()
             .flat_map(|plan| &plan.schedule)
@@ -385,6 +456,37 @@ mod tests {
         );
         let used = plans.iter().map(|plan| plan.run.parameters.workload);
         assert_eq!(BTreeSet::from_iter(used), BTreeSet::from_iter(workloads()));
+    }
+
+    #[test]
+    fn the_seeds_of_the_tests_have_light_loads() {
+        let listed = FIXED_SEEDS
+            .lines()
+            .take_while(|line| !line.ends_with(HEAVY_LOAD))
+            .filter_map(|line| line.split(' ').next()?.parse().ok());
+        for seed in listed.chain([1, 470, 471]) {
+            assert_eq!(plan(seed, None).unwrap().load, LoadKind::Light, "{seed}");
+        }
+    }
+
+    #[test]
+    fn forcing_the_load_that_a_seed_has_chosen_changes_nothing() {
+        let mut heavy_seeds = 0;
+        for seed in 1000..1300 {
+            let own = plan(seed, None).unwrap();
+            let mut request = SeedRequest {
+                seed,
+                ..SeedRequest::default()
+            };
+            request.overrides.load = Some(own.load);
+            let forced = SeedPlan::new(&request).unwrap();
+            assert_eq!(
+                (forced.run.parameters, forced.schedule, forced.settings),
+                (own.run.parameters, own.schedule, own.settings)
+            );
+            heavy_seeds += usize::from(own.load == LoadKind::Heavy);
+        }
+        assert!((70..130).contains(&heavy_seeds), "{heavy_seeds}");
     }
 
     #[test]

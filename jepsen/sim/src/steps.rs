@@ -12,30 +12,42 @@ pub struct CrashProcedure {
 /// The procedure for which `crash-at-step` creates backups.
 pub const PROTECTION: &str = "protected timestamp";
 
+/// The steps of the commit protocol.
+pub const COMMIT_STEPS: &[&str] = &[
+    "batch_evaluated",
+    "batch_proposed",
+    "entries_applied",
+    "commit",
+    "prepare",
+    "commit-primary",
+    "acknowledge",
+    "decide",
+    "abort",
+    "write-marker",
+    "resolve-locks",
+    "forget",
+    "cleanup_deferred",
+    "list_item_returned",
+    "txn_expedited",
+    "ended",
+    "recovery_from_lock",
+    "recovery_from_record",
+];
+
+/// The steps of the commit protocol that follow an earlier crash or a conflict. Each `crash-in-commit` waits for some of them.
+pub const RARE_COMMIT_STEPS: [&str; 5] = [
+    "decide",
+    "abort",
+    "write-marker",
+    "recovery_from_lock",
+    "recovery_from_record",
+];
+
 pub const PROCEDURES: &[CrashProcedure] = &[
     CrashProcedure {
         name: "commit",
         trigger: None,
-        steps: &[
-            "batch_evaluated",
-            "batch_proposed",
-            "entries_applied",
-            "commit",
-            "prepare",
-            "commit-primary",
-            "acknowledge",
-            "decide",
-            "abort",
-            "write-marker",
-            "resolve-locks",
-            "forget",
-            "cleanup_deferred",
-            "list_item_returned",
-            "txn_expedited",
-            "ended",
-            "recovery_from_lock",
-            "recovery_from_record",
-        ],
+        steps: COMMIT_STEPS,
     },
     CrashProcedure {
         name: "split",

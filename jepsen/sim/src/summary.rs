@@ -9,12 +9,33 @@ use kvorum_jepsen::nemesis::InjectedFault;
 use kvorum_jepsen::workload::WorkloadKind;
 use serde::{Deserialize, Serialize};
 
+#[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum LoadKind {
+    /// A few clients, and up to 15 requests per second
+    Light,
+    /// Many clients or hot keys, and up to three kinds of faults
+    Heavy,
+}
+
+impl fmt::Display for LoadKind {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(match self {
+            Self::Light => "light",
+            Self::Heavy => "heavy",
+        })
+    }
+}
+
 // Options that replace the choices of a seed.
 #[derive(clap::Args, Clone, Default, Debug, Serialize, Deserialize)]
 pub struct SeedOverrides {
     /// Use this workload instead of the seed's
     #[arg(long, value_name = "NAME")]
     pub workload: Option<WorkloadKind>,
+    /// Use this kind of load instead of the seed's. The seeds of --regressions keep theirs
+    #[arg(long, value_name = "KIND")]
+    pub load: Option<LoadKind>,
     /// Use these kinds of faults instead of the seed's
     #[arg(long, value_name = "NAME,...")]
     pub nemesis: Option<String>,
@@ -59,6 +80,7 @@ impl fmt::Display for SeedRequest {
             self.overrides
                 .workload
                 .map(|workload| format!(" --workload {workload}")),
+            self.overrides.load.map(|load| format!(" --load {load}")),
             self.overrides
                 .nemesis
                 .as_ref()

@@ -14,8 +14,9 @@ use kvorum_jepsen::workload::{EtcdOptions, WorkloadKind};
 use kvorum_routing::GrpcDialer;
 
 /// The options that apply only to a cluster that the run starts.
-const OWN_CLUSTER: [&str; 10] = [
+const OWN_CLUSTER: [&str; 11] = [
     "nemesis",
+    "swarm",
     "liveness",
     "nodes",
     "shards",

@@ -14,8 +14,8 @@ use kvorum_jepsen::hosts::{self, Capabilities, HarnessError, IoContext, Result};
 use kvorum_jepsen::nemesis::{self, Nemesis};
 use kvorum_jepsen::report::{Parameters, RunResults};
 use kvorum_jepsen::run::bugs::{ATTEMPTS, BUG_CASES, BugCase, CONTROLS, NO_BUG};
-use kvorum_jepsen::run::{self, RunProgress, TestRun};
-use kvorum_jepsen::workload::{WorkloadKind, WorkloadReadLevel};
+use kvorum_jepsen::run::{self, RunProgress, TestRun, swarm};
+use kvorum_jepsen::workload::{KeySpread, WorkloadKind, WorkloadReadLevel};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -32,12 +32,16 @@ struct Args {
     #[arg(long, value_name = "NAME")]
     workload: Option<WorkloadKind>,
     /// Faults and groups of faults to inject, comma-separated; -NAME excludes one; see --list [default: none;
-    /// with --all: all]
+    /// with --all or --swarm: all]
     #[arg(long, value_name = "NAME,...", allow_hyphen_values = true)]
     nemesis: Option<String>,
     /// Require progress during permanent faults outside a healthy majority; short for --nemesis permanent-fault
     #[arg(long, conflicts_with_all = ["nemesis", "bugs"])]
     liveness: bool,
+    /// Let the seed choose a heavy load, its keys, the cluster, and up to three of the faults in --nemesis. Without
+    /// --workload, it also chooses the workload
+    #[arg(long, conflicts_with_all = ["nodes", "rate", "clients", "shards", "bugs", "check", "list"])]
+    swarm: bool,
     /// Duration of the workload in seconds
     #[arg(long, value_name = "S", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
@@ -118,6 +122,7 @@ const EXAMPLES: &str = "Examples:
   kvorum-jepsen --workload append --nemesis partition,kill --nodes 5 --seed 7 --out run-7
   kvorum-jepsen --workload bank --liveness
   kvorum-jepsen --all --seconds 60
+  kvorum-jepsen --swarm --seed 7
   kvorum-jepsen --upgrade-from old/kvorum --workload bank --nemesis kill
   kvorum-jepsen --bugs
   kvorum-jepsen --check run-7
@@ -281,7 +286,11 @@ async fn dispatch(args: &Args) -> Result<u8> {
     if args.all {
         return run_all(args, &capabilities, seed).await;
     }
-    let default = args.upgrade_from.as_ref().map(|_| WorkloadKind::Append);
+    let default = if args.swarm {
+        Some(swarm::workload(seed))
+    } else {
+        args.upgrade_from.as_ref().map(|_| WorkloadKind::Append)
+    };
     let workload = args.workload.or(default).ok_or_else(|| {
         HarnessError::Other(format!(
             "specify a workload (--workload {}), --all or --list",
@@ -541,6 +550,7 @@ fn parameters(args: &Args, workload: WorkloadKind, seed: u64) -> Parameters {
         nodes: args.nodes as usize,
         rate: args.rate,
         clients: args.clients as usize,
+        key_spread: KeySpread::Usual,
         seed,
         shards: args.shards,
         deadline_ms: args.deadline,
@@ -562,7 +572,7 @@ fn plan(
     let names = match &args.nemesis {
         Some(names) => names,
         None if args.liveness => Nemesis::PermanentFault.name(),
-        None if args.all => "all",
+        None if args.all || args.swarm => "all",
         None => "none",
     };
     let find = |program: &Path, option: &str| {
@@ -574,7 +584,7 @@ fn plan(
             source,
         })
     };
-    let run = TestRun {
+    let mut run = TestRun {
         parameters: Parameters {
             nemeses: nemesis::parse(names).map_err(HarnessError::Other)?,
             named: nemesis::named(names).map_err(HarnessError::Other)?,
@@ -591,6 +601,10 @@ fn plan(
         keep_data: args.keep_data,
         recovery_timeout: run::RECOVERY_TIMEOUT,
     };
+    if args.swarm {
+        swarm::vary(&mut run);
+    }
+
     let missing = run.missing();
     for (kind, why) in &missing {
         eprintln!("{kind} is unavailable: {why}");

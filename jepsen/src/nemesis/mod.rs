@@ -104,6 +104,7 @@ pub enum Nemesis {
     StalledLeader,
     // Only in the simulation. `about` describes these faults.
     CrashAtStep,
+    CrashInCommit,
     CrashAnywhere,
     SlowNetwork,
     LateRequests,
@@ -134,8 +135,9 @@ pub enum Requirement {
 
 impl Nemesis {
     /// The faults that only the simulation can inject.
-    pub const SIMULATED: [Self; 12] = [
+    pub const SIMULATED: [Self; 13] = [
         Self::CrashAtStep,
+        Self::CrashInCommit,
         Self::CrashAnywhere,
         Self::SlowNetwork,
         Self::LateRequests,
@@ -217,6 +219,7 @@ impl Nemesis {
             Self::NewAddresses => "new-addresses",
             Self::Restore => "restore",
             Self::CrashAtStep => "crash-at-step",
+            Self::CrashInCommit => "crash-in-commit",
             Self::CrashAnywhere => "crash-anywhere",
             Self::SlowNetwork => "slow-network",
             Self::LateRequests => "late-requests",
@@ -282,6 +285,9 @@ impl Nemesis {
             Self::Restore => "delete all data, and restore backups into a new cluster",
             Self::CrashAtStep => {
                 "crash nodes exactly at a step of a commit, split, merge or other procedure"
+            }
+            Self::CrashInCommit => {
+                "crash nodes at a step of a commit, and again during its recovery"
             }
             Self::CrashAnywhere => "crash nodes before a random packet or disk operation",
             Self::SlowNetwork => "delay, reorder and lose packets",

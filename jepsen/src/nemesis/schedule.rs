@@ -336,6 +336,7 @@ fn action(nemesis: Nemesis, params: &ScheduleParams, rng: &mut SmallRng) -> Faul
         Nemesis::Split => FaultAction::Split { seed: rng.random() },
         Nemesis::Merge => FaultAction::Merge { seed: rng.random() },
         Nemesis::CrashAtStep
+        | Nemesis::CrashInCommit
         | Nemesis::CrashAnywhere
         | Nemesis::SlowNetwork
         | Nemesis::LateRequests

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::check::{Anomaly, CheckResult, Validity};
 use crate::history::{History, OpType};
 use crate::nemesis::{InjectedFault, Nemesis};
-use crate::workload::{WorkloadKind, WorkloadReadLevel};
+use crate::workload::{KeySpace, KeySpread, Workload, WorkloadKind, WorkloadReadLevel};
 
 /// The version of `results.json`. It increases with each incompatible change.
 pub const FORMAT: u32 = 2;
@@ -36,6 +36,8 @@ pub struct Parameters {
     /// The maximum number of requests per second, over all clients.
     pub rate: u32,
     pub clients: usize,
+    #[serde(default)]
+    pub key_spread: KeySpread,
     /// The seed for requests and faults.
     pub seed: u64,
     pub shards: u32,
@@ -53,6 +55,14 @@ pub struct Parameters {
     /// are unknown, and empty.
     #[serde(default)]
     pub existing: Option<ExistingCluster>,
+}
+
+impl Parameters {
+    /// Creates the workload for a cluster that belongs to the run.
+    pub fn make_workload(&self) -> Box<dyn Workload> {
+        self.workload
+            .make_in(KeySpace::with_spread(self.key_spread))
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -317,6 +327,7 @@ pub(crate) mod tests {
                 nodes: 3,
                 rate: 10,
                 clients: 2,
+                key_spread: KeySpread::Usual,
                 seed: 1,
                 shards: 4,
                 deadline_ms: 1000,

@@ -16,6 +16,7 @@ mod progress;
 mod readiness;
 mod result_files;
 mod subscribers;
+pub mod swarm;
 mod target;
 
 use std::collections::BTreeMap;
@@ -164,7 +165,7 @@ impl TestRun {
             upgrade: self.parameters.upgrade_from.clone().map(upgrade),
             hosts,
             simulator: None,
-            workload: Arc::from(self.parameters.workload.make()),
+            workload: Arc::from(self.parameters.make_workload()),
             schedule: self.schedule(),
             placement: None,
             monitor_interval: MONITOR_INTERVAL,
@@ -589,7 +590,7 @@ impl TestRun {
     }
 
     /// Returns the requested faults that are available.
-    fn kinds(&self) -> Vec<Nemesis> {
+    pub fn kinds(&self) -> Vec<Nemesis> {
         let nemeses = self.parameters.nemeses.iter();
         nemeses
             .copied()

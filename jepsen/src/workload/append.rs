@@ -40,8 +40,8 @@ impl AppendWorkload {
             ACTIVE_LISTS
         };
         Self {
+            lists: Mutex::new(Rotation::new(keys.active(active), APPENDS_PER_LIST)),
             keys,
-            lists: Mutex::new(Rotation::new(active, APPENDS_PER_LIST)),
             is_locking,
             has_ended: AtomicBool::new(false),
         }

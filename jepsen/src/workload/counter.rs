@@ -12,10 +12,10 @@ use super::read_level::get_many;
 use super::{KeySpace, RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest};
 use crate::history::{Function, OpValue};
 
-const ACTIVE_COUNTERS: u32 = 4;
-/// The number of requests after which all counters are replaced by new ones. Each addition with an unknown
+const ACTIVE_COUNTERS: usize = 4;
+/// After this many requests for each counter, all counters are replaced by new ones. Each addition with an unknown
 /// outcome widens the range of values that later reads may return, so reads of an old counter prove little.
-const REQUESTS: u32 = 1200;
+const REQUESTS_PER_COUNTER: u32 = 300;
 const MAX_DELTA: i64 = 5;
 
 pub struct CounterWorkload {
@@ -31,8 +31,13 @@ impl CounterWorkload {
         }
     }
 
+    /// Returns the number of counters in each generation.
+    fn counters(&self) -> u32 {
+        self.keys.active(ACTIVE_COUNTERS) as u32
+    }
+
     fn generation(&self) -> u32 {
-        *self.requests.lock() / REQUESTS
+        *self.requests.lock() / (REQUESTS_PER_COUNTER * self.counters())
     }
 }
 
@@ -40,7 +45,7 @@ impl Workload for CounterWorkload {
     fn next(&self, rng: &mut SmallRng) -> WorkloadRequest {
         let generation = self.generation();
         *self.requests.lock() += 1;
-        let key = counter(generation * ACTIVE_COUNTERS + rng.random_range(0..ACTIVE_COUNTERS));
+        let key = counter(generation * self.counters() + rng.random_range(0..self.counters()));
         if rng.random_ratio(3, 5) {
             WorkloadRequest::with_key(
                 key,
@@ -69,14 +74,14 @@ impl Workload for CounterWorkload {
     }
 
     fn final_reads(&self) -> Vec<WorkloadRequest> {
-        let count = (self.generation() + 1) * ACTIVE_COUNTERS;
+        let count = (self.generation() + 1) * self.counters();
         (0..count)
             .map(|at| WorkloadRequest::with_key(counter(at), Function::Read, OpValue::Nil))
             .collect()
     }
 
     fn hot_key(&self) -> String {
-        self.keys.key(&counter(self.generation() * ACTIVE_COUNTERS))
+        self.keys.key(&counter(self.generation() * self.counters()))
     }
 }
 

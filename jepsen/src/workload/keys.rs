@@ -2,6 +2,7 @@
 
 use rand::RngExt;
 use rand::rngs::SmallRng;
+use serde::{Deserialize, Serialize};
 
 /// The number of buckets over which keys are distributed.
 const BUCKETS: u32 = 256;
@@ -12,7 +13,19 @@ pub fn bucket_key(key: &str) -> String {
     KeySpace::default().key(key)
 }
 
-/// Where a run stores its keys. The default is the whole key space, for a cluster that belongs to the run.
+/// Over how many keys a workload spreads its requests.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum KeySpread {
+    /// A quarter of the usual keys, so that most requests conflict.
+    Hot,
+    #[default]
+    Usual,
+    /// 16 times the usual keys, so that many clients can work at the same time.
+    Wide,
+}
+
+/// Where a run stores its keys, and how many it uses at a time. The default is the whole key space, for a cluster that belongs to the run.
 ///
 /// ```text
 /// kvorum-jepsen/   4f   /   9c01e2a7/   r17
@@ -25,6 +38,7 @@ pub fn bucket_key(key: &str) -> String {
 pub struct KeySpace {
     prefix: String,
     tag: String,
+    spread: KeySpread,
 }
 
 impl KeySpace {
@@ -33,6 +47,24 @@ impl KeySpace {
         Self {
             prefix: prefix.to_owned(),
             tag: format!("{:08x}/", rand::random::<u32>()),
+            spread: KeySpread::Usual,
+        }
+    }
+
+    /// Returns the whole key space, with this spread.
+    pub fn with_spread(spread: KeySpread) -> Self {
+        Self {
+            spread,
+            ..Self::default()
+        }
+    }
+
+    /// Returns how many keys are in use at a time, for a workload that usually has `usual` of them.
+    pub fn active(&self, usual: usize) -> usize {
+        match self.spread {
+            KeySpread::Hot => usual.div_ceil(4),
+            KeySpread::Usual => usual,
+            KeySpread::Wide => usual * 16,
         }
     }
 

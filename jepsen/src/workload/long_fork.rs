@@ -47,10 +47,10 @@ struct ReadGroup {
 }
 
 impl LongForkState {
-    fn refill(&mut self, rng: &mut SmallRng) {
+    fn refill(&mut self, groups: usize, rng: &mut SmallRng) {
         self.active
             .retain(|group| group.reads < READS_PER_GROUP || !group.unwritten.is_empty());
-        while self.active.len() < ACTIVE_GROUPS {
+        while self.active.len() < groups {
             let mut order: Vec<usize> = (0..KEYS_PER_GROUP).collect();
             order.shuffle(rng);
             self.active.push(ReadGroup {
@@ -66,8 +66,9 @@ impl LongForkState {
 impl Workload for LongForkWorkload {
     fn next(&self, rng: &mut SmallRng) -> WorkloadRequest {
         let mut state = self.state.lock();
-        state.refill(rng);
-        let at = rng.random_range(0..ACTIVE_GROUPS);
+        let groups = self.keys.active(ACTIVE_GROUPS);
+        state.refill(groups, rng);
+        let at = rng.random_range(0..groups);
         let group = &mut state.active[at];
         if rng.random_ratio(1, 3)
             && let Some(member) = group.unwritten.pop_front()

@@ -40,7 +40,7 @@ use serde::{Deserialize, Serialize};
 
 pub use etcd::{EtcdOptions, EtcdWorkload};
 pub use events::recorded_event;
-pub use keys::{KeySpace, Rotation, bucket_key, split_keys};
+pub use keys::{KeySpace, KeySpread, Rotation, bucket_key, split_keys};
 pub use outcome::RequestOutcome;
 pub use read_level::WorkloadReadLevel;
 pub use saga::{SagaWorkers, definition as saga_definition};
@@ -248,6 +248,20 @@ impl WorkloadKind {
         )
     }
 
+    /// Returns whether many requests of the workload are transactions that write several shards, or read one and write another.
+    pub const fn commits_across_shards(self) -> bool {
+        matches!(
+            self,
+            Self::Bank
+                | Self::Append
+                | Self::Locking
+                | Self::WriteSkew
+                | Self::Changelog
+                | Self::Index
+                | Self::Unique
+        )
+    }
+
     /// Returns whether the workload can continue in a restored cluster. The others depend on the changelog or on
     /// revisions, or have workers or connections that would continue after the last backup.
     pub const fn survives_restore(self) -> bool {
@@ -407,6 +421,8 @@ mod tests {
 
     use super::*;
 
+    const SPREADS: [KeySpread; 3] = [KeySpread::Hot, KeySpread::Usual, KeySpread::Wide];
+
     #[test]
     fn workload_names_are_parsed() {
         for kind in WorkloadKind::ALL {
@@ -443,8 +459,40 @@ mod tests {
         }
     }
 
+    fn keys(request: &WorkloadRequest) -> Vec<String> {
+        match &request.value {
+            OpValue::Txn(steps) => steps.iter().map(|step| step.key().to_owned()).collect(),
+            _ => request.key.iter().cloned().collect(),
+        }
+    }
+
+    #[test]
+    fn the_spread_determines_how_many_keys_are_in_use() {
+        use WorkloadKind::{Append, Counter, Locking, LongFork, Monotonic, Register, WriteSkew};
+
+        for kind in [
+            Register, Counter, Append, Locking, LongFork, WriteSkew, Monotonic,
+        ] {
+            let count_keys = |spread| {
+                let workload = kind.make_in(KeySpace::with_spread(spread));
+                let mut rng = SmallRng::seed_from_u64(3);
+                let used = (0..12).flat_map(|_| keys(&workload.next(&mut rng)));
+                used.collect::<HashSet<_>>().len()
+            };
+            let [hot, usual, wide] = SPREADS.map(count_keys);
+            assert!(
+                hot < usual && usual < wide,
+                "{kind}: {hot}, {usual}, {wide}"
+            );
+        }
+    }
+
     #[test]
     fn the_final_reads_include_every_requested_key() {
+        SPREADS.into_iter().for_each(check_final_reads);
+    }
+
+    fn check_final_reads(spread: KeySpread) {
         // The final reads of these workloads return all keys, but do not name them in the request.
         let whole = [
             WorkloadKind::Bank,
@@ -456,14 +504,8 @@ mod tests {
             .into_iter()
             .filter(|kind| !whole.contains(kind))
         {
-            let workload = kind.make();
+            let workload = kind.make_in(KeySpace::with_spread(spread));
             let mut rng = SmallRng::seed_from_u64(3);
-            let keys = |request: &WorkloadRequest| -> Vec<String> {
-                match &request.value {
-                    OpValue::Txn(steps) => steps.iter().map(|step| step.key().to_owned()).collect(),
-                    _ => request.key.iter().cloned().collect(),
-                }
-            };
             let requested: HashSet<String> = (0..500)
                 .flat_map(|_| keys(&workload.next(&mut rng)))
                 .collect();

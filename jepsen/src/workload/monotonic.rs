@@ -10,15 +10,21 @@ use super::outcome::number;
 use super::{KeySpace, RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest};
 use crate::history::{Function, OpValue};
 
-const KEYS: u32 = 8;
+const KEYS: usize = 8;
 
 pub struct MonotonicWorkload {
     pub keys: KeySpace,
 }
 
+impl MonotonicWorkload {
+    fn counters(&self) -> u32 {
+        self.keys.active(KEYS) as u32
+    }
+}
+
 impl Workload for MonotonicWorkload {
     fn next(&self, rng: &mut SmallRng) -> WorkloadRequest {
-        let key = format!("m{}", rng.random_range(0..KEYS));
+        let key = format!("m{}", rng.random_range(0..self.counters()));
         if rng.random() {
             WorkloadRequest::with_key(key, Function::Read, OpValue::Nil)
         } else {
@@ -43,7 +49,7 @@ impl Workload for MonotonicWorkload {
     }
 
     fn final_reads(&self) -> Vec<WorkloadRequest> {
-        (0..KEYS)
+        (0..self.counters())
             .map(|key| WorkloadRequest::with_key(format!("m{key}"), Function::Read, OpValue::Nil))
             .collect()
     }

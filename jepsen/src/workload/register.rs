@@ -40,7 +40,7 @@ struct RegisterState {
 impl RegisterWorkload {
     pub fn new(keys: KeySpace) -> Self {
         let state = RegisterState {
-            keys: Rotation::new(ACTIVE_KEYS, REQUESTS_PER_KEY),
+            keys: Rotation::new(keys.active(ACTIVE_KEYS), REQUESTS_PER_KEY),
             next_value: 0,
             seen: HashMap::new(),
             has_expiries: false,

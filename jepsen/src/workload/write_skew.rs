@@ -27,11 +27,11 @@ struct WriteSkewState {
 impl WriteSkewWorkload {
     pub fn new(keys: KeySpace) -> Self {
         Self {
-            keys,
             state: Mutex::new(WriteSkewState {
-                pairs: Rotation::new(ACTIVE_PAIRS, REQUESTS_PER_PAIR),
+                pairs: Rotation::new(keys.active(ACTIVE_PAIRS), REQUESTS_PER_PAIR),
                 next_value: 0,
             }),
+            keys,
         }
     }
 }

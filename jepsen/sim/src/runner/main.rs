@@ -4,6 +4,7 @@ mod process;
 
 mod bugs;
 
+use std::cell::Cell;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -19,6 +20,7 @@ use kvorum_jepsen::run::exit_code;
 use kvorum_sim::plan::{SeedPlan, bug_case};
 use kvorum_sim::reduce::reduce;
 use kvorum_sim::report::CampaignReport;
+use kvorum_sim::steps::COMMIT_STEPS;
 use kvorum_sim::summary::{SeedOverrides, SeedRequest, SeedSummary};
 use serde_json::json;
 
@@ -32,6 +34,9 @@ struct Args {
     /// Start new seeds for this many minutes
     #[arg(long, value_name = "N", default_value_t = 1, group = "amount", value_parser = clap::value_parser!(u32).range(1..))]
     minutes: u32,
+    /// Start no more seeds when the valid ones have this many successful operations, even if --minutes have not passed
+    #[arg(long, value_name = "N", conflicts_with_all = ["seed", "bugs"])]
+    operations: Option<u64>,
     /// Run this many seeds
     #[arg(long, value_name = "N", group = "amount")]
     seeds: Option<u32>,
@@ -53,11 +58,11 @@ struct Args {
     #[arg(long, value_name = "N,...", num_args = 0..=1, value_delimiter = ',', requires = "seed")]
     faults: Option<Vec<usize>>,
     /// Inject a bug, and use the workload and the faults that reveal it
-    #[arg(long, value_name = "NAME", conflicts_with = "workload")]
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["workload", "load"])]
     bug: Option<String>,
     /// Measure how long it takes to find each injected bug, or only the named ones
     #[arg(long, value_name = "NAME,...", num_args = 0..=1, value_delimiter = ',', group = "amount",
-        conflicts_with_all = ["workload", "nemesis", "nodes", "seconds", "rate", "bug", "twice", "regressions"])]
+        conflicts_with_all = ["workload", "load", "nemesis", "nodes", "seconds", "rate", "bug", "twice", "regressions"])]
     bugs: Option<Vec<String>>,
     /// Write the history and report.html of the seed to this directory
     #[arg(long, value_name = "DIR", requires = "seed")]
@@ -76,6 +81,7 @@ struct Args {
 const EXAMPLES: &str = "Examples:
   scripts/sim --minutes 10
   scripts/sim --seeds 200 --twice
+  scripts/sim --load heavy --minutes 60 --operations 100000
   scripts/sim --seed 7 --out run-7
   KVORUM_LOG=info scripts/sim --seed 7 --faults 0,2
   scripts/sim --bugs
@@ -150,7 +156,10 @@ async fn dispatch(args: &Args) -> Result<Validity, String> {
     let (report, first_failure) = run_seeds(args, start, &bar).await?;
     bar.finish_and_clear();
     match args.output.as_str() {
-        "json" => println!("{}", json!({ "totals": report })),
+        "json" => println!(
+            "{}",
+            json!({ "totals": report, "commit_steps": COMMIT_STEPS })
+        ),
         _ if args.seed.is_some() => {}
         "brief" => println!("{report}"),
         _ => println!("{report:#}"),
@@ -175,20 +184,29 @@ async fn run_seeds(
     let fixed = args.fixed_seeds()?;
     let count = args.seed.map(|_| 1).or(args.seeds.map(u64::from));
     bar.set_length(count.map_or(length.as_secs(), |count| count + fixed.len() as u64));
-    let numbers =
-        (0..count.unwrap_or(u64::MAX)).take_while(|_| count.is_some() || began.elapsed() < length);
-    let seeds = fixed
-        .into_iter()
-        .chain(numbers.map(|number| start.wrapping_add(number)));
-    let runs = futures::stream::iter(seeds).map(|seed| async move {
-        let request = args.request(seed);
-        let summary = if args.twice {
-            process::run_twice(&request).await
-        } else {
-            process::run(&request).await
-        };
-        (request, summary)
+
+    let operations = Cell::new(0);
+    let needs_more = || {
+        let has_time = count.is_some() || began.elapsed() < length;
+        has_time && args.operations.is_none_or(|goal| operations.get() < goal)
+    };
+    let new_requests = (0..count.unwrap_or(u64::MAX))
+        .take_while(|_| needs_more())
+        .map(|number| args.request(start.wrapping_add(number)));
+    let fixed_requests = fixed.into_iter().map(|seed| {
+        let mut request = args.request(seed);
+        request.overrides.load = None;
+        request
     });
+    let runs =
+        futures::stream::iter(fixed_requests.chain(new_requests)).map(|request| async move {
+            let summary = if args.twice {
+                process::run_twice(&request).await
+            } else {
+                process::run(&request).await
+            };
+            (request, summary)
+        });
     let jobs = args
         .jobs
         .or_else(|| std::thread::available_parallelism().ok())
@@ -200,6 +218,9 @@ async fn run_seeds(
         let plan = SeedPlan::new(&request)?;
         let summary = summary?;
         report.add(request.seed, plan.run.parameters.workload, &summary);
+        if summary.validity() == Validity::Valid {
+            operations.set(operations.get() + summary.successful_operations);
+        }
         if args.is_json() || args.seed.is_some() || summary.validity() != Validity::Valid {
             bar.suspend(|| print_run(args, &request, &plan, &summary));
         }
@@ -260,15 +281,16 @@ fn print_run(args: &Args, request: &SeedRequest, plan: &SeedPlan, summary: &Seed
         let settings = plan.settings;
         println!(
             "{}",
-            json!({ "command": command, "valid": validity, "parameters": parameters, "settings": settings, "result": summary })
+            json!({ "command": command, "valid": validity, "load": plan.load, "parameters": parameters, "settings": settings, "result": summary })
         );
         return;
     }
     println!(
-        "seed {}: {} ({}, {} nodes): {} operations ok in {:.0} simulated s, {:.1} s of CPU time, trace {}",
+        "seed {}: {} ({}, {} load, {} nodes): {} operations ok in {:.0} simulated s, {:.1} s of CPU time, trace {}",
         request.seed,
         format!("{validity:?}").to_lowercase(),
         parameters.workload,
+        plan.load,
         parameters.nodes,
         summary.successful_operations,
         summary.simulated_s,

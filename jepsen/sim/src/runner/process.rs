@@ -4,11 +4,13 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use kvorum_sim::plan::SeedPlan;
-use kvorum_sim::summary::{SeedRequest, SeedSummary};
+use kvorum_sim::summary::{LoadKind, SeedRequest, SeedSummary};
 use tokio::process::Command;
 
-/// A seed takes seconds. If it takes this long, its only thread is blocked, or runs an endless loop.
-const TIMEOUT: Duration = Duration::from_secs(300);
+/// A light load takes seconds. If it takes this long, its only thread is blocked, or runs an endless loop.
+const LIGHT_TIMEOUT: Duration = Duration::from_secs(300);
+/// A heavy load takes minutes.
+const HEAVY_TIMEOUT: Duration = Duration::from_secs(3600);
 /// A seed is short and has one thread, so its allocator uses huge pages, and never returns memory.
 const JEMALLOC_OPTIONS: &str = "thp:always,metadata_thp:always,dirty_decay_ms:-1,narenas:1";
 
@@ -25,8 +27,13 @@ pub async fn run(request: &SeedRequest) -> Result<SeedSummary, String> {
             command.env_remove(name);
         }
     }
+    let plan = SeedPlan::new(request)?;
+    let timeout = match plan.load {
+        LoadKind::Light => LIGHT_TIMEOUT,
+        LoadKind::Heavy => HEAVY_TIMEOUT,
+    };
     command
-        .envs(SeedPlan::new(request)?.run.parameters.environment)
+        .envs(plan.run.parameters.environment)
         .env("_RJEM_MALLOC_CONF", JEMALLOC_OPTIONS)
         .stdout(Stdio::piped())
         .kill_on_drop(true);
@@ -38,10 +45,10 @@ pub async fn run(request: &SeedRequest) -> Result<SeedSummary, String> {
     };
     let child = command.spawn().map_err(failed)?;
     let mut summary = SeedSummary::default();
-    match tokio::time::timeout(TIMEOUT, child.wait_with_output()).await {
+    match tokio::time::timeout(timeout, child.wait_with_output()).await {
         Err(_) => summary.add_anomaly(
             "simulation-hung",
-            format!("the process has not ended after {TIMEOUT:?}"),
+            format!("the process has not ended after {timeout:?}"),
         ),
         Ok(output) => {
             let output = output.map_err(failed)?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use kvorum_jepsen::hosts::{ClusterHosts, HarnessError, Result};
 use kvorum_jepsen::nemesis::{FaultSimulator, Nemesis, NodeList, no_target};
-use kvorum_sim::plan::pick;
+use kvorum_jepsen::run::swarm::pick;
 use kvorum_sim::steps;
 use kvorum_sim_hosts::{CrashKind, LinkBehavior};
 use rand::rngs::SmallRng;
@@ -41,6 +41,7 @@ impl FaultSimulator for SimulatedHosts {
         Box::pin(async move {
             match kind {
                 Nemesis::CrashAtStep => fault.crash_at_step().await,
+                Nemesis::CrashInCommit => fault.crash_in_commit().await,
                 Nemesis::CrashAnywhere => fault.crash_anywhere().await,
                 Nemesis::SlowNetwork => Ok(fault.slow_network().await),
                 Nemesis::LateRequests => Ok(fault.late_requests().await),
@@ -115,6 +116,23 @@ impl RareFault<'_> {
                 pick(&mut self.rng, &CRASH_KINDS),
             );
             machine.crash_at(step, 1, pick(&mut self.rng, &CRASH_KINDS));
+        }
+        self.await_crashes().await
+    }
+
+    /// The first crash leaves locks and records behind. The nodes that recover them may crash, too.
+    async fn crash_in_commit(mut self) -> Result<String> {
+        for (node, machine) in self.hosts.machines.iter().enumerate() {
+            if self.nodes.contains(&node) {
+                let step = pick(&mut self.rng, steps::COMMIT_STEPS);
+                let hits = pick(&mut self.rng, &[1, 1, 3, 20]);
+                machine.crash_at(step, hits, pick(&mut self.rng, &CRASH_KINDS));
+            }
+            for step in steps::RARE_COMMIT_STEPS {
+                if self.rng.random_ratio(1, 4) {
+                    machine.crash_at(step, 1, pick(&mut self.rng, &CRASH_KINDS));
+                }
+            }
         }
         self.await_crashes().await
     }

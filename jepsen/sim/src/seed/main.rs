@@ -106,7 +106,7 @@ async fn execute(plan: SeedPlan, writes_history: bool) -> Result<(RunResults, Ar
         upgrade: None,
         workload: match plan.run.parameters.workload {
             WorkloadKind::Temporal => Arc::new(temporal::GrpcWorkflows::new()),
-            other => Arc::from(other.make()),
+            _ => Arc::from(plan.run.parameters.make_workload()),
         },
         schedule: plan.schedule,
         placement: Some(settings::placement(&plan.settings)),

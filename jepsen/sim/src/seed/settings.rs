@@ -43,6 +43,10 @@ pub fn configure(settings: &ExtremeSettings, config: &mut NodeConfig) {
     } else {
         2048
     };
+    replace(
+        &mut timing.snapshot_range_bytes,
+        settings.snapshot_range_bytes,
+    );
     // With a short log, absent replicas should also need snapshots.
     replace(&mut timing.log_backlog_bytes, settings.log_keep_bytes);
     replace(
