@@ -38,10 +38,50 @@ def workload_table(part):
     return f"{paragraph(about)}\n\n{table(['Workload', 'Seeds', 'Seconds', 'Successful operations', 'Faults', 'Result'], rows)}"
 
 
+def valid_operations(runs):
+    return sum(run["operations"] for run in runs if run["result"] == "valid")
+
+
+def swarm_table(part):
+    def row(title, runs):
+        totals = [sum(run["seconds"] for run in runs), valid_operations(runs), sum(run["faults"] for run in runs)]
+        return [title, *(f"{total:,}" for total in totals), verdicts(collections.Counter(run["result"] for run in runs))]
+
+    runs = part["runs"]
+    workloads = sorted({run["workload"] for run in runs})
+    rows = [row(f"`{workload}`", [run for run in runs if run["workload"] == workload]) for workload in workloads]
+    rows.append(row("All", runs))
+
+    kinds = {kind for run in runs for kind in run["fault_kinds"]}
+    about = f"{origin(part)} The runs had {len(kinds)} kinds of faults."
+    for result in ["invalid", "unknown"]:
+        if seeds := [f"{run['seed']} (`{run['workload']}`)" for run in runs if run["result"] == result]:
+            about += f" Seeds with an {result} result: {', '.join(seeds)}."
+    if part["unfinished_runs"]:
+        about += f" Further runs that were interrupted or failed before a verdict: {part['unfinished_runs']}."
+    return f"{paragraph(about)}\n\n{table(['Workload', 'Seconds', 'Successful operations of valid runs', 'Faults', 'Results'], rows)}"
+
+
 def bug_table(part):
     effects = bug_effects()
     rows = [[f"`{bug['bug']}`", effects[bug["bug"]], f"`{bug['workload']}`", bug["attempts"], ", ".join(bug["anomalies"])] for bug in part["runs"]]
     return f"{paragraph(origin(part))}\n\n{table(['Bug', 'Effect', 'Workload', 'Found in attempt', 'Anomalies'], rows)}"
+
+
+def detail_rows(part):
+    def names(items):
+        return ", ".join(f"`{item}`" for item in items) or "none"
+
+    coverage = part["coverage"]
+    commit_steps, markers = coverage["commit_steps"], coverage["markers"]
+    return [
+        ["Steps of the commit protocol among them", f"{commit_steps - len(coverage['commit_steps_without_crash'])} of {commit_steps}"],
+        ["Steps without a crash", names(coverage["steps_without_crash"])],
+        ["Markers that were reached", f"{markers - len(coverage['unreached_markers'])} of {markers}"],
+        ["Markers that were never reached", names(coverage["unreached_markers"])],
+        ["Seeds with a heavy load", f"{part['heavy_seeds']:,}"],
+        ["Operations by workload", ", ".join(f"`{name}` {count:,}" for name, count in part["workload_operations"].items())],
+    ]
 
 
 def simulation_table(part):
@@ -53,6 +93,8 @@ def simulation_table(part):
         ["Faults", f"{part['faults']:,}, of {part['fault_kinds']} kinds"],
         ["Steps at which a node crashed", f"{part['crashed_steps']} of {part['steps']}"],
     ]
+    if "coverage" in part:
+        rows += detail_rows(part)
     header = [f"Seeds {part['first_seed']} to {part['last_seed']}", ""]
     return f"{paragraph(origin(part))}\n\n{table(header, rows)}"
 
@@ -69,6 +111,7 @@ def simulated_bug_table(part):
 # The page and the table of each part.
 PARTS = {
     "workloads": (FAULTS, workload_table),
+    "swarm": (FAULTS, swarm_table),
     "bugs": (FAULTS, bug_table),
     "simulation": (SIMULATION, simulation_table),
     "simulated-bugs": (SIMULATION, simulated_bug_table),
