@@ -135,6 +135,11 @@ def readme(results):
     )
     if part := results.get("simulated-bugs"):
         text += f" The simulation found {sum(bool(run['found']) for run in part['runs'])} of {len(part['runs'])}."
+    if part := results.get("swarm"):
+        text += (
+            f" Runs under [heavy loads]({FAULTS}#heavy-loads) checked {valid_operations(part['runs']):,} operations on real clusters: "
+            f"{verdicts(collections.Counter(run['result'] for run in part['runs']))}."
+        )
     return paragraph(text)
 
 

@@ -200,6 +200,7 @@ impl SeedPlan {
             },
             clients: rng.random_range(2..=4),
             key_spread: KeySpread::Usual,
+            keeps_connections: false,
             seed: request.seed,
             shards: pick(rng, &[1, 1, 2, 2, 3]),
             deadline_ms: pick(rng, &[2000, 4000, 4000, 10_000]),
@@ -256,7 +257,6 @@ impl SeedPlan {
         // Some steps of a commit occur only on busy nodes, so light loads rarely crash at them.
         let parameters = &mut self.run.parameters;
         if parameters.workload.commits_across_shards() && rng.random_ratio(1, 2) {
-            parameters.shards = parameters.shards.max(2);
             parameters.nemeses.truncate(1);
             parameters.nemeses.extend([Nemesis::CrashInCommit; 3]);
         }

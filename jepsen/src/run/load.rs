@@ -29,6 +29,8 @@ const GRACE: Duration = Duration::from_secs(5);
 /// that they are leaders.
 const CONNECTION_LIFETIME: (Duration, Duration) =
     (Duration::from_millis(500), Duration::from_secs(5));
+/// With [`Parameters::keeps_connections`], connections live this many times as long.
+const KEPT_LIFETIME_FACTOR: u32 = 10;
 /// How long a client tries to open new connections. If it does not succeed, it keeps its old connections.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The fixed part of the time limit for all final reads. [`TIMEOUT_PER_FINAL_READ`] is added for each read.
@@ -50,6 +52,7 @@ struct LoadShared {
     level: WorkloadReadLevel,
     deadline: Duration,
     clients: usize,
+    keeps_connections: bool,
     seed: u64,
     /// The time between two consecutive requests, no matter which clients send them.
     pace: Duration,
@@ -93,6 +96,7 @@ impl ClientLoad {
             level: parameters.read_level,
             deadline: Duration::from_millis(parameters.deadline_ms),
             clients: parameters.clients,
+            keeps_connections: parameters.keeps_connections,
             seed: parameters.seed,
             pace: Duration::from_secs(1) / parameters.rate.max(1),
             next_slot: Mutex::new(Instant::now()),
@@ -383,13 +387,12 @@ impl LoadClient {
         if let (RequestOutcome::Ok(_, Some(at)), false) = (&outcome, request.is_read_only()) {
             self.own_commit = self.own_commit.max(Some(*at));
         }
-        match outcome.kind() {
-            OpType::Ok => {}
-            OpType::Info => {
-                self.process = self.inner.recorder.new_process();
-                self.renew_at = Instant::now();
-            }
-            _ => self.renew_at = Instant::now(),
+
+        if outcome.kind() == OpType::Info {
+            self.process = self.inner.recorder.new_process();
+        }
+        if outcome.kind() != OpType::Ok && !self.inner.keeps_connections {
+            self.renew_at = Instant::now();
         }
         Ok(outcome)
     }
@@ -415,9 +418,12 @@ impl LoadClient {
                 .with_read_policy(self.inner.level.policy());
         }
 
-        let lifetime = self
+        let mut lifetime = self
             .connections
             .random_range(CONNECTION_LIFETIME.0..CONNECTION_LIFETIME.1);
+        if self.inner.keeps_connections {
+            lifetime *= KEPT_LIFETIME_FACTOR;
+        }
         self.renew_at = Instant::now() + lifetime;
         self.node = first;
         self.own_commit = None;

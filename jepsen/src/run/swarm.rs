@@ -34,7 +34,6 @@ pub fn workload(seed: u64) -> WorkloadKind {
 pub fn vary(run: &mut TestRun) {
     let rng = &mut generator(run.parameters.seed);
     run.parameters.nodes = pick(rng, &[3, 3, 4, 5]);
-    run.parameters.shards = pick(rng, &[1, 2, 2, 4]);
     choose_heavy_load(&mut run.parameters, MAX_RATE, rng);
 
     // If no requested fault is available, they all stay, and the run reports this.
@@ -46,12 +45,15 @@ pub fn vary(run: &mut TestRun) {
     }
 }
 
-/// Chooses the keys, the number of clients, and a rate of at most `max_rate` requests per second.
+/// Chooses the keys, the shards, the number of clients, and a rate of at most `max_rate` requests per second.
 pub fn choose_heavy_load(parameters: &mut Parameters, max_rate: u32, rng: &mut SmallRng) {
     let load = HeavyLoad::random(parameters.workload, rng);
     let bounded_rate = (MAX_REQUESTS / parameters.seconds.max(1)) as u32;
     parameters.key_spread = load.key_spread;
+    // With one shard, there would be no merge and no two-phase commit.
+    parameters.shards = pick(rng, &[2, 2, 3, 4]);
     parameters.clients = load.clients;
+    parameters.keeps_connections = true;
     parameters.rate = load.rate.min(max_rate).min(bounded_rate);
 }
 
