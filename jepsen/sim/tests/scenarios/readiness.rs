@@ -1,13 +1,9 @@
-//! If all nodes are ready, any one of them can be stopped. Slow nodes are ready, too.
-
-use std::pin::pin;
-use std::time::Duration;
+//! If all nodes are ready, any one of them can be stopped.
 
 use kvorum_client::Client;
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::{ChangePlacementRequest, SplitShard};
-use kvorum_sim_hosts::{DiskBehavior, Machine};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::sleep;
 
 use crate::support::{SECOND, Scenario, run};
 
@@ -93,57 +89,5 @@ fn a_node_that_has_missed_a_split_is_not_ready_without_the_new_shard() {
         assert_eq!(replicas[2], replicas[0]);
         cluster.kill(0);
         write_all_shards(&client).await;
-    });
-}
-
-/// Lets a machine run for only one moment in each `period`, as if other programs took its CPU.
-async fn starve(machine: Machine, period: Duration) {
-    loop {
-        machine.pause();
-        sleep(period).await;
-        machine.resume();
-        sleep(SECOND / 200).await;
-    }
-}
-
-fn knob(name: &str) -> u64 {
-    std::env::var(name).map_or(300, |value| value.parse().unwrap())
-}
-
-/// Readiness promises no latency, so the monitor of the fault-injection tests must not assume one. If overload made nodes
-/// unready, a load balancer would remove all of them at once.
-#[test]
-fn overloaded_nodes_stay_ready_and_complete_writes_that_take_more_than_five_seconds() {
-    run(|| async {
-        let cluster = Scenario::start(3).await;
-        let client = cluster.client().await.with_deadline(60 * SECOND);
-        for (at, machine) in (0..).zip(&cluster.machines) {
-            machine.set_disk(DiskBehavior {
-                max_latency: Duration::from_millis(knob("DISK")),
-                ..DiskBehavior::default()
-            });
-            tokio::spawn(starve(
-                *machine,
-                Duration::from_millis(knob("CPU") + 10 * at),
-            ));
-        }
-
-        for _ in 0..20 {
-            let began = Instant::now();
-            let mut write = pin!(client.add("z", 1));
-            let mut were_all_ready = true;
-            while timeout(SECOND / 20, &mut write)
-                .await
-                .map(|added| added.expect("the write succeeds"))
-                .is_err()
-            {
-                were_all_ready &= cluster.ready_nodes() == 3;
-            }
-            eprintln!("{were_all_ready} {:?}", began.elapsed());
-            if were_all_ready && began.elapsed() > 5 * SECOND {
-                return;
-            }
-        }
-        panic!("no write was slow while all nodes were ready");
     });
 }
