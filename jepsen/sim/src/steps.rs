@@ -34,8 +34,10 @@ pub const COMMIT_STEPS: &[&str] = &[
     "recovery_from_record",
 ];
 
-/// The steps of the commit protocol that follow an earlier crash or a conflict. Each `crash-in-commit` waits for some of them.
-pub const RARE_COMMIT_STEPS: [&str; 5] = [
+/// The steps of the commit protocol that need an earlier crash, a conflict or an unusual transaction. Each
+/// `crash-in-commit` waits for some of them.
+pub const RARE_COMMIT_STEPS: [&str; 6] = [
+    "commit-primary",
     "decide",
     "abort",
     "write-marker",
