@@ -152,7 +152,7 @@ def gaps(name, runs, directory):
         yield f"{missing:,} of {MIN_OPERATIONS[name]:,} operations (the same command continues)"
 
 
-def failures(name, part):
+def failures(name, part, stores):
     """Yields the reasons why a complete part has failed."""
     if name == "workloads" and any(run["result"] != "valid" for run in part["runs"]):
         yield "not all runs are valid"
@@ -162,7 +162,8 @@ def failures(name, part):
     if name == "simulation":
         if commands := part["invalid_commands"]:
             yield f"these runs are invalid: {', '.join(commands)}"
-        if steps := part["coverage"]["commit_steps_without_crash"]:
+        # A trial is too short to reach all steps.
+        if stores and (steps := part["coverage"]["commit_steps_without_crash"]):
             yield f"no node has crashed at these steps of a commit: {', '.join(steps)} (raise --operations)"
 
 
@@ -178,7 +179,7 @@ def report(name, directory, stores):
             sys.exit(f"error: nothing was stored, because the runs lack: {missing}")
         write({docs_evidence.RESULTS: docs_results.to_json(docs_evidence.stored() | {name: part})})
         write(docs_results.files())
-    if reasons := "; ".join(failures(name, part)):
+    if reasons := "; ".join(failures(name, part, stores)):
         sys.exit(f"error: {reasons}")
 
 

@@ -251,6 +251,7 @@ impl TestRun {
             never = monitor.watch(&cluster, setup.monitor_interval, &clock_faults) => match never {},
             never = readiness.watch(&cluster, setup.probe_pause) => match never {},
         };
+        observations.notes.extend(readiness.note());
         observations
             .findings
             .extend(monitor.findings().chain(readiness.findings()));

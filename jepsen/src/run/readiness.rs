@@ -59,6 +59,8 @@ pub(super) struct ReadinessMonitor {
     began: Instant,
     clock_faults: Arc<ClockFaults>,
     found: Mutex<Vec<Anomaly>>,
+    /// The longest time that a ready node has needed for all probes.
+    slowest_service: Slowness,
 }
 
 impl ReadinessMonitor {
@@ -67,6 +69,7 @@ impl ReadinessMonitor {
             began,
             clock_faults,
             found: Mutex::default(),
+            slowest_service: Slowness::default(),
         }
     }
 
@@ -81,6 +84,15 @@ impl ReadinessMonitor {
             .0
     }
 
+    /// Returns a note if a node has used the additional time for slow nodes.
+    pub fn note(&self) -> Option<String> {
+        let time = self.slowest_service.latency();
+        let time_s = time.as_secs_f64();
+        (time > BASE_LIMIT).then(|| {
+            format!("a ready node was slow: it served all probes only after {time_s:.1} s")
+        })
+    }
+
     pub fn findings(self) -> Vec<Anomaly> {
         self.found.into_inner()
     }
@@ -88,7 +100,15 @@ impl ReadinessMonitor {
     async fn watch_node(&self, cluster: &TestCluster, node: usize, pause: Duration) -> Infallible {
         loop {
             let from_s = self.began.elapsed().as_secs_f64();
-            if let Some(failures) = check(cluster, node, pause, &self.clock_faults).await {
+            if let Some(failures) = check(
+                cluster,
+                node,
+                pause,
+                &self.clock_faults,
+                &self.slowest_service,
+            )
+            .await
+            {
                 let number = node + 1;
                 let to_s = self.began.elapsed().as_secs_f64();
                 let text = format!(
@@ -111,6 +131,7 @@ async fn check(
     node: usize,
     pause: Duration,
     clock_faults: &ClockFaults,
+    slowest_service: &Slowness,
 ) -> Option<String> {
     let status = cluster.status(node).await?;
     let mut claim = ReadinessClaim::begin(&status, Instant::now())?;
@@ -126,6 +147,7 @@ async fn check(
         .chain([ServingProbe::Timestamp])
         .map(|probe| (probe, Mutex::new(Some("no reply".to_owned()))))
         .collect();
+    let began = Instant::now();
     let slowness = Slowness::default();
     let served = join_all(
         probes
@@ -149,6 +171,7 @@ async fn check(
     tokio::select! {
         biased;
         _ = served => {
+            slowest_service.record(began.elapsed());
             sleep(pause).await;
             None
         }
@@ -160,7 +183,7 @@ async fn check(
     }
 }
 
-/// The highest latency of a successful request during one claim.
+/// The highest of several latencies, such as those of the successful requests during one claim.
 #[derive(Default)]
 struct Slowness(Mutex<Duration>);
 
