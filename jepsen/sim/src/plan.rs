@@ -200,7 +200,7 @@ impl SeedPlan {
             },
             clients: rng.random_range(2..=4),
             key_spread: KeySpread::Usual,
-            keeps_connections: false,
+            shares_connections: false,
             seed: request.seed,
             shards: pick(rng, &[1, 1, 2, 2, 3]),
             deadline_ms: pick(rng, &[2000, 4000, 4000, 10_000]),

@@ -551,7 +551,7 @@ fn parameters(args: &Args, workload: WorkloadKind, seed: u64) -> Parameters {
         rate: args.rate,
         clients: args.clients as usize,
         key_spread: KeySpread::Usual,
-        keeps_connections: false,
+        shares_connections: false,
         seed,
         shards: args.shards,
         deadline_ms: args.deadline,

@@ -38,10 +38,10 @@ pub struct Parameters {
     pub clients: usize,
     #[serde(default)]
     pub key_spread: KeySpread,
-    /// Whether clients keep their connections for longer, and after errors. Otherwise, a heavy load would spend most of
+    /// Whether the clients share a few sessions, and keep them after errors. Otherwise, a heavy load would spend most of
     /// its time connecting.
     #[serde(default)]
-    pub keeps_connections: bool,
+    pub shares_connections: bool,
     /// The seed for requests and faults.
     pub seed: u64,
     pub shards: u32,
@@ -332,7 +332,7 @@ pub(crate) mod tests {
                 rate: 10,
                 clients: 2,
                 key_spread: KeySpread::Usual,
-                keeps_connections: false,
+                shares_connections: false,
                 seed: 1,
                 shards: 4,
                 deadline_ms: 1000,

@@ -29,8 +29,8 @@ const GRACE: Duration = Duration::from_secs(5);
 /// that they are leaders.
 const CONNECTION_LIFETIME: (Duration, Duration) =
     (Duration::from_millis(500), Duration::from_secs(5));
-/// With [`Parameters::keeps_connections`], connections live this many times as long.
-const KEPT_LIFETIME_FACTOR: u32 = 10;
+/// The number of sessions with [`Parameters::shares_connections`].
+const SHARED_SESSIONS: usize = 8;
 /// How long a client tries to open new connections. If it does not succeed, it keeps its old connections.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The fixed part of the time limit for all final reads. [`TIMEOUT_PER_FINAL_READ`] is added for each read.
@@ -52,7 +52,8 @@ struct LoadShared {
     level: WorkloadReadLevel,
     deadline: Duration,
     clients: usize,
-    keeps_connections: bool,
+    /// Empty if each client has a session of its own.
+    shared_sessions: Vec<tokio::sync::Mutex<Option<OpenSession>>>,
     seed: u64,
     /// The time between two consecutive requests, no matter which clients send them.
     pace: Duration,
@@ -63,21 +64,33 @@ struct LoadShared {
     interrupt: CancellationToken,
 }
 
+#[derive(Clone)]
+struct OpenSession {
+    session: Session,
+    /// The node that the session contacts first.
+    node: usize,
+    renew_at: Instant,
+}
+
+impl OpenSession {
+    fn is_current(&self) -> bool {
+        Instant::now() < self.renew_at
+    }
+}
+
 /// A client. It uses a new process number after each request with an unknown outcome.
 struct LoadClient {
     inner: Arc<LoadShared>,
+    number: usize,
     process: u64,
     /// Chooses the requests. It is used for nothing else, so that the requests do not depend on how often
     /// connections fail.
     requests: SmallRng,
     /// Chooses the node for each new connection, and how long the connection is used.
     connections: SmallRng,
-    session: Option<Session>,
-    /// The node that the client contacts first.
-    node: usize,
-    renew_at: Instant,
+    open: Option<OpenSession>,
     level: WorkloadReadLevel,
-    /// The latest commit timestamp of the writes through `session`.
+    /// The latest commit timestamp of the writes through `open`.
     own_commit: Option<u64>,
 }
 
@@ -89,6 +102,11 @@ impl ClientLoad {
         recorder: &Arc<Recorder>,
         interrupt: CancellationToken,
     ) -> Self {
+        let shared_sessions = if parameters.shares_connections {
+            SHARED_SESSIONS
+        } else {
+            0
+        };
         let inner = LoadShared {
             target,
             workload: Arc::clone(workload),
@@ -96,7 +114,9 @@ impl ClientLoad {
             level: parameters.read_level,
             deadline: Duration::from_millis(parameters.deadline_ms),
             clients: parameters.clients,
-            keeps_connections: parameters.keeps_connections,
+            shared_sessions: (0..shared_sessions)
+                .map(|_| tokio::sync::Mutex::default())
+                .collect(),
             seed: parameters.seed,
             pace: Duration::from_secs(1) / parameters.rate.max(1),
             next_slot: Mutex::new(Instant::now()),
@@ -165,6 +185,11 @@ impl ClientLoad {
     }
 
     pub(super) async fn perform_final_reads(&self) -> Result<FinalReads> {
+        // A session from the time of the faults may know only addresses that no node has any more.
+        for shared in &self.inner.shared_sessions {
+            *shared.lock().await = None;
+        }
+
         let requests = Arc::new(self.inner.workload.final_reads());
         let next = Arc::new(AtomicUsize::new(0));
         let final_reads = Arc::new(Mutex::new(FinalReads::default()));
@@ -266,12 +291,11 @@ impl LoadClient {
         let [requests, connections] = generators(inner.seed, number);
         Self {
             inner: Arc::clone(inner),
+            number,
             process: inner.recorder.new_process(),
             requests,
             connections,
-            session: None,
-            node: 0,
-            renew_at: Instant::now(),
+            open: None,
             level: inner.level,
             own_commit: None,
         }
@@ -340,7 +364,7 @@ impl LoadClient {
 
     /// Executes a request and records it.
     async fn execute(&mut self, request: &WorkloadRequest) -> Result<RequestOutcome> {
-        let session = self.connected().await?;
+        let OpenSession { session, node, .. } = self.connected().await?;
         let request = &self
             .inner
             .workload
@@ -349,7 +373,7 @@ impl LoadClient {
         let invoke = Op {
             key: request.key.clone(),
             staleness_ms: level.staleness_ms(request, &self.inner.clock_faults),
-            node: matches!(session, Session::Kvorum(_)).then(|| format!("n{}", self.node + 1)),
+            node: matches!(session, Session::Kvorum(_)).then(|| format!("n{}", node + 1)),
             ..Op::invoke(self.process, request.f, request.value.clone())
         };
         let began = self
@@ -391,26 +415,46 @@ impl LoadClient {
         if outcome.kind() == OpType::Info {
             self.process = self.inner.recorder.new_process();
         }
-        if outcome.kind() != OpType::Ok && !self.inner.keeps_connections {
-            self.renew_at = Instant::now();
+        let ends_session = outcome.kind() != OpType::Ok && self.inner.shared_sessions.is_empty();
+        if ends_session && let Some(open) = &mut self.open {
+            open.renew_at = Instant::now();
         }
         Ok(outcome)
     }
 
     /// Returns the current session, or a new one if its lifetime is over.
-    async fn connected(&mut self) -> Result<Session> {
-        if let Some(session) = &self.session
-            && Instant::now() < self.renew_at
+    async fn connected(&mut self) -> Result<OpenSession> {
+        if let Some(open) = &self.open
+            && open.is_current()
         {
-            return Ok(session.clone());
+            return Ok(open.clone());
         }
 
+        let inner = Arc::clone(&self.inner);
+        let sessions = &inner.shared_sessions;
+        if sessions.is_empty() {
+            return self.reconnect().await;
+        }
+
+        // One client renews a shared session, and the others wait for it.
+        let mut shared = sessions[self.number % sessions.len()].lock().await;
+        if let Some(open) = &*shared
+            && open.is_current()
+        {
+            return Ok(self.adopt(open.clone()));
+        }
+        let open = self.reconnect().await?;
+        *shared = Some(open.clone());
+        Ok(open)
+    }
+
+    async fn reconnect(&mut self) -> Result<OpenSession> {
         let target = &self.inner.target;
         let first = self.connections.random_range(0..target.entry_points());
         let mut session = match target.connect(first, CONNECT_TIMEOUT).await {
             Ok(session) => session,
             // Keep the old session, because it may still reach some nodes.
-            Err(error) => return self.session.clone().ok_or(error.into()),
+            Err(error) => return self.open.clone().ok_or(error.into()),
         };
         if let Session::Kvorum(client) = &mut session {
             *client = client
@@ -418,17 +462,21 @@ impl LoadClient {
                 .with_read_policy(self.inner.level.policy());
         }
 
-        let mut lifetime = self
+        let lifetime = self
             .connections
             .random_range(CONNECTION_LIFETIME.0..CONNECTION_LIFETIME.1);
-        if self.inner.keeps_connections {
-            lifetime *= KEPT_LIFETIME_FACTOR;
-        }
-        self.renew_at = Instant::now() + lifetime;
-        self.node = first;
+        Ok(self.adopt(OpenSession {
+            session,
+            node: first,
+            renew_at: Instant::now() + lifetime,
+        }))
+    }
+
+    /// Uses this session from now on, and returns it.
+    fn adopt(&mut self, open: OpenSession) -> OpenSession {
         self.own_commit = None;
-        self.session = Some(session.clone());
-        Ok(session)
+        self.open = Some(open.clone());
+        open
     }
 }
 

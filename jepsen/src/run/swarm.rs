@@ -53,7 +53,7 @@ pub fn choose_heavy_load(parameters: &mut Parameters, max_rate: u32, rng: &mut S
     // With one shard, there would be no merge and no two-phase commit.
     parameters.shards = pick(rng, &[2, 2, 3, 4]);
     parameters.clients = load.clients;
-    parameters.keeps_connections = true;
+    parameters.shares_connections = true;
     parameters.rate = load.rate.min(max_rate).min(bounded_rate);
 }
 
