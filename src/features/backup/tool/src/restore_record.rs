@@ -51,6 +51,8 @@ pub(crate) struct RestoreProgress {
     pub discards_history: bool,
     /// Whether some of the restored rows may have been deleted again.
     pub is_abandoned: bool,
+    /// Whether the files that are done show that the restored timestamp may be in the middle of an import.
+    pub may_end_within_import: bool,
 }
 
 /// The progress, after the id of the command that has written it.

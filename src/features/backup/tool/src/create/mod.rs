@@ -1,0 +1,294 @@
+//! Creates backups. They read at one timestamp, so writes continue in the meantime.
+//!
+//! 1. Continue an interrupted backup if possible. Otherwise, choose a timestamp and begin a new manifest.
+//! 2. Copy the rows (see `copy`).
+//! 3. Store the manifest, or discard the backup (see `attempt`). If several commands work on one backup, the first to
+//!    do so decides.
+//!
+//! Terms:
+//!
+//! - A *protection* (protected timestamp) keeps the cluster from discarding the history that a backup reads.
+//! - The *series* is a random number that all backups of a location share. It identifies their protections.
+//! - A *mark* is a number that a backup stores both in the cluster and in its manifest.
+//!
+//! A cluster that was put back to an earlier state lacks the later marks. So it can't continue a backup that contains
+//! writes which it has lost.
+
+mod attempt;
+
+use crate::DEFAULT_PARALLELISM;
+use crate::catalogue::{self, BackupEntry, BackupState};
+use crate::location::BackupLocation;
+use crate::progress::ReportProgress;
+use crate::source::BackupSource;
+use attempt::BackupWriter;
+use kvorum_backup_format::manifest::{BackupKind, Manifest, ResumePoint};
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
+
+/// The settings of a backup.
+#[derive(Clone, Copy, Debug)]
+pub struct BackupOptions {
+    /// Whether the backup is full or incremental.
+    pub kind: BackupKind,
+    /// The timestamp of the backup. `None` means now.
+    pub at: Option<Timestamp>,
+    /// A data file ends when its rows reach this size. Small backups have smaller files.
+    pub file_bytes: usize,
+    /// The number of key ranges that are copied at the same time. Each needs memory for one file.
+    pub parallelism: usize,
+    /// Whether to create the backup although an import, or the restore of a prefix, is unfinished.
+    pub allow_unfinished: bool,
+}
+
+impl BackupOptions {
+    /// The default for [`file_bytes`](Self::file_bytes), in MiB.
+    pub const DEFAULT_FILE_MIB: u16 = 16;
+
+    /// Returns the default settings for a backup of the current state.
+    pub fn new(kind: BackupKind) -> Self {
+        let file_bytes = usize::from(Self::DEFAULT_FILE_MIB) << 20;
+        Self {
+            kind,
+            at: None,
+            file_bytes,
+            parallelism: DEFAULT_PARALLELISM,
+            allow_unfinished: false,
+        }
+    }
+}
+
+/// A finished backup.
+#[derive(Clone, Debug)]
+pub struct CreatedBackup {
+    /// The description of the backup.
+    pub manifest: Manifest,
+    /// Whether an interrupted backup was continued. The backup then has the timestamp of its first attempt.
+    pub was_resumed: bool,
+}
+
+/// Creates a backup. If the newest backup of this kind was interrupted, continues it instead, as long as
+/// the cluster still has the data at its timestamp. A protected timestamp keeps this data for a day after the interruption.
+///
+/// # Errors
+///
+/// - `Invalid` if the location belongs to another cluster, or if an incremental backup has no backup to continue.
+/// - `TooOld` if the cluster no longer has the required changes or versions, or was put back to an earlier state.
+/// - `Denied` if this program doesn't support the version of the cluster, or of a backup in the location.
+/// - `Conflict` if another command has discarded or pruned the backup.
+/// - `Unavailable` if the cluster or the storage fails. The backup can then be continued. Also while a restore or an
+///   import is unfinished.
+pub async fn create(
+    source: BackupSource<'_>,
+    location: &BackupLocation,
+    options: BackupOptions,
+    progress: ReportProgress<'_>,
+) -> Result<CreatedBackup> {
+    let created = create_protected(source, location, options, progress).await?;
+    source.release(&created.manifest).await?;
+    Ok(created)
+}
+
+/// Like [`create`], but the caller must release the protection of the complete backup.
+pub(crate) async fn create_protected(
+    source: BackupSource<'_>,
+    location: &BackupLocation,
+    options: BackupOptions,
+    progress: ReportProgress<'_>,
+) -> Result<CreatedBackup> {
+    let entries = catalogue::list(location).await?;
+    check_location(&entries, &source.cluster_id())?;
+    let writer_for = |manifest| BackupWriter {
+        source,
+        location,
+        manifest,
+        options,
+        progress,
+    };
+
+    if let Some(interrupted) = interrupted_backup(&entries, options) {
+        match writer_for(interrupted.clone()).run().await {
+            Ok(manifest) => {
+                return Ok(CreatedBackup {
+                    manifest,
+                    was_resumed: true,
+                });
+            }
+            // Its data or its files are gone, so begin a new backup.
+            Err(error) if matches!(error.kind, ErrorKind::TooOld | ErrorKind::Conflict) => {}
+            Err(error) => return Err(error),
+        }
+    }
+
+    let unfinished = new_manifest(source, &entries, options).await?;
+    let manifest = writer_for(unfinished).run().await?;
+    Ok(CreatedBackup {
+        manifest,
+        was_resumed: false,
+    })
+}
+
+/// Returns the progress of the interrupted backup that a command with these options continues.
+fn interrupted_backup(entries: &[BackupEntry], options: BackupOptions) -> Option<&Manifest> {
+    let requested_ts = options.at.unwrap_or(Timestamp::MAX);
+
+    // The entries are sorted by timestamp and kind. Begin with the newest one.
+    for entry in entries.iter().rev() {
+        let is_after_requested = (entry.ts, entry.kind) > (requested_ts, options.kind);
+        if is_after_requested {
+            continue;
+        }
+
+        if entry.kind == options.kind {
+            return match &entry.state {
+                BackupState::Incomplete(progress) => progress.as_ref(),
+                BackupState::Complete(_) | BackupState::Unreadable(_) => None,
+            };
+        }
+        // A complete full backup makes earlier incremental ones unnecessary, but not the reverse.
+        if entry.kind == BackupKind::Full && entry.manifest().is_ok() {
+            return None;
+        }
+    }
+    None
+}
+
+/// Chooses the timestamp of a new backup, and returns its first progress.
+async fn new_manifest(
+    source: BackupSource<'_>,
+    entries: &[BackupEntry],
+    options: BackupOptions,
+) -> Result<Manifest> {
+    let series = series_of(entries).unwrap_or_else(rand::random);
+
+    // Protect the history before the timestamp is chosen, so that it can't be discarded in between.
+    if options.kind == BackupKind::Full
+        && options.at.is_none()
+        && let Some(mut protection) = source.protection(series, options.kind)
+    {
+        protection.begin().await?;
+    }
+    let ts = match options.at {
+        Some(ts) => ts,
+        None => source.timestamp().await?,
+    };
+
+    // Backups omit the record of an unfinished restore, so their data would seem complete.
+    let unfinished = unfinished_restore(source, ts).await?;
+    if let Some(unfinished) = unfinished {
+        unfinished.check_backup_is_allowed(options)?;
+    }
+
+    let base = match options.kind {
+        BackupKind::Full => None,
+        BackupKind::Incremental => Some(base_of_incremental(entries, ts)?),
+    };
+    let resume = match base {
+        None => ResumePoint::Snapshot(Vec::new()),
+        Some(base) => ResumePoint::ChangesAfter(base.ts),
+    };
+
+    Ok(Manifest {
+        // Read after `ts` was chosen, so that no row has a newer format.
+        cluster_version: source.cluster_version().await?,
+        cluster_id: source.cluster_id(),
+        ts,
+        previous: base.map(Manifest::id),
+        files: Vec::new(),
+        resume: Some(resume),
+        mark: base.and_then(|base| base.mark),
+        series,
+        lacks_keys: unfinished.is_some(),
+    })
+}
+
+/// What an unfinished restore or import writes.
+#[derive(Clone, Copy)]
+enum UnfinishedRestore {
+    WholeCluster,
+    Prefix,
+}
+
+impl UnfinishedRestore {
+    fn check_backup_is_allowed(self, options: BackupOptions) -> Result<()> {
+        match self {
+            Self::WholeCluster => Err(Error::unavailable(
+                "the cluster's data is incomplete, because a restore is unfinished. Nothing was written: finish or abandon \
+                 it first",
+            )),
+            Self::Prefix if options.allow_unfinished => Ok(()),
+            Self::Prefix => Err(Error::unavailable(
+                "some keys are missing, because an import or the restore of a prefix is unfinished. Nothing was written: \
+                 finish or abandon it first, or add --allow-unfinished",
+            )),
+        }
+    }
+}
+
+/// Looks for the record of a restore or an import that is unfinished at `ts`.
+async fn unfinished_restore(
+    source: BackupSource<'_>,
+    ts: Timestamp,
+) -> Result<Option<UnfinishedRestore>> {
+    let mut range = KeyRange::prefix(keyspace::RESTORE_PROGRESS);
+    while !range.is_empty() {
+        let records = source.read(&mut range, ts, 1).await?;
+        let Some(first) = records.first() else {
+            continue;
+        };
+        // The record of a whole cluster has no suffix, and so sorts first.
+        if first.key == keyspace::RESTORE_PROGRESS {
+            return Ok(Some(UnfinishedRestore::WholeCluster));
+        }
+        return Ok(Some(UnfinishedRestore::Prefix));
+    }
+    Ok(None)
+}
+
+/// Checks that all backups in a location are of this cluster, and have the same key.
+pub(crate) fn check_location(entries: &[BackupEntry], cluster_id: &str) -> Result<()> {
+    for entry in entries {
+        if let BackupState::Unreadable(error) = &entry.state
+            && error.kind == ErrorKind::Denied
+        {
+            return Err(error.clone());
+        }
+        if let Some(manifest) = manifest_or_progress(entry)
+            && manifest.cluster_id != cluster_id
+        {
+            return Err(Error::invalid(format!(
+                "the location contains backups of cluster {}, but this is cluster {cluster_id}. Nothing was written: \
+                 use another location",
+                manifest.cluster_id
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the series of the newest readable backup, or `None` if there is none.
+fn series_of(entries: &[BackupEntry]) -> Option<u64> {
+    let newest = entries.iter().rev().find_map(manifest_or_progress)?;
+    Some(newest.series)
+}
+
+/// Returns the manifest of a complete backup, or the stored progress of an incomplete one.
+fn manifest_or_progress(entry: &BackupEntry) -> Option<&Manifest> {
+    match &entry.state {
+        BackupState::Complete(manifest) => Some(manifest),
+        BackupState::Incomplete(progress) => progress.as_ref(),
+        BackupState::Unreadable(_) => None,
+    }
+}
+
+/// Returns the newest backup before `ts` whose chain back to a full backup is complete.
+fn base_of_incremental(entries: &[BackupEntry], ts: Timestamp) -> Result<&Manifest> {
+    for entry in entries.iter().rev() {
+        if entry.ts < ts && catalogue::chain(entries, entry).is_ok() {
+            return entry.manifest();
+        }
+    }
+    Err(Error::invalid(
+        "the location contains no complete backup to continue: create a full backup first",
+    ))
+}

@@ -1,0 +1,256 @@
+//! Decides what a command restores: it begins a new restore in an empty target, or continues an interrupted one.
+//! Nothing here writes to the cluster.
+
+use super::RestoreReport;
+use crate::catalogue::{self, BackupEntry};
+use crate::restore_record::{
+    RestoreOptions, RestoreProgress, RestoreWriter, check_no_overlap, other_restore,
+};
+use crate::source::BackupSource;
+use crate::target::{has_keys_outside, has_rows, key_range};
+use kvorum_backup_format::manifest::Manifest;
+use kvorum_client::Client;
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Error, KeyRange, Result, Timestamp};
+
+/// The default number of replicas.
+const NODES_PER_RANGE: usize = 3;
+
+pub(super) struct RestorePlan<'a> {
+    /// A full backup, and the incremental backups that continue it.
+    pub chain: Vec<&'a Manifest>,
+    /// The last backup of the chain.
+    pub last: &'a Manifest,
+    /// The timestamp whose state is restored.
+    pub at: Timestamp,
+    /// The progress from which this command starts.
+    pub state: RestoreProgress,
+    /// Whether the target has rows from an interrupted command.
+    pub has_written_rows: bool,
+}
+
+impl<'a> RestorePlan<'a> {
+    pub async fn choose(
+        writer: &RestoreWriter<'_>,
+        entries: &'a [BackupEntry],
+        options: RestoreOptions,
+        parallelism: usize,
+    ) -> Result<Self> {
+        match check_target(writer, &options).await? {
+            None => Self::for_empty_target(writer, entries, options, parallelism).await,
+            Some(state) => Self::for_interrupted(writer.client, entries, state).await,
+        }
+    }
+
+    async fn for_empty_target(
+        writer: &RestoreWriter<'_>,
+        entries: &'a [BackupEntry],
+        mut options: RestoreOptions,
+        parallelism: usize,
+    ) -> Result<Self> {
+        let chain = catalogue::chain_for(entries, options.at)?;
+        let last = last_of(&chain)?;
+        check_version(writer.client, last).await?;
+
+        let at = options.at.unwrap_or(last.ts);
+        options.at = Some(at);
+        Ok(Self {
+            chain,
+            last,
+            at,
+            state: first_progress(writer, last, options, parallelism).await?,
+            has_written_rows: false,
+        })
+    }
+
+    /// An interrupted restore continues with its backups, even if there are newer ones.
+    async fn for_interrupted(
+        client: &Client,
+        entries: &'a [BackupEntry],
+        state: RestoreProgress,
+    ) -> Result<Self> {
+        let chain = chain_of_interrupted(entries, &state)?;
+        let last = last_of(&chain)?;
+        check_version(client, last).await?;
+
+        if state.target_id != client.connection().cluster_id() {
+            return Err(Error::invalid(
+                "the cluster was recovered during this restore, so restored keys may be missing. Nothing was done: \
+                 run `kvorum backup abandon-restore`, and restore again",
+            ));
+        }
+        Ok(Self {
+            chain,
+            last,
+            at: state.options.at.unwrap_or(last.ts),
+            state,
+            has_written_rows: true,
+        })
+    }
+
+    /// Returns the part of the report that is known before any file is read.
+    pub fn first_report(&self) -> RestoreReport {
+        // An import may be unfinished at `at` if it was unfinished at the backup before or after it.
+        let before = self.chain.iter().rfind(|backup| backup.ts <= self.at);
+        let may_lack_keys = self.last.lacks_keys || before.is_some_and(|backup| backup.lacks_keys);
+        RestoreReport {
+            at: self.at,
+            backups: self.chain.iter().map(|backup| backup.id()).collect(),
+            was_resumed: self.has_written_rows || self.state.files_verified > 0,
+            may_lack_keys,
+            ..RestoreReport::default()
+        }
+    }
+}
+
+fn last_of<'a>(chain: &[&'a Manifest]) -> Result<&'a Manifest> {
+    let last = chain.last().copied();
+    last.ok_or_else(|| Error::corrupt("no backup was chosen"))
+}
+
+/// Returns the backups that an interrupted restore has chosen.
+fn chain_of_interrupted<'a>(
+    entries: &'a [BackupEntry],
+    state: &RestoreProgress,
+) -> Result<Vec<&'a Manifest>> {
+    for entry in entries {
+        if entry.id == state.backup
+            && let Ok(manifest) = entry.manifest()
+            && manifest.cluster_id == state.cluster_id
+        {
+            return catalogue::chain(entries, entry);
+        }
+    }
+    Err(other_restore(state))
+}
+
+/// Checks that all nodes can read the rows of a backup, and of the backups before it.
+async fn check_version(client: &Client, last: &Manifest) -> Result<()> {
+    let needed = last.cluster_version;
+    let actual = BackupSource::Cluster(client).cluster_version().await?;
+    if actual >= needed {
+        return Ok(());
+    }
+    Err(Error::denied(format!(
+        "the backup has version {needed}, but the cluster has only version {actual}. Nothing was written: finish the \
+         upgrade of the cluster first; `kvorum cluster nodes` shows its state"
+    )))
+}
+
+/// Returns the first progress of a restore into an empty target.
+async fn first_progress(
+    writer: &RestoreWriter<'_>,
+    last: &Manifest,
+    options: RestoreOptions,
+    parallelism: usize,
+) -> Result<RestoreProgress> {
+    let client = writer.client;
+    let ranges = useful_ranges(client, &options).await?;
+    let mut state = RestoreProgress::new(client, last.cluster_id.clone(), last.id(), options);
+    state.ranges = ranges.min(parallelism).max(1);
+    state.discards_history = discards_history(client, &state).await?;
+    state.is_target_untouched = true;
+    let Some(earlier) = writer.progress()? else {
+        return Ok(state);
+    };
+
+    // An earlier command can still write until this one has replaced its record.
+    state.is_target_untouched = earlier.is_target_untouched;
+
+    // Keep its verified files. Their order depends on the number of ranges.
+    let is_same_restore = earlier.cluster_id == state.cluster_id
+        && earlier.backup == state.backup
+        && earlier.options == state.options;
+    if is_same_restore {
+        state.ranges = earlier.ranges;
+        state.files_verified = earlier.files_verified;
+    }
+    Ok(state)
+}
+
+/// Returns how many key ranges are worth writing at the same time. Ranges whose rows arrive in the same shard and on
+/// the same nodes would only cause more compactions.
+async fn useful_ranges(client: &Client, options: &RestoreOptions) -> Result<usize> {
+    let nodes = client.connection().map().await?.nodes.len();
+    let keys = match &options.prefix {
+        Some(prefix) => prefix.range(),
+        None => KeyRange::all(),
+    };
+    let (_, shards) = client.connection().covering_shards(&keys);
+    Ok(shards.max(nodes / NODES_PER_RANGE))
+}
+
+/// Whether the restore replaces all data: it has no prefix, or the backup is of another cluster and the target has no
+/// keys outside the prefix.
+pub(super) async fn discards_history(client: &Client, state: &RestoreProgress) -> Result<bool> {
+    let Some(prefix) = &state.options.prefix else {
+        return Ok(true);
+    };
+    Ok(state.cluster_id != state.target_id && !has_keys_outside(client, prefix).await?)
+}
+
+/// Returns the progress of an interrupted restore with these options, or `None` if the target is empty. Fails if the
+/// target contains anything else.
+pub(super) async fn check_target(
+    writer: &RestoreWriter<'_>,
+    options: &RestoreOptions,
+) -> Result<Option<RestoreProgress>> {
+    let client = writer.client;
+    check_no_overlap(client, options).await?;
+    let has_data = has_restorable_data(client, options).await?;
+
+    // The record of a restore that has written no rows doesn't explain any data in the target.
+    let stored = writer
+        .progress()?
+        .filter(|stored| !stored.is_target_untouched);
+    if stored.as_ref().is_some_and(|stored| stored.is_abandoned) {
+        return Err(Error::invalid(
+            "an earlier restore was abandoned, but not all of its data was deleted. Nothing was written: repeat \
+             `kvorum backup abandon-restore`",
+        ));
+    }
+    if !has_data {
+        return Ok(None);
+    }
+    let Some(stored) = stored else {
+        return Err(target_not_empty(options));
+    };
+
+    // Without --at, a command continues at the timestamp of the first one.
+    let continued = RestoreOptions {
+        at: options.at.or(stored.options.at),
+        ..options.clone()
+    };
+    if stored.options != continued {
+        return Err(other_restore(&stored));
+    }
+    Ok(Some(stored))
+}
+
+/// Returns whether the cluster has anything that a restore with these options would write, other than users.
+async fn has_restorable_data(client: &Client, options: &RestoreOptions) -> Result<bool> {
+    if has_rows(client, [key_range(options.prefix.as_ref())]).await? {
+        return Ok(true);
+    }
+    if options.prefix.is_some() {
+        return Ok(false);
+    }
+    if has_rows(client, [keyspace::saga_range(), keyspace::saga_records()]).await? {
+        return Ok(true);
+    }
+    let indexes = client.connection().indexes().await?;
+    Ok(indexes.iter().any(|index| !index.dropped))
+}
+
+fn target_not_empty(options: &RestoreOptions) -> Error {
+    if options.prefix.is_some() {
+        return Error::invalid(
+            "the cluster already has keys with this prefix. Nothing was written: first delete them with `kvorum delete \
+             --prefix`",
+        );
+    }
+    Error::invalid(
+        "the cluster already has keys, indexes or sagas. Nothing was written: restore into a new cluster, or restore \
+         only some keys with --prefix",
+    )
+}

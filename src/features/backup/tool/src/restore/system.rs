@@ -1,0 +1,109 @@
+//! Restores the system records of a backup: leases, the definitions of indexes and sagas, and users.
+
+use std::time::Duration;
+
+use super::RunningRestore;
+use super::files::NeededFile;
+use crate::target::read_value;
+use kvorum_access::{AccessRules, NameCollisions};
+use kvorum_client::Client;
+use kvorum_definitions::index::{CatalogueEntry, IndexKind};
+use kvorum_protocol::convert;
+use kvorum_protocol::v1::{BackupRow, IndexSpec};
+use kvorum_types::codec::{self, keyspace};
+use kvorum_types::{ErrorKind, Result, Timestamp};
+
+const UNIQUE_BUILD_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+
+impl RunningRestore<'_> {
+    /// Writes the records in a file, except for the one with the users, which it returns.
+    pub(super) async fn write_system_file(
+        &mut self,
+        needed: NeededFile<'_>,
+    ) -> Result<Option<BackupRow>> {
+        let id = needed.backup.id();
+        let rows = self.location.read_rows(&id, needed.file).await??;
+
+        let mut users = None;
+        let mut others = Vec::new();
+        for row in rows {
+            if keyspace::index_records().contains(&row.key) {
+                let record = row.value.unwrap_or_default();
+                self.create_index(&record).await?;
+            } else if row.key == keyspace::ACCESS_RULES {
+                users = Some(row);
+            } else {
+                others.push(row);
+            }
+        }
+        self.writer.write(&others).await?;
+        Ok(users)
+    }
+
+    /// Creates the index that a record describes. The cluster builds its rows again.
+    async fn create_index(&mut self, record: &[u8]) -> Result<()> {
+        let index: CatalogueEntry = codec::decode(record, "an index in the backup")?;
+        if index.dropped {
+            return Ok(());
+        }
+        let was_in_use = index.is_in_use();
+        let Some(version) = index.active.or(index.building) else {
+            return Ok(());
+        };
+
+        // Stop here if the restore was abandoned.
+        self.writer.store(&self.state).await?;
+
+        let spec = convert::index_spec_to_proto(&version.spec);
+        if version.spec.kind == IndexKind::Unique && was_in_use {
+            return self.build_unique_index(spec).await;
+        }
+        let created = self.writer.client.connection().create_index(spec).await?;
+        self.report.indexes.push(created.name);
+        Ok(())
+    }
+
+    /// Waits until a unique index is built, because applications rely on it as soon as the restore has ended. If the
+    /// cluster rejects the index, the report gets a warning.
+    async fn build_unique_index(&mut self, mut spec: IndexSpec) -> Result<()> {
+        let client = self.writer.client.with_deadline(UNIQUE_BUILD_TIMEOUT);
+        let rejection = match client.connection().ensure_index(spec.clone()).await {
+            Ok(_) => return Ok(()),
+            Err(error) if error.kind == ErrorKind::Invalid => error,
+            Err(error) => return Err(error),
+        };
+        if !rejection.is_duplicate() {
+            self.report.index_warnings.push(rejection.message);
+            return Ok(());
+        }
+
+        // With `--at`, the rows can be older than the index, and have duplicates. Its queries must still work.
+        self.writer.store(&self.state).await?;
+        client.connection().drop_index(&spec.name).await?;
+        spec.kind = IndexKind::Value.name().into();
+        let name = client.connection().ensure_index(spec).await?.name;
+        self.report.index_warnings.push(format!(
+            "index {name} was restored with the kind value, because its rows have duplicates: list them with \
+             `kvorum query {name} --duplicates`, correct them, and run `kvorum index create` with `--kind unique \
+             --if-changed`"
+        ));
+        Ok(())
+    }
+}
+
+/// Returns the collisions that the node will resolve when it adds these users. Only a node can add them, because
+/// clients don't receive the token keys of the existing users.
+pub(super) async fn collisions(client: &Client, users: &BackupRow) -> Result<NameCollisions> {
+    let existing = read_value(client, &users.key, Timestamp::ZERO).await?;
+    let existing = decode_users(existing.as_deref())?;
+    let restored = decode_users(users.value.as_deref())?;
+    let (_, collisions) = existing.merge(restored)?;
+    Ok(collisions)
+}
+
+fn decode_users(record: Option<&[u8]>) -> Result<AccessRules> {
+    match record {
+        Some(record) => codec::decode(record, "the record of users and roles"),
+        None => Ok(AccessRules::default()),
+    }
+}
