@@ -519,3 +519,29 @@ async fn a_restore_to_a_time_that_may_be_within_an_import_warns() {
         assert_eq!(report["may_lack_keys"], warns, "{at}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
+async fn a_restore_that_continues_after_the_imported_rows_still_warns() {
+    let cluster = Cluster::start_single().await;
+    let client = cluster.client().await;
+    let imported = Backups::new();
+    client.put("a", "1").await.expect("written");
+    imported.run(on(&cluster), "create");
+    client.delete("a").await.expect("deleted");
+
+    // Only the first file of the incremental backup has an imported row.
+    let backups = Backups::new();
+    backups.run(on(&cluster), "create");
+    imported.run(on(&cluster), "restore --prefix a");
+    fill(&client).await;
+    let at = client.timestamp().await.expect("a timestamp");
+    backups.run(on(&cluster), "create --incremental --file-mib 1");
+
+    let cluster = replace(cluster, 1, 1).await;
+    let restore = format!("restore --at {at}");
+    drop(stall_restore(&backups, &cluster, &restore).await);
+    let report = backups.run(on(&cluster), &restore);
+    assert_eq!(report["resumed"], true);
+    assert_eq!(report["may_lack_keys"], true);
+}
