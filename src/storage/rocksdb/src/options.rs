@@ -35,20 +35,23 @@ fn base_options(family: Family) -> Options {
     const FILES_BY_KEYSPACE: &str =
         "sst_partitioner_factory={id=SstPartitionerFixedPrefixFactory;length=1}";
     // When a snapshot is released, RocksDB rewrites the files that overlap no older ones, only to reset their sequence
-    // numbers. For the shard history, this would double the writes (see findings/rocksdb-snapshots-rewrite-files.sh).
+    // numbers (see findings/rocksdb-snapshots-rewrite-files.sh). Rows that arrive in key order would all be written once
+    // more: those of the shard history, of imports, and of restores.
     const THIRTY_DAYS: &str = "bottommost_file_compaction_delay=2592000";
 
-    let text = if family == Family::Current {
-        FILES_BY_KEYSPACE
-    } else if blocks_name(family).is_some() {
-        THIRTY_DAYS
-    } else {
-        return Options::default();
-    };
-    // These options only save work, and RocksDB 7.8 doesn't have the delay.
-    Options::default()
-        .get_options_from_string(text)
-        .unwrap_or_default()
+    let mut options = Options::default();
+    if family == Family::Current {
+        options = with_optional_setting(options, FILES_BY_KEYSPACE);
+    }
+    if family == Family::Current || blocks_name(family).is_some() {
+        options = with_optional_setting(options, THIRTY_DAYS);
+    }
+    options
+}
+
+/// Adds a setting that only saves work, unless this RocksDB lacks it. For example, RocksDB 7.8 doesn't have the delay.
+fn with_optional_setting(mut options: Options, setting: &str) -> Options {
+    options.get_options_from_string(setting).unwrap_or(options)
 }
 
 /// Returns the name of the column family for the blocks of a shard history.
@@ -307,6 +310,22 @@ mod tests {
     const FLUSHES: u64 = 160;
     const ROW_BYTES: usize = 1024;
 
+    fn wait_for_compactions(database: &Database, table_name: &str) {
+        let table = database.table(table_name).expect("exists");
+        let count = |property| {
+            database
+                .db
+                .property_int_value_cf(table, property)
+                .expect("reads")
+        };
+        let is_idle = |_| {
+            std::thread::sleep(Duration::from_millis(1));
+            count("rocksdb.compaction-pending") == Some(0)
+                && count("rocksdb.num-running-compactions") == Some(0)
+        };
+        assert!((0..60_000).any(is_idle), "the compactions don't end");
+    }
+
     /// Flushes rows into a table with a 32nd of the sizes of a small node. Returns the size of all files that were
     /// created, divided by the size of the rows. Files that exist only between two compactions are not counted.
     fn write_amplification(name: &str, rows_per_flush: u64, key_of: impl Fn(u64) -> u64) -> f64 {
@@ -329,17 +348,7 @@ mod tests {
                 .write(batch)
                 .and_then(|()| database.flush())
                 .expect("writes");
-            let is_busy = |name| db.property_int_value_cf(table, name).expect("reads") != Some(0);
-            let is_idle = |_| {
-                std::thread::sleep(Duration::from_millis(1));
-                ![
-                    "rocksdb.compaction-pending",
-                    "rocksdb.num-running-compactions",
-                ]
-                .into_iter()
-                .any(is_busy)
-            };
-            assert!((0..60_000).any(is_idle), "the compactions don't end");
+            wait_for_compactions(&database, name);
             files.extend(
                 db.live_files()
                     .expect("lists")
@@ -408,6 +417,31 @@ mod tests {
         let mut last_keys: Vec<_> = files.into_iter().filter_map(|file| file.end_key).collect();
         last_keys.sort_unstable();
         assert_eq!(last_keys, [[keyspace::SYSTEM, 2], [keyspace::USER, 2]]);
+    }
+
+    #[test]
+    fn releasing_a_snapshot_rewrites_no_file_with_current_rows() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let database = Database::open(dir.path(), &RocksOptions::default()).expect("opens");
+        let table = database.table(Family::Current.name()).expect("exists");
+        let put = |key: &str| {
+            let mut batch = rocksdb::WriteBatch::default();
+            batch.put_cf(table, key, "value");
+            database.write(batch).expect("writes");
+        };
+        let file_names = || -> Vec<String> {
+            let files = database.db.live_files().expect("lists");
+            files.into_iter().map(|file| file.name).collect()
+        };
+
+        // RocksDB considers a file only if the snapshot is newer than all of its rows.
+        put("a");
+        database.flush().expect("flushes");
+        put("b");
+        let before = file_names();
+        drop(database.snapshot(ReadTier::Disk));
+        wait_for_compactions(&database, Family::Current.name());
+        assert_eq!(file_names(), before);
     }
 
     #[test]
