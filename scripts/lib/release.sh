@@ -55,6 +55,14 @@ check_program() {
   check_committed "$1"
 }
 
+# check_harness FILE PROGRAM: exits if this kvorum-jepsen must not be distributed with this kvorum program. The harness names
+# the failpoints that it sets in other programs, so check_release doesn't apply to it.
+check_harness() {
+  [ -x "$1" ] || fail "$1 is missing: run scripts/release build"
+  check_libraries "$1"
+  [ "$(version_field "$1" kvorum-jepsen)" = "$(version_field "$2" kvorum)" ] || fail "$1 and $2 have different versions: build both again"
+}
+
 # check_committed FILE: exits if this kvorum program was built with uncommitted changes, or doesn't name its commit.
 check_committed() {
   [[ $(version_field "$1" commit:) =~ ^[0-9a-f]+$ ]] ||

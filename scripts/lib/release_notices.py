@@ -2,7 +2,7 @@
 
 usage: release_notices.py VERSION PROGRAM OUT_DIR
 
-Both come from one list, which covers the program and the Python library: the crates that they link on this platform, native
+Both come from one list, which covers the programs and the Python library: the crates that they link on this platform, native
 libraries, Rust's standard library, and the console's JavaScript libraries.
 """
 
@@ -69,6 +69,8 @@ def crate_texts(package, licence):
 
 def crates():
     selection = ["--package=kvorum", "--package=kvorum-python", "--features=kvorum/jemalloc", "--edges=normal,no-proc-macro"]
+    if sys.platform == "linux":
+        selection.append("--package=kvorum-jepsen")
     tree = output("cargo", "tree", "--locked", "--prefix=none", *selection)
     linked = set(re.findall(r"^(\S+) v(\S+)", tree, re.MULTILINE))
     for package in json.loads(output("cargo", "metadata", "--locked", "--all-features", "--format-version=1"))["packages"]:
@@ -114,7 +116,7 @@ def notices(components):
     for component in components:
         for text in dict.fromkeys(component.texts):
             users.setdefault(text, []).append(f"{component.name} {component.version}")
-    lines = ["kvorum and its Python package contain the following software.", ""]
+    lines = ["kvorum, its test harness and its Python package contain the following software.", ""]
     lines += [f"{component.name} {component.version}: {component.licence}" for component in components]
     for text, names in users.items():
         lines += ["", "=" * 80, *names, "=" * 80, "", text]

@@ -156,9 +156,9 @@ class Pod:
         assert security["capabilities"] == {"drop": ["ALL"]}
         environment = dict(entry.split("=", 1) for entry in image["env"]) | variables
         process = {
-            "args": image["args"][:1] + [expand(argument, variables) for argument in container["args"]],
+            "args": container.get("command", image["args"][:1]) + [expand(argument, variables) for argument in container["args"]],
             "env": [f"{name}={value}" for name, value in environment.items()],
-            "cwd": image["cwd"],
+            "cwd": container.get("workingDir", image["cwd"]),
             "user": {"uid": security["runAsUser"], "gid": security["runAsGroup"]},
             "noNewPrivileges": not security["allowPrivilegeEscalation"],
             "capabilities": {},

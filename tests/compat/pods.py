@@ -262,6 +262,21 @@ def test_lost_volumes_get_no_second_cluster_and_a_backup_restores_them(cluster):
     cluster.check_keys()
 
 
+def test_helm_test_checks_the_cluster_as_a_user_of_one_prefix(cluster):
+    cluster.helm("--wait", test={"seconds": 5, "tlsSecretName": "tester"})
+    cluster.wait_for_members(3)
+    cluster.write()
+    cluster.kvorum("user", "create", "tester", "--no-password", "--grant=write:keys:kvorum-jepsen/")
+    cluster.sandbox.run("kvorum", "cert", "create-client", "tester")
+    files = ["certs/ca.crt", "tls.crt=certs/tester.crt", "tls.key=certs/tester.key"]
+    cluster.kubectl("create", "secret", "generic", "tester", *(f"--from-file={file}" for file in files))
+
+    cluster.sandbox.run("helm", "test", "kvorum", "--namespace=kvorum")
+    (pod,) = cluster.pods("test")
+    assert "append: valid" in pod.process.log.read_text()
+    cluster.check_keys()
+
+
 def test_the_plain_manifest_creates_a_cluster_that_outlives_it(cluster):
     cluster.kubectl("apply", "-f", MANIFEST)
     members = cluster.wait_for_members(3)

@@ -35,6 +35,7 @@ EVERYTHING = {
     "podLabels": {"team": "1"},
     "podAnnotations": {"a": "b"},
     "backup": {"enabled": True, "location": "/backups", "claimName": "backups", "serviceAccountName": "s3", **SECRETS},
+    "test": {"extraArgs": ["--all"], "tlsSecretName": "secret", "claimName": "reports"},
     "monitoring": {"enabled": True, "labels": {"release": "prometheus"}},
 }
 MINIMAL = {"replicas": 1, "bootstrap": {"enabled": False}, "zones": {"enabled": False}, "onePodPerMachine": False}
@@ -58,6 +59,9 @@ def test_the_manifest_and_the_version_are_current(sandbox):
 
 def test_an_api_server_accepts_the_chart_as_restricted(sandbox):
     use_cluster(sandbox, ApiServer(sandbox, Etcd(sandbox).urls))
+    # The pod of `helm test` needs these. No controller runs that would create the account.
+    kubectl(sandbox, "create", "serviceaccount", "default")
+    kubectl(sandbox, "create", "priorityclass", EVERYTHING["priorityClassName"])
 
     def submit(values):
         objects = [item for item in render(sandbox, values) if item["kind"] not in CUSTOM_KINDS]
@@ -66,7 +70,7 @@ def test_an_api_server_accepts_the_chart_as_restricted(sandbox):
     for values in ({}, MINIMAL, EVERYTHING):
         sandbox.run("helm", "lint", "--strict", CHART, "--values", sandbox.write("values.json", values))
         submit(values)
-    with pytest.raises(ChildProcessError, match="would violate PodSecurity"):
+    with pytest.raises(ChildProcessError, match="violates? PodSecurity"):
         submit({"podSecurityContext": {"runAsNonRoot": False}})
 
 
@@ -88,8 +92,8 @@ def test_the_backup_schedule_takes_further_options(sandbox):
 
 def test_all_pods_get_the_labels_and_the_digest(sandbox):
     objects = render(sandbox, EVERYTHING)
-    for kind in ("StatefulSet", "Deployment", "Job"):
-        pod = specs(objects, kind)[0]["template"]
+    (test,) = (item for item in objects if item["kind"] == "Pod")
+    for pod in [test, *(specs(objects, kind)[0]["template"] for kind in ("StatefulSet", "Deployment", "Job"))]:
         assert pod["metadata"]["labels"]["team"] == "1"
         for container in pod["spec"]["containers"] + pod["spec"].get("initContainers", []):
             assert container["image"].endswith(f"@{DIGEST}")

@@ -117,6 +117,18 @@ backup:
   resources:
     requests: {cpu: 100m, memory: 256Mi}
 
+# `helm test` runs a linearizability test on the cluster.
+test:
+  seconds: 30
+  # Further options of kvorum-jepsen, such as --all or --prefix=tests/.
+  extraArgs: []
+  # A secret with the certificate of a user who may write under the prefix. The default is the nodes' certificate.
+  tlsSecretName: ""
+  # An existing PersistentVolumeClaim for the reports. Without it, only the pod's log remains.
+  claimName: ""
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+
 monitoring:
   # Create a PodMonitor and a PrometheusRule for the Prometheus Operator, and a ConfigMap with Grafana's dashboard.
   enabled: false
