@@ -15,20 +15,26 @@ COLOURS = {"kvorum": "#0969da", "etcd": "#bc4c00", "empty calls": "#8c959f"}
 LINE_COLOURS = ["#0969da", "#bc4c00", "#1a7f37", "#8250df"]
 PANEL_WIDTH, PANEL_HEIGHT = 420, 270
 SHARDED_OPERATIONS = {"put": "puts", "txn": "transactions"}
-AXES = {"clients": "clients", "shards": "shards in kvorum"}
+# The name and the colour of each system in the section `overview`.
+OVERVIEW_SYSTEMS = {
+    "kvorum": ("kvorum, 1 shard", COLOURS["kvorum"]),
+    "kvorum, 3 shards": ("kvorum, 3 shards", "#54aeff"),
+    "etcd": ("etcd", COLOURS["etcd"]),
+    "PostgreSQL": ("PostgreSQL", "#1a7f37"),
+}
 
 
 def text(x, y, words, more='text-anchor="middle"'):
     return f'<text x="{x:.0f}" y="{y:.0f}" {more}>{html.escape(words)}</text>'
 
 
-def panel(left, top, title, rows, field, label, axis="clients"):
-    """Draws a group of bars for each value of the field `axis`, on a linear scale. `label` formats the value of `field`."""
+def panel(left, top, title, rows, field, label):
+    """Draws a group of bars for each number of clients, on a linear scale. `label` formats the value of `field`."""
     groups = {}
     for system in COLOURS:
         for row in rows:
             if row["system"] == system:
-                groups.setdefault(row[axis], {})[system] = row[field]
+                groups.setdefault(row["clients"], {})[system] = row[field]
     base, centre = top + 230, left + PANEL_WIDTH / 2
     largest = max(row[field] for row in rows) or 1
     yield text(centre, top + 32, title, 'text-anchor="middle" font-size="15" font-weight="bold"')
@@ -40,7 +46,7 @@ def panel(left, top, title, rows, field, label, axis="clients"):
             yield f'<rect x="{x:.0f}" y="{base - height:.1f}" width="30" height="{height:.1f}" fill="{COLOURS[system]}"/>'
             yield text(x + 15, base - height - 5, label(value), 'text-anchor="middle" font-size="11"')
         yield text(middle, base + 18, f"{count:,}")
-    yield text(centre, base + 37, AXES[axis])
+    yield text(centre, base + 37, "clients")
 
 
 def time_panel(left, top, title, series, minutes, marks):
@@ -62,9 +68,9 @@ def time_panel(left, top, title, series, minutes, marks):
         x += 7 * len(name) + 16
 
 
-def frame(title, panels, draw):
+def frame(title, panels, draw, panel_height=PANEL_HEIGHT):
     """Returns the height and the lines of an unfinished SVG document, with the panels in two columns."""
-    height = (len(panels) + 1) // 2 * PANEL_HEIGHT + 40
+    height = (len(panels) + 1) // 2 * panel_height + 40
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 900 {height}" font-size="13" fill="#1f2328" role="img" '
         "font-family=\"-apple-system, 'Segoe UI', 'DejaVu Sans', Helvetica, Arial, sans-serif\">",
@@ -72,7 +78,7 @@ def frame(title, panels, draw):
         f'<rect x="1" y="1" width="898" height="{height - 2}" rx="12" fill="#f6f8fa" stroke="#d0d7de"/>',
     ]
     for index, contents in enumerate(panels):
-        lines += draw(20 + index % 2 * (PANEL_WIDTH + 20), index // 2 * PANEL_HEIGHT, *contents)
+        lines += draw(20 + index % 2 * (PANEL_WIDTH + 20), index // 2 * panel_height, *contents)
     return height, lines
 
 
@@ -115,24 +121,41 @@ def thousands(value):
     return f"{value / 1000:.{1 if value < 100_000 else 0}f}"
 
 
-def shard_panels(scale):
-    for is_independent in (False, True):
-        for operation, name in SHARDED_OPERATIONS.items():
-            rows = [{**row, "shards": shards} for shards, *pair in by_shards(scale, operation, is_independent) for row in pair]
-            if rows and is_independent:
-                yield f"p99 in ms, {scale['fixed_ops_per_s']:,} independent {name}/s", rows, "p99_us", thousands, "shards"
-            elif rows:
-                yield f"Thousand {name} per second, {rows[0]['clients']} clients", rows, "ops_per_s", thousands, "shards"
-
-
-def curve(rows, scale=None):
-    """Draws the puts by the number of clients. With the results of the section `scale`, adds panels by the number of shards."""
+def curve(rows):
+    """Draws the puts by the number of clients."""
     puts = by_operation(rows).get("put")
     panels = [
         ("Thousand puts per second (higher is better)", puts, "ops_per_s", thousands),
         ("p99 latency in ms (lower is better)", puts, "p99_us", thousands),
     ]
-    return chart("Throughput and p99 latency of kvorum and etcd", [*(panels if puts else []), *shard_panels(scale or {})])
+    return chart("Throughput and p99 latency of kvorum and etcd", panels if puts else [])
+
+
+def load_panel(left, top, title, rows, field):
+    """Draws a horizontal bar for each system, grouped by the field `load`. Each load has its own linear scale from zero."""
+    yield text(left + PANEL_WIDTH / 2, top + 32, title, 'text-anchor="middle" font-size="15" font-weight="bold"')
+    start, y = left + 125, top + 42
+    for load in dict.fromkeys(row["load"] for row in rows):
+        values = {row["system"]: row[field] for row in rows if row["load"] == load}
+        yield text(start, y + 16, load, 'font-weight="bold"')
+        y += 23
+        for system, (name, colour) in OVERVIEW_SYSTEMS.items():
+            width = max(values[system] / max(values.values()) * 245, 1)
+            yield text(start - 6, y + 11, name, 'text-anchor="end" font-size="12"')
+            yield f'<rect x="{start}" y="{y}" width="{width:.1f}" height="14" fill="{colour}"/>'
+            yield text(start + width + 5, y + 11, thousands(values[system]), 'font-size="12"')
+            y += 17
+        y += 4
+
+
+def overview(title, rates, latencies):
+    """Draws the section `overview`."""
+    panels = [
+        ("Thousand operations per second (higher is better)", rates, "ops_per_s"),
+        ("p99 latency in ms at a fixed rate (lower is better)", latencies, "p99_us"),
+    ]
+    _, lines = frame(title, panels, load_panel, panel_height=400)
+    return "\n".join([*lines, "</svg>\n"])
 
 
 def operations(rows):

@@ -4,7 +4,7 @@ import collections
 import json
 import re
 
-from docs_pages import fill, origin, paragraph, read, table
+from docs_pages import fill, origin, paragraph, read, series, table
 
 RESULTS = "docs/results/jepsen/results.json"
 FAULTS, SIMULATION = "docs/reference/fault-injection.md", "docs/reference/simulation.md"
@@ -21,6 +21,22 @@ def bug_effects():
 
 def verdicts(counts):
     return ", ".join(f"{counts.get(verdict, 0):,} {verdict}" for verdict in ["valid", "unknown", "invalid"])
+
+
+def causes(page, seeds):
+    """Returns a sentence on why the runs with these seeds were invalid, from the page's table of causes."""
+    if not seeds:
+        return ""
+    # A row of this table begins with the seed, and ends with the part in which the defect was fixed.
+    fixed_in = dict(re.findall(r"^\| (\d+) \| invalid\b.*\| ([^|]*[^| ]) \|$", read(page), re.MULTILINE))
+    parts = [fixed_in[str(seed)] for seed in seeds if str(seed) in fixed_in]
+    text = ""
+    if parts:
+        runs = "The invalid runs" if len(parts) == len(seeds) else f"{len(parts)} of the invalid runs"
+        text += f"{runs} exposed [defects]({page}) in {series(dict.fromkeys(parts))}, now fixed. "
+    if len(parts) < len(seeds):
+        text += f"**Invalid runs without a fix: {len(seeds) - len(parts)}.** "
+    return text
 
 
 def workload_table(part):
@@ -83,8 +99,10 @@ def readme(results):
         f"workloads and {len(kinds)} kinds of faults in {sum(run['seconds'] for run in runs) / 60:.0f} minutes: "
         f"{verdicts(collections.Counter(run['result'] for run in runs))}. "
     )
+    text += causes(FAULTS, [run["seed"] for run in runs if run["result"] == "invalid"])
     if part := results.get("simulation"):
         text += f"The [simulated runs]({SIMULATION}) cover {part['simulated_s'] / 3600:.1f} hours: {verdicts(part['verdicts'])}. "
+        text += causes(SIMULATION, part["invalid_seeds"])
     known, found = len(bug_effects()), len(bugs["runs"])
     text += (
         f"To validate these tests, {known} known bugs can be injected into the server. Runs on real clusters "

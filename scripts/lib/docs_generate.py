@@ -10,6 +10,9 @@ import docs_reference
 import docs_results
 from docs_pages import ROOT, outdated, read, write
 
+# Everything between white space counts, as for `wc -w`: also code and generated text.
+MAX_README_WORDS = 1000
+
 
 def unlisted_pages():
     """Returns a message for each page that the index or the book's table of contents doesn't list."""
@@ -44,6 +47,8 @@ def main(action):
         write(files)
     problems = [f"{path} is out of date: run scripts/docs generate" for path in outdated(files)]
     problems += unlisted_pages()
+    if (words := len(files["README.md"].split())) > MAX_README_WORDS:
+        problems.append(f"README.md has {words} words, and the limit is {MAX_README_WORDS}: move details into docs/")
     if problems:
         sys.exit("\n".join(f"error: {problem}" for problem in problems))
 

@@ -22,9 +22,16 @@ def paragraph(text):
     return textwrap.fill(text, 120, break_long_words=False, break_on_hyphens=False)
 
 
+def series(words):
+    *others, last = map(str, words)
+    return f"{', '.join(others)} and {last}" if others else last
+
+
 def origin(part):
     """Says where the results of a part come from."""
     programs = f", with etcd {part['etcd']}" if "etcd" in part else ""
+    if "postgres" in part:
+        programs += f" and PostgreSQL {part['postgres']}"
     if program := part.get("program"):
         programs += f", with {program['build']} (SHA-256 `{program['sha256'][:12]}`)"
     return f"Measured at commit {part['commit']} ({part['date']}){programs}, on {part['machine']}. {part.get('note', '')}".strip()

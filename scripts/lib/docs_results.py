@@ -19,8 +19,9 @@ import sys
 
 import charts
 import docs_evidence
+import docs_overview
 import docs_sizing
-from docs_pages import fill, origin, paragraph, read, table, write
+from docs_pages import fill, origin, paragraph, read, series, table, write
 
 BENCH = "docs/results/bench/results.json"
 PERFORMANCE = "docs/reference/performance.md"
@@ -183,11 +184,6 @@ def etcd_advantages(results):
     return loads, faster, sooner
 
 
-def series(words):
-    *others, last = map(str, words)
-    return f"{', '.join(others)} and {last}" if others else last
-
-
 def shards_text(counts):
     return "one shard" if counts == [1] else f"{series(counts)} shards"
 
@@ -219,7 +215,7 @@ def sharded_text(results):
     text = (
         f"Independent clients send {scale['fixed_ops_per_s']:,} requests per second at random moments, over many connections. "
         f"{overload}A transaction writes two keys, in two shards if there are several. {verdict}{' Some operations failed.' * bool(errors)} "
-        f"Measured with three nodes at commit {scale['commit']}. {scale.get('note', '')}"
+        "All these clusters have three nodes."
     )
     return [table(["kvorum divided by etcd", *(shards_text([shards]) for shards in counts)], cells), paragraph(text)]
 
@@ -238,20 +234,21 @@ def advantages_text(results):
 
 
 def readme_performance(results):
-    puts, api = pairs(results, "curve"), pairs(results, "etcd_api")
-    loads, faster, sooner = etcd_advantages(results)
-    timed = [load for load in loads if has_latency(load[2])]
-    commits = sorted({results[name]["commit"] for name in PARTS if name in results})
-    api_operations = " and ".join(dict.fromkeys(f"{own['operation']}s" for _, _, own, _ in api))
-    text = (
-        f"With one shard and its own client, kvorum executes {ratio_range(puts)} times as many puts per second as etcd. With etcd's "
-        f"client, it executes {ratio_range(api)} times as many {api_operations}. kvorum has the higher rate in "
-        f"{len(loads) - len(faster)} of {len(loads)} loads, most of them with one shard, and the lower p99 latency in "
-        f"{len(timed) - len(sooner)} of {len(timed)}. "
-        f"Three nodes of each system ran on one machine with {results['curve']['cores']} cores, at "
-        f"commit{'s' * (len(commits) > 1)} {' and '.join(commits)}."
+    if "overview" in results:
+        return docs_overview.readme(results["overview"])
+    curve = results["curve"]
+    return paragraph(
+        f"With one shard, kvorum executed {ratio_range(pairs(results, 'curve'))} times as many puts per second as etcd {curve['etcd']}, at "
+        f"commit {curve['commit']}, on one shared machine with {curve['cores']} cores. No comparison with PostgreSQL is stored yet."
     )
-    return "\n\n".join([f"![{CHART_TEXT}](docs/images/performance.svg)", paragraph(text), *sharded_text(results)])
+
+
+def benchmarks_page(results):
+    parts = {name: other_part(name, results.get(name)) for name in OTHER_PARTS}
+    parts["scale"] = "\n\n".join([parts["scale"], *sharded_text(results)])
+    overview = results.get("overview")
+    parts["overview"] = f"{provenance(overview)}\n\n{docs_overview.figures(overview)}" if overview else "No results are stored."
+    return fill(BENCHMARKS, parts)
 
 
 def files():
@@ -263,9 +260,10 @@ def files():
     return {
         **docs_sizing.files(),
         PERFORMANCE: performance,
-        BENCHMARKS: fill(BENCHMARKS, {name: other_part(name, bench.get(name)) for name in OTHER_PARTS}),
+        BENCHMARKS: benchmarks_page(bench),
         "README.md": fill("README.md", {"performance": readme_performance(bench), "correctness": docs_evidence.readme(docs_evidence.stored())}),
-        "docs/images/performance.svg": charts.curve(bench["curve"]["results"], bench.get("scale")),
+        "docs/images/performance.svg": charts.curve(bench["curve"]["results"]),
+        **({docs_overview.CHART: docs_overview.chart(bench["overview"])} if "overview" in bench else {}),
         **docs_evidence.files(),
     }
 
@@ -290,13 +288,18 @@ def collect_bench(directory, run):
         run = {**run, "note": f"kvorum used RocksDB as a shared library. {run.get('note', '')}".strip()}
     settings = ["rounds", "round_seconds", "shards", "growth_keys", "fixed_ops_per_s", "peak_memory_kib"]
     results = json.loads(read(BENCH))
-    for name in [*PARTS, *OTHER_PARTS]:
+    for name in ["overview", *PARTS, *OTHER_PARTS]:
         path = directory / f"{name.replace('_', '-')}.json"
         if not path.exists() or (part := load(path))["error"]:
             print(f"{path.stem}: no new results")
             continue
+        if name == "overview" and not docs_overview.is_complete(part):
+            print("overview: not stored, because the chart needs all its loads from one run")
+            continue
         rows = [{field: row[field] for field in fields + ["costs_per_op"] * (name in COST_PARTS)} for row in part["results"]]
         peer = {"etcd": part["etcd_version"].split()[-1]} if any(row["system"] == "etcd" for row in rows) else {}
+        if part["postgres_version"]:
+            peer["postgres"] = part["postgres_version"].split()[0]
         metrics = {metric: statistics.median(rounds) for metric, rounds in part["metrics"].items()}
         results[name] = {**run, **peer, **{field: part[field] for field in settings}, "metrics": metrics, "results": rows}
     return results
