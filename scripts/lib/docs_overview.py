@@ -42,8 +42,10 @@ def lost_loads(part, other, setup, is_better):
         if one and three:
             lost.append(name)
         elif one or three:
-            lost.append(f"{'one' if one else 'three'}-shard {name}")
-    return "all loads" if lost == list(LOADS.values()) else lost and series(lost)
+            lost.append(f"{name} with {'one shard' if one else 'three shards'}")
+    if lost == list(LOADS.values()):
+        return "all loads"
+    return series(lost) if lost else None
 
 
 def losses(part):
