@@ -41,6 +41,8 @@ use_archive() {
   # In the README, … stands for any text. All other characters are literal.
   local pattern
   pattern=$(grep -v '^\$ ' session | without_timestamps | sed 's/[][\\*?+@!(]/\\&/g; s/…/*/g')
+  # On a line of its own, it also stands for no line at all.
+  pattern=${pattern//$'\n*'/*}
   # shellcheck disable=SC2053 # The right side is a pattern.
   [[ $(without_timestamps <output) == $pattern ]]
   echo "unpacking and the quick start took $SECONDS s"

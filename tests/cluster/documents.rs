@@ -140,7 +140,8 @@ fn is_shown(actual: &str, shown: &str) -> bool {
         lines.join("\n")
     };
     let actual = normalise(actual);
-    let shown = normalise(shown);
+    // On a line of its own, an ellipsis also stands for no line at all.
+    let shown = normalise(shown).replace("\n…", "…");
 
     // The first part must begin the output, and the last one must end it.
     let parts: Vec<&str> = shown.split('…').collect();
@@ -311,6 +312,8 @@ fn an_ellipsis_stands_for_any_text() {
     ));
     assert!(!is_shown("a\nappend: invalid (c)\nnote: 2 shards", shown));
     assert!(!is_shown("a\nappend: valid (c)\nnote: 2 shards\nd", shown));
+    assert!(is_shown("a", "a\n…"));
+    assert!(is_shown("a\nb", "a\n…"));
     assert!(!is_shown("b a", "a…"));
     assert!(!is_shown("a b", "a"));
 }
