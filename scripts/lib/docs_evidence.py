@@ -156,8 +156,9 @@ def readme(results):
     if part := results.get("swarm"):
         text += (
             f" Runs under [heavy loads]({FAULTS}#heavy-loads) checked {valid_operations(part['runs']):,} operations on real clusters: "
-            f"{verdicts(collections.Counter(run['result'] for run in part['runs']))}."
+            f"{verdicts(collections.Counter(run['result'] for run in part['runs']))}. "
         )
+        text += causes(FAULTS, [run["seed"] for run in part["runs"] if run["result"] == "invalid"])
     return paragraph(text)
 
 
