@@ -441,7 +441,11 @@ mod tests {
         let before = file_names();
         drop(database.snapshot(ReadTier::Disk));
         wait_for_compactions(&database, Family::Current.name());
-        assert_eq!(file_names(), before);
+
+        // An older RocksDB has no option to prevent the rewrite.
+        let delay =
+            Options::default().get_options_from_string("bottommost_file_compaction_delay=1");
+        assert_eq!(file_names() == before, delay.is_ok());
     }
 
     #[test]
