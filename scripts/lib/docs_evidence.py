@@ -4,7 +4,7 @@ import collections
 import json
 import re
 
-from docs_pages import fill, origin, paragraph, read, table
+from docs_pages import fill, origin, paragraph, read, series, table
 
 RESULTS = "docs/results/jepsen/results.json"
 FAULTS, SIMULATION = "docs/reference/fault-injection.md", "docs/reference/simulation.md"
@@ -23,6 +23,22 @@ def verdicts(counts):
     return ", ".join(f"{counts.get(verdict, 0):,} {verdict}" for verdict in ["valid", "unknown", "invalid"])
 
 
+def causes(page, seeds):
+    """Returns a sentence on why the runs with these seeds were invalid, from the page's table of causes."""
+    if not seeds:
+        return ""
+    # A row of this table begins with the seed, and ends with the part in which the defect was fixed.
+    fixed_in = dict(re.findall(r"^\| (\d+) \| invalid\b.*\| ([^|]*[^| ]) \|$", read(page), re.MULTILINE))
+    parts = [fixed_in[str(seed)] for seed in seeds if str(seed) in fixed_in]
+    text = ""
+    if parts:
+        runs = "The invalid runs" if len(parts) == len(seeds) else f"{len(parts)} of the invalid runs"
+        text += f"{runs} exposed [defects]({page}) in {series(dict.fromkeys(parts))}, now fixed. "
+    if len(parts) < len(seeds):
+        text += f"**Invalid runs without a fix: {len(seeds) - len(parts)}.** "
+    return text
+
+
 def workload_table(part):
     rows = []
     for workload in sorted({run["workload"] for run in part["runs"]}):
@@ -38,10 +54,50 @@ def workload_table(part):
     return f"{paragraph(about)}\n\n{table(['Workload', 'Seeds', 'Seconds', 'Successful operations', 'Faults', 'Result'], rows)}"
 
 
+def valid_operations(runs):
+    return sum(run["operations"] for run in runs if run["result"] == "valid")
+
+
+def swarm_table(part):
+    def row(title, runs):
+        totals = [sum(run["seconds"] for run in runs), valid_operations(runs), sum(run["faults"] for run in runs)]
+        return [title, *(f"{total:,}" for total in totals), verdicts(collections.Counter(run["result"] for run in runs))]
+
+    runs = part["runs"]
+    workloads = sorted({run["workload"] for run in runs})
+    rows = [row(f"`{workload}`", [run for run in runs if run["workload"] == workload]) for workload in workloads]
+    rows.append(row("All", runs))
+
+    kinds = {kind for run in runs for kind in run["fault_kinds"]}
+    about = f"{origin(part)} The runs had {len(kinds)} kinds of faults."
+    for result in ["invalid", "unknown"]:
+        if seeds := [f"{run['seed']} (`{run['workload']}`)" for run in runs if run["result"] == result]:
+            about += f" Seeds with an {result} result: {', '.join(seeds)}."
+    if part["unfinished_runs"]:
+        about += f" Further runs that were interrupted or failed before a verdict: {part['unfinished_runs']}."
+    return f"{paragraph(about)}\n\n{table(['Workload', 'Seconds', 'Successful operations of valid runs', 'Faults', 'Results'], rows)}"
+
+
 def bug_table(part):
     effects = bug_effects()
     rows = [[f"`{bug['bug']}`", effects[bug["bug"]], f"`{bug['workload']}`", bug["attempts"], ", ".join(bug["anomalies"])] for bug in part["runs"]]
     return f"{paragraph(origin(part))}\n\n{table(['Bug', 'Effect', 'Workload', 'Found in attempt', 'Anomalies'], rows)}"
+
+
+def detail_rows(part):
+    def names(items):
+        return ", ".join(f"`{item}`" for item in items) or "none"
+
+    coverage = part["coverage"]
+    commit_steps, markers = coverage["commit_steps"], coverage["markers"]
+    return [
+        ["Steps of the commit protocol among them", f"{commit_steps - len(coverage['commit_steps_without_crash'])} of {commit_steps}"],
+        ["Steps without a crash", names(coverage["steps_without_crash"])],
+        ["Markers that were reached", f"{markers - len(coverage['unreached_markers'])} of {markers}"],
+        ["Markers that were never reached", names(coverage["unreached_markers"])],
+        ["Seeds with a heavy load", f"{part['heavy_seeds']:,}"],
+        ["Operations by workload", ", ".join(f"`{name}` {count:,}" for name, count in part["workload_operations"].items())],
+    ]
 
 
 def simulation_table(part):
@@ -53,6 +109,8 @@ def simulation_table(part):
         ["Faults", f"{part['faults']:,}, of {part['fault_kinds']} kinds"],
         ["Steps at which a node crashed", f"{part['crashed_steps']} of {part['steps']}"],
     ]
+    if "coverage" in part:
+        rows += detail_rows(part)
     header = [f"Seeds {part['first_seed']} to {part['last_seed']}", ""]
     return f"{paragraph(origin(part))}\n\n{table(header, rows)}"
 
@@ -69,6 +127,7 @@ def simulated_bug_table(part):
 # The page and the table of each part.
 PARTS = {
     "workloads": (FAULTS, workload_table),
+    "swarm": (FAULTS, swarm_table),
     "bugs": (FAULTS, bug_table),
     "simulation": (SIMULATION, simulation_table),
     "simulated-bugs": (SIMULATION, simulated_bug_table),
@@ -83,8 +142,10 @@ def readme(results):
         f"workloads and {len(kinds)} kinds of faults in {sum(run['seconds'] for run in runs) / 60:.0f} minutes: "
         f"{verdicts(collections.Counter(run['result'] for run in runs))}. "
     )
+    text += causes(FAULTS, [run["seed"] for run in runs if run["result"] == "invalid"])
     if part := results.get("simulation"):
         text += f"The [simulated runs]({SIMULATION}) cover {part['simulated_s'] / 3600:.1f} hours: {verdicts(part['verdicts'])}. "
+        text += causes(SIMULATION, part["invalid_seeds"])
     known, found = len(bug_effects()), len(bugs["runs"])
     text += (
         f"To validate these tests, {known} known bugs can be injected into the server. Runs on real clusters "
@@ -92,6 +153,12 @@ def readme(results):
     )
     if part := results.get("simulated-bugs"):
         text += f" The simulation found {sum(bool(run['found']) for run in part['runs'])} of {len(part['runs'])}."
+    if part := results.get("swarm"):
+        text += (
+            f" Runs under [heavy loads]({FAULTS}#heavy-loads) checked {valid_operations(part['runs']):,} operations on real clusters: "
+            f"{verdicts(collections.Counter(run['result'] for run in part['runs']))}. "
+        )
+        text += causes(FAULTS, [run["seed"] for run in part["runs"] if run["result"] == "invalid"])
     return paragraph(text)
 
 
