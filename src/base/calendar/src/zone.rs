@@ -51,7 +51,10 @@ impl Calendar {
         self.hours.len() == 24
     }
 
-    /// If Temporal ignores the pass of a repeated hour that contains `at_s`, returns the end of this pass.
+    /// When the clocks go back, they show the same hour twice, in two *passes*. Except in zones behind UTC, Temporal
+    /// ignores one of them: the second for a calendar with all 24 hours, and otherwise the first.
+    ///
+    /// If `at_s` is in the ignored pass, returns the end of this pass.
     fn ignored_until(&self, zone: Tz, at_s: i64) -> Option<i64> {
         let MappedLocalTime::Ambiguous(first, second) =
             zone.from_local_datetime(&local_time(zone, at_s)?)
@@ -70,14 +73,16 @@ impl Calendar {
             return None;
         }
 
-        // The same time is left in both passes.
+        // The first pass ends when the clocks go back. `first_s` and `second_s` have the same local time, so each is
+        // equally far from the end of its pass.
         let left_s = change_within_a_day(zone, first_s)? - first_s;
         Some(at_s + left_s)
     }
 
     /// Returns the first instant from `from_s` at which the clocks reach or pass a matching time for the first time.
     fn first_reached(&self, zone: Tz, from_s: i64) -> Option<i64> {
-        // After the clocks have gone back from 03:00, the latest time that they have shown is 02:59:59 for an hour.
+        // Find the latest local time that the clocks have shown before `from_s`. Normally, that is the previous second.
+        // But after they have gone back from 03:00 to 02:00, it remains 02:59:59 for an hour.
         let change_s = change_within_a_day(zone, from_s - DAY_S).unwrap_or(from_s);
         let just_shown = local_time(zone, from_s - 1)?;
         let shown_before_change = local_time(zone, change_s - 1)?;
@@ -109,7 +114,8 @@ impl Calendar {
 
             from_s = match change_s {
                 Some(change_s) => change_s,
-                // Offsets differ by less than two days, so this skips no match.
+                // The match is at least a day away, and the offset may change before it. Jump close to it, and compute it
+                // again. Offsets differ by less than two days, so stopping two days early skips no match.
                 None => (match_s? - 2 * DAY_S).max(from_s + DAY_S),
             };
         }

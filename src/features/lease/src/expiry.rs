@@ -3,6 +3,8 @@
 //!
 //! The *lessor* is the leader of the system shard. An *attachment* is a row that says that a key was written with a
 //! lease. It is outdated once the key has been deleted, or written without this lease.
+//!
+//! A *term* is the time for which one node is the lessor, and holds the timers in its memory. Its *epoch* identifies it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,8 +35,9 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The circumstances of the last search for leases without a timer.
 #[derive(Clone, Copy)]
 struct LastSearch {
+    /// The epoch of this node's term, or `None` if it had no term.
     epoch: Option<u128>,
-    /// The version of the system shard.
+    /// The result of `led_version`. If it is unchanged, no lease has been written since the search.
     version: Timestamp,
     finished_at: Instant,
 }
@@ -136,6 +139,7 @@ impl LeaseFeature {
     /// Deletes the leases whose timers have run out, several at a time.
     async fn expire(&self) {
         let mut timer = AlignedTimer::new(TICK);
+        // The deletions that are in progress.
         let mut ending = FuturesUnordered::new();
         loop {
             tokio::select! {
@@ -150,7 +154,13 @@ impl LeaseFeature {
 
             let Some(term) = term else { continue };
             let has_due = term.timers.lock().has_due(term.now_ms());
-            if !has_due || (ending.is_empty() && !self.may_expire().await) {
+            if !has_due {
+                continue;
+            }
+
+            // Check for a restore only before the first of a series of deletions. The deletions in `ending` are not
+            // polled while this check waits.
+            if ending.is_empty() && !self.may_expire().await {
                 continue;
             }
             while ending.len() < MAX_CONCURRENT_EXPIRIES {
@@ -171,7 +181,8 @@ impl LeaseFeature {
             };
             let ended = self.rows(&client).end(id, reason).await;
 
-            // If another node has become the lessor, this term's timers are outdated.
+            // The deletion may have failed because another node has become the lessor, and has stored its own epoch. That
+            // node receives the renewals now, so this term's timers are outdated.
             if ended.is_err()
                 && self.rows(&client).read(id, ReadAt::Latest).await?.epoch != Some(term.epoch)
             {

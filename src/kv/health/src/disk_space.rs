@@ -8,6 +8,16 @@
 //! below 1 GiB    the node stores new data only for shards that need it; the rest is for deletions and compactions
 //! from 2.25 GiB  a full disk accepts writes again
 //! ```
+//!
+//! The *reserve file* holds no data. It occupies space that the node can free when the disk is full. The measures of
+//! space differ in what they subtract:
+//!
+//! ```text
+//! free           what the file system reports
+//! available      free - unapplied entries
+//! spare          free - unapplied entries + reserve file     determines the level of the disk
+//! replication    available - room for a flush of the store   limits the data that other nodes may send
+//! ```
 
 use bytes::Bytes;
 
@@ -97,11 +107,14 @@ impl DiskUsage {
 
     /// Returns the level of a disk that had the level `before`.
     pub fn level(self, before: DiskLevel) -> DiskLevel {
+        // A full disk must regain more than the limit, so that the level doesn't change with each write.
         let full_bytes = if before == DiskLevel::Full {
             self.resume_bytes()
         } else {
             self.limit_bytes()
         };
+
+        // The warning begins at a tenth of the disk, but at 1.5 to 5 times the limit.
         let low_bytes = (self.total_bytes / 10).clamp(
             (self.limit_bytes() / 2).saturating_mul(3),
             self.limit_bytes().saturating_mul(5),
@@ -117,7 +130,8 @@ impl DiskUsage {
         }
     }
 
-    /// Returns the size that the reserve of a running node should have. It grows with the node's data.
+    /// Returns the size that the reserve of a running node should have. It grows with the node's data. On a full
+    /// disk, all of it is freed except for the part that the next start needs.
     pub fn wanted_reserve_bytes(self, level: DiskLevel, data_bytes: u64) -> u64 {
         let whole = (data_bytes + 1)
             .next_multiple_of(16 * MIB)
@@ -134,8 +148,10 @@ impl DiskUsage {
         (self.total_bytes / 256).clamp(MIB, 64 * MIB)
     }
 
-    /// The size that the history of protected timestamps may have. It thus takes at most a third of the space that
-    /// would otherwise be spare, and none on a disk that is low on space.
+    /// The maximum size of the old versions that are kept only because a timestamp is protected from garbage collection.
+    ///
+    /// This is half of the spare space. These versions already reduce the spare space, so they take at most a third of the
+    /// space that would be spare without them. On a disk that is low on space, the limit is 0.
     pub fn protected_bytes(self) -> u64 {
         if self.level(DiskLevel::Normal) == DiskLevel::Normal {
             self.spare_bytes() / 2
@@ -146,8 +162,8 @@ impl DiskUsage {
 
     /// Whether deleting old versions of this size helps enough to justify the loss of the changelog.
     pub fn is_worth_discarding(self, old_bytes: u64) -> bool {
-        // It must free half of the missing space, or add a quarter to the spare space. If no space is missing, only the
-        // second condition counts.
+        // The deletion must either free half of the space that a full disk lacks to accept writes again, or add a quarter
+        // to the spare space. If the disk lacks no space, `u64::MAX` disables the first condition.
         let missing_bytes = self
             .resume_bytes()
             .checked_sub(self.spare_bytes())
@@ -166,8 +182,11 @@ pub enum SpaceNeed {
     Temporary,
 }
 
-/// Returns the need of a write. Administration is always possible, and indexes must follow the deletions, so
-/// their keys have none. The deletion of a workflow also writes to the index of its list.
+/// Returns the need of a write, or `None` if a full disk must accept it anyway.
+///
+/// Only the keys of users, sagas and workflows have a need. Administration must remain possible, and indexes must follow
+/// the deletions that free space. Deleting a workflow also puts a row into the index of its list, so all writes to that
+/// index count as deletions.
 fn need(key: &Bytes, deletes: bool) -> Option<(&Bytes, SpaceNeed)> {
     let need = if deletes {
         SpaceNeed::Temporary

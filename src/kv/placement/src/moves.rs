@@ -1,10 +1,14 @@
 //! Continues moves that an election or a restart has interrupted.
 //!
-//! The rules that begin a move can't decide this. Most of them wait while a node is down, and none knows an operator's
-//! choice. They would discard a copy that is almost complete. So the driver stores each move before it begins.
+//! A *move* adds a replica of a shard as a learner, copies the data to it, and then makes it a voter, usually in place of
+//! another one. During that last step, Raft's membership is *joint*: it contains both the old and the new voters.
 //!
-//! The *receiver* is the node that gets the new replica. While it is down, the move waits, and only a repair of the shard
-//! can begin.
+//! The rules that begin a move can't be relied on to choose the same move again: most of them wait while a node is down,
+//! and none knows which move an operator has chosen. A copy that is almost complete would then be discarded. So the driver
+//! stores each move before it begins, and this module continues the stored move.
+//!
+//! The *receiver* is the node that gets the new replica. While it is down, the move waits, and only a *repair* of the shard
+//! can begin: a change that restores its redundancy.
 
 use serde::{Deserialize, Serialize};
 
@@ -71,6 +75,8 @@ pub(super) fn continuation(
 ) -> Option<ReplicaChange> {
     let PlannedMove { add, remove } = shard.last_move?;
     let reason = PlacementReason::InterruptedChange;
+
+    // The voters are already being exchanged. A change that adds and removes nothing only leaves the joint membership.
     if shard.is_joint {
         return Some(ReplicaChange {
             add: None,
@@ -81,7 +87,9 @@ pub(super) fn continuation(
     if !cluster.is_alive(add) {
         return None;
     }
-    // The copy may now be needed more urgently in place of another replica.
+
+    // Another replica may have failed since the move began. If its repair would choose the same receiver, let the copy
+    // replace the failed replica instead of the planned one.
     if cluster.policy.max_moves > 0
         && let Some(repair) = next_repair(cluster, shard)
         && repair.add == Some(add)

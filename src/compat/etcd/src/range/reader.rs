@@ -1,4 +1,7 @@
 //! Reads and counts the keys of a range.
+//!
+//! A response has the number of all keys in the range, even if its limit lets it contain only a few. So a reader scans
+//! until its collector needs no more keys, and then only counts the rest of the range.
 
 use tonic::Status;
 
@@ -44,14 +47,17 @@ pub struct RangeReader<'a> {
     pub collector: RangeCollector<'a>,
     /// `None` once no further key can be in the response.
     rows: Option<Scan>,
-    /// The stored keys after those that were read.
+    /// The stored keys that `finish` must count if the collector has stopped the scan. This is the whole range until
+    /// then, and afterwards the part after the last key that was read. `None` if the range is empty.
     rest: Option<KeyRange>,
+    /// The timestamp at which the range is read.
     pub at: Timestamp,
+    /// The revision for the header of the response.
     pub now: Timestamp,
 }
 
 impl<'a> RangeReader<'a> {
-    /// Without `times`, the read is linearizable.
+    /// Checks the permission, and begins the scan. Without `times`, the read is linearizable.
     pub async fn open(
         call: &'a EtcdCall,
         request: &'a RangeRequest,
@@ -84,7 +90,8 @@ impl<'a> RangeReader<'a> {
         })
     }
 
-    /// Reads until the collector has grown by one step, or is complete. Returns false if it was complete before.
+    /// Reads until the collector has grown by `STEP_BYTES`, or until the scan ends. Call this until it returns false,
+    /// which means that the scan had already ended, and nothing was read.
     pub async fn read_step(&mut self) -> Result<bool, Status> {
         let Some(rows) = &mut self.rows else {
             return Ok(false);
@@ -111,7 +118,9 @@ impl<'a> RangeReader<'a> {
         Ok(true)
     }
 
+    /// Counts the keys that were not read, and returns the response.
     pub async fn finish(self) -> Result<RangeResponse, Status> {
+        // If the collector still needs keys, the scan has reached the end of the range, and has counted all of them.
         let others = match self.rest {
             Some(rest) if !self.collector.needs_more() => count(self.call, rest, self.at).await?,
             _ => 0,

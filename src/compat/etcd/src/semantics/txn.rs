@@ -55,7 +55,10 @@ pub struct RangeScan {
 /// For each [operation](RangeScan::operation), the number of its stored keys that were only counted.
 pub type OmittedKeys = BTreeMap<usize, u64>;
 
-/// Returns the [selection](RangeScan::selection) for a read. Each earlier put may move a key out of the result.
+/// Returns the [selection](RangeScan::selection) for a read: the stored keys that must be in memory to execute it.
+///
+/// The read also sees the `earlier_puts` of its transaction. Each may change a stored key so that it no longer passes the
+/// filters, or sorts later. Another stored key then takes its place in the result, so the limit is raised by their number.
 fn selection(read: &RangeRequest, earlier_puts: i64) -> RangeRequest {
     let collector = RangeCollector::new(read);
     let all_keys = RangeRequest {
@@ -66,15 +69,21 @@ fn selection(read: &RangeRequest, earlier_puts: i64) -> RangeRequest {
 
     // One more key shows whether the response has `more`.
     let limit = read.limit.saturating_add(1 + earlier_puts);
+
+    // The result depends only on the first keys of the range, so the scan can end after them.
     let needs_only_first_keys = collector.max_needed().is_some();
     if needs_only_first_keys {
         return RangeRequest { limit, ..all_keys };
     }
 
-    // Other operations read keys without their values, which would be sorted wrongly.
+    // Without a limit, all keys are needed. So they are for a sort by value: all operations share one map of keys, to
+    // which another operation may add a key without its value. If this read didn't load that value, the key would be
+    // sorted as if its value were empty.
     if read.limit <= 0 || read.sort_target() == SortTarget::Value {
         return all_keys;
     }
+
+    // Otherwise, the scan filters and sorts like the read, and keeps only the keys that sort first.
     RangeRequest {
         limit,
         ..read.clone()
@@ -283,7 +292,8 @@ impl ChosenBranch {
         keys
     }
 
-    /// Returns the scans for the operations on more than one key.
+    /// Returns the scans for the operations on more than one key. A read with a positive `revision` needs none: it is one
+    /// of the [`historical_reads`](Self::historical_reads).
     pub fn range_scans(&self, cost: &mut TxnCost) -> Result<Vec<RangeScan>, Status> {
         let mut operations = Vec::new();
         self.visit(&mut |operation| operations.push(operation));

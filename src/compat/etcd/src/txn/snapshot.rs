@@ -179,7 +179,8 @@ impl TxnSnapshot {
             self.unneeded_bytes += std::mem::take(&mut kv.value).len();
         }
         let known = self.kvs.get(&kv.key);
-        // Keep a key that is already known, unless it lacks its value.
+        // A key can be read several times, with or without its value. A dropped value is empty, so the new copy is only
+        // useful if its value is longer than the known one.
         if known.is_some_and(|known| known.value.len() >= kv.value.len()) {
             return Ok(());
         }
@@ -291,7 +292,8 @@ impl TxnSnapshot {
         Ok(())
     }
 
-    /// Adds the selected keys of a range. Returns the number of all its keys, unless the scan has ended early.
+    /// Adds the keys of a range that `selection` selects. Returns the number of all keys in the range, or `None` if the
+    /// scan has not seen all of them: it ends once the selection is complete, and a `count_only` selection reads nothing.
     async fn scan(
         &mut self,
         call: &EtcdCall,
@@ -325,12 +327,13 @@ impl TxnSnapshot {
             self.reserve(collector.size_bytes())?;
         }
 
-        let is_complete = collector.needs_more();
+        // If the collector still wants keys, the loop has ended because the range has no more.
+        let has_seen_all = collector.needs_more();
         let response = collector.finish(0);
         for kv in response.kvs {
             self.add(kv, true)?;
         }
-        if !is_complete {
+        if !has_seen_all {
             return Ok(None);
         }
         Ok(Some(response.count.cast_unsigned()))
@@ -362,7 +365,8 @@ impl TxnSnapshot {
                 continue;
             }
 
-            // A few keys are deleted one by one, which is correct only if their range doesn't change.
+            // A few keys are deleted one by one. That would miss a key which is inserted before the commit, so the commit
+            // must validate the range. Many keys are deleted as a range instead.
             match count {
                 Some(count) if count <= listable_keys => {
                     listable_keys -= count;

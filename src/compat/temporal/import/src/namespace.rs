@@ -56,7 +56,7 @@ pub struct NamespaceImport<'p> {
     /// The number of runs in the namespaces that this command has checked before this one.
     other_runs: usize,
     workflows: BTreeMap<String, KnownWorkflow>,
-    /// The number of buffered starts of each schedule, or its obstacle.
+    /// For each schedule, its obstacle, or else the number of its *buffered* starts: those that are due, but still wait.
     schedules: BTreeMap<String, Result<i64, String>>,
     deployments: Vec<DeploymentRequest>,
     /// The report without the workflows and the schedules.
@@ -249,7 +249,10 @@ impl<'p> NamespaceImport<'p> {
         Ok(())
     }
 
-    /// Checks or copies all workflows that may have changed. Returns one that a client or a worker has changed.
+    /// Checks or copies all workflows that may have changed. `step` names this pass in the progress report.
+    ///
+    /// If the pass has copied an event that a client or a worker has caused, the source is still in use, and the result is
+    /// the id of one such workflow. `None` means that there was no such event.
     async fn visit_workflows(&mut self, step: &str) -> CopyResult<Option<String>> {
         let copier = &self.copier;
         let workflows = &mut self.workflows;
@@ -312,14 +315,15 @@ impl<'p> NamespaceImport<'p> {
         Ok(())
     }
 
-    /// Copies the children of recently closed runs again, because their copies may lack the effect of the close policy.
+    /// Copies the *orphans* again: the children of recently closed runs. When a parent closes, its close policy may cancel
+    /// or terminate its children, and their copies may have been made before that.
     async fn visit_orphans(&mut self) -> CopyResult<()> {
         let copier = &self.copier;
         let workflows = &mut self.workflows;
         let label = format!("{}: comparing children", copier.settings.name);
         let until = Instant::now() + copier.source.retry_timeout;
 
-        // Each round covers one generation.
+        // An orphan that has closed can leave orphans of its own, so each round covers one generation.
         while workflows.values().any(|known| !known.orphans.is_empty()) {
             let mut ids = BTreeSet::new();
             for known in workflows.values_mut() {
@@ -543,7 +547,8 @@ fn merged_settings(
         warn("its bad binaries are not copied");
     }
 
-    // These keys are settings, and one of them lets workflows write users' keys.
+    // In kvorum, the entries with this prefix are settings, and one of them lets workflows write users' keys. So the
+    // source must not be able to set them.
     let all_entries = info.data.len();
     info.data.retain(|key, _| !key.starts_with("kvorum."));
     if info.data.len() < all_entries {

@@ -63,7 +63,9 @@ pub enum ShardCall {
     /// Returns a `PollReply`.
     Poll(TaskPoll),
     /// Waits until the queue has tasks, and returns their number as `usize`.
-    /// Also contains the partition at which the sender expects the next shard.
+    ///
+    /// The `u16` is the partition at which the calling node believes that this shard ends. If the shard ends earlier, it
+    /// has been split. It then returns 0 at once, so that the caller learns of the new shard and asks that one too.
     Peek(TaskPoll, u16),
     /// Ends a poll whose worker has disconnected.
     CancelPoll(PollId),
@@ -299,7 +301,7 @@ pub enum OperationWait {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum EndpointCall {
-    /// Returns `Option<Proto<Endpoint>>`.
+    /// Returns the endpoint with this id, or else the one with this name, as `Option<Proto<Endpoint>>`.
     Find { id: String, name: String },
     /// Returns `Proto<ListNexusEndpointsResponse>`.
     List { from_id: String, max_entries: usize },
@@ -394,10 +396,11 @@ pub enum ScheduleCall {
     Describe,
     MatchingTimes(Proto<rpc::ListScheduleMatchingTimesRequest>),
     Delete,
-    /// Stores a held schedule, or replaces one.
+    /// Stores or replaces an imported schedule. It is *held*: it starts no workflows until `Release`.
     Import(Box<ScheduleRecord>),
-    /// Returns `bool`.
+    /// Returns whether an imported schedule still waits for `Release`, as `bool`.
     IsHeld,
+    /// Lets an imported schedule start workflows.
     Release,
 }
 

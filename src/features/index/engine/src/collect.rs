@@ -2,6 +2,9 @@
 //!
 //! An *event* is a row of the initial scan, a transaction, or the progress of the stream. The changes of a transaction are
 //! first *staged*, and then added to the batch all at once.
+//!
+//! A transaction that doesn't even fit into an empty batch is written in *parts*, one in each batch. An index *halts* at a
+//! row that it can't index, if its definition says so. Its *watermark* is the timestamp up to which it is complete.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -137,7 +140,11 @@ impl BatchCollector<'_> {
         Ok(true)
     }
 
-    /// Adds the rest of a transaction, and returns whether it fits. Otherwise, adds a part of it if the batch is empty.
+    /// Stages the remaining changes of a transaction, as far as the batch has room. There are three outcomes:
+    ///
+    /// - All changes fit: adds them, and returns true.
+    /// - They don't fit, and the batch has other events: adds nothing, and returns false.
+    /// - They don't even fit into this empty batch: adds the staged ones as a part, and returns false.
     async fn add_large(&self, batch: &mut ProjectionBatch, changes: &Changes) -> Result<bool> {
         while batch.has_capacity() && !unstaged(batch, changes).is_empty() {
             let loaded = self
@@ -159,7 +166,8 @@ impl BatchCollector<'_> {
             return Ok(false);
         }
 
-        // The index must not halt between two parts, so the first part checks all later changes.
+        // An index that halted between two parts would be left with half a transaction. So before the first part is
+        // written, check whether any later change would halt it. `is_partial` means that a part has been written already.
         if !batch.is_partial() {
             for change in rest {
                 let check = || batch.check_later_change(change);

@@ -1,6 +1,6 @@
 //! The first ready tasks of a queue, merged from its two stored subqueues: the tasks with a fairness key, and those
 //! without. A *window* holds the first tasks of a subqueue in memory. Within a priority, the lowest *finish tag* goes
-//! first: see `fairness`.
+//! first: see `fairness`. A *position* is the key of a task within its subqueue, and encodes its priority and its tag.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -68,6 +68,7 @@ impl ReadyQueue {
         Some((Reverse(task.priority), finish_tag))
     }
 
+    /// Takes the [`first`](Self::first) task, and advances the virtual clock of its priority.
     pub fn pop(&mut self, rows: ProcessRows) -> Option<QueuedTask> {
         let (subqueue, _) = self.first()?;
         let (position, entry) = self.subqueue(subqueue).pop()?;
@@ -81,30 +82,36 @@ impl ReadyQueue {
         ))
     }
 
+    /// Removes a task without dispatching it, for example because it was cancelled.
     pub fn remove(&mut self, subqueue: Subqueue, position: &[u8]) {
         let had_tasks = self.has_keyed_tasks();
         self.subqueue(subqueue).remove(position);
         if had_tasks && !self.has_keyed_tasks() {
-            // The finish tags of cancelled tasks must not delay the next tasks of their keys.
+            // A key's next finish tag follows its latest one, even if that task was removed and never served. No task
+            // with a key is left, so forget the tags of all keys, however far ahead they are. Otherwise, new tasks
+            // would wait for the turns of the removed ones.
             for clock in self.virtual_clocks.values_mut() {
                 clock.forget(u64::MAX);
             }
         }
     }
 
+    /// Returns false only if the subqueue of the tasks with a fairness key is known to be empty.
     fn has_keyed_tasks(&self) -> bool {
         self.windows[Subqueue::Keyed as usize]
             .lower_bound()
             .is_some()
     }
 
+    /// Returns false only if both subqueues are known to be empty, in memory and in the store.
     pub fn may_have_tasks(&self) -> bool {
         self.windows
             .iter()
             .any(|window| window.lower_bound().is_some())
     }
 
-    /// Whether there are tasks in memory, or finish tags that have not been served.
+    /// Whether there are tasks in memory, or finish tags that have not been served. The *lead* of a fairness key is the
+    /// distance by which its latest tag is ahead of the tag that is being served.
     pub fn is_used(&self) -> bool {
         self.count() > 0
             || self

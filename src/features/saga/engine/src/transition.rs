@@ -67,12 +67,16 @@ impl SagaEngine {
         next: Option<v1::SagaPoll>,
     ) -> Result<v1::SagaUpdateReply> {
         self.check_in_shard(id)?;
+
+        // The driver sends each dispatched task through a channel. This one receives the task for the worker `next`.
         let (send, mut tasks) = mpsc::unbounded_channel();
         let next = next.as_ref().map(|poll| NextTask { poll, send: &send });
         let (error, process) = self
             .transition(id, Freshness::Cached, &|_| Some(&event), next)
             .await?;
         let mut reply = self.reply(id, &process, &event, error).await;
+
+        // An error can't carry the task to the worker, so the task must then become ready again.
         if let Ok(next_task) = tasks.try_recv() {
             match &mut reply {
                 Ok(reply) => reply.next_task = Some(next_task),
@@ -83,7 +87,8 @@ impl SagaEngine {
     }
 
     /// Applies the event that `event_for` chooses for the saga's current state, and commits the change. Returns why the
-    /// event was rejected, if it was, and the saga, which is still locked.
+    /// event was rejected, if it was, and the saga, which is still locked. If the saga doesn't exist, or if `event_for`
+    /// returns `None`, the rejection is `NoChange`.
     pub(crate) async fn transition<'e>(
         &self,
         id: &str,
@@ -126,7 +131,9 @@ impl SagaEngine {
         let (mut transition, rejection) = saga.prepare(event, now_ms);
         let sync_matches = self.dispatch_ready(&mut transition, &saga.definition, now_ms, next);
 
-        // A caller must not be told of a rejection that is based on an outdated copy.
+        // The copy in memory may be outdated. If the change has writes, their commit detects this. A rejected event
+        // usually has none, so the driver must compare the copy with the store before a caller is told of the
+        // rejection. `may_be_stale` lets the driver skip this read in all other cases.
         let may_be_stale = rejection.is_none() || !has_caller(event);
         let change = ProcessChange {
             writes: saga.finish(transition),

@@ -1,4 +1,7 @@
 //! The commands at a transaction's primary key: commit the transaction, abort it, and delete its record.
+//!
+//! In each command, `spans` are the ranges in which the transaction may hold locks. The rules R5 to R7 are in
+//! docs/architecture/rules.md.
 
 use bytes::Bytes;
 
@@ -11,6 +14,9 @@ use kvorum_types::{AbortReason, Decision, KeyRange, Outcome, Result, Timestamp, 
 /// Commits the transaction: writes the COMMITTED record and finishes the transaction in this shard. This
 /// requires that the transaction holds a lock on the primary key. Without this lock, the transaction has
 /// already been decided or was never prepared.
+///
+/// Two outcomes report a commit. `Decided` also says that the transaction has no locks left in this shard, so the caller
+/// needn't send `ResolveLocks` to it. `Committed` makes no such promise.
 pub fn decide(
     context: &mut CommandContext<'_, '_>,
     primary: &Bytes,
@@ -25,7 +31,8 @@ pub fn decide(
         return Ok(Outcome::Txn(known.unwrap_or(TxnOutcome::NotPrepared)));
     }
 
-    // A command that is full has stopped early, and leaves the other locks to `ResolveLocks`.
+    // The work of one command is limited. If the command has reached this limit (it is *full*), the release may have
+    // stopped early, and `ResolveLocks` must release the remaining locks.
     release_own(context, primary, spans, Decision::Committed { commit_ts })?;
     let may_have_locks = context.is_full() && !bugs::on(Bug::DecideCoversRemainingLocks);
 
@@ -59,12 +66,12 @@ pub fn abort(
         }
         return Ok(Outcome::Txn(known));
     }
-    let held = release_own(context, primary, spans, Decision::Aborted)?;
+    let had_locks = release_own(context, primary, spans, Decision::Aborted)?;
 
     // Don't write an ABORTED record for an old transaction that has no locks here. The record could be wrong:
     // the transaction may have been committed so long ago that its version and record have been removed. The
     // record is also unnecessary, because a late prepare is refused for its age (rule R7).
-    if !held && context.too_old().is_some() {
+    if !had_locks && context.too_old().is_some() {
         return Ok(Outcome::Txn(TxnOutcome::AbortedLate));
     }
 
@@ -107,8 +114,10 @@ fn release_own(
         };
         let released = resolve::release(context, &span, decision)?;
         has_released |= released.first.is_some();
-        // After a merge, the shard can contain several parts of the transaction. If a part has written
-        // nothing, no version proves the commit.
+
+        // After a merge, the shard can contain several parts of the transaction, which were prepared separately.
+        // Normally, the versions that a part has written prove the commit. A part that has only read leaves no
+        // version, so the decision may have to be recorded for it.
         if matches!(decision, Decision::Committed { .. }) {
             resolve::record_decision(context, &span, released, decision)?;
         } else {

@@ -1,4 +1,15 @@
-//! The stored form of a lock.
+//! The stored form of a lock. Each lock is one row, whose key begins with the locked key in an order-preserving encoding:
+//!
+//! ```text
+//! lock                        row key
+//! write of "a"                "a"  WRITE_LOCK
+//! read of "a"                 "a"  READ_LOCK      transaction id
+//! read of "a".."f"            "a"  RANGE_LOCK     transaction id  BOUNDED "f"
+//! deletion of all from "a"    "a"  DELETION_LOCK  transaction id  UNBOUNDED
+//! ```
+//!
+//! A key has at most one write lock, so that row needs no transaction id in its key. The row's value is a `LockValue`.
+//! A write lock contains the *staged* value: the value that the key receives if the transaction commits.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -189,28 +200,32 @@ impl StoredLock {
     }
 }
 
+/// Whether a row key belongs to a range lock or a deletion lock.
 pub fn is_range_row(mut row: &[u8]) -> bool {
     ordered::take_bytes(&mut row).is_some()
         && matches!(row.first(), Some(&(RANGE_LOCK | DELETION_LOCK)))
 }
 
+/// Decodes a lock from the key and the value of its row.
 pub fn decode(row: &Bytes, value: &[u8]) -> Result<StoredLock> {
-    let (
-        LockValue {
-            txn,
-            primary,
-            prepare_ts,
-            expires_at,
-            staged,
-            others,
-        },
-        used,
-    ) = codec::decode_prefix(value, "a lock")?;
     let malformed = || Error::corrupt(format!("the row {} is not a lock", hex::encode(row)));
+
+    // The value is a `LockValue`, followed by the metadata of a write if it has any.
+    let (lock_value, used) = codec::decode_prefix::<LockValue>(value, "a lock")?;
+    let LockValue {
+        txn,
+        primary,
+        prepare_ts,
+        expires_at,
+        staged,
+        others,
+    } = lock_value;
     let metadata = match &value[used..] {
         [] => StagedMetadata::default(),
         rest => codec::decode(rest, "a lock")?,
     };
+
+    // The row key has the locked key and the kind. Depending on the kind, the transaction id and an end follow.
     let mut input = &row[..];
     let key = ordered::take_bytes(&mut input).ok_or_else(malformed)?;
     let kind = *input.split_off_first().ok_or_else(malformed)?;

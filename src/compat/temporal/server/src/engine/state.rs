@@ -120,7 +120,8 @@ pub struct ChangeNotification {
     pub rejections: Arc<[(String, Failure)]>,
 }
 
-/// The newest deployments of a namespace that an engine has seen.
+/// The newest deployments of a namespace that an engine has seen. They determine which version of the workers receives a
+/// task, so after each new revision, the waiting tasks may have to *move* to the queue of another version.
 pub struct ShardRouting {
     pub namespace: Arc<Namespace>,
     /// The revision up to which the waiting tasks have moved.
@@ -130,15 +131,18 @@ pub struct ShardRouting {
 
 /// The limits on concurrent work that all workflow engines of a node share.
 pub struct EngineLimits {
-    /// Each list or count holds a page of rows and a page of entries.
+    /// Limits the running lists and counts, because each holds a page of rows and a page of entries in memory.
     pub(super) scans: FairSemaphore,
-    /// A query can have thousands of conditions, and the entry of a schedule needs a search for its next times.
+    /// Limits the CPU work on the rows of lists. A query can have thousands of conditions, and the entry of a schedule
+    /// needs a search for its next times.
     pub(super) evaluations: ComputeLimiter,
-    /// The search for the next times of a schedule can take 100,000 steps.
+    /// Limits the CPU work for clients' requests about schedules. A search for the next times can take 100,000 steps.
     pub(super) request_searches: ComputeLimiter,
-    /// The actions of schedules don't wait for the searches of requests.
+    /// Limits the same searches when a schedule runs in the background. The limit is separate, so that clients' requests
+    /// can't delay the workflows that are due.
     pub(super) action_searches: ComputeLimiter,
-    /// No caller's account pays for the memory of a batch operation's page.
+    /// Limits the batch operations that work on a page of runs. They run in the background, so their memory is not
+    /// charged to any caller's account, and needs this limit instead.
     pub(super) batch_pages: Semaphore,
 }
 
@@ -213,7 +217,8 @@ impl WorkflowEngine {
         (start..end).filter_map(|partition| u8::try_from(partition).ok())
     }
 
-    /// Offers a query to the workers of a queue. Does nothing if its caller no longer waits.
+    /// Offers a query to the workers of a queue. Does nothing if its caller no longer waits. With `may_be_sticky`, the
+    /// query may go to the run's sticky queue, which only the worker that has cached the run polls.
     pub(super) fn offer_query(&self, name: &ObjectName, id: u128, may_be_sticky: bool) {
         if let Some(WaitingQuery { task, .. }) = self.queries.lock().get(&id) {
             let queue = if may_be_sticky {
@@ -226,9 +231,10 @@ impl WorkflowEngine {
             self.driver
                 .queues
                 .remove(&workflow_key(name), id as u64, task);
+            let is_stored = false;
             self.driver
                 .queues
-                .push(queue, &workflow_key(name), id as u64, task, false);
+                .push(queue, &workflow_key(name), id as u64, task, is_stored);
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Computes the rows with which a user's transaction changes a workflow.
 //!
 //! The engine applies the operations to a copy of the workflow as of the transaction's start, and commits nothing. The
-//! transaction reads the head, so it fails with a conflict if the workflow has changed since. After the commit, the engine
-//! learns of the change as it does of any write by others.
+//! transaction reads the workflow's *head*, the row that each of its changes writes. So it fails with a conflict if the
+//! workflow has changed since. After the commit, the engine learns of the change as it does of any write by others.
 
 use super::state::{CachedWorkflow, WORKFLOW_ROWS, WorkflowEngine, workflow_key};
 use crate::calls::{PreparedWrites, TxnOperation, TxnOperations};
@@ -13,6 +13,8 @@ use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName, require
 use kvorum_types::ReadAt;
 
 impl WorkflowEngine {
+    /// Returns the reads and writes that apply the operations. If they are invalid at the transaction's start, but the
+    /// workflow has changed since, the error is `Aborted`, so that the client retries the transaction.
     pub(super) async fn prepare(
         &self,
         name: &ObjectName,
@@ -27,7 +29,8 @@ impl WorkflowEngine {
             prepared => return prepared,
         };
 
-        // The operations may be valid by now. For example, the activity may have started after the transaction.
+        // The operations were invalid at the transaction's start, but may be valid by now. For example, the transaction
+        // may complete an activity that has started later. The error is only final if the head is unchanged.
         let (_, head) = self.store.find(&head_keys(name), ReadAt::Latest).await?;
         if head.map(|head| head.commit_ts) == stored.stored_ts {
             return Err(error);
@@ -40,6 +43,7 @@ impl WorkflowEngine {
         Err(ApiError::new(ApiCode::Aborted, message))
     }
 
+    /// Applies the operations to `stored`, and returns all rows that the engine would write for this change.
     async fn writes_of(
         &self,
         stored: &mut CachedProcess<CachedWorkflow>,
@@ -73,6 +77,8 @@ impl WorkflowEngine {
 
         // Also write the head if the operations changed nothing, because the commit is sent to the shard of a written key.
         let mut writes = transition.finish_with_head().writes;
+
+        // If the change pins the run to a version of its workers, that version must not be deleted as unused.
         let pin = stored
             .state
             .workflow
@@ -86,6 +92,7 @@ impl WorkflowEngine {
             )?;
         }
 
+        // Add the rows of the workflow's timer and of its ready tasks, as the driver does for its own commits.
         let index_entries = Driver::<Self>::index_entries(&stored.state);
         WORKFLOW_ROWS.write_index_entries(
             &workflow_key(name),
@@ -93,6 +100,9 @@ impl WorkflowEngine {
             &index_entries,
             &mut writes,
         );
+
+        // Add the marks, which tell the index of the lists that a run has changed. Workflows normally share their marks.
+        // But a transaction across shards locks its keys, and would delay the others, so it gets marks of its own.
         self.add_summaries(name, &mut writes).await?;
         unshare_marks(&mut writes, &name.id);
         Ok(PreparedWrites {

@@ -131,9 +131,12 @@ impl WorkflowEngine {
         limit: &WaitDeadline,
     ) -> ApiResult<UpdateWorkflowExecutionResponse> {
         // Subscribe before the first read, so that no change is missed.
-        let mut changes = self.waiters.subscribe(workflow_key(name), false);
+        let wants_only_close = false;
+        let mut changes = self.waiters.subscribe(workflow_key(name), wants_only_close);
         let id = update_id(request);
         let mut run_id = run_id_in(&request.workflow_execution).to_owned();
+
+        // A request without input only waits for an update that was sent earlier.
         let can_send = request
             .request
             .as_ref()
@@ -151,23 +154,34 @@ impl WorkflowEngine {
 
             let link = response_link(name, &run_id, request, progress.as_ref());
 
-            // An update that the run doesn't know was rejected, or has never arrived.
             let (stage, outcome) = if let Some(progress) = progress {
                 self.update_stage(&run, &progress).await?
-            } else if let Some(failure) = rejection(notices.drain(..).chain(changes.take()), id) {
-                (Stage::Completed, failed(failure))
-            } else if !can_send {
-                return Err(ApiError::not_found(format!("update {id:?} not found")));
-            } else if run.run.is_running() || self.is_continued(&run, request).await? {
-                // Send the update again, to the latest run.
-                run_id = String::new();
-                must_send = true;
-                continue;
             } else {
-                return Err(aborted_by_close());
+                // The run doesn't know the update. Either a worker has rejected it, or it has not reached this run. A
+                // rejection is in the notifications that ended the last wait, or in those that have arrived since.
+                let rejected = rejection(notices.drain(..).chain(changes.take()), id);
+                match rejected {
+                    Some(failure) => (Stage::Completed, failed(failure)),
+                    None if !can_send => {
+                        return Err(ApiError::not_found(format!("update {id:?} not found")));
+                    }
+                    None => {
+                        let has_open_run =
+                            run.run.is_running() || self.is_continued(&run, request).await?;
+                        if !has_open_run {
+                            return Err(aborted_by_close());
+                        }
+
+                        // Send the update again. The empty id stands for the latest run.
+                        run_id = String::new();
+                        must_send = true;
+                        continue;
+                    }
+                }
             };
 
-            // At the time limit, there are no notices, and the caller gets the stage that has been reached.
+            // If the caller wants a later stage, wait for the next change. At the time limit, `next` returns an empty list,
+            // and the caller gets the stage that has been reached.
             let wanted_stage = request
                 .wait_policy
                 .map_or(0, |policy| policy.lifecycle_stage);
@@ -194,7 +208,8 @@ impl WorkflowEngine {
             && latest.first_id == run.run.first_id)
     }
 
-    /// Returns the progress of an update in a run, and this run. With `must_send`, first admits the update.
+    /// Returns the progress of an update in a run, and this run. With `must_send`, first admits the update. The
+    /// progress is `None` if the run doesn't know the update. An empty `run_id` stands for the latest run.
     async fn update_progress(
         &self,
         name: &ObjectName,
@@ -287,7 +302,9 @@ impl WorkflowEngine {
             Box::pin(self.prepare_override(&name.namespace, overriding)).await?;
         }
 
-        let mut changes = self.waiters.subscribe(workflow_key(name), false);
+        // Subscribe before the update is sent, because a rejection is only reported in a notification.
+        let wants_only_close = false;
+        let mut changes = self.waiters.subscribe(workflow_key(name), wants_only_close);
         let start_and_admit = self.change(name, |transition| {
             // A repeated request must not start another run if the latest one already has the update.
             let workflow = transition.workflow();

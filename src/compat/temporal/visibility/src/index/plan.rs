@@ -4,6 +4,10 @@
 //! with one status. A plan narrows the search in three ways: by the terms of attributes (*lookups*), by status, and by
 //! time (*spans* of sort keys). The *age* of a run is the distance between the time under which it is listed and its
 //! start or execution time.
+//!
+//! A *listing row* describes one run completely, whereas a posting has only its status and its times. The *sort key* of a
+//! run is its place in the list: the open runs form the first half and the closed ones the second, each with the newest
+//! run first. The *totals* are the number of runs in each group.
 
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
@@ -136,8 +140,11 @@ impl<'q> ListPlan<'q> {
         spans
     }
 
-    /// Considers the open runs and the closed runs separately. If at most one in `rarity` of them has a possible status,
-    /// returns the groups of these statuses. Also returns the part of the list for which this is not the case.
+    /// Finds the halves of the list in which at most one run in `rarity` has a status that can match. Returns the groups of
+    /// these statuses, and the sort keys of the other halves, which must be searched in another way.
+    ///
+    /// For example, a query selects running and failed runs, and `rarity` is 8. All open runs are running, but only 1% of
+    /// the closed ones have failed. The result is the group of the failed runs, and the sort keys of the open runs.
     pub(super) fn rare_statuses(
         &self,
         totals: &ListTotals,
@@ -171,7 +178,8 @@ impl<'q> ListPlan<'q> {
         (groups, rest)
     }
 
-    /// How rare the statuses must be to be preferred to [`groups`](Self::groups).
+    /// Returns the `rarity` from which [`rare_statuses`](Self::rare_statuses) are preferred to [`groups`](Self::groups).
+    /// With a bound on the start time, those groups narrow the search too, so the statuses must be rarer.
     pub(super) fn useful_rarity(&self) -> i64 {
         if self.began_ms == ANY_TIME { 2 } else { 8 }
     }

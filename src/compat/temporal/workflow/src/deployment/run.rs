@@ -3,6 +3,15 @@
 //! A *pinned* run stays on one version. Any other run follows the routing of its deployment. The worker reports which
 //! of the two applies, and an *override* from a client takes precedence. A *successor* is the run that follows after a
 //! retry or a continue-as-new. With the latter, a pinned run can ask for an *upgrade* to a newer version.
+//!
+//! A run has several versions, which differ while it moves from one to another:
+//!
+//! ```text
+//! route       where the latest workflow task was sent
+//! reported    what the worker of the last completed task has said about itself
+//! pinned      where the run must stay: the version of the override, or else the reported one if the worker pins it
+//! effective   the pinned version, or else the reported one
+//! ```
 
 use serde::{Deserialize, Serialize};
 
@@ -30,7 +39,7 @@ pub struct RunVersions {
     pub(crate) overridden: Option<Box<Proto<VersioningOverride>>>,
     /// The version to which the latest workflow task was sent. The sticky queue belongs to this version.
     pub route: Option<WorkerVersion>,
-    /// Like `route`, for the last completed task.
+    /// The version to which the last completed workflow task was sent.
     pub(crate) completed_route: Option<WorkerVersion>,
     /// The deployment's revision number when the run last moved.
     pub(crate) revision_number: i64,
@@ -38,7 +47,7 @@ pub struct RunVersions {
     pub(crate) upgrade: i32,
     /// The newer version about which the latest workflow task tells a pinned run.
     pub(crate) offered: Option<Box<Proto<DeclinedTargetVersionUpgrade>>>,
-    /// An offer that a previous run has ignored. It is not repeated.
+    /// A version that was `offered` to a previous run, which didn't upgrade to it. It is not offered again.
     pub(crate) declined: Option<Box<Proto<DeclinedTargetVersionUpgrade>>>,
 }
 

@@ -2,6 +2,9 @@
 //!
 //! A run that continues as new, is retried, or has a cron schedule is followed by a successor in the same transition.
 //! The parent is informed only when the last run of such a chain closes.
+//!
+//! Parents and children are informed through messages in the workflow's outbox. Each message of a run has a unique
+//! *position*, which orders them. It is normally the id of the event that has caused the message.
 
 use super::retry;
 use super::rows::ClosedRun;
@@ -118,7 +121,7 @@ impl WorkflowTransition<'_> {
         event: HistoryEvent,
         successor: Option<StartedAttributes>,
     ) {
-        // The parent learns only of the end of the whole chain.
+        // The parent learns only of the end of the whole chain. The message's position is the id that `event` will get.
         if successor.is_none()
             && let Some(parent) = self.run().parent.clone()
         {
@@ -152,9 +155,12 @@ impl WorkflowTransition<'_> {
         self.end_run(status, event, &[]);
         let Some(successor) = successor else { return };
 
-        // Keep the request ids of the closed run. A retry of its last signal could otherwise take effect again.
-        let closed = self.workflow.head.runs;
-        self.workflow.request_ids.retain(|run| *run == closed);
+        // Each request id is stored with the number of the run that received it. Forget those of earlier runs, but keep
+        // those of the closed run. A retry of its last signal could otherwise take effect again in the successor.
+        let closed_number = self.workflow.head.runs;
+        self.workflow
+            .request_ids
+            .retain(|run| *run == closed_number);
         self.replace_run(
             successor.original_execution_run_id.clone(),
             self.run().request_id.clone(),
@@ -191,7 +197,8 @@ impl WorkflowTransition<'_> {
         let close_id = self.append(event);
         let workflow = &mut *self.workflow;
 
-        // The messages to the children get the positions after the last event.
+        // One event causes the messages to all children, but each needs its own position. The run has no further events,
+        // so the ids after its last one are free.
         let mut children = Vec::new();
         for (initiated_id, child) in workflow.children.iter() {
             if !kept_runs.contains(&child.run_id.as_str()) {
@@ -273,6 +280,7 @@ impl WorkflowTransition<'_> {
         &mut self,
         outcome: Result<&Option<Payloads>, &Option<Failure>>,
     ) -> Option<StartedAttributes> {
+        // `restart` has the first event of this run, from which a retry or the next cron run is copied.
         let Proto(start) = self.workflow.restart.get(&())?;
         if start.cron_schedule.is_empty() {
             return None;

@@ -106,10 +106,12 @@ impl WorkflowTransition<'_> {
         let mut response = RespondWorkflowTaskCompletedResponse::default();
         let run_number = self.workflow.head.runs;
 
-        // A dropped task leaves no events. The worker must then forget that it has seen the task.
+        // `task_id` is the id of the task's completed event, to which the events of its commands refer. A dropped task
+        // leaves no events and has no commands, so it gets the id 0. The worker must then forget that it has seen the task.
         let task_id = if self.can_drop(task, request) {
             response.reset_history_event_id = self.run().previous_started_id;
-            // A first task is only speculative during the start delay, which now continues.
+            // If no task has completed before, this was the run's first task. That one is only speculative if an update
+            // has arrived during the start delay. The update was rejected, so the delay continues.
             self.run_mut().is_delayed = self.run().previous_started_id == 0;
             0
         } else {
@@ -123,8 +125,10 @@ impl WorkflowTransition<'_> {
         run.completed_tasks += 1;
         self.clear_problems();
 
-        // If a command has closed the run, nothing remains to be scheduled.
         let mut eager_ids = self.apply_commands(request, task_id)?;
+
+        // If a command has closed the run, nothing remains to be scheduled. `self.run()` may then already be its
+        // successor, for example after a continue-as-new.
         let has_next_run = self.workflow.head.runs != run_number;
         if has_next_run || !self.run().is_running() {
             return Ok(response);
@@ -185,7 +189,8 @@ impl WorkflowTransition<'_> {
             return false;
         }
 
-        // Older SDKs can't receive the events between the previous task and this one a second time.
+        // The worker has received the events between the previous task and this one. If this task is dropped, the next
+        // task delivers them again. Older SDKs can't handle that, so for them there must be no such events.
         let can_repeat_events = request
             .capabilities
             .is_some_and(|capabilities| capabilities.discard_speculative_workflow_task_with_events);
@@ -247,7 +252,9 @@ impl WorkflowTransition<'_> {
             ..Default::default()
         });
 
-        // A worker that reports another version than it polls with must not cause endless attempts to move the run.
+        // Recording the event has set `completed_route` to the version that the worker reports. Replace it with the
+        // version to which the task was sent. If a worker reports another version than it polls with, the run would
+        // otherwise never seem to arrive at its target version, and would be moved again and again.
         self.run_mut().versions.completed_route = self.run().versions.route.clone();
         id
     }

@@ -1,4 +1,9 @@
 //! The requests of clients: start, signal, cancel and terminate. They have passed [`checks`](crate::checks).
+//!
+//! A *chain* is a run together with the runs that follow it after a retry, a continue-as-new or a cron schedule.
+//!
+//! Clients repeat requests, so a workflow remembers request ids in two places. The run has the id of the request that
+//! started it (`is_repeated_start`). The workflow has the ids of later requests, such as signals (`knows_request`).
 
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -49,11 +54,13 @@ impl WorkflowTransition<'_> {
             return Ok(self.start_response(false));
         }
 
-        // A repeated request must not start a second run if the first one has closed in the meantime.
+        // This request has been attached to an existing run before. Repeat that response, even if the run has closed
+        // since. Otherwise, the repetition would start a new run.
         if request.on_conflict_options.is_some() && self.knows_request(&request.request_id) {
             return self.attach(request);
         }
 
+        // The request is new. It may ask to use the open run instead of starting one.
         if self.run().is_running() && request.workflow_id_conflict_policy() == Conflict::UseExisting
         {
             let Some(signal) = signal else {
@@ -82,6 +89,7 @@ impl WorkflowTransition<'_> {
         })
     }
 
+    /// Whether this request has already started the latest run, or its chain.
     pub(super) fn is_repeated_start(&self, request: &StartWorkflowExecutionRequest) -> bool {
         !request.request_id.is_empty() && self.run().request_id == request.request_id
     }
@@ -376,7 +384,8 @@ impl WorkflowTransition<'_> {
         Ok(())
     }
 
-    /// Like `check_running`, but a first run id selects the latest run of its chain.
+    /// Checks that a request is for the latest run, and that this run is running. If the request has a `first_run_id`, it
+    /// is for whichever run of that chain is the latest, so `run_id` is ignored.
     fn check_chain(&self, run_id: &str, first_run_id: &str) -> ApiResult<()> {
         self.check_running(
             if first_run_id.is_empty() { run_id } else { "" },

@@ -1,4 +1,19 @@
 //! A change of a workflow in progress: how events enter the history, and how the change ends.
+//!
+//! To *track* an event is to apply it to the workflow's state. These methods add events:
+//!
+//! ```text
+//! push      adds an event to the history, without tracking it
+//! append    gives an event the next id, tracks it, and pushes it
+//! record    like `append`, but builds the event from its attributes
+//! buffer    tracks an event, and keeps it for `flush_buffered`, which pushes it
+//! deliver   for an event from outside, such as a signal: `buffer` while a workflow task is running, otherwise `append`
+//! ```
+//!
+//! Events are buffered because the worker that runs a task has not seen them, so they must follow the task's end.
+//!
+//! The events of a *transient* task (a retry after a failure) and of a *speculative* task (one that only delivers updates)
+//! are not in the history until `record_task` pushes them.
 
 use std::collections::BTreeMap;
 
@@ -151,7 +166,8 @@ impl WorkflowTransition<'_> {
             return 0;
         }
 
-        // The event takes the id that a speculative task has reserved, unless that task is recorded first.
+        // A speculative task has reserved the next id for its scheduled event. Record the task first, because this event
+        // would otherwise take that id.
         if self
             .run()
             .task
@@ -181,6 +197,7 @@ impl WorkflowTransition<'_> {
         let mut events = Vec::new();
         let mut results = Vec::new();
         for Proto(mut event) in self.workflow.buffered.values().cloned() {
+            // Results are the events that refer to a started event.
             let is_result = event
                 .attributes
                 .as_mut()
@@ -214,8 +231,13 @@ impl WorkflowTransition<'_> {
                     }
                 }
                 other => {
-                    if let Some((first_id, started_id)) = other.as_mut().and_then(start_reference) {
-                        *started_id = started_ids.get(&first_id).copied().unwrap_or(*started_id);
+                    if let Some((scheduled_id, started_id)) =
+                        other.as_mut().and_then(start_reference)
+                    {
+                        *started_id = started_ids
+                            .get(&scheduled_id)
+                            .copied()
+                            .unwrap_or(*started_id);
                     }
                 }
             }

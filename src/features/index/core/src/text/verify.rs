@@ -1,4 +1,13 @@
 //! Makes a stored `text` index comparable with one that is computed from the user rows.
+//!
+//! The index has an *entry* for each user row, which contains the id of the row's document. The words of the documents
+//! are in *segments*, which the *manifest* lists. Ids and segments depend on the order of past writes, so two correct
+//! indexes of the same rows can differ. The *normalised* form doesn't:
+//!
+//! ```text
+//! stored       entry of a key: covering fields, document id     segments, manifest
+//! normalised   entry of a key: covering fields, words
+//! ```
 
 use std::collections::BTreeMap;
 
@@ -47,6 +56,8 @@ pub fn normalise_dump(
         for (id, document) in live_documents(&view)? {
             let (key, value) = document.normalised_entry(definition);
             let stored_entry = rows.insert(key, value);
+
+            // The entry that was just replaced must have referred to this document.
             if stored_entry != Some(document.entry_value(id)) {
                 return Err(malformed());
             }
@@ -69,6 +80,7 @@ pub fn normalise_dump(
 
 /// Returns the documents that are not deleted. Also builds the segment again, to check its directory and its lengths.
 fn live_documents(view: &SegmentView<'_>) -> Result<Vec<(u64, TextDocument)>> {
+    // `restore` decodes the documents of the segment, except for those in its argument.
     let all = view.restore(&[])?;
     if !all.is_sorted_by(|(id, _), (next_id, _)| id < next_id) {
         return Err(malformed());

@@ -71,7 +71,10 @@ async fn check_commit(
     Ok(added)
 }
 
-/// Like `check_commit`. `is_complete` says whether the existing rows are known to have no duplicates.
+/// Returns the reads and writes of owner rows for the writes in `part`. Fails if they would create a duplicate.
+///
+/// `is_complete` says whether the existing rows are known to have no duplicates. It is false while the index is being
+/// built, and while that build is *blocked* by a duplicate that it has found.
 async fn check_part(
     snapshot: &UniqueSnapshot<'_>,
     part: &TxnPart,
@@ -102,9 +105,10 @@ async fn check_part(
         value_count += rows.len();
         check_count(snapshot.definition.name(), value_count)?;
 
-        // The result of an `Add` depends on the stored number, so the transaction must read the key. The exception is an
-        // index without a filter in which this number has no unique value: no other number has one either. Concurrent
-        // additions then don't conflict.
+        // An `Add` doesn't read its key, but `value` was computed from the stored number. If another transaction changes
+        // that number, the check is outdated, so this transaction must read the key. There is one exception: the index
+        // has no filter, and the sum has no unique value. No other number has one then, so the check holds for any sum,
+        // and concurrent additions needn't conflict.
         let depends_on_stored = is_partial || !rows.is_empty() || value.is_none();
         if matches!(write, TxnWrite::Add { .. }) && depends_on_stored {
             reads.push(key.clone());
@@ -114,12 +118,16 @@ async fn check_part(
     }
 
     let (mut added, duplicates) = snapshot.assign(written, &part.deletions).await?;
-    // The duplicates of a key are adjacent, so only the stored values of the last key are kept.
+
+    // Each duplicate is a written key that wants a value which another key has. `stored_rows` caches the owner rows for
+    // the stored content of `loaded_key`. One key suffices, because the duplicates of a key are adjacent.
     let mut loaded_key = Bytes::new();
     let mut stored_rows = BTreeSet::new();
     for duplicate in duplicates {
         let key = &duplicate.key;
-        // A duplicate from before the index may keep its value, so that a blocked build doesn't disturb applications.
+
+        // Until the index is complete, the stored rows may contain duplicates. A key that already had the value may keep
+        // it, because applications could otherwise no longer update such rows.
         if !is_complete {
             if loaded_key != *key {
                 loaded_key = key.clone();

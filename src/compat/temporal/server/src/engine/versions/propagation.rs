@@ -1,4 +1,10 @@
 //! The background work on the deployments of a namespace: propagating their routing, and draining old versions.
+//!
+//! The *routing* says which version of the workers receives new tasks. Each change gets a new *revision*, which is
+//! *propagated* once all shards have moved their waiting tasks accordingly.
+//!
+//! A run that is *pinned* stays on one version. A version that no longer receives new runs is *draining*: its open pinned
+//! runs are counted from time to time. When a count finds none, the version is *drained*, and may be deleted.
 
 use crate::calls::NamespaceChange;
 use crate::engine::state::WorkflowEngine;
@@ -21,7 +27,8 @@ fn record_runs(version: &WorkerVersion, has_runs: bool, at_ms: u64) -> Namespace
 }
 
 impl WorkflowEngine {
-    /// Takes one step. Each write of the namespace causes another call.
+    /// Takes the next step of this work. The driver calls this again after each write of the namespace, and at the time
+    /// that is passed to `wake_record`.
     pub(in crate::engine) async fn tick_deployments(&self, namespace: &Namespace) -> ApiResult<()> {
         let name = &namespace.name;
         let deployments = &namespace.deployments;
@@ -94,8 +101,11 @@ impl WorkflowEngine {
         Ok(())
     }
 
-    /// Announces a run that is about to be pinned. An unused version becomes draining, a count that is due soon is
-    /// postponed, and one that is in progress is invalidated. Returns false if the version has been deleted.
+    /// Announces a run that is about to be pinned to `version`. Returns false if the version has been deleted.
+    ///
+    /// A count of the pinned runs can't see this run before its commit, and could declare the version drained. To prevent
+    /// this, the version is recorded as having runs now. An unused version thereby becomes draining, a count that is due
+    /// soon is postponed, and the result of one that is in progress is ignored.
     pub(in crate::engine) async fn record_pin(
         &self,
         namespace: &str,
@@ -109,7 +119,9 @@ impl WorkflowEngine {
                 .change_namespace(namespace, record_runs(version, true, now_ms))
                 .await;
             settings = self.read_routing(namespace).await?;
-            // A conflict with the write for another run is harmless.
+
+            // The write may have failed because of a concurrent write for another run, which protects this run too. So
+            // an error only matters if the version is still unprotected.
             if settings.deployments.may_miss_pin(version, now_ms) {
                 recorded?;
             }

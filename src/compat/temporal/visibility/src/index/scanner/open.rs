@@ -1,6 +1,8 @@
 //! Opens a partition for a scan: answers a count from the totals, or chooses the parts of the index to read.
 //!
-//! The parent module defines the terms.
+//! A *listing row* describes one run, and the rows of about 16 seconds form a *bucket*. A *posting* lists the runs of a
+//! bucket that have one *term*: the value of an attribute, or a *group* such as the runs with one status. The *totals*
+//! count the runs in each group. A bucket with a *mark* has changed since it was indexed, so its listing rows are read.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -58,6 +60,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
 
         // The totals can answer a count that depends only on the status, if all marks are known.
         let counts_all_runs = self.is_count && after.is_empty();
+        // `plan.statuses` says for each possible status whether all runs with this status match.
         let depends_only_on_status = plan.statuses.values().all(|matches| *matches);
         if counts_all_runs
             && depends_only_on_status
@@ -128,32 +131,43 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         Ok(Some(counts))
     }
 
-    /// Adds the steps for the buckets without a mark. The open and the closed runs are each found through the first of
-    /// these that applies: the postings of rare statuses, of attributes, or of other groups, or else the listing rows.
+    /// Adds the steps for the buckets without a mark. The list has two halves, the open and the closed runs. Each half is
+    /// searched in the first of these ways that applies:
+    ///
+    /// 1. If very few of its runs have a status that can match, through the postings of these statuses.
+    /// 2. If the plan has lookups, through the postings of these attribute values.
+    /// 3. Like 1, but the statuses needn't be as rare.
+    /// 4. Through the groups that the plan chooses, or through the listing rows if that is cheaper.
     async fn add_index(&mut self, part: ListPartition<'_>, totals: &ListTotals) -> Result<()> {
         let ages_ms = totals.0.keys().filter_map(|group| max_age_ms(*group));
         let oldest_ms = ages_ms.max().unwrap_or(0);
 
-        // `rest` is the part of the list that the rare statuses don't cover. A count prefers the terms of attributes,
-        // because it then needs no listing rows.
+        // Way 1. `rest` is the part of the list that the rare statuses don't cover. A count prefers the terms of
+        // attributes, because it then needs no listing rows. So for a count, a status is never rare enough: only a half
+        // without any possible run is left out of `rest`.
         let rarity = if self.is_count { i64::MAX } else { VERY_RARE };
         let (mut statuses, mut rest) = self.plan.rare_statuses(totals, rarity);
+
+        // Way 2. It is given up if a range of values has too many postings.
         if self.uses_lookups && !rest.is_empty() {
             let spans = self.spans(&rest, oldest_ms);
             self.uses_lookups = self.add_lookups(part, &spans).await?;
         }
 
-        // Choose the groups to read in `rest`, or `None` for its listing rows. The terms of attributes miss the runs
-        // whose attributes are not indexed. Without these terms, a less rare status is useful too.
+        // Choose the groups to read in `rest`, or `None` for its listing rows.
         let groups = if !self.uses_lookups {
+            // Ways 3 and 4.
             (statuses, rest) = self.plan.rare_statuses(totals, self.plan.useful_rarity());
             self.plan.groups(totals)
         } else if totals.of(UNINDEXED_RUNS) > 0 {
+            // The lookups miss the runs whose attributes are not indexed, so read those too.
             Some(vec![UNINDEXED_RUNS])
         } else {
+            // The lookups find all runs in `rest`.
             Some(Vec::new())
         };
 
+        // A status occurs in only one half, so its postings need no bounds.
         self.add_groups(part, &statuses, &ALL_SORT_KEYS, oldest_ms);
         match groups {
             Some(groups) => self.add_groups(part, &groups, &rest, oldest_ms),
