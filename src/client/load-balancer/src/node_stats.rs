@@ -11,6 +11,10 @@
 //!            enough good probes
 //! ```
 //!
+//! Three mechanisms keep reads away from a node. It is *ejected* as shown above. It is *avoided* for a few seconds after
+//! a failure, even without an ejection. And it is *reported slow* if most recent replies say that the cluster considers
+//! it slow. A node's *peers* are the other replicas with which it is compared.
+//!
 //! [outlier detection]: https://www.envoyproxy.io/docs/envoy/latest/intro/arch_overview/upstream/outlier
 
 /// The period over which a node's latency is averaged. Older replies have little weight.
@@ -171,6 +175,8 @@ impl PeerStats {
     /// Returns the maximum latency at which a probe counts as good. This limit is based on the latency of
     /// another replica (`self`). It is lower if the probed node has less load (`load`) than that replica.
     fn probe_bound_us(&self, load: f64) -> f64 {
+        // Treat the peer's latency above its minimum as time in its queue. A node with a share of the peer's load should
+        // need only that share of this time.
         let share = if self.load > load {
             (load / self.load).max(MIN_LOAD_SHARE)
         } else {
@@ -214,6 +220,7 @@ pub(super) struct NodeStats {
     reply_count: u32,
     mean_latency_us: f64,
     min_latency_us: f64,
+    /// The smoothed number of reads in flight that the node has reported, from all clients.
     load: f64,
     slow_replies: f64,
     last_slow_us: u64,
@@ -224,6 +231,7 @@ pub(super) struct NodeStats {
     /// The statistics of the replica with which this node was last compared.
     pub(super) peers: Option<PeerStats>,
     pub(super) ejected: Option<Ejection>,
+    /// The number of recent ejections, up to [`MAX_LEVEL`]. A higher level needs more good probes for a readmission.
     ejection_level: u32,
     /// The time of the first reply after the node was first used or readmitted. As long as there is no reply
     /// after a readmission, this is the time of the readmission.
@@ -322,6 +330,7 @@ impl NodeStats {
     fn record_reply(&mut self, now_us: u64, latency_us: u64, load: u32) {
         let load = f64::from(load);
         let before = self.decayed_load(now_us);
+        // Follow a rising load at once, but a falling load only halfway.
         self.load = if load > before {
             load
         } else {
@@ -341,6 +350,7 @@ impl NodeStats {
         }
 
         self.mean_latency_us += (latency - self.mean_latency_us) * weight;
+        // The minimum follows a faster reply at once, and drifts slowly towards slower ones.
         let rise = (since / MIN_LATENCY_WINDOW_US).min(MAX_WEIGHT);
         self.min_latency_us = if self.reply_count == 0 {
             latency
@@ -409,6 +419,7 @@ impl NodeStats {
             self.readmitted_us = now_us;
             self.failure_ratio = 0.0;
             self.reply_count = 0;
+            // Keep a part of the history, but so little that one more slow reply is needed for another ejection.
             self.slow_replies = self.slow_replies.min(SLOW_REPLIES_TO_EJECT - 1.0);
         }
     }

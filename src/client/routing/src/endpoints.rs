@@ -55,7 +55,9 @@ pub async fn choose_cluster(
         {
             requests.push(fetch_map(dialer, addr.clone(), until));
         }
-        // Wait for a reply. If none arrives in time, ask one more endpoint, or accept the winner so far.
+        // Wait for a reply. If none arrives in time, ask one more endpoint. If all have been asked, accept the *winner*:
+        // the cluster with a majority of the replies so far. If that cluster has fewer nodes than there are endpoints,
+        // the silent endpoints may belong to another cluster, so give them more time to reply.
         let has_asked_all = rest.as_slice().is_empty();
         let hedge_delay = if has_asked_all && !replies.winner_covers(&endpoints) {
             STRANGER_TIMEOUT
@@ -66,6 +68,7 @@ pub async fn choose_cluster(
             reply = requests.next() => match reply {
                 Some((addr, Ok(map))) => replies.maps.push((addr, map)),
                 Some((addr, Err(error))) => failures.push((addr, error)),
+                // All endpoints have replied or failed.
                 None => break,
             },
             () = sleep(hedge_delay) => match rest.next() {

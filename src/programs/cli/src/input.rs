@@ -70,7 +70,8 @@ pub fn selection([prefix, start, end]: [Option<&OsStr>; 3], hex: bool) -> Result
         optional_bound(end, hex)?,
     );
     validate::range(&bounds.start, bounds.end.as_deref())?;
-    // A tuple selects only whole elements, which a plain prefix can't express. So it also narrows the bounds.
+    // A tuple selects only whole elements: `("a",)` must not match `("a\0b",)`, although its bytes are a prefix of that
+    // key. `ScanOptions::prefix` compares only bytes, so for a tuple, also narrow the bounds to the tuple's range.
     let range = prefix_range(prefix, hex)?;
     if packed_tuple(prefix, hex)?.is_some() {
         let nothing = KeyRange::new(range.start.clone(), Some(range.start.clone()));
@@ -99,6 +100,7 @@ pub fn optional_bound(argument: Option<&OsStr>, hex: bool) -> Result<Option<Byte
 /// `@TEXT`. Any other argument is the value itself. If `hex` is set, the value is decoded from hexadecimal
 /// digits.
 pub fn value(argument: &OsStr, hex: bool) -> Result<Bytes> {
+    // Hexadecimal needs two digits for each byte. The few extra bytes allow for a line break at the end.
     let max_bytes = if hex {
         2 * MAX_VALUE_BYTES + 3
     } else {

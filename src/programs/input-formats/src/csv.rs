@@ -18,11 +18,14 @@ pub fn read_row(
     delimiter: u8,
 ) -> io::Result<Option<Result<CsvRow, BadLine>>> {
     let mut row = RowParser::default();
+    // The number of the line on which the row starts.
     let mut line = 0;
+    // The lines of the row after its first one. If the row turns out to be invalid, they are read again.
     let mut after_first_line = Vec::new();
     // Add lines until the row is complete. The loop is left only with the reason why the row is invalid.
     let reason = loop {
         let next = input.next_line()?;
+        // The parser has received nothing yet, so this line begins the row. Any further line continues a quoted field.
         let is_first = row.length == 0;
         if is_first {
             line = input.line;
@@ -31,8 +34,11 @@ pub fn read_row(
             Some(Ok(bytes)) => bytes,
             Some(Err(reason)) if is_first => break reason,
             None if is_first => return Ok(None),
-            // The reader has discarded a line that is too long. Substitute another one, which is reported later.
+            // A further line of the row is too long, and the reader has discarded its bytes. Put a blank line that is
+            // also too long in its place. The size check below then rejects the row, and when the lines are read again,
+            // the substitute is reported as too long under the original's line number.
             Some(Err(_)) => (" ".repeat(MAX_LINE_BYTES) + "\n").into_bytes(),
+            // The file ends inside a quoted field.
             None => break row.unclosed_quote(),
         };
         let content = trim_line_break(&bytes);
@@ -49,6 +55,7 @@ pub fn read_row(
         if let Err(reason) = row.add_line(content, line_break, delimiter) {
             break reason;
         }
+        // Outside quotes, a line break ends the row.
         if row.state != CsvState::Quoted {
             let row = row.finish().map(|fields| (line, fields));
             return Ok(Some(row.map_err(|reason| BadLine { line, reason })));

@@ -51,6 +51,7 @@ impl NativeCall {
         Self(InRuntime::new(Mutex::new(Some(task))))
     }
 
+    /// Polls the task once, and takes its result if it has ended. Otherwise, `waker` is woken when it ends.
     fn take_result(&self, waker: &Waker) -> PolledCall {
         let mut slot = self.0.get()?.lock();
         let task = slot
@@ -61,7 +62,8 @@ impl NativeCall {
         };
         *slot = None;
 
-        // Creating an exception runs Python code, which may switch to another thread.
+        // Release the lock first. Creating an exception runs Python code, which may switch to another Python thread. If
+        // that thread waited for this lock while holding the GIL, neither could continue.
         drop(slot);
         match result {
             Ok(Ok(value)) => Ok(Some((value,))),
@@ -73,7 +75,8 @@ impl NativeCall {
 
 #[pymethods]
 impl NativeCall {
-    /// Returns the result if the call has ended. Otherwise, blocks until it is worth asking again.
+    /// Returns the result if the call has ended. Otherwise, releases the GIL, blocks until the call ends or for at most
+    /// `timeout_ms`, and returns `None` in either case. The caller must then call `wait` again.
     fn wait(&self, py: Python<'_>, timeout_ms: u64) -> PolledCall {
         let waker = Arc::new(ThreadWaker(thread::current()));
         let result = self.take_result(&Waker::from(waker))?;
@@ -92,7 +95,8 @@ impl NativeCall {
         self.take_result(&Waker::from(waker))
     }
 
-    /// Has no effect on a call of the parent process.
+    /// Aborts the call's task by dropping its handle. Has no effect on a call that this process has inherited through a
+    /// fork, because the task belongs to the parent's runtime.
     fn cancel(&self) {
         if let Ok(task) = self.0.get() {
             *task.lock() = None;

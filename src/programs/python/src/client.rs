@@ -139,6 +139,8 @@ impl NativeClient {
     }
 
     fn delete_prefix(&self, range: RangeTuple) -> PyResult<NativeCall> {
+        // Python sets `end` only if the prefix is a tuple. A tuple selects whole elements, which a prefix of bytes can't
+        // express, so `start` and `end` then contain the exact range.
         let (prefix, start, end) = range;
         self.0.spawn(|client| async move {
             let done = match end {
@@ -182,7 +184,8 @@ impl NativeClient {
         })
     }
 
-    /// Returns the attempts, for each of which Python runs the body, and the call that ends with the commit.
+    /// Starts a transaction whose body is a Python function. Returns a stream and a call. The stream yields an item for
+    /// each attempt, for which Python runs the body. The call ends when the transaction has been committed or has failed.
     fn transact(
         &self,
         read_only: bool,

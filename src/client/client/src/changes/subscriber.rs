@@ -19,6 +19,9 @@
 //! shard 1  |- 2 changes -|     |- nothing -|     |--- changes at 75 |   |- 1 change -|
 //! shard 2  |- 1 change --|     |- nothing -|     |------------------    |- nothing --|
 //! ```
+//!
+//! The *merger* buffers the pages of the shards, and joins the parts of each transaction. Its *watermark* is the
+//! timestamp up to which it knows the changes of all shards.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -69,8 +72,10 @@ pub(super) struct Subscriber {
     /// The limit for [`ChangelogMerger::with_max_changes`], and what happens to a larger transaction.
     pub(super) limit: Option<(usize, Oversized)>,
     pub(super) sender: mpsc::Sender<Result<Vec<Delivery>>>,
+    /// The timestamp up to which the application has requested progress. A request interrupts the wait for long polls.
     pub(super) progress_target: watch::Receiver<Timestamp>,
-    /// The timestamp up to which progress was requested. Zero unless this timestamp is in the future.
+    /// The value of `progress_target` if it was still in the future when the last round began, and zero otherwise. A
+    /// round can't reach such a target. If it interrupted the wait, rounds would follow each other without a pause.
     pub(super) future_target: Timestamp,
 }
 
@@ -247,7 +252,9 @@ impl Subscriber {
         requests.retain(|request| request.after < target);
         let requests = self.split_by_shard(requests.into_iter());
 
-        // The limit falls when the buffer is full. So each request reads it only when it is about to be sent.
+        // `up_to` is the timestamp up to which changes are requested. It falls below `target` when arriving pages fill
+        // the buffer. So each request reads it only when it is about to be sent, and is skipped if its shard has
+        // already reached it.
         let up_to = AtomicU64::new(read_ahead_limit(merger, target).0);
         let mut pages = futures::stream::iter(requests)
             .map(|request| (request, Timestamp(up_to.load(Ordering::Relaxed))))
@@ -259,6 +266,7 @@ impl Subscriber {
         while let Some(page) = pages.next().await {
             match page {
                 Ok(page) => {
+                    // A page that ends where it starts covers no time, because a transaction's lock holds the shard back.
                     let is_locked = page.after == page.through;
                     let is_new = merger.accept(page)?;
                     fetched.has_advanced |= is_new && !is_locked;
@@ -375,9 +383,12 @@ impl Subscriber {
     /// Starts a long poll for every key range that doesn't have one in progress.
     fn start_waits(&self, merger: &ChangelogMerger, waits: &mut LongPolls) {
         let requests = self.split_by_shard(merger.next_requests(usize::MAX).into_iter());
+        // With a single shard, the long poll returns the changes themselves. With several, it only reports that there
+        // are some, and the next round reads them.
         let new_changes = requests.len() == 1;
         for request in requests {
-            if waits.waiting_ranges.insert(request.range.clone()) {
+            let had_no_poll = waits.waiting_ranges.insert(request.range.clone());
+            if had_no_poll {
                 let wait = v1::ChangesPageRequest {
                     wait_ms: WAIT_MS,
                     new_changes,
@@ -478,8 +489,11 @@ impl Subscriber {
     }
 }
 
-/// Returns the timestamp up to which to request changes. If the buffer is full, the other shards only have to catch up
-/// until one buffered page can be delivered. Otherwise, a page of every shard would be buffered.
+/// Returns the timestamp up to which to request changes. This is `target` while the buffer has room.
+///
+/// Buffered changes can only be delivered once all shards have reached their timestamp, so reading must continue when
+/// the buffer is full. But if it continued up to `target`, a page of every shard would be buffered. The limit is then
+/// the lowest position of any range with buffered changes: that is just enough to deliver the changes of that range.
 fn read_ahead_limit(merger: &ChangelogMerger, target: Timestamp) -> Timestamp {
     if merger.buffered() <= BUFFER_BYTES {
         return target;

@@ -408,6 +408,7 @@ impl RunningWorker {
     /// one.
     async fn execute(&self, task: SagaTask) -> Option<SagaTask> {
         let lease_end = Instant::now() + Duration::from_millis(task.lease_ms);
+        // While this guard exists, later tasks that must not overtake the attempt wait in `run_handler`.
         let running = self.attempts.begin(&task);
         let cancelled = CancellationToken::new();
 
@@ -431,8 +432,12 @@ impl RunningWorker {
             return self.report(&task, result, !self.stop.is_cancelled()).await;
         }
 
-        // The attempt is over for the cluster. Dropping an activity wouldn't stop a request that it has sent, or a thread
-        // that it has started, so it keeps its slot until it returns. A transaction can no longer commit.
+        // The cluster no longer accepts a result of this attempt, but the handler has not returned. Two things remain:
+        //
+        // - If the lease has expired, report the timeout. Otherwise, the cluster has ended the attempt itself.
+        // - If the handler is an activity, let it run until it returns, and keep its slot. Dropping it wouldn't stop a
+        //   request that it has sent, or a thread that it has started. A transaction's handler is simply dropped,
+        //   because it can no longer commit.
         cancelled.cancel();
         let report = async {
             if Instant::now() >= lease_end {
@@ -456,6 +461,9 @@ impl RunningWorker {
         cancelled: &CancellationToken,
         lease_end: Instant,
     ) -> Result<Bytes, Failure> {
+        // The handler of a timed-out attempt may still be running in this worker. A compensation or a check must not
+        // overtake it, or the action could take effect afterwards. Each `earlier` is a token that is cancelled when such
+        // a handler has ended, whereas `cancelled` is the cancellation of this attempt.
         for earlier in self.attempts.preceding(task) {
             tracing::warn!(
                 saga = task.saga_id,
@@ -551,6 +559,8 @@ impl RunningWorker {
         }
     }
 
+    /// Reports the result of an attempt, and counts it. With `wants_next`, the same request asks for another task, which
+    /// is returned if one is ready.
     async fn report(
         &self,
         task: &SagaTask,

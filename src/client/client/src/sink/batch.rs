@@ -1,4 +1,8 @@
 //! A batch of events, as a target sees it.
+//!
+//! A *delivery* is what the subscription returns: a row of the snapshot, a whole transaction, or a progress report. An
+//! *event* is what the target receives: a row, or the change of one key. A transaction that is too large is delivered
+//! without its changes, which the batch then reads from the source in parts.
 
 use std::sync::Arc;
 
@@ -25,6 +29,7 @@ pub struct SinkBatch<'a> {
     pub(super) next: &'a Checkpoint,
     pub(crate) deliveries: &'a [Delivery],
     pub(super) reader: Reader,
+    /// Whether the target has called [`too_large`](Self::too_large).
     pub(super) is_too_large: bool,
 }
 
@@ -71,6 +76,8 @@ impl TransactionParts {
             self.unread.extend(rest);
             let is_last_part = self.unread.is_empty();
 
+            // The last event of the transaction must be marked, but the remaining parts may turn out to be empty. So
+            // the last change of each part is held back, and is returned with the next part.
             let mut changes = part.changes;
             if let Some(held) = self.held.take() {
                 changes.insert(0, *held);
@@ -154,6 +161,7 @@ impl SinkBatch<'_> {
 
     fn buffered_events(&self, sink: &Arc<str>) -> Vec<SinkEvent> {
         let mut events = Vec::with_capacity(self.deliveries.len());
+        // The next checkpoint counts all rows of the snapshot so far, including those of this batch.
         let mut row_index = self.next.rows - count_rows(self.deliveries);
         for delivery in self.deliveries {
             let (CursorState::Scanning { at: ts, .. } | CursorState::Streaming { after: ts }) =

@@ -59,6 +59,7 @@ impl Position {
     /// Returns whether this is a position in another cluster than the sink's source.
     pub(super) fn is_foreign(&self, sink: &SinkInfo) -> bool {
         match self {
+            // Setting the cursor's cluster to the source changes the cursor only if it had another cluster.
             Self::At(cursor) => cursor.clone().in_cluster(sink.cluster) != *cursor,
             Self::Clearing(_) => false,
         }
@@ -76,6 +77,8 @@ impl Position {
             );
             return Err(Error::new(ErrorKind::TooOld, message));
         }
+        // A cursor consists of a cluster, a key digest and a state. The cluster matches, so a cursor for this sink with
+        // the same state can differ only in the keys that it covers.
         if *self != Self::new(sink, cursor.state().clone()) {
             return Err(Error::invalid(format!(
                 "{:?} was built from other keys, so it would be incomplete: use the same keys as before, or start \
@@ -91,6 +94,7 @@ impl Position {
 pub(crate) struct Checkpoint {
     /// A random id of the run. A run stores its id before any events, which makes the writes of earlier runs fail.
     pub(crate) owner: u128,
+    /// The number of rows of the snapshot that have been copied.
     pub(crate) rows: u64,
     /// Identifies the fields that the target's rows lack.
     pub(crate) omitted: u64,
@@ -98,7 +102,8 @@ pub(crate) struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// Returns whether the target has acknowledged no row, or is about to lose all of them. An untracked target may
+    /// Returns whether the target has no rows worth keeping: either it is being cleared, or the snapshot is incomplete
+    /// and none of its rows has been acknowledged. A target that doesn't store checkpoints (`TargetState::Untracked`) may
     /// still have received a part of the first batch.
     pub(super) fn is_blank(&self) -> bool {
         match self.position {

@@ -48,6 +48,8 @@ impl OmittedFields {
     /// Removes the fields from a change. Fails if its new value may contain them, but can't be parsed. The new value
     /// is then empty.
     pub(super) fn remove_from_change(&self, change: &mut Change) -> Result<(), String> {
+        // A previous value from which the fields can't be removed must not reach the target. It is replaced with
+        // `TooLarge`, which tells the target that there was a value, but that it is left out.
         if let BeforeImage::Value(value) = &change.before {
             change.before = self
                 .remove(value)
@@ -56,6 +58,7 @@ impl OmittedFields {
         let Some(value) = &mut change.value else {
             return Ok(());
         };
+        // Take the value out first, so that an error leaves an empty value behind, and not one with the fields.
         *value = self.remove(&std::mem::take(value))?;
         Ok(())
     }
@@ -134,7 +137,8 @@ fn object_without(
     Ok(Some(format!("{{{}}}", texts.join(","))))
 }
 
-/// Returns the rest of each path that begins with a member's name. The name may contain dots itself.
+/// Returns the rest of each path that begins with a member's name. For the name `login`, the rest of `login.hash` is
+/// `hash`. The rest of `login` is empty, which means that the member itself is omitted. The name may contain dots itself.
 fn paths_within<'a>(name: &str, paths: &[&'a str]) -> Vec<&'a str> {
     let mut rests = Vec::new();
     for path in paths {

@@ -105,6 +105,8 @@ pub(super) fn apply_write(
             add_to_counter(key, base.as_ref().map(|record| &record.value), *delta)?
         }
     };
+    // A put replaces the lease and the expiry of the stored record. An addition keeps them, and its own expiry applies
+    // only if the record has neither. The lease 0 means none.
     let (lease, expiry) = match (own, base) {
         (Some(BufferedWrite::LeasedPut(_, lease)), _) => (*lease, Expiry::Never),
         (Some(BufferedWrite::Put(_, expiry)), _) => (0, *expiry),
@@ -197,6 +199,7 @@ impl TxnBuffer {
         self.check_open()
     }
 
+    /// Returns whether there is anything to commit: a write, or an operation on a saga or a workflow.
     fn has_effects(&self) -> bool {
         !self.writes.is_empty() || self.commit != v1::CommitRequest::default()
     }
@@ -296,6 +299,7 @@ impl TxnBuffer {
     }
 
     /// Registers a scan and returns its index for [`record_scanned`](Self::record_scanned).
+    /// The scan has returned nothing yet, so its recorded range starts out empty.
     pub(super) fn begin_scan(&mut self) -> usize {
         self.ranges
             .push(KeyRange::new(Bytes::new(), Some(Bytes::new())));

@@ -46,9 +46,16 @@ impl Stream for TxnScan {
     }
 }
 
-/// Starts a scan. Returns its range, its index in the transaction's buffer, and the merger for its rows.
-/// Returns `None` if the range is empty.
-fn begin(inner: &TxnInner, options: &ScanOptions) -> Result<Option<(KeyRange, usize, ScanMerger)>> {
+/// A scan that is registered in the transaction's buffer.
+struct BegunScan {
+    range: KeyRange,
+    /// The scan's index in the buffer, under which the part of the range that was read is recorded.
+    scan: usize,
+    merger: ScanMerger,
+}
+
+/// Registers a scan, and copies the transaction's writes in its range. Returns `None` if the range is empty.
+fn begin(inner: &TxnInner, options: &ScanOptions) -> Result<Option<BegunScan>> {
     if options.at.is_some() {
         return Err(Error::invalid(
             "a scan within a transaction reads at the transaction's start timestamp: leave `at` out, or use \
@@ -73,13 +80,19 @@ fn begin(inner: &TxnInner, options: &ScanOptions) -> Result<Option<(KeyRange, us
         reverse: options.reverse,
         keys_only: options.keys_only,
     };
-    Ok(Some((range, buffer.begin_scan(), merger)))
+    let scan = buffer.begin_scan();
+    Ok(Some(BegunScan {
+        range,
+        scan,
+        merger,
+    }))
 }
 
 fn rows(inner: Arc<TxnInner>, options: ScanOptions) -> impl Stream<Item = Result<Row>> + Send {
+    // Begin outside the stream, so that writes between this call and the first poll are not included.
     let begun = begin(&inner, &options);
     async_stream::try_stream! {
-        let Some((range, scan, mut merger)) = begun? else { return };
+        let Some(BegunScan { range, scan, mut merger }) = begun? else { return };
         let check_open = || inner.buffer.lock().check_open();
         check_open()?;
         let at = inner.reader.start_ts().await?;
@@ -94,7 +107,8 @@ fn rows(inner: Arc<TxnInner>, options: ScanOptions) -> impl Stream<Item = Result
             if merger.stored.is_none() {
                 merger.stored = stored.next().await.transpose()?;
             }
-            // After the commit, the stored rows may already contain the own writes.
+            // The transaction may have ended during the read. After its commit, the stored rows may already contain
+            // its writes, and merging would apply an addition twice. So fail instead.
             check_open()?;
             if merger.own.is_empty() && merger.stored.is_none() {
                 inner.buffer.lock().record_scanned(scan, range.clone());
@@ -125,7 +139,10 @@ fn scanned_range(range: &KeyRange, last: &Bytes, reverse: bool) -> KeyRange {
 /// Merges the stored rows with the transaction's own writes, in the order of the scan. A write replaces the
 /// stored row with the same key.
 struct ScanMerger {
+    /// The transaction's writes that have not been merged yet.
     own: VecDeque<(Bytes, BufferedWrite)>,
+    /// The next stored row. The caller refills it before each call of `next_row`, so `None` then means that there are
+    /// no more stored rows.
     stored: Option<Row>,
     reverse: bool,
     keys_only: bool,

@@ -45,6 +45,7 @@ impl Txn {
     /// - `Unavailable` if a shard had no leader, or no room for locks, until the deadline.
     pub async fn scan_skip_locked(&self, options: ScanOptions) -> Result<Vec<Row>> {
         let reader = &self.inner.reader;
+        // The part of the range that has not been scanned yet, or `None` if nothing is left.
         let mut rest = options.key_range()?;
         let limit = self.check_locking_scan(&options)?;
         let mut rows = Vec::new();
@@ -61,10 +62,13 @@ impl Txn {
                 continue;
             }
 
+            // Keep the new locks alive, and read the rows. A row may have been deleted before it was locked, so fewer
+            // rows than keys may be found. The loop then locks further keys.
             reader.locks.add_scanned(&keys)?;
             let found = reader.read_scanned(keys).await?;
             let keys: Vec<_> = found.iter().map(|row| row.key.clone()).collect();
             self.inner.buffer.lock().record_reads(&keys)?;
+            // Apply the transaction's own writes. A row that it has deleted is left out.
             let own = self.inner.buffer.lock().own_writes(&keys)?;
             for (Row { key, record }, own) in found.into_iter().zip(own) {
                 if let Some(record) = buffer::apply_write(&key, own.as_ref(), Some(record))? {
@@ -81,7 +85,7 @@ impl Txn {
         Ok(rows)
     }
 
-    /// Returns the maximum number of rows.
+    /// Checks that the transaction may run a locking scan with these options. Returns the scan's limit of rows.
     fn check_locking_scan(&self, options: &ScanOptions) -> Result<usize> {
         self.inner.buffer.lock().check_open()?;
         if !self.inner.buffer.lock().may_write() {

@@ -46,6 +46,7 @@ pub struct CatalogueEntry {
     pub deleting_versions: Vec<u32>,
     /// Whether the index was dropped. The entry is removed once `deleting_versions` is empty.
     pub dropped: bool,
+    /// The highest number that any version has had.
     last_version: u32,
 }
 
@@ -68,7 +69,8 @@ impl CatalogueEntry {
         Ok(entry)
     }
 
-    /// Returns whether applications may rely on the index: it has an active version, or is being built again.
+    /// Returns whether applications may rely on the index: it has an active version, or is being built again. Only the
+    /// first build of an index has the number 1, so a higher number means that the build replaces an earlier version.
     pub fn is_in_use(&self) -> bool {
         let is_replacement = |version: &SpecVersion| version.number > 1;
         self.active.is_some() || self.building.as_ref().is_some_and(is_replacement)
@@ -81,10 +83,13 @@ impl CatalogueEntry {
     ///
     /// `Invalid` if the definition is invalid.
     pub fn recovered(self) -> Result<Option<Self>> {
+        // The new entry has no active version, so only the number of its build can show that the index is in use. The
+        // build gets the number after `last_version`: 2 for an index in use, and 1 otherwise.
+        let last_version = u32::from(self.is_in_use());
         let mut entry = Self {
             id: self.created.0,
             created: self.created,
-            last_version: u32::from(self.is_in_use()),
+            last_version,
             ..Self::default()
         };
         let Some(version) = self.active.or(self.building) else {

@@ -4,8 +4,13 @@
 //! The actions are idempotent, so any number of programs can do this concurrently, and each of them can stop
 //! at any point.
 //!
-//! A build of a unique index rejects writes even while it has halted. So a program *withdraws* its own build if there are
-//! duplicates. It also withdraws a build with another definition that would block it, or reject its writes.
+//! To *withdraw* a build is to cancel it, or to drop the index if the build is its first version. A program does so in
+//! three cases:
+//!
+//! - Its own build has halted because of duplicates. A build of a unique index rejects writes even while it has halted.
+//! - A build with another definition has halted. Only one version can be built at a time, so it blocks the wanted build.
+//! - The active version has the wanted definition, but a unique index with another definition is being built. That
+//!   build could reject writes that are valid for this program.
 
 use std::time::Duration;
 
@@ -30,9 +35,11 @@ enum EnsureAction {
     Create,
     /// Rebuild the index, because it has another definition.
     Rebuild,
-    /// Wait until a version is built. The first field is true if this version has the wanted definition. The
-    /// second field is the version's number.
-    AwaitBuild(bool, u32),
+    /// Wait until the version `number` is built. `is_wanted` is true if this version has the wanted definition.
+    AwaitBuild {
+        is_wanted: bool,
+        number: u32,
+    },
     /// Wait until the rows of a dropped index are deleted.
     AwaitDeletion,
     /// The index is ready, so there is nothing to do.
@@ -85,6 +92,8 @@ impl BuildWatch {
         }
     }
 
+    /// Returns whether to give up. A fixed deadline limits the whole wait. A relative one only limits how long the
+    /// build may fail, or may show no progress.
     fn has_expired(&self, now: Instant, deadline: Deadline) -> bool {
         match deadline {
             Deadline::At(moment) => now + POLL_INTERVAL >= moment,
@@ -128,10 +137,10 @@ fn next_action(record: Option<&IndexRecord>, wanted: &IndexSpec) -> Result<Ensur
              changed",
             record.name, held.number
         ))),
-        Some(building) => Ok(EnsureAction::AwaitBuild(
-            has_definition(building)?,
-            building.number,
-        )),
+        Some(building) => Ok(EnsureAction::AwaitBuild {
+            is_wanted: has_definition(building)?,
+            number: building.number,
+        }),
         None => Ok(EnsureAction::Rebuild),
     }
 }
@@ -196,7 +205,8 @@ impl Connection {
         let action = next_action(found.as_ref(), spec)?;
         let change = match (&action, &found) {
             (EnsureAction::Nothing, Some(record)) => {
-                // This program can run in any case. It may lack the permission.
+                // The wanted version is active, so the call succeeds even if the withdrawal fails, for example because
+                // this program may not change indexes.
                 if let Err(error) = self.withdraw_abandoned(record).await {
                     tracing::warn!(index = record.name, %error, "can't cancel the build of another definition");
                 }
@@ -214,9 +224,10 @@ impl Connection {
                 // read.
                 after_version: record.active.as_ref().map_or(0, |active| active.number),
             }),
-            (&EnsureAction::AwaitBuild(is_wanted, number), Some(record)) => {
+            (&EnsureAction::AwaitBuild { is_wanted, number }, Some(record)) => {
                 return self.build_status(record, number, is_wanted).await;
             }
+            // Only `AwaitDeletion` remains, because the other actions above are never chosen without a record.
             _ => {
                 let status =
                     "an index of this name was dropped, and its rows are still being deleted";
@@ -226,6 +237,8 @@ impl Connection {
         match self.change_index(change).await {
             Ok(changed) => Ok(pending(Some(changed), true, "the build is starting")),
             Err(error) if error.kind == ErrorKind::Invalid => {
+                // Either the request is really invalid, or it was based on an outdated record. If the current record
+                // leads to the same action, it is the former.
                 let now = self.find_index(&spec.name).await?;
                 if next_action(now.as_ref(), spec)? == action {
                     return Err(error);
@@ -266,7 +279,15 @@ impl Connection {
         })
     }
 
-    /// Withdraws a halted build if it has duplicates or another definition. Fails unless the wanted build can start then.
+    /// Handles a build that has halted. `is_wanted` says whether it has the wanted definition.
+    ///
+    /// | The build | Action | Result |
+    /// | --- | --- | --- |
+    /// | wanted, halted at a row that can't be indexed | none | the build's error |
+    /// | wanted, halted because of duplicates | withdrawn | the build's error |
+    /// | another definition | withdrawn | pending: a later step starts the wanted build |
+    ///
+    /// If the build may not be withdrawn, the result is always its error.
     async fn after_halt(
         &self,
         record: &IndexRecord,
@@ -317,6 +338,9 @@ impl Connection {
             version,
             ..Default::default()
         };
+        // A rebuild without `swap_when_built` is on hold: an operator wants to activate it by hand. Without an active
+        // version, the number 1 means a new index. A higher number replaces an earlier version, on which applications
+        // may rely.
         let request = match record.active {
             Some(_) if record.swap_when_built => CatalogueRequest::Cancel(build),
             None if version == 1 => CatalogueRequest::Drop(build),
@@ -325,7 +349,8 @@ impl Connection {
         self.index_catalogue_request(request).await?;
 
         for _ in 0..WITHDRAWAL_POLLS {
-            // The build is cancelled, even if the deadline passes now.
+            // The build checks writes until its version is deleted. The withdrawal itself has already succeeded, so an
+            // error here, such as an expired deadline, only ends the wait.
             let Ok(Some(now)) = self.find_index(&record.name).await else {
                 break;
             };
@@ -358,6 +383,7 @@ pub fn describe_build(progress: &IndexProgress) -> String {
 
 /// Returns the error for a build that has halted at a row that can't be indexed, or because of duplicates.
 pub fn build_halted_error(name: &str, halted: &IndexProgress) -> Error {
+    // A build that has halted because of duplicates names no single row.
     if halted.halted_key.is_empty() {
         let message = format!("index {name} can't be built yet: {}", halted.halted_reason);
         return Error::duplicate(
@@ -534,11 +560,17 @@ mod tests {
         let mut index = CatalogueEntry::create(old, Timestamp(7)).expect("a definition");
         assert_eq!(
             action_for(&index, "$.old"),
-            Ok(EnsureAction::AwaitBuild(true, 1))
+            Ok(EnsureAction::AwaitBuild {
+                is_wanted: true,
+                number: 1
+            })
         );
         assert_eq!(
             action_for(&index, "$.new"),
-            Ok(EnsureAction::AwaitBuild(false, 1))
+            Ok(EnsureAction::AwaitBuild {
+                is_wanted: false,
+                number: 1
+            })
         );
         index.mark_built(1);
 
@@ -564,7 +596,10 @@ mod tests {
         );
         assert_eq!(
             action_for(&index, "$.new"),
-            Ok(EnsureAction::AwaitBuild(true, 2))
+            Ok(EnsureAction::AwaitBuild {
+                is_wanted: true,
+                number: 2
+            })
         );
         index.mark_built(2);
         let held = action_for(&index, "$.new").expect_err("the version is on hold");

@@ -1,4 +1,8 @@
 //! Leases: keys with a time to live.
+//!
+//! All requests go to the *lessor*, which manages the leases at the leader of the system shard. Its reply to a request
+//! for one lease is a list with that lease. The list is empty if the lease doesn't exist or, for a grant, if the id is
+//! already in use.
 
 use std::time::Duration;
 
@@ -34,6 +38,7 @@ impl Connection {
 
     /// Like [`grant_lease`](Self::grant_lease), but all calls with the same request id return the same lease.
     pub async fn grant_lease_once(&self, ttl_ms: u64, request_id: RequestId) -> Result<Lease> {
+        // Derive the lease's id from the request id, so that each retry asks for the same lease. The id 0 is reserved.
         let id = 1 + (request_id.unique % u128::from(ID_LIMIT - 1)) as u64;
         let request = v1::LeaseRequest {
             id,
@@ -69,6 +74,8 @@ impl Connection {
     /// Returns only if the lease is lost: with `Invalid` if it has ended, with `Unavailable` if it could not be renewed
     /// in time and may have expired, and with `Denied` if it belongs to another user.
     pub async fn hold_lease(&self, id: u64) -> Error {
+        // The earliest time at which the lease can expire. It is counted from when the last successful renewal was
+        // sent. Before the first one, the time to live is unknown, so a failure is returned instead of retried.
         let mut expires = None;
         let mut backoff = Backoff::REQUEST;
         loop {
@@ -147,6 +154,8 @@ impl Connection {
             Some(What::GrantTtlMs(_)) if request.id == 0 => {
                 request.id = rand::random_range(1..ID_LIMIT)
             }
+            // The id can be granted again after the revocation. With the same timestamp in all attempts, a retry can't
+            // revoke that later lease.
             Some(What::Revoke(_)) if request.revoke_at_ts == 0 => {
                 request.revoke_at_ts = self.timestamp().await?.0
             }

@@ -21,24 +21,25 @@ pub async fn unfinished_restore(client: &Client, prefix: Option<&KeyPrefix>) -> 
         .backup)
 }
 
+/// Returns the progress of the writer's restore. If there is none, the error says which prefix would find one.
 async fn find(writer: &RestoreWriter<'_>) -> Result<RestoreProgress> {
     if let Some(state) = writer.progress()? {
         return Ok(state);
     }
-    let other = unfinished_restores(writer.client).await?.pop();
-    Err(Error::invalid(
-        match other.map(|other| other.options.prefix) {
-            None => "no restore is unfinished. Nothing was deleted".to_owned(),
-            Some(None) => {
-                "the unfinished restore has no prefix. Nothing was deleted: omit --prefix"
-                    .to_owned()
-            }
-            Some(Some(prefix)) => format!(
-                "the unfinished restore has the prefix {}. Nothing was deleted: give it with --prefix",
-                printable(&prefix.bytes)
-            ),
-        },
-    ))
+    let Some(other) = unfinished_restores(writer.client).await?.pop() else {
+        return Err(Error::invalid(
+            "no restore is unfinished. Nothing was deleted",
+        ));
+    };
+    Err(Error::invalid(match other.options.prefix {
+        None => {
+            "the unfinished restore has no prefix. Nothing was deleted: omit --prefix".to_owned()
+        }
+        Some(prefix) => format!(
+            "the unfinished restore has the prefix {}. Nothing was deleted: give it with --prefix",
+            printable(&prefix.bytes)
+        ),
+    }))
 }
 
 /// Stops an unfinished restore, and deletes all keys with its prefix. Without a prefix, also deletes all sagas,
@@ -60,8 +61,11 @@ pub async fn abandon_restore(
         ..find(&writer).await?
     };
     if state.is_target_untouched {
-        return writer.finish(None).await.map(|()| false);
+        writer.finish(None).await?;
+        return Ok(false);
     }
+
+    // Take over the record. If the restore is still running, its next write fails.
     writer.store(&state).await?;
     let mut ranges = vec![key_range(state.options.prefix.as_ref())];
     if prefix.is_none() {
@@ -72,11 +76,14 @@ pub async fn abandon_restore(
             keyspace::lease_records(),
         ]);
         for index in client.connection().indexes().await? {
-            // Stop here if another command has taken over.
+            // Unlike the writer's transactions, `drop_index` doesn't check the record. So store the record again
+            // first, which fails if another command has taken over.
             writer.store(&state).await?;
             client.connection().drop_index(&index.name).await?;
         }
     }
+
+    // `next_rows` removes the keys that it has read from `range`. A row without a value is a deletion.
     let mut done_bytes = 0;
     for mut range in ranges {
         while !range.is_empty() {

@@ -225,7 +225,8 @@ pub(crate) fn chain_for(entries: &[BackupEntry], at: Option<Timestamp>) -> Resul
     if let Some(entry) = covering.next() {
         return chain(entries, entry);
     }
-    // Never fall back to an older backup silently.
+    // No complete backup covers `at`. Never fall back to an older backup silently, but name it in the error. If the
+    // first backup at or after `at` is incomplete or unreadable, report that as the cause.
     let before = entries
         .iter()
         .rev()
@@ -251,9 +252,12 @@ fn oldest_base(entries: &[BackupEntry], oldest: Timestamp) -> Option<usize> {
 
 /// Returns the backups that no restore to `oldest` or later needs, newest first.
 fn obsolete(entries: &[BackupEntry], oldest: Timestamp) -> Vec<&BackupEntry> {
+    // Keep the base and all later backups. If there is no base, keep everything.
     let (older, kept) = entries.split_at(oldest_base(entries, oldest).unwrap_or(0));
+
     let mut needed: BTreeSet<&String> = kept.iter().map(|entry| &entry.id).collect();
-    // A backup that is still being created needs its predecessors too.
+    // A kept backup may depend on one before the base, so add the predecessor of each needed backup. Going from newest
+    // to oldest follows whole chains in one pass. A backup that is still being created needs its predecessors too.
     for entry in entries.iter().rev() {
         if let BackupState::Complete(manifest) | BackupState::Incomplete(Some(manifest)) =
             &entry.state

@@ -15,7 +15,8 @@ use kvorum_protocol::v1::BackupRow;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, KeyPrefix, KeyRange, Result, Timestamp};
 
-/// The `backup` in the record of an import. Its `cluster_id` describes the source.
+/// An import from etcd uses the same record as a restore. [`RestoreProgress::backup`] then has this value, and
+/// [`RestoreProgress::cluster_id`] describes the source of the import.
 pub(crate) const IMPORT: &str = "etcd-import";
 const BATCH_ROWS: usize = 1000;
 const BATCH_BYTES: usize = 1024 * 1024;
@@ -45,15 +46,18 @@ pub(crate) struct RestoreProgress {
     pub files_done: usize,
     /// Whether nothing but this record has been written, so that all rows in the target are those of other clients.
     pub is_target_untouched: bool,
-    /// The cluster to which these files were written.
+    /// The id of the cluster into which the restore writes, as it was when the restore began.
     pub target_id: String,
-    /// Whether the restored data replaces that of another cluster, or all data.
+    /// Whether the restore discards the old versions and the changelog of the target's user keys. A restore without a
+    /// prefix always does. One with a prefix does if the data comes from another cluster, and the target has no keys
+    /// outside the prefix.
     pub discards_history: bool,
     /// Whether some of the restored rows may have been deleted again.
     pub is_abandoned: bool,
 }
 
-/// The progress, after the id of the command that has written it.
+/// The stored record: the random id of the command that has written it, and the progress. Because of the id, a command
+/// that takes over changes the record even if it stores the same progress.
 #[derive(Serialize, Deserialize)]
 struct ProgressRow(u128, RestoreProgress);
 
@@ -156,8 +160,11 @@ impl<'a> RestoreWriter<'a> {
             .transpose()
     }
 
-    /// Stores the first progress, unless the record has changed since the target was found empty after `checked_ts`.
-    /// Comparing values is not enough here, because another restore may have created and deleted the record.
+    /// Creates the record of a new restore. `checked_ts` is a timestamp from before the caller checked that the target
+    /// is empty. Fails with `Conflict` if the record has been written since then.
+    ///
+    /// The other writes only compare the record's value. That is not enough here: another restore may have created the
+    /// record, filled the target and deleted the record again, so that the record is absent as before.
     pub async fn begin(&mut self, progress: &RestoreProgress, checked_ts: Timestamp) -> Result<()> {
         self.record = self.record_of(progress);
         self.client
@@ -185,8 +192,12 @@ impl<'a> RestoreWriter<'a> {
         )
     }
 
-    /// Discards the cluster's history, if this restore does so. If this command stalls after it has checked the record,
-    /// its successor discards the history at a later timestamp, and the delayed requests have no effect.
+    /// Discards the cluster's history if [`RestoreProgress::discards_history`] is set.
+    ///
+    /// Unlike writes, the requests that discard the history don't check the record. If this command stalls while it
+    /// sends them, they could arrive after another command has finished the restore, and discard newer history. So they
+    /// carry a timestamp from before this command last confirmed, with `store`, that it owns the record. A successor
+    /// discards the history at a later timestamp, and shards whose history starts after a request's timestamp skip it.
     pub async fn discard_history(&mut self, progress: &RestoreProgress) -> Result<()> {
         if !progress.discards_history {
             return Ok(());

@@ -5,6 +5,13 @@
 //! backups       full at 10       incremental to 20       incremental to 30, and full at 30
 //! protected                10                      20                      30
 //! ```
+//!
+//! A *protection* keeps garbage collection from deleting the history after a timestamp. There are two kinds: the
+//! schedule's own, shown above, and the one that each backup holds while it is being created. A backup releases its
+//! protection only after the schedule's has been renewed.
+//!
+//! A *chain* is a full backup with the incremental ones that depend on it. A *gap* is a time between two backups that
+//! can't be restored.
 
 use std::time::Duration;
 
@@ -69,6 +76,8 @@ struct ScheduleRound<'a> {
 }
 
 impl ScheduleRound<'_> {
+    /// Completes what earlier rounds and other commands have left undone, and then creates the backups that are due.
+    /// `entries` are the backups that existed when the round began, oldest first.
     async fn run(&mut self, entries: &[BackupEntry]) -> Result<()> {
         let complete = || {
             entries
@@ -82,20 +91,25 @@ impl ScheduleRound<'_> {
         };
         let last = complete().next().unwrap_or(last_full);
         let protected = self.renew(last).await?;
-        // An earlier round may have been interrupted just before this step.
+        // An earlier round may have been interrupted after it completed the full backup, but before it released that
+        // backup's own protection.
         BackupSource::Cluster(self.client)
             .release(last_full)
             .await?;
 
-        // The full backup of another command leaves a gap, whose changes are still protected.
+        // A full backup that another command has created covers only its own timestamp, so there is a gap before it.
+        // If the schedule still protects the changes in the gap, an incremental backup up to the full one closes it.
         for gap in self.initial_gaps.clone() {
             if gap.after >= protected {
-                let closed = self.create_incremental(gap.before, true).await;
+                let allow_unfinished = true;
+                let closed = self.create_incremental(gap.before, allow_unfinished).await;
                 tolerate_lost_history(closed, "the time before a full backup is not covered")?;
             }
         }
 
-        // If the next incremental backup came first, no backup would ever depend on the interrupted full one.
+        // A round creates its full backup at the timestamp of its incremental one. If that full backup was interrupted,
+        // finish it now. An incremental backup can only build on a complete one, so if the next incremental backup came
+        // first, it would extend the old chain, and no backup would ever depend on the full one.
         let has_interrupted_full = entries.iter().any(|entry| {
             let is_incomplete = matches!(entry.state, BackupState::Incomplete(Some(_)));
             entry.kind == BackupKind::Full && entry.ts == last.ts && is_incomplete
@@ -118,7 +132,8 @@ impl ScheduleRound<'_> {
             created => created?,
         }
 
-        // A full backup that was completed after a later incremental one has begun no new chain, so it doesn't count.
+        // Measure the age of the current chain, and not that of the newest full backup. The two differ if a full backup
+        // was completed only after a later incremental one, which then still depends on the previous full backup.
         let chain_age_ms = now
             .ms()
             .saturating_sub(self.start_of_chain(now).await?.ms());
@@ -135,6 +150,7 @@ impl ScheduleRound<'_> {
         Ok(chain.first().map_or(Timestamp::ZERO, |full| full.ts))
     }
 
+    /// Creates a full backup at `at`, or at a new timestamp if `at` is `None`.
     async fn create_full(&mut self, at: Option<Timestamp>) -> Result<()> {
         let allow_unfinished = self.options.allow_unfinished;
         self.create(BackupOptions {
@@ -152,9 +168,14 @@ impl ScheduleRound<'_> {
             allow_unfinished,
             ..BackupOptions::new(BackupKind::Incremental)
         };
-        // An interrupted backup keeps its earlier timestamp.
-        while self.create(options).await? < at {}
-        Ok(())
+        // If an earlier incremental backup was interrupted, `create` finishes that one instead, at its original
+        // timestamp. Another backup is then needed to reach `at`.
+        loop {
+            let created_ts = self.create(options).await?;
+            if created_ts >= at {
+                return Ok(());
+            }
+        }
     }
 
     /// Creates a backup, and moves the schedule's protection to it. Returns its timestamp.
@@ -181,16 +202,19 @@ impl ScheduleRound<'_> {
         let mut gaps = catalogue::gaps(&catalogue::list(self.location).await?);
         gaps.retain(|gap| protected < gap.before && gap.before <= backup.ts);
 
-        // Another command has completed a full backup during this round. The next round closes the gap before it.
+        // A gap that didn't exist when the round began means that another command has completed a full backup since
+        // then. If the changes in that gap are still protected, leave the protection where it is, so that the next
+        // round can close the gap.
         let is_new =
             |gap: &RestoreGap| !self.initial_gaps.iter().any(|old| old.before == gap.before);
-        if gaps
+        let has_closable_gap = gaps
             .iter()
-            .any(|gap| gap.after >= protected && gap.before < backup.ts && is_new(gap))
-        {
+            .any(|gap| gap.after >= protected && gap.before < backup.ts && is_new(gap));
+        if has_closable_gap {
             return Ok(());
         }
 
+        // The protection moves past the remaining gaps. Report the newest of them.
         let passed = gaps.last().map(|gap| v1::BackupGap {
             after_ts: gap.after.0,
             before_ts: gap.before.0,
@@ -202,6 +226,7 @@ impl ScheduleRound<'_> {
     /// Renews the schedule's protection, or creates it at the timestamp of `last`. Returns its timestamp.
     async fn renew(&self, last: &Manifest) -> Result<Timestamp> {
         let mut protection = self.protection(last);
+        // A protection never moves back, so advancing it to zero only renews it. `None` means that it doesn't exist.
         match protection.advance(Timestamp::ZERO, None).await? {
             Some(protected) => Ok(protected),
             None => protection.hold(last.ts).await.map(|()| last.ts),

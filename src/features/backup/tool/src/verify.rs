@@ -37,22 +37,32 @@ pub async fn verify(
     let mut problems = Vec::<BackupProblem>::new();
     for entry in entries {
         let mut errors = Vec::new();
+
+        // A restore also needs the earlier backups in the chain. The entries are sorted by age, so the problems of
+        // those backups are already known.
         match catalogue::chain(entries, entry) {
             Err(error) => errors.push(error),
             Ok(chain) => {
                 let mut ids = chain.iter().map(|manifest| manifest.id());
                 let damaged = ids.find(|id| problems.iter().any(|problem| problem.backup == *id));
-                errors.extend(
-                    damaged
-                        .map(|id| Error::corrupt(format!("it depends on {id}, which is damaged"))),
-                );
+                if let Some(id) = damaged {
+                    errors.push(Error::corrupt(format!(
+                        "it depends on {id}, which is damaged"
+                    )));
+                }
             }
         }
+
+        // Read the backup's own files. Without a manifest, there are none to read, and `chain` has reported that.
         let files = entry.manifest().map_or(&[][..], |manifest| &manifest.files);
         let reads = futures::stream::iter(files).map(|file| location.read_rows(&entry.id, file));
         let mut reads = reads.buffered(DEFAULT_PARALLELISM);
         for file in files {
-            errors.extend(reads.try_next().await?.and_then(Result::err));
+            // A failure of the storage ends the verification. A missing or damaged file is only a problem to report.
+            let content = reads.try_next().await?;
+            if let Some(Err(damage)) = content {
+                errors.push(damage);
+            }
             count(file);
         }
         problems.extend(errors.into_iter().map(|error| BackupProblem {

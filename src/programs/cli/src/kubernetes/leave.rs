@@ -2,6 +2,10 @@
 //!
 //! A StatefulSet that is scaled down deletes all surplus pods at once, although they may hold the majority of a shard.
 //! Kubernetes keeps a node running until this hook returns, or until the pod's grace period ends.
+//!
+//! The pods of a StatefulSet have ordinals from 0. A pod is *surplus* if its ordinal is at least the wanted number of
+//! pods. The hook of a surplus pod decommissions its node, and waits until the node has left the cluster. Any other pod
+//! is only being restarted, so its hook returns at once.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -77,6 +81,8 @@ async fn leave(
     if ordinal < pods {
         return Ok(false);
     }
+    // The pod is surplus. A node that runs with `--rejoin` would join the cluster again after its removal, unless the
+    // marker exists.
     if let Some(marker) = &args.marker
         && let Err(error) = std::fs::write(marker, "")
     {
@@ -84,7 +90,8 @@ async fn leave(
     }
     let join_deadline = Instant::now() + JOIN_TIMEOUT;
     let mut last_reply = Instant::now();
-    // With no pods, the whole cluster is being stopped.
+    // Read the wanted number of pods again in each iteration, because the StatefulSet may be scaled meanwhile. If the
+    // number is 0, the whole cluster is being stopped, and all nodes remain members.
     while pods > 0 {
         match step(context, &args.address, ordinal, pods, join_deadline).await {
             Ok(Membership::Left) => return Ok(true),
@@ -126,7 +133,8 @@ enum Membership {
     Undecided,
 }
 
-/// Begins or cancels the decommissioning.
+/// Checks the state of the pod's node once, and begins or cancels its decommissioning if necessary. `pods` is the wanted
+/// number of pods.
 async fn step(
     context: &CliContext,
     address: &str,
@@ -135,6 +143,8 @@ async fn step(
     join_deadline: Instant,
 ) -> Result<Membership> {
     let id = probe(context, address).await?.node_id;
+    // The id 0 means that the node has not joined a cluster. Its request to join may be under way, so it only counts as
+    // a non-member after the deadline.
     if id == 0 {
         if Instant::now() < join_deadline {
             return Ok(Membership::Undecided);
@@ -154,7 +164,8 @@ async fn step(
         placement::change(context, What::NodeState(wanted), false)
     };
 
-    // The StatefulSet may have been scaled up again, or the remaining pods may be too few for the replicas of a shard.
+    // The node must stay in two cases: the StatefulSet was scaled up again, so that the pod is no longer surplus, or
+    // fewer pods would remain than each shard needs replicas. A decommissioning that has begun is then cancelled.
     let replicas = cluster
         .settings
         .as_ref()

@@ -74,7 +74,7 @@ impl CommandsPage {
 
         if let Some(examples) = command.get_after_help() {
             let block = format!("```text\n{examples}\n```");
-            let paragraph = match self.earlier_use(&block, path) {
+            let paragraph = match self.record_use(&block, path) {
                 Some(earlier) => format!("For examples, see {}.", link(&earlier)),
                 None => block,
             };
@@ -89,7 +89,7 @@ impl CommandsPage {
         for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
             let item = describe(arg);
             if let Some(name) = arg.get_long()
-                && let Some(earlier) = self.earlier_use(&item, path)
+                && let Some(earlier) = self.record_use(&item, path)
             {
                 shared.push((earlier, format!("`--{name}`")));
             } else {
@@ -105,8 +105,9 @@ impl CommandsPage {
         }
     }
 
-    /// Returns the command whose section already contains `text`. If there is none, records that `path` contains it.
-    fn earlier_use(&mut self, text: &str, path: &str) -> Option<String> {
+    /// Records that the section of `path` needs `text`. If the section of another command already contains it, returns
+    /// that command's path, so that the caller can link to it instead.
+    fn record_use(&mut self, text: &str, path: &str) -> Option<String> {
         let first = self
             .first_uses
             .entry(text.to_owned())

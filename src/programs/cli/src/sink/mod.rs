@@ -172,6 +172,8 @@ async fn run_sink(context: &CliContext, args: &RunArgs) -> Result<Exit, CliError
     let started = client.timestamp().await?;
     let stop = serve::stop_on_signals()?;
     let sink = builder.takeover_after(args.takeover_after).start()?;
+    // A signal is the normal way to end a continuous sink. With --once, it means that the sink was interrupted before it
+    // had copied everything, so the exit code is 1.
     let is_complete = tokio::select! {
         error = sink.ended() => return Err(error.into()),
         never = follow::show_progress(&sink, &client, &ranges) => match never {},

@@ -55,6 +55,8 @@ fn sink_json(sink: &v1::SinkReport) -> Value {
     })
 }
 
+/// Returns the history of one consumer or index. `LagPoint::changes` is NaN if the number of unprocessed changes is
+/// unknown, and infinite if the changelog no longer contains all of them. In both cases, `changes` is null.
 pub fn lag_json(lag: &BTreeMap<LagSource, Vec<LagPoint>>, source: &LagSource) -> Value {
     let point = |point: &LagPoint| {
         json!({

@@ -1,5 +1,12 @@
-//! Announces Kubernetes' consistent lists to all nodes, because the read and the watch of a list may use different
-//! nodes. If an announcement is lost, the API server requests the progress itself, up to 100 ms later.
+//! Announces Kubernetes' consistent lists to all nodes.
+//!
+//! Kubernetes' API server answers a *consistent list* from a cache that it fills with a watch. It first reads the
+//! current revision, and then waits until its watch of the listed prefix has reached that revision. If nothing changes
+//! under the prefix, only a progress notification can tell it so.
+//!
+//! The node that serves the read therefore *announces* the prefix and the revision, so that the node that serves the
+//! watch can send the notification early. These may be different nodes, so the announcement goes to all of them. It is
+//! only an optimization: if it is lost, the API server requests the progress itself, up to 100 ms later.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -37,10 +44,12 @@ fn announcements(node: &FeatureContext) -> Arc<ListAnnouncements> {
     })
 }
 
+/// Sets the function that receives the announcements on this node. Only the first call has an effect.
 pub fn listen(node: &FeatureContext, new: ListListener) {
     announcements(node).listener.get_or_init(|| new);
 }
 
+/// Passes a list to this node's listener, and sends it to all other nodes in the background.
 pub fn announce(node: &FeatureContext, list: AnnouncedList) {
     deliver(node, &list);
     let multiraft = node.member.multiraft().clone();
