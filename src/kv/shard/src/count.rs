@@ -239,6 +239,7 @@ impl KeyCounter<'_> {
             direction: Direction::Forward,
             keys_only: true,
             with_expired: true,
+            is_bulk: false,
             at: self.at,
             max_rows: self.span_keys,
             max_bytes: usize::MAX,

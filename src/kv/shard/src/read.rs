@@ -240,6 +240,8 @@ pub struct PageRequest {
     /// Whether to include the keys that have expired, but are not deleted yet. They are always included at
     /// [`Timestamp::MAX`].
     pub with_expired: bool,
+    /// Whether the page is part of a scan that reads much data once, and so should not fill the cache.
+    pub is_bulk: bool,
     /// The read timestamp. [`Timestamp::MAX`] reads the latest versions.
     pub at: Timestamp,
     /// The maximum number of rows, from 1 to [`limits::MAX_PAGE_ROWS`]. Larger values are reduced.
@@ -259,6 +261,7 @@ impl PageRequest {
             direction: Direction::Forward,
             keys_only: false,
             with_expired: false,
+            is_bulk: false,
             at,
             max_rows,
             max_bytes,

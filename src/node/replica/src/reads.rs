@@ -430,10 +430,16 @@ impl Replica {
                 Ok(None) | Err(_) => {}
             }
         }
+
+        let tier = if request.is_bulk {
+            ReadTier::Bulk
+        } else {
+            ReadTier::Disk
+        };
         // A page can cause many disk reads, which would block other tasks on this thread.
         let seen = self.context.read_limits().pages.run(move || {
             let _hold = hold;
-            let (counts, view) = view_for_page(&replica, ReadTier::Disk, &request)?;
+            let (counts, view) = view_for_page(&replica, tier, &request)?;
             shard::scan_page(&*view, counts, &request, &resolved)
         });
         seen.await

@@ -236,7 +236,7 @@ impl Database {
     fn pending_reads(&self, tier: ReadTier) -> PendingReads<'_> {
         match tier {
             ReadTier::Memory => PendingReads(None),
-            ReadTier::Disk => PendingReads(self.pending.get().map(Arc::as_ref)),
+            ReadTier::Disk | ReadTier::Bulk => PendingReads(self.pending.get().map(Arc::as_ref)),
         }
     }
 
@@ -335,6 +335,8 @@ fn disable_perf_counters() {
 
 /// A scan with [`ReadTier::Memory`] reports a miss after this many deleted rows in a row, so that it can't block its thread.
 const MAX_SKIPPED_ROWS: u64 = 1024;
+/// A bulk scan reads this much of a file at a time.
+const BULK_READ_BYTES: usize = 64 * 1024;
 
 /// Registers the reads that can wait for the disk.
 #[derive(Clone, Copy)]
@@ -409,7 +411,29 @@ impl TableReader<'_> {
         range: &KeyRange,
         direction: Direction,
     ) -> RowIter<'_> {
+        self.scan_with(self.options(), table, range, direction)
+    }
+
+    /// Like [`scan`](Self::scan), but reads larger parts of the files, and doesn't add them to the cache.
+    pub fn scan_bulk(
+        &self,
+        table: &ColumnFamily,
+        range: &KeyRange,
+        direction: Direction,
+    ) -> RowIter<'_> {
         let mut options = self.options();
+        options.fill_cache(false);
+        options.set_readahead_size(BULK_READ_BYTES);
+        self.scan_with(options, table, range, direction)
+    }
+
+    fn scan_with(
+        &self,
+        mut options: ReadOptions,
+        table: &ColumnFamily,
+        range: &KeyRange,
+        direction: Direction,
+    ) -> RowIter<'_> {
         options.set_iterate_lower_bound(range.start.to_vec());
         if let Some(end) = &range.end {
             options.set_iterate_upper_bound(end.to_vec());

@@ -440,6 +440,11 @@ impl BufferedView<'_> {
             Ok(tables) => tables,
             Err(error) => return Box::new(std::iter::once(Err(error))),
         };
+        // The other families are searched for single rows, which would be slow without their indexes in the cache.
+        if self.reader.tier == ReadTier::Bulk && family == Family::Current {
+            return self.reader.scan_bulk(loose, range, direction);
+        }
+
         let loose_rows = self.reader.scan(loose, range, direction);
         let Some(blocks) = blocks else {
             return loose_rows;
@@ -488,7 +493,7 @@ impl View for BufferedView<'_> {
     }
 
     fn prefetch(&self, mut keys: Vec<&Bytes>) {
-        if self.reader.tier != ReadTier::Disk {
+        if self.reader.tier == ReadTier::Memory {
             return;
         }
         let Ok(table) = self.database.table(Family::Current.name()) else {
@@ -667,6 +672,36 @@ mod tests {
                 "{key:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_bulk_scan_returns_the_same_rows_and_leaves_them_out_of_the_cache() {
+        const ROWS: usize = 1000;
+        const VALUE_BYTES: usize = 1000;
+        let dir = tempfile::tempdir().expect("a directory");
+        let database = Database::open(dir.path(), &RocksOptions::default()).expect("opens");
+        let buffered = BufferedDatabase::new(database, 0);
+        let mut batch = WriteBatch::new();
+        for row in 0..ROWS {
+            batch.put(
+                Family::Current,
+                row.to_be_bytes().to_vec(),
+                vec![row as u8; VALUE_BYTES],
+            );
+        }
+        buffered.write_through(batch).expect("writes");
+        buffered.flush().expect("flushes");
+        let scan = |tier| {
+            let view = buffered.view(tier);
+            let rows = view.scan(Family::Current, &KeyRange::all(), Direction::Forward);
+            rows.collect::<Result<Vec<_>>>().expect("reads")
+        };
+        let cached_bytes = || buffered.database.block_cache.cache.get_usage();
+
+        let bulk_rows = scan(ReadTier::Bulk);
+        assert!(cached_bytes() < ROWS * VALUE_BYTES / 10);
+        assert_eq!(scan(ReadTier::Disk), bulk_rows);
+        assert!(cached_bytes() > ROWS * VALUE_BYTES);
     }
 
     #[test]

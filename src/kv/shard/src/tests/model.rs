@@ -411,6 +411,7 @@ fn scan_all(
         max_rows,
         max_bytes: usize::MAX,
         with_expired: false,
+        is_bulk: false,
     };
     let mut rows = Vec::new();
     loop {

@@ -114,6 +114,7 @@ impl ShardScript {
             max_bytes: testing::optional(args, "bytes")?.unwrap_or(usize::MAX),
             range: KeyRange::all(),
             with_expired: false,
+            is_bulk: false,
         };
         let examine = testing::optional(args, "examine")?.unwrap_or(shard::MAX_EXAMINED_ROWS);
         let all = testing::optional(args, "all")?.unwrap_or(false);

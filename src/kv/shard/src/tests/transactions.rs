@@ -436,6 +436,7 @@ impl TxnScript {
                 max_rows: rows,
                 max_bytes: usize::MAX,
                 with_expired: false,
+                is_bulk: false,
             };
             loop {
                 let read = self.engines.on_each(|engine| {

@@ -182,6 +182,7 @@ impl SimReplica {
                     max_rows: usize::MAX,
                     max_bytes: usize::MAX,
                     with_expired: false,
+                    is_bulk: false,
                 };
                 QueryReply::Page(machine::scan_page(view, counts, &request, &query.resolved)?)
             }

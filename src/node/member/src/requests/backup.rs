@@ -64,6 +64,7 @@ pub async fn read(
         at_ts => ReadAt::Snapshot(validate::timestamp("at_ts", at_ts)?),
     };
     let mut request = PageRequest::new(range, Timestamp::ZERO);
+    request.is_bulk = true;
     if read.max_bytes > 0 {
         request.max_bytes = request.max_bytes.min(read.max_bytes as usize);
     }

@@ -617,6 +617,7 @@ fn page_request(scan: &ScanQuery, range: KeyRange) -> PageRequest {
         direction: scan.direction,
         keys_only: scan.keys_only,
         with_expired: scan.with_expired,
+        is_bulk: false,
         at: Timestamp::ZERO,
         max_rows: at_most(scan.limit_rows, limits::MAX_PAGE_ROWS),
         max_bytes: at_most(scan.limit_bytes, limits::MAX_PAGE_BYTES),

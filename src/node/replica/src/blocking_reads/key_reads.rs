@@ -249,7 +249,7 @@ mod tests {
     async fn cold_get(reads: &Arc<KeyReads>, size_bytes: usize) -> ThreadId {
         let read = move |views: &ReadViews<'_>| match views.tier {
             ReadTier::Memory => Err(not_cached()),
-            ReadTier::Disk => Ok((size_bytes, thread::current().id())),
+            ReadTier::Disk | ReadTier::Bulk => Ok((size_bytes, thread::current().id())),
         };
         reads
             .run(

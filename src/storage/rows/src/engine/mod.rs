@@ -98,6 +98,8 @@ pub enum ReadTier {
     /// Reads never wait for the disk. They fail with [`not_cached`] instead.
     Memory,
     Disk,
+    /// Like `Disk`, but scans of [`Family::Current`] don't add their rows to the cache, where they would displace others.
+    Bulk,
 }
 
 /// Determines when a write returns.

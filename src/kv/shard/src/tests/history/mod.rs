@@ -239,6 +239,7 @@ impl HistoryModel {
                 max_rows: 2,
                 max_bytes: usize::MAX,
                 with_expired: false,
+                is_bulk: false,
             };
             let mut resolved = ResolvedTxns::new();
             loop {
