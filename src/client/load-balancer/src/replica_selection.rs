@@ -10,6 +10,10 @@
 //! draw two:   C, A    C is chosen, unless it is clearly worse than A
 //! ```
 //!
+//! A node is *ejected* if this client has found it to be slow or failing. It is then avoided, and gets *probes*: copies of
+//! reads, which show when it has recovered. A node that is not ejected is *healthy*. Independently of this, the cluster can
+//! *report* a node as slow. Such a node still counts as healthy, but usually loses the comparison with another node.
+//!
 //! [power of two choices]: https://doi.org/10.1109/71.963420
 
 use std::collections::BTreeMap;
@@ -171,6 +175,7 @@ pub struct Balancer {
     pub(super) nodes: BTreeMap<NodeId, NodeStats>,
     /// The number of recent reads. The weight of each read decreases with its age.
     reads: f64,
+    /// The time at which `reads` was last updated.
     reads_us: u64,
     /// The number of recent replies with a list of slow nodes, including empty lists.
     reports: DecayingCount,
@@ -293,6 +298,7 @@ impl Balancer {
             let Some(node) = self.nodes.get_mut(&candidate.node) else {
                 continue;
             };
+            // If no other replica has statistics at the moment, keep comparing the node with the last known ones.
             node.peers = peers.or(node.peers);
             if is_frequent
                 && node.ejected.is_none()

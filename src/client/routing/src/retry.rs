@@ -58,7 +58,7 @@ pub enum SendMode<'a> {
     IdempotentFor(Duration),
     /// A write whose repetition could undo a concurrent change. It is retried only while it has certainly had no effect.
     Unrepeatable,
-    /// An idempotent write whose id passes a timestamp to the shard.
+    /// Like `Idempotent`, but sent with this id, because the shard needs the timestamp in it.
     IdempotentAs(RequestId),
     /// All attempts have the same new id, so the write takes effect at most once (rule R8 in
     /// docs/architecture/rules.md).
@@ -113,8 +113,11 @@ impl<'a> RetryState<'a> {
         left >= self.min_retry_time
     }
 
-    /// Records how long an attempt took. If the next attempt of a write were cut off by the deadline, its outcome would
-    /// be unknown, although all attempts so far have certainly done nothing.
+    /// Records how long an attempt took, and raises the time that must be left for another attempt of a write.
+    ///
+    /// While every attempt has got a reply, the call can fail with the certainty that nothing was done. An attempt that
+    /// is cut off by the deadline would turn this into an unknown outcome. So no attempt is started with less time than
+    /// an earlier one has needed, up to `AMPLE_RETRY_TIME`.
     pub fn record_duration(&mut self, duration: Duration) {
         /// With this much time, a node can report that it has done nothing.
         const AMPLE_RETRY_TIME: Duration = Duration::from_millis(250);
@@ -204,6 +207,7 @@ impl<'a> RetryState<'a> {
         RetryDecision::After(self.backoff.next_delay_with(jitter))
     }
 
+    /// Whether this is a write that may have taken effect, because one of its attempts got no reply.
     fn has_unknown_outcome(&self) -> bool {
         self.no_reply.is_some() && !self.is_read()
     }
@@ -215,7 +219,9 @@ impl<'a> RetryState<'a> {
             self.mode,
             SendMode::Idempotent | SendMode::IdempotentFor(_) | SendMode::IdempotentAs(_)
         );
-        // A node with a full disk refuses a request without looking for the effect of an earlier attempt.
+        // An idempotent write gets the same result each time, so the last error also holds for an earlier attempt
+        // without a reply. The exception is a full disk: the node then refuses the request without looking for the effect
+        // of an earlier attempt.
         let holds_for_all = is_idempotent && !error.disk_full;
         match &self.no_reply {
             Some(why) if self.has_unknown_outcome() && !holds_for_all => {

@@ -185,7 +185,8 @@ impl ShardRouter {
     /// Groups the keys at `positions`, so that each group is within the range of one [`RequestTarget`]. A key that belongs
     /// to no shard in the map forms its own group.
     pub fn group_by_shard(&self, keys: &[Bytes], positions: &[usize]) -> Vec<Vec<usize>> {
-        // The id is not enough: an outdated shard can have a part on each side of a newer one.
+        // Group by the start of the range too. `insert` can cut the range of a new shard out of the middle of an outdated
+        // entry. This leaves two entries with the same id, and a request can go to only one of them.
         let mut groups: BTreeMap<(ShardId, &Bytes), Vec<usize>> = BTreeMap::new();
         let mut alone = Vec::new();
         for position in positions {
@@ -303,6 +304,9 @@ impl ShardRouter {
 
     /// Returns the user keys of all shards that overlap a range of user keys, and the number of these shards.
     pub fn covering_shards(&self, range: &KeyRange) -> (KeyRange, usize) {
+        //   shards   [a..f) [f..m) [m..t) [t..z)
+        //   range              [h....p)
+        //   result          [f..........t)         2 shards
         let KeyRange { start, end } = user_range(range);
         // The last shard of `before` contains the start. The first `further` shards of `rest` also overlap the range.
         let starts_before = |route: &ShardRoute| route.shard.range.start <= start;
@@ -342,7 +346,8 @@ impl ShardRouter {
 
     fn locate(&self, destination: Destination<'_>) -> Option<&ShardRoute> {
         match destination {
-            // Compares the bound with the internal key, without allocating that key.
+            // Bounds are internal keys: a keyspace byte, followed by the key. This tests `bound <= [USER] + key`,
+            // without allocating the right side.
             Destination::Key(key) => self.find(|bound| bound.split_first() <= Some((&USER, key))),
             Destination::Below(end) => {
                 let below = KeyRange::new(Bytes::new(), end.map(Bytes::copy_from_slice));

@@ -1,4 +1,11 @@
 //! Calls to the cluster service of individual nodes.
+//!
+//! The addresses in `--endpoints` may belong to different clusters by mistake. There are three ways to call them:
+//!
+//! - [`try_in_turn`] tries the given endpoints until a call succeeds, whatever their cluster.
+//! - [`try_each`] does the same, but only with the endpoints of one cluster: the one in `--cluster-id`, or by default the
+//!   one to which most endpoints belong.
+//! - [`try_each_for`] also repeats `try_each` after temporary errors.
 
 use std::time::Duration;
 
@@ -104,7 +111,8 @@ pub async fn try_each_for<T>(
     })
 }
 
-/// Returns the cluster of most endpoints, or `None` if the options leave no choice.
+/// Asks the endpoints for their maps, and returns the cluster to which most of them belong. Returns `None` without asking
+/// if there is nothing to choose, because `--cluster-id` is set or there is only one endpoint.
 async fn majority(context: &CliContext) -> Result<Option<ChosenCluster>> {
     if context.cluster_id.is_some() || context.endpoints.len() < 2 {
         return Ok(None);

@@ -54,6 +54,7 @@ pub struct PausedRuntime {
 }
 
 /// Pauses the runtime's threads between two tasks, so that a child process inherits no lock that one of them holds.
+/// Returns `None` if this process has not started a runtime.
 #[pyfunction]
 pub fn pause() -> Option<PausedRuntime> {
     // Threads that fork at the same time share a pause.
@@ -64,6 +65,8 @@ pub fn pause() -> Option<PausedRuntime> {
     }
     let _context = runtime.enter();
     let mut current = CURRENT.lock();
+    // Share the current pause, unless it was inherited: a pause of the parent process doesn't hold this runtime's threads.
+    // Otherwise, block one thread after another. A blocked thread takes no further task, so each call blocks another one.
     let threads = match current.upgrade() {
         Some(threads) if threads.inherited().is_none() => threads,
         _ => {
@@ -90,6 +93,7 @@ fn pause_thread() -> Option<mpsc::Sender<()>> {
 
 /// A value of the client library, which is used and dropped only in the context of its runtime.
 pub struct InRuntime<T> {
+    /// `None` only during `drop`.
     value: Option<T>,
     handle: tokio::runtime::Handle,
     pid: u32,

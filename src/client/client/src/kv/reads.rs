@@ -314,6 +314,7 @@ impl MultiGet<'_> {
                     left.extend(&group[reply.records.len()..]);
                     self.record_reply(&group, reply)?;
                 }
+                // A newer map has these keys in several shards, so they must be grouped again.
                 None => left.extend(group),
             }
         }
@@ -333,13 +334,17 @@ impl MultiGet<'_> {
             .shared
             .get_from_node(self.keys, &positions, reading, self.until)
             .await?;
+        // The reply has records only for a prefix of the keys.
         let left = positions.split_off(reply.records.len());
         self.record_reply(&positions, reply)?;
         Ok(left)
     }
 
-    /// Returns the node that should serve the first read of a transaction. The leader of the smallest key usually
-    /// coordinates the commit. If it has served the read, it needs no further round trips to check the start timestamp.
+    /// For the first read of a transaction, returns the node that will probably coordinate the commit: the leader of the
+    /// smallest key. Returns `None` for other reads, or if the user has restricted the choice of replicas.
+    ///
+    /// The read's timestamp becomes the transaction's start timestamp, which the coordinator must check. If the
+    /// coordinator has served the read itself, this check needs no further round trips.
     fn likely_coordinator(&self, smallest_key: &Bytes) -> Option<NodeId> {
         let connection = &self.client.connection;
         if self.purpose != ReadPurpose::Commit || !connection.balances_freely() {
@@ -367,7 +372,7 @@ impl MultiGet<'_> {
         let before = self.read_info.len();
         self.read_info.extend(read_info);
 
-        // Only a bounded read returns to the same node.
+        // Remember the node that has served these keys. If a bounded read needs a second round, it asks that node again.
         let served_by = self.read_info.get(before).map(|info| info.node);
         for (index, record) in group.iter().zip(reply.records) {
             let record = record.record.map(convert::record_from_proto);

@@ -28,9 +28,15 @@ struct Attempt {
 }
 
 impl Attempt {
-    /// Whether `task` must wait until this attempt has ended.
+    /// Whether `task` must wait until this attempt has ended. The two must be of different kinds, and there are three cases:
+    ///
+    /// - They belong to the same step, and this attempt was dispatched first.
+    /// - `task` is a compensation, and this attempt is an action of the same saga that was dispatched first.
+    /// - `task` is a compensation, and this attempt is an action of a child saga.
+    ///
+    /// Within a saga, fencing tokens increase with each dispatch, so they give the order.
     fn precedes(&self, task: &SagaTask) -> bool {
-        // Attempts at the same task are idempotent, so they may overlap.
+        // Tasks of the same kind don't undo each other. Attempts at the same task are idempotent, so they may overlap too.
         if self.kind == task.kind {
             return false;
         }
@@ -74,7 +80,7 @@ impl RunningAttempts {
         }
     }
 
-    /// Returns the ends of the earlier attempts that `task` must not overtake.
+    /// Returns a token for each running attempt that `task` must wait for. It is cancelled when that attempt ends.
     pub(super) fn preceding(&self, task: &SagaTask) -> Vec<CancellationToken> {
         let attempts = self.by_token.lock();
         attempts

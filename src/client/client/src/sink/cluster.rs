@@ -32,6 +32,7 @@ impl ClusterTarget {
         }
     }
 
+    /// Connects if necessary, and begins a transaction in the target by reading the checkpoint at a new timestamp.
     async fn begin(&mut self, sink: &SinkInfo) -> Result<TargetTxn> {
         let client = match &self.client {
             Some(client) => client.clone(),
@@ -101,13 +102,15 @@ impl Target for ClusterTarget {
         batch.check(txn.checkpoint.as_deref())?;
         let (mut events, ranges) = txn.collect(batch).await?;
         let error = match txn.commit(writes(&events), &ranges, batch).await {
+            // The batch may exceed a limit of transactions. The driver retries with half of it.
             Err(error) if error.kind == ErrorKind::Invalid && batch.deliveries.len() > 1 => {
                 return Err(batch.too_large(error));
             }
             Err(error) if error.is_duplicate() => error,
             result => return result,
         };
-        // A unique index refuses a transaction as a whole. Its error names the existing key, but not the written one.
+        // A unique index of the target has refused the transaction. The error names the existing key, but not which of
+        // the written keys collides with it. So all puts become dead letters. `refuse` fails if the sink keeps none.
         for event in events.values().filter(|event| event.change.value.is_some()) {
             batch
                 .refuse(
@@ -176,7 +179,11 @@ impl TargetTxn {
             .collect()
     }
 
-    /// Returns the last event of each key, except for deletions that the returned ranges cover.
+    /// Reads the batch, and returns what to commit: the last event of each key, and the ranges to delete.
+    ///
+    /// There are ranges only for an *oversized* source transaction, which has too many changes to be delivered at once.
+    /// It fits into a transaction of the target only if [`DeletedRanges`] can combine its deletions into ranges. The
+    /// deletions that these ranges cover are omitted from the events.
     async fn collect(
         &self,
         batch: &mut SinkBatch<'_>,
@@ -194,8 +201,12 @@ impl TargetTxn {
                     }
                     continue;
                 }
-                if is_oversized && deleted.covers(&event.change).await.map_err(of_target)? {
-                    continue;
+                if is_oversized {
+                    // `covers` also records the change, to find the ranges.
+                    let is_in_range = deleted.covers(&event.change).await.map_err(of_target)?;
+                    if is_in_range {
+                        continue;
+                    }
                 }
                 events.insert(event.change.key.clone(), event);
             }
@@ -225,6 +236,7 @@ impl TargetTxn {
         deleted: &[KeyRange],
         batch: &SinkBatch<'_>,
     ) -> Result<()> {
+        // The checkpoint's key counts as read, so the commit fails if another run has written it since `self.ts`.
         let guarded = v1::CommitRequest {
             start_ts: self.ts.0,
             read_keys: vec![self.key.clone()],
@@ -243,11 +255,16 @@ impl TargetTxn {
         };
         match validate::commit(&commit) {
             Ok(()) => return self.send(commit).await,
+            // Only a single source transaction needs the special case below. The driver can halve a longer batch.
             Err(error) if batch.deliveries.len() != 1 => return Err(error),
             Err(_) => {}
         }
-        // A transaction with the maximum number of keys has no room for the checkpoint, which therefore follows in a
-        // second one. After a crash between the two, the same values are written again. Ranges have their own limit.
+        // A source transaction may have the maximum number of keys, which leaves no room for the checkpoint. So commit
+        // its writes first, and the checkpoint in a second transaction. After a crash between the two, the same values
+        // are written again.
+        //
+        // The first commit must still fail if the checkpoint has changed. It lists that key as a read range instead of
+        // a read key, because ranges don't count towards the limit for keys.
         let checkpoint_write = commit.writes.split_off(commit.writes.len() - 1);
         commit.read_keys.clear();
         commit

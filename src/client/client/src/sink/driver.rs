@@ -11,6 +11,14 @@
 //!
 //! After any temporary failure, the driver reads the checkpoint again and continues there. This one rule covers lost
 //! replies, takeovers and restored targets. A failure also halves the size of batches, and a success doubles it.
+//!
+//! Terms:
+//!
+//! - A *run* is the work of one process on a target. Each checkpoint names the run that has written it, its *owner*.
+//! - The *snapshot* is the initial scan of the existing rows. The changes follow it.
+//! - A *rebuild* clears the target, and then starts over.
+//! - The *registration* of a sink is its record and lease in the source cluster. A projection has none.
+//! - An *untracked* target can't store a checkpoint, so the registration stores it instead.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -60,9 +68,10 @@ pub(crate) struct Driver {
     pub(super) protection: Option<HistoryProtection>,
     target: Box<dyn Target>,
     limits: TargetOptions,
-    /// The checkpoint that this run has last read or written.
+    /// The checkpoint that this run has last adopted. Its owner is always this run.
     pub(crate) checkpoint: Checkpoint,
-    /// The bytes that the next write expects in the target.
+    /// The encoded checkpoint that the next write expects to replace, or `None` if none is stored. Unlike `checkpoint`,
+    /// it may belong to another run, or be damaged, until `open` has succeeded.
     expected: Option<Bytes>,
     /// Whether the target stores no checkpoint, so that the registration in the source cluster keeps it.
     is_untracked: bool,
@@ -153,9 +162,13 @@ impl Driver {
     pub(crate) async fn open(&mut self) -> Result<()> {
         let state = self.open_target().await?;
         let checkpoint = self.first_checkpoint(&state).await?;
-        if self.expected == Some(checkpoint.encode()) {
+        let is_already_stored = self.expected == Some(checkpoint.encode());
+        if is_already_stored {
+            // This run owns the checkpoint, and is only opening the target again.
             self.adopt(checkpoint).await?;
         } else {
+            // Storing the checkpoint makes the writes of all other runs fail. So a sink first confirms that it still
+            // has the lease. Otherwise, a process that has lost the lease would interrupt its successor.
             if let Some(registration) = &self.registration {
                 registration.confirm().await?;
             }
@@ -165,7 +178,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Connects to the target, and finds the stored checkpoint.
+    /// Connects to the target, and sets `expected` to the stored checkpoint.
     async fn open_target(&mut self) -> Result<TargetState> {
         let saved = self.registration.as_deref().and_then(Registration::saved);
         self.sink.is_new = saved.is_none();
@@ -194,8 +207,11 @@ impl Driver {
         Ok(state)
     }
 
-    /// Returns whether an untracked target may have another address than before. This requires that it gets all rows,
-    /// and has no others.
+    /// Returns whether an untracked target may be another system than the one that earlier runs have written to.
+    ///
+    /// Such a target normally compares its state with the saved receipt, to detect that it lacks rows. The receipt is
+    /// withheld if the target is about to get all rows and has no others: either it will be cleared, or the user has
+    /// confirmed with `--first-run` that it is empty. Fails for `--first-run` if the sink has already sent rows.
     fn may_change_destination(&self, saved: &SavedProgress) -> Result<bool> {
         if self.sink.rebuild {
             return Ok(true);
@@ -210,13 +226,20 @@ impl Driver {
         Ok(self.sink.is_first_run || checkpoint.position.is_clearing())
     }
 
-    /// Returns the checkpoint at which this run begins. Fails if it can't continue at the stored one.
+    /// Returns the checkpoint at which this run begins. The first case that applies decides:
+    ///
+    /// 1. The stored checkpoint is that of an interrupted rebuild: continue to clear the target.
+    /// 2. The user has requested a rebuild: begin to clear the target.
+    /// 3. A checkpoint is stored: continue there. Fails if it is damaged, or doesn't match the sink's settings.
+    /// 4. The target has rows, but no checkpoint: fails.
+    /// 5. The target is new: begin at [`DriverOptions::since`].
     async fn first_checkpoint(&mut self, state: &TargetState) -> Result<Checkpoint> {
         let stored = self.expected.as_deref().map(Checkpoint::decode);
         let mut rows = 0;
         let position = match stored {
             Some(Ok(stored)) if stored.position.is_clearing() => {
-                // An interrupted rebuild of a sink may have had another source.
+                // The run that began the rebuild may have had another source cluster. So check that this source has
+                // the rows, before more of them are deleted from the target.
                 if self.registration.is_some() && !self.sink.rebuild {
                     self.check_source_can_replace_target().await?;
                 }
@@ -251,6 +274,7 @@ impl Driver {
         })
     }
 
+    /// Fails if the source has so few rows that clearing the target could delete their last copy.
     pub(super) async fn check_source_can_replace_target(&mut self) -> Result<()> {
         if self.allows_empty_source {
             return Ok(());
@@ -436,6 +460,8 @@ impl Driver {
         if let Some(protection) = &mut self.protection
             && !checkpoint.position.is_clearing()
         {
+            // During the snapshot, there is no watermark, and the history from the snapshot's timestamp on is needed.
+            // Afterwards, the protection moves with the watermark, and is released when the sink has caught up.
             match checkpoint.position.watermark() {
                 None => protection.hold(checkpoint.position.ts()).await?,
                 Some(watermark) => protection.follow(watermark).await?,

@@ -48,7 +48,8 @@ struct OwnRecord {
     cursor: Bytes,
     checkpoint: Bytes,
     receipt: Bytes,
-    /// Until then, a process that a rebuild has replaced may still be sending events.
+    /// The end of the lease that a rebuild has taken away from another process. That process may not have noticed, and
+    /// may send events until this time. `None` if there is no such lease, or if it had ended when this one began.
     replaced_until: Option<Instant>,
 }
 
@@ -59,6 +60,7 @@ impl OwnRecord {
         if report.process != process {
             return None;
         }
+        // Both timestamps are from the cluster's clock, so only their difference is applied to the local clock.
         let opened_ms = Timestamp(consumer.acknowledged_ts).ms();
         let replaced_until_ms = Timestamp(report.replaced_until_ts).ms();
         let remaining_ms = replaced_until_ms.checked_sub(opened_ms);
@@ -107,7 +109,8 @@ impl Registration {
         (self.lease / 5).min(MAX_INTERVAL)
     }
 
-    /// Returns whether this process has obtained the lease.
+    /// Tries to obtain the lease, and returns whether this process has it. `reset` is for a rebuild: it takes the lease
+    /// even if another process holds it.
     pub(super) async fn acquire(&self, sink: &SinkInfo, reset: bool) -> Result<bool> {
         let report = v1::SinkReport {
             state: SinkState::Starting.name().to_owned(),
@@ -141,7 +144,8 @@ impl Registration {
         Ok(is_active)
     }
 
-    /// Renews the lease. Returns `Ok` when it has expired, or another process has taken over.
+    /// Keeps renewing the lease, which currently ends at `expiry`. Returns only when this process must stop writing:
+    /// `Ok` if the lease has expired or another process has taken over, and otherwise a permanent error.
     pub(super) async fn renew(&self, mut expiry: Instant) -> Result<()> {
         loop {
             sleep_until(expiry.min(Instant::now() + self.interval())).await;
@@ -179,7 +183,12 @@ impl Registration {
         }
     }
 
-    /// Stores the record now. If another process has taken over, fails temporarily, until `renew` notices it too.
+    /// Sends a report now. Its success proves that this process still has the lease, and that the saved progress is
+    /// stored.
+    ///
+    /// If another process has taken over, the cluster replies with `Denied`. The driver would treat that as permanent
+    /// and end the sink, although this process should become a standby. So the error is changed to `Conflict`, and the
+    /// driver keeps retrying until [`renew`](Self::renew) notices the takeover too.
     pub(super) async fn confirm(&self) -> Result<()> {
         self.report(None).await.map_err(|error| match error.kind {
             ErrorKind::Denied => Error {
@@ -192,7 +201,8 @@ impl Registration {
 
     /// Reports the final state, and lets a standby take over at once.
     pub(super) async fn release(&self, state: SinkState) {
-        if self.record.lock().epoch == 0 {
+        let is_standby = self.record.lock().epoch == 0;
+        if is_standby {
             return;
         }
         if let Err(error) = self.report(Some(state)).await {

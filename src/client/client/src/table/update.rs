@@ -6,6 +6,12 @@
 //! changed  {"name": "Ada"}
 //! result   {"name": "Ada", "banned": true}
 //! ```
+//!
+//! [`apply`] has two steps. [`find_unknown`] compares `stored` with `known`, and collects the *kept parts*: everything that
+//! the type has dropped or altered, such as `banned`. Then [`merge`] writes them into `changed`.
+//!
+//! Not every kept part may be written. If the type reads `nick` as an alias of `name`, a stored `nick` looks like an
+//! unknown field, but writing it next to the new `name` would change what the type decodes. Such a part is dropped.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -40,6 +46,7 @@ pub(super) fn apply<V: Serialize + DeserializeOwned>(
     let known = encode(key, &old_value)?;
     let value = change(Some(old_value));
     let changed = encode(key, &value)?;
+    // The type represents the stored value exactly, so nothing can be lost.
     if known == old.value {
         return Ok(UpdatedValue {
             value,
@@ -68,7 +75,8 @@ pub(super) fn apply<V: Serialize + DeserializeOwned>(
     )
     .map_err(would_lose)?;
 
-    // The kept parts must not change the value that the type decodes.
+    // The kept parts must not change the value that the type decodes. `V` can't be compared, so `reread` decodes a
+    // candidate and encodes it again, and the resulting JSON is compared.
     let reread = |json: &JsonValue| -> Result<JsonValue> {
         let decoded = json.decode::<V>()?;
         let encoded = encode(key, &decoded)?;
@@ -83,8 +91,11 @@ pub(super) fn apply<V: Serialize + DeserializeOwned>(
     })
 }
 
-/// Writes the parts to `target`, except those that change its decoded value, such as the old name of a known field. It finds
-/// these by bisection, because each test decodes the whole value. Fails with the path of a required part among them.
+/// Writes `parts` to `target`, except those with which `is_intended` would no longer hold.
+///
+/// Each call of `is_intended` decodes the whole value, so the parts are not tested one by one. All are tried together,
+/// and if that fails, each half is tried in the same way. A single part that fails is dropped. If it is required, its
+/// path is returned as the error instead.
 fn merge(
     target: &mut JsonValue,
     parts: &[KeptPart],
@@ -134,7 +145,7 @@ struct KeptPart {
     /// The names of the members that lead to it.
     path: Vec<String>,
     value: JsonValue,
-    /// Whether it is a list whose elements have unknown fields.
+    /// Whether the update must fail if this part can't be kept. True for a list whose elements have unknown fields.
     is_required: bool,
 }
 
@@ -150,7 +161,11 @@ impl KeptPart {
     }
 }
 
-/// Adds the parts of `stored` that are not in `known` to `kept`. Fails with the path of a list whose change is ambiguous.
+/// Adds the parts of `stored` that are not in `known` to `kept`. The three values are those in the module's example, at
+/// the position `path`.
+///
+/// Fails with the path of a list whose elements have unknown fields, if the change has done more than append to the list
+/// or empty it. It is then unclear which new element should get the fields of which stored one.
 fn find_unknown(
     stored: &JsonValue,
     known: &JsonValue,
@@ -163,6 +178,7 @@ fn find_unknown(
             for (name, value) in stored {
                 let path = [path, std::slice::from_ref(name)].concat();
                 match (known.get(name), changed.get(name)) {
+                    // The type doesn't have this member.
                     (None, None) => kept.push(KeptPart {
                         path,
                         value: value.clone(),

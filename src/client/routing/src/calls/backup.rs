@@ -99,7 +99,10 @@ impl Connection {
         expect_reply!(reply, Reply::Commit).map(drop)
     }
 
-    /// Stores a new [mark](v1::BackupMark), and returns it. Fails with `TooOld` if the cluster lacks the mark `after`.
+    /// Stores a new *mark* in the cluster, and returns it. A mark is a random number. If the cluster still has it later,
+    /// the cluster has not been reset to an earlier state.
+    ///
+    /// `after` is the mark of an earlier backup that the caller wants to continue. Fails with `TooOld` if it is missing.
     pub async fn mark_backup(&self, after: Option<u64>) -> Result<u64> {
         let mark = v1::BackupMark {
             id: rand::random(),
@@ -153,7 +156,8 @@ impl Connection {
                 .await?;
             next = expect_reply!(reply, Reply::Backup)?.next;
         }
-        // A transaction may start at the newest timestamp that this client has seen.
+        // A transaction may start at the newest timestamp that this client has seen, and that one may now be unreadable.
+        // Requesting a timestamp makes the client see a newer one.
         self.timestamp().await.map(drop)
     }
 

@@ -1,4 +1,10 @@
 //! Acquires, renews and releases the locks of locking reads.
+//!
+//! These locks only prevent conflicts. They expire unless they are renewed, and losing one is safe, because the commit
+//! still checks all reads.
+//!
+//! A transaction may release its locks and acquire new ones. Each such period is a *round*, and requests carry its number.
+//! A node ignores requests of a round that was released, so a delayed request can't acquire a lock after the release.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -68,9 +74,10 @@ pub struct LockedRead {
 struct HeldLockState {
     /// The keys that may be locked or queued for.
     keys: BTreeSet<Bytes>,
+    /// The keys at which another transaction was in the way. Those that the commit writes become [`ContendedKeys`].
     waited_for: BTreeSet<Bytes>,
     renewal: Option<AbortHandle>,
-    /// The number of releases so far.
+    /// The number of releases so far. The current round is `releases + 1`.
     releases: u32,
     /// Whether the transaction has ended. A clone of its handle may still try to lock keys.
     is_closed: bool,
@@ -101,12 +108,15 @@ impl HeldLocks {
         })
     }
 
-    /// Waits for the locks of the first keys, and reads them. One call covers at most one shard. `keys` must be sorted,
-    /// and not empty. The only `Conflict` is a deadlock. Calls must not overlap.
+    /// Waits for the locks of a prefix of `keys`, and reads these keys. The prefix has at least one key, and ends at the
+    /// first shard boundary at the latest. Call this again for the remaining keys.
+    ///
+    /// `keys` must be sorted, and not empty. The only `Conflict` is a deadlock. Calls must not overlap.
     pub async fn acquire(&self, keys: &[Bytes], options: LockedReadOptions) -> Result<LockedRead> {
         let keys = self.keys_of_one_call(keys);
         let mut request = {
             let mut state = self.state.lock();
+            // A node searches for deadlocks only if this is set.
             let holds_others = state.keys.iter().any(|held| *held != keys[0]);
             if !state.is_closed {
                 state.keys.extend(keys.iter().cloned());
@@ -126,6 +136,7 @@ impl HeldLocks {
             request.holds_others = true;
         }
 
+        // The reply refers to keys by their positions in the request.
         let key_at = |position: Option<u32>| {
             let Some(position) = position else {
                 return Ok(None);
@@ -264,6 +275,7 @@ impl HeldLocks {
     }
 
     /// Renews or releases locks, with one request for each key. Errors are only logged, because locks expire.
+    /// For a release, `releases` is the number of earlier releases, which identifies the round that ends.
     async fn notify(&self, keys: &BTreeSet<Bytes>, action: Action, releases: u32) {
         let connection = &self.connection.with_deadline(RENEWAL_INTERVAL);
         let mut calls = Vec::new();

@@ -1,4 +1,14 @@
 //! Executes queries of indexes, and lookups in unique indexes.
+//!
+//! A *projector* updates an index in the background, so the index lags behind the rows. Its *watermark* is the timestamp
+//! up to which it includes all writes. A query has up to three steps:
+//!
+//! 1. Wait until the watermark has reached the writes that the caller wants to see, and read a page. An index that has
+//!    *halted* makes no progress, so its page is accepted without these writes, unless the caller has required them
+//!    with `at_least`.
+//! 2. If the caller wants the rows, read them at the page's watermark.
+//! 3. An expired row stays in the index until its deletion has been applied. If the index has such a row, repeat the
+//!    query until the row is gone.
 
 use std::time::Duration;
 
@@ -31,7 +41,7 @@ pub struct ActiveIndex {
 
 impl Connection {
     /// Returns a page of results that include all writes up to `at_least`, and those that `freshness` selects. Ignores
-    /// the request's `watermark`, because the sender may have set it to a wrong value.
+    /// the request's `watermark`: it is valid only if it comes from the projector, and the caller could have set any value.
     pub async fn query_index(
         &self,
         name: &str,
@@ -68,7 +78,8 @@ impl Connection {
             return Ok(page);
         }
 
-        // The index has rows with an expiry. Unless an old result is acceptable, wait until the expired ones are deleted.
+        // The index has rows with an expiry. Choose the timestamp by which expired rows must be gone. Normally, that is
+        // now. If the caller accepts an old result, it is only `at_least`, except for a unique index.
         let allows_stale = may_be_old || matches!(freshness, Freshness::Stale);
         let must_be_current = !allows_stale || self.active_index(name).await?.is_unique;
         let expired_by = if must_be_current {
@@ -216,6 +227,10 @@ impl Connection {
     }
 
     /// Waits until an index has reached `ts`. Returns a request whose result has at least this watermark.
+    ///
+    /// There are two watermarks. The *stored* one is written with the index, and an ordinary read reports it. The
+    /// projector may know a higher one, because it has seen that the later writes didn't change the index. If only that
+    /// one has reached `ts`, the returned request carries it, with the timestamp at which to read the index.
     async fn wait_for_index(
         &self,
         name: &str,
@@ -224,6 +239,7 @@ impl Connection {
         ts: Timestamp,
     ) -> Result<v1::IndexQuery> {
         if ts > Timestamp::ZERO {
+            // A stale read could see the index as it was before it reached `ts`.
             request.max_staleness_ms = None;
         }
         if ts <= index.stored_watermark {
@@ -241,7 +257,6 @@ impl Connection {
             cached.stored_watermark = cached.stored_watermark.max(stored);
         }
         if stored < ts {
-            // Only the projector knows that the entries have not changed since the stored watermark.
             request.read_ts = reached.read_ts;
             request.watermark = reached.watermark;
         }

@@ -21,15 +21,16 @@ impl Connection {
         self.policy == ReadPolicy::Balanced && self.shared.prefer.is_none()
     }
 
-    /// Reads the first of `keys` at the timestamp `at`, until their values exceed `max_bytes`. Returns at least one
-    /// record, unless `keys` is empty. Only a single record can be larger than `max_bytes`.
+    /// Reads a prefix of `keys` at the timestamp `at`: it ends when the values that were read exceed `max_bytes`. Returns
+    /// one entry for each key of the prefix. The first key is always included, even if its value alone is too large.
     pub async fn get_first_at(
         &self,
         keys: &[Bytes],
         at: Timestamp,
         max_bytes: usize,
     ) -> Result<Vec<Option<Record>>> {
-        /// Each shard returns a page, and only the page of the first shard is certainly needed.
+        /// The number of shards that are read at a time. It is small, because the reply of the first shard may already
+        /// fill `max_bytes`, and the other replies are then wasted.
         const CONCURRENT_SHARDS: usize = 4;
         let at = snapshot_level(at)?;
         let until = self.deadline.until()?;
@@ -62,7 +63,8 @@ impl Connection {
             }
 
             if slots[0].is_none() {
-                // The shard of the first key was split. Forget the other records, so that the key is read again.
+                // The first key was not read, because its shard was split. The other records could already exceed
+                // `max_bytes`, which would end the loop with an empty result. So forget them, and start over.
                 slots = vec![None; keys.len()];
                 read_bytes = 0;
             }
@@ -143,8 +145,9 @@ impl ConnectionState {
         }
     }
 
-    /// Reads the newest values of the keys at `positions`, from a replica of the first one. The reply has records for the
-    /// first keys: those of which the node has replicas.
+    /// Reads the newest values of the keys at `positions`, which may be in several shards. The request goes to a node that
+    /// has a replica of the first key. That node reads only its own replicas, so the reply may have records for only a
+    /// prefix of the keys.
     pub async fn get_from_node(
         self: &Arc<Self>,
         keys: &[Bytes],

@@ -1,4 +1,11 @@
 //! The dialer that connects over gRPC.
+//!
+//! An address doesn't always lead to the intended node, for two reasons:
+//!
+//! - A host name can resolve to several IP addresses, some of which belong to nodes that are not in a cluster yet. The
+//!   connector tries them until a call succeeds, and later connections try that IP address first.
+//! - The client may be unable to reach the address that a node advertises. Calls then go through a *relay*: the address
+//!   from which the client has received the cluster's map.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -61,10 +68,13 @@ impl GrpcDialer {
     /// `Unavailable` if no node can be reached. `Denied` if a certificate or the password is rejected.
     pub async fn connect(&self, addr: &str, timeout: Duration) -> Result<AuthenticatedChannel> {
         let find_member = async {
-            // If no address leads to a member of a cluster, any will do.
-            if self.routes.connector.is_ambiguous(&endpoint(addr)?).await?
-                && let Err(error) = self.map(addr).await
-            {
+            let has_several_ips = self.routes.connector.is_ambiguous(&endpoint(addr)?).await?;
+            if !has_several_ips {
+                return Ok(());
+            }
+            // The map itself is not needed. Only a member of a cluster can provide it, so a successful request makes
+            // the connector prefer a member's IP address. If there is no member, any IP address will do.
+            if let Err(error) = self.map(addr).await {
                 tracing::debug!(addr, %error, "no address of this name has provided the map");
             }
             Ok(())
@@ -105,6 +115,7 @@ impl GrpcDialer {
             .await
     }
 
+    /// Improves the error if `addr` is not a gRPC port. This is checked only for connections without TLS.
     async fn check_port(&self, addr: &str, error: Error) -> Error {
         if self.routes.connector.is_encrypted() {
             error
@@ -137,7 +148,8 @@ impl GrpcDialer {
         Ok((addr, status))
     }
 
-    /// Makes a call at `addr`. Its connection is reused only after a success, because the name may have better addresses.
+    /// Makes a call at `addr`. The connection is kept for the next call only if this one succeeds. After a failure, the
+    /// next call connects again, and may then find a working node at another IP address of the same host name.
     async fn call_at<'a, T: Send + 'a>(&self, addr: &str, call: NodeCall<'_, 'a, T>) -> Result<T> {
         let start = |channel: Channel| -> BoxFuture<'_, Result<(T, Channel)>> {
             Box::pin(async move {

@@ -1,4 +1,8 @@
 //! Reads parts of a file whose offsets and sizes can't be trusted.
+//!
+//! The readers of etcd's snapshots and of archives follow offsets and sizes that are stored in the file itself. In a damaged
+//! file, these can have any value, so each read is checked before memory is allocated for it. Error messages continue a
+//! sentence that begins with the file's name.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -38,7 +42,7 @@ impl UntrustedFile {
         })
     }
 
-    /// Returns the size of the file without its checksum.
+    /// Returns the size of the file without the checksum at its end.
     pub fn content_bytes(&self) -> Result<u64> {
         if self.size_bytes < BLOCK_BYTES || self.size_bytes % BLOCK_BYTES != CHECKSUM_BYTES {
             return Err(Error::corrupt(
@@ -66,7 +70,8 @@ fn unreadable(error: std::io::Error) -> Error {
     Error::invalid(format!("can't be read: {error}"))
 }
 
-/// Reads consecutive little-endian numbers with these sizes in bytes.
+/// Reads consecutive little-endian numbers, starting at the offset `at`. `sizes` has the size of each number in bytes.
+/// For example, the sizes `[2, 1]` read the bytes `01 02 03` as `[0x0201, 0x03]`.
 pub fn numbers<const N: usize>(bytes: &[u8], mut at: usize, sizes: [usize; N]) -> Result<[u64; N]> {
     let mut numbers = [0; N];
     for (number, size) in numbers.iter_mut().zip(sizes) {

@@ -4,8 +4,12 @@
 //!
 //! ```text
 //! part 0          part 1          part 2          part 3
-//! |file|file|file||file|file|....||file|.........||..............|     the progress lists the files and the rests
+//! |file|file|file||file|file|....||file|.........||..............|     dots: not copied yet
 //! ```
+//!
+//! The *progress* is the manifest of the unfinished backup. It lists the files that have been written, and the *rest* of
+//! each part: the range of keys that are not in a file yet. An incremental backup first copies the changes since the
+//! previous backup, as a single stream. During that phase, the progress has the timestamp that the stream has reached.
 //!
 //! An interruption loses each worker's current file, and the files that the stored progress doesn't list yet. Both are
 //! limited to a share of the backup.
@@ -61,6 +65,7 @@ struct CopyState<'m> {
 }
 
 impl CopyState<'_> {
+    /// Returns the parts of the snapshot. Empty until the snapshot has been divided, which happens after the changes.
     fn parts(&mut self) -> &mut [SnapshotPart] {
         match &mut self.manifest.resume {
             Some(ResumePoint::Snapshot(parts)) => parts,
@@ -100,7 +105,9 @@ impl RowCopier<'_> {
         if let Some(ResumePoint::ChangesAfter(after)) = state.manifest.resume {
             self.copy_changes(&mut state, after).await?;
         }
-        if state.parts().is_empty() {
+        // A resumed backup keeps the parts into which the snapshot was divided before.
+        let is_divided = !state.parts().is_empty();
+        if !is_divided {
             state.manifest.resume = Some(ResumePoint::Snapshot(
                 self.source.divide(state.manifest.kind()).await?,
             ));
@@ -140,11 +147,18 @@ impl RowCopier<'_> {
             }
             state.next_part += 1;
             drop(state);
-            while self.copy_next_file(shared, position, &mut buffer).await? {}
+
+            loop {
+                let wrote_file = self.copy_next_file(shared, position, &mut buffer).await?;
+                if !wrote_file {
+                    break;
+                }
+            }
         }
     }
 
-    /// Copies the next rows of a part. Returns `false` if the part is complete, or if another worker has failed.
+    /// Copies the next rows of a part to a new file, and returns `true`. Returns `false` without writing a file if the
+    /// part has no more rows, or if another worker has failed.
     async fn copy_next_file(
         &self,
         shared: &Mutex<CopyState<'_>>,
@@ -161,6 +175,8 @@ impl RowCopier<'_> {
         let file_bytes = self.file_bytes(&mut state);
         drop(state);
 
+        // Each read removes its keys from `part.rest`. `part` is a copy, and replaces the shared one only when its rows are
+        // in a file. Otherwise, another worker could store a progress that skips these rows.
         let mut rows = DataFileBuilder::new(std::mem::take(buffer));
         while !part.rest.is_empty() && (rows.is_empty() || rows.size_bytes() < file_bytes) {
             let missing_bytes = file_bytes.saturating_sub(rows.size_bytes());
@@ -247,7 +263,8 @@ impl RowCopier<'_> {
         Ok(buffer)
     }
 
-    /// Returns the size at which the next file ends.
+    /// Returns the size at which the next file ends. A small backup gets small files, so that an interruption loses
+    /// little, and so that there are enough files to keep all workers of a restore busy.
     fn file_bytes(&self, state: &mut CopyState<'_>) -> usize {
         // A restore may have more workers than the backup.
         let files = MIN_FILES_PER_WORKER * self.parallelism.max(DEFAULT_PARALLELISM);
@@ -261,7 +278,8 @@ impl RowCopier<'_> {
         state.written_bytes += file.size_bytes;
         state.manifest.files.push(file);
         let files = state.manifest.files.len();
-        if files - state.saved_files > files / FILES_PER_UNSAVED_FILE {
+        let unsaved_files = files - state.saved_files;
+        if unsaved_files > files / FILES_PER_UNSAVED_FILE {
             self.location.write_progress(state.manifest).await?;
             state.saved_files = files;
         }

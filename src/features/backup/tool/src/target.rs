@@ -30,6 +30,7 @@ pub(crate) fn last_of_each_key(
     last
 }
 
+/// Returns the range of internal keys for the user keys with `prefix`, or for all user keys if it is `None`.
 pub(crate) fn key_range(prefix: Option<&KeyPrefix>) -> KeyRange {
     keyspace::user_range(&prefix.map_or_else(KeyRange::all, KeyPrefix::range))
 }
@@ -41,6 +42,7 @@ pub(crate) async fn next_rows(client: &Client, range: &mut KeyRange) -> Result<V
             .connection()
             .read_for_backup(range, Timestamp::ZERO)
             .await?;
+        // After the last page, move the start to the end, which makes the range empty.
         range.start = page.next.or(range.end.clone()).unwrap_or_default();
         if !page.rows.is_empty() {
             return Ok(page.rows);
@@ -81,8 +83,11 @@ pub(crate) async fn has_keys_outside(client: &Client, prefix: &KeyPrefix) -> Res
     has_rows(client, key_range(None).without([&key_range(Some(prefix))])).await
 }
 
-/// Writes rows with their original metadata, atomically, if the record of the restore still has the value of `guard`.
-/// The rows must be sorted by key, and their keys must be unique.
+/// Writes rows with their original metadata, atomically. The rows must be sorted by key, and their keys must be unique.
+///
+/// `guard` is the record of the running restore, with the value that this command expects. Another command changes that
+/// record when it continues or abandons the restore. So the write fails with `Conflict` unless the record has the expected
+/// value at the start of the transaction, and is still unchanged at its commit.
 pub(crate) async fn write_if(client: &Client, rows: &[BackupRow], guard: &BackupRow) -> Result<()> {
     let mut retries = 0;
     loop {

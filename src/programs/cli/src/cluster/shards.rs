@@ -194,6 +194,7 @@ pub async fn split(context: &CliContext, args: SplitArgs) -> Result<Exit, CliErr
         .key
         .map(|key| input::key(&key, context.hex))
         .transpose()?;
+    // The split is complete when the shard has shrunk, and a new shard with a leader begins where it now ends.
     let is_split = |before: &PlacedShard, now: &[PlacedShard]| match now {
         [old, new, ..] => {
             ends_before(old, before) && old.end.as_ref() == Some(&new.start) && new.leader != 0
@@ -209,6 +210,7 @@ pub async fn split(context: &CliContext, args: SplitArgs) -> Result<Exit, CliErr
 
 pub async fn merge(context: &CliContext, args: MergeArgs) -> Result<Exit, CliError> {
     let what = What::MergeShard(MergeShard { shard: args.shard });
+    // The merge is complete when the shard has grown.
     change_shard(context, args.shard, what, &args.options, |before, now| {
         ends_before(before, &now[0])
     })
@@ -230,8 +232,10 @@ fn shards_from(placement: &GetPlacementReply, id: u64) -> Option<&[PlacedShard]>
     Some(&placement.shards[position..])
 }
 
-/// Starts a change of the shard `id`, and waits until it is complete. `is_complete` receives the shard before the
-/// change, and the current result of [`shards_from`].
+/// Starts a change of the shard `id`, and waits until it is complete.
+///
+/// `is_complete(before, now)` is called after each poll. `before` is the shard as it was before the change. `now[0]` is the
+/// same shard as it is now, and the shards with higher keys follow it.
 async fn change_shard(
     context: &CliContext,
     id: u64,
@@ -304,7 +308,10 @@ async fn wait(
     Err(Error::new(ErrorKind::Undetermined, message))
 }
 
-/// Returns the shard `id`, unless a missing leader leaves open what has become of its change.
+/// Returns the shard `id` if the report shows whether its change is still running, has failed, or has ended.
+///
+/// Returns `None` if the shard is missing or has no leader, or if it may be waiting for the leader of a shard that was
+/// split off. [`wait`] doesn't count such a poll towards [`IDLE_POLLS`], so that an election is not taken for a failure.
 fn shard_with_known_state(placement: &GetPlacementReply, id: u64) -> Option<&PlacedShard> {
     let (shard, following) = shards_from(placement, id)?.split_first()?;
     if shard.leader == 0 {

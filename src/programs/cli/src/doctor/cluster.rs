@@ -57,7 +57,7 @@ pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis
     problems.extend(checks::of_cluster(&facts).into_iter().map(reported));
 
     let mut checked = format!("nodes: {}, shards: {}", map.nodes.len(), map.shards.len());
-    // While shards are unavailable, further requests would only wait for their deadlines.
+    // Probe the shards only if there are no errors so far. Requests to an unavailable shard would wait for their deadlines.
     if problems.iter().all(|found| found.problem.is_warning) {
         let report = probe_shards(&context.client().await?, &map).await;
         checked += &format!(", written and read: {}", report.working_shards);
@@ -89,7 +89,10 @@ pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis
     Ok(diagnosis)
 }
 
-/// Asks the endpoints themselves, for example because they wait for a cluster. Fails if they don't explain `error`.
+/// Handles an `error` in reading the cluster map, for example because the nodes still wait for a cluster.
+///
+/// Asks each endpoint for its status instead. If any of them reports a problem, which may explain the error, returns their
+/// statuses and a map with only these nodes and no shards. Otherwise, the doctor has nothing to add, and fails.
 async fn without_map(
     context: &CliContext,
     error: Error,
@@ -120,7 +123,8 @@ async fn without_map(
     Ok((map, statuses.into_iter().map(Ok).collect()))
 }
 
-/// Returns a problem if shards have no leader. No node reports a shard whose replicas are all down.
+/// Returns a problem if shards have no leader. The doctor must find this itself: nodes report problems only for their own
+/// replicas, so nobody reports a shard whose replicas are all down.
 fn of_shards(map: &GetMapReply) -> Option<ReportedProblem> {
     let mut leaderless = map
         .shards
@@ -220,7 +224,8 @@ fn lag_of(lag_ms: Option<u64>, changes: Option<u64>, is_truncated: bool) -> Lag 
     }
 }
 
-/// Omits the cause, because an archive must contain no keys and no values.
+/// Converts the result of a check. The cause of the problem is omitted, because it can name keys or values, and the
+/// problems are written to the doctor's archive, which must contain neither.
 fn reported(found: FoundProblem) -> ReportedProblem {
     ReportedProblem::from(NodeProblem {
         kind: found.kind.to_owned(),

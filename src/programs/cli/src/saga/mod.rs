@@ -220,6 +220,7 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
     }
     let client = context.client().await?;
     match command {
+        // Handled above.
         Command::Define { .. } => Ok(Exit::Success),
         Command::Definitions { name } => definitions(context, &client, name).await,
         Command::Start(args) => start_saga(context, &client, args).await,
@@ -485,7 +486,9 @@ async fn list(context: &CliContext, client: &Client, args: ListArgs) -> Result<E
     let from_unix_ms = match args.since {
         None => 0,
         Some(since) => {
-            // After an election, timestamps are ahead of the times of sagas for a few seconds.
+            // Estimate the time of the clocks that have recorded the start times of sagas. A new timestamp is an upper
+            // bound, but after an election, it can be up to `CEILING_AHEAD_MS` ahead of these clocks. So use the local
+            // clock, and correct it only if it is outside that interval.
             let latest_ms = client.timestamp().await?.unix_ms();
             let local_ms = kvorum_platform::unix_time().as_millis() as u64;
             let now_ms = local_ms.clamp(latest_ms - kvorum_oracle::CEILING_AHEAD_MS, latest_ms);

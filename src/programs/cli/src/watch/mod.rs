@@ -1,4 +1,12 @@
 //! `kvorum watch`: subscribe to changes, and print them or run a command for each.
+//!
+//! With `--consumer`, the cluster stores a position. There are three ways in which it advances:
+//!
+//! - With `--exec`, `watch` acknowledges an event as soon as the command has succeeded for it.
+//! - With `--ack printed`, `watch` periodically acknowledges the events that it has printed.
+//! - With `--ack manual`, the user acknowledges the printed events. But if the subscribed keys don't change, the user
+//!   has nothing to acknowledge, and the changelog would eventually be truncated past the position. So `watch` makes an
+//!   *idle advance*: if the user has acknowledged all printed events, it acknowledges the newest progress event.
 
 pub mod consumer;
 mod exec;
@@ -234,13 +242,13 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         }),
         reader: PipeReader::new(output == FileType::Fifo && exec.is_none())?,
         is_file: output == FileType::RegularFile,
-        printed: consumer.as_ref().map(Consumer::cursor),
-        idle: None,
+        caught_up: consumer.as_ref().map(Consumer::cursor),
+        idle_advance: None,
         args: &args,
         client,
         consumer,
         delivered: 0,
-        handled: None,
+        pending_ack: None,
     };
     watch.run(changes, stop).await
 }
@@ -326,15 +334,17 @@ struct Watcher<'a> {
     is_file: bool,
     /// The number of transactions and rows delivered so far.
     delivered: u64,
-    /// The cursor of the last printed event. Before the first event, it is the consumer's initial position.
-    /// Before an idle consumer is advanced, this field is set to the consumer's stored position.
-    printed: Option<Cursor>,
-    /// The position in the last request to advance the idle consumer. If this request failed, the consumer
-    /// may still be at the position `printed`. `None` if there was no such request since the last printed
-    /// event.
-    idle: Option<Cursor>,
-    /// The cursor that the next call of `acknowledge` sends.
-    handled: Option<Cursor>,
+    /// With `--ack manual`: the position that the cluster stores once the user has acknowledged all printed events.
+    /// It starts as the consumer's initial position, and each printed event replaces it. Before an idle advance, it is
+    /// set to the position that the cluster stores at that time.
+    caught_up: Option<Cursor>,
+    /// With `--ack manual`: the position that the last idle advance has requested. The request may have failed, so the
+    /// cluster may store either this position or `caught_up`. `None` if there was no idle advance since the last
+    /// printed event.
+    idle_advance: Option<Cursor>,
+    /// The cursor that the next call of `acknowledge` sends, or `None` if there is nothing to send. With
+    /// `--ack manual`, this is always the cursor of a progress event that was not printed.
+    pending_ack: Option<Cursor>,
 }
 
 impl Watcher<'_> {
@@ -362,7 +372,7 @@ impl Watcher<'_> {
                     out.flush()?;
                     tokio::select! {
                         delivery = changes.recv() => delivery?,
-                        _ = ack_timer.tick(), if self.handled.is_some() => {
+                        _ = ack_timer.tick(), if self.pending_ack.is_some() => {
                             self.acknowledge(&mut out).await?;
                             continue;
                         }
@@ -397,7 +407,7 @@ impl Watcher<'_> {
             if !exec.handle(&delivery.event, stop).await? {
                 return Ok(false);
             }
-            self.handled = Some(cursor);
+            self.pending_ack = Some(cursor);
             if !is_progress {
                 // Acknowledge immediately, so that the command is not run again for this event after a crash.
                 self.acknowledge(out).await?;
@@ -405,12 +415,12 @@ impl Watcher<'_> {
         } else if self.is_manual() && self.printer.prints(&delivery.event) {
             self.printer
                 .print(out, delivery, self.tokens(&cursor).as_ref())?;
-            self.printed = Some(cursor);
-            self.idle = None;
-            self.handled = None;
+            self.caught_up = Some(cursor);
+            self.idle_advance = None;
+            self.pending_ack = None;
         } else {
             self.printer.print(out, delivery, None)?;
-            self.handled = Some(cursor);
+            self.pending_ack = Some(cursor);
         }
         if !is_progress {
             self.delivered += 1;
@@ -423,11 +433,15 @@ impl Watcher<'_> {
         self.args.ack == Some(AckMode::Manual)
     }
 
+    /// Returns the tokens that `--ack manual` prints with the event at `cursor`. `None` without a consumer.
     fn tokens(&self, cursor: &Cursor) -> Option<AckTokens> {
         let epoch = Some(self.consumer.as_ref()?.epoch());
         let before = AckToken {
             epoch,
-            cursor: self.idle.clone().or_else(|| self.printed.clone())?,
+            cursor: self
+                .idle_advance
+                .clone()
+                .or_else(|| self.caught_up.clone())?,
         };
         Some(AckTokens {
             before,
@@ -442,17 +456,17 @@ impl Watcher<'_> {
     /// acknowledges no events, but moves the position of an idle consumer forward.
     async fn acknowledge(&mut self, out: &mut impl Write) -> Result<(), CliError> {
         out.flush()?;
-        let (Some(consumer), Some(cursor)) = (&self.consumer, self.handled.take()) else {
+        let (Some(consumer), Some(cursor)) = (&self.consumer, self.pending_ack.take()) else {
             return Ok(());
         };
         if self.is_manual() {
-            let Some(stored) = self.idle_position(consumer).await? else {
+            let Some(stored) = self.position_if_caught_up(consumer).await? else {
                 return Ok(());
             };
             // Remember the old and the new position. If the reply to the following acknowledgement is lost,
             // the stored position can be either of them.
-            self.printed = Some(stored);
-            self.idle = Some(cursor.clone());
+            self.caught_up = Some(stored);
+            self.idle_advance = Some(cursor.clone());
         }
         if self.is_file && self.exec.is_none() {
             // Sync the file first. Otherwise, a power failure could lose lines whose events have been
@@ -478,7 +492,7 @@ impl Watcher<'_> {
     ///
     /// # Errors
     /// `Denied` if another process has opened the consumer; `Invalid` if the consumer was dropped.
-    async fn idle_position(&self, consumer: &Consumer) -> Result<Option<Cursor>> {
+    async fn position_if_caught_up(&self, consumer: &Consumer) -> Result<Option<Cursor>> {
         let name = consumer.name();
         let record = match self.client.connection().find_consumer(name).await {
             Err(error) if error.kind == ErrorKind::Unavailable => return Ok(None),
@@ -493,7 +507,7 @@ impl Watcher<'_> {
                 format!("another process has opened consumer {name}: stop one of the two");
             return Err(Error::denied(message));
         }
-        let mut expected = self.printed.iter().chain(&self.idle);
+        let mut expected = self.caught_up.iter().chain(&self.idle_advance);
         Ok(expected
             .find(|cursor| cursor.encode() == record.cursor)
             .cloned())

@@ -35,7 +35,8 @@ async fn call<R: Message + Default>(
     })
 }
 
-/// Converts an error. A temporary error has the kind `temporary`.
+/// Converts an error of Temporal's API. A temporary error gets the kind `temporary`: `Unavailable` for a read, which can be
+/// retried, and `Undetermined` for a change, which may have taken effect.
 fn to_error(error: ApiError, temporary: ErrorKind) -> Error {
     let kind = match error.code {
         ApiCode::PermissionDenied | ApiCode::Unauthenticated => ErrorKind::Denied,
@@ -131,7 +132,8 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
         read(request, "DescribeWorkflowExecution", describe).await?;
     let info = described.workflow_execution_info.unwrap_or_default();
 
-    // Read the history only if it has grown.
+    // The browser polls this endpoint, and passes the `event_count` of the previous reply as `known_events`. Read the
+    // history only if it has grown since then. Otherwise, the reply has no events.
     let mut page = service::GetWorkflowExecutionHistoryResponse::default();
     if request.number("known_events", 0..=u64::MAX, 0)? < info.history_length.unsigned_abs() {
         let history = service::GetWorkflowExecutionHistoryRequest {

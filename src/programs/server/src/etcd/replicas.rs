@@ -22,11 +22,15 @@ const RECOUNT_CHANGES: u64 = 10_000;
 /// After fewer changes, a shard is counted again after this time, while its changelog still has them.
 const RECOUNT_TIME: Duration = Duration::from_secs(600);
 
-/// See [`kvorum_etcd::EtcdNode::stale_timestamp`].
+/// Lets a node that is cut off from the others serve serializable reads of the ranges `stored`.
+///
+/// If a local replica of these ranges receives no updates, returns the newest timestamp at which all of them can be read
+/// without other nodes. Returns `None` if they are up to date, if the node lacks one, or if there is no such timestamp.
 pub fn stale_timestamp(replicas: &LocalReplicas, stored: &[KeyRange]) -> Option<Timestamp> {
     let needed = replicas_of(replicas, stored)?;
 
-    // Ignore the age of locks: a large deletion holds them for seconds in a healthy cluster.
+    // Use the closed timestamp here, and not the resolved one. The resolved timestamp stays below the locks of unfinished
+    // transactions, and a large deletion holds its locks for seconds even in a healthy cluster.
     let is_stale = |replica: &Arc<Replica>| {
         let age_ms = replica.age_ms(replica.closed_ts());
         age_ms.is_none_or(|age_ms| age_ms > STALE_MS)
@@ -102,6 +106,7 @@ pub async fn count_ahead(node: &FeatureContext) {
     let mut histories: HashMap<(ShardId, Timestamp), CountHistory> = HashMap::new();
     loop {
         timer.tick().await;
+        // Rebuild the map, so that it keeps only the shards that this node still has.
         let mut previous = std::mem::take(&mut histories);
         for replica in node.rows.replicas().overlapping(&keys) {
             let state = replica.group().state();
@@ -109,15 +114,19 @@ pub async fn count_ahead(node: &FeatureContext) {
             let history = histories
                 .entry(id)
                 .or_insert(previous.remove(&id).unwrap_or_default());
-            if history.begin_count_if_due(state.changes.entries)
-                && let Err(error) = count(&replica, state.descriptor.range.intersect(&keys)).await
-            {
+            let is_due = history.begin_count_if_due(state.changes.entries);
+            if !is_due {
+                continue;
+            }
+            if let Err(error) = count(&replica, state.descriptor.range.intersect(&keys)).await {
                 tracing::debug!(%error, shard = %id.0, "can't count the keys in advance");
             }
         }
     }
 }
 
+/// Counts the keys in `rest`, and discards the result: the purpose is only to speed up later counts at this replica. Stops
+/// at the first page with locks.
 async fn count(replica: &Replica, mut rest: Option<KeyRange>) -> Result<()> {
     let at = replica.resolved_ts()?;
     while let Some(range) = rest {

@@ -24,6 +24,7 @@ use kvorum_types::{Error, ErrorKind, Result, key_after};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// In etcd's API, this byte is the smallest key, and as a `range_end`, it means that the range has no end.
 const ALL_KEYS: Bytes = Bytes::from_static(&[0]);
 /// The number of keys in a page while the size of the values is unknown.
 const FIRST_PAGE_KEYS: usize = 16;
@@ -139,6 +140,7 @@ impl RunningEtcd {
         })
     }
 
+    /// Returns a response header, which contains etcd's current revision.
     pub async fn header(&mut self) -> Result<pb::ResponseHeader> {
         let response = self
             .range(pb::RangeRequest {
@@ -170,7 +172,11 @@ impl RunningEtcd {
         .await
     }
 
-    /// etcd can't limit the size of a page, so the number of keys follows the size of the previous page.
+    /// Reads the next keys at `revision`, starting at the key `from`. An empty `from` starts a new scan.
+    ///
+    /// etcd can limit the number of keys in a page, but not its size. So the limit `page_keys` is estimated from the sizes
+    /// in the previous page. If a response is too large, the limit is reduced. It reaches 0 only if a single key is too
+    /// large.
     pub async fn page(&mut self, from: &Bytes, revision: u64) -> Result<BackupReply> {
         let key = from.clone().max(ALL_KEYS);
         let revision = revision.cast_signed();
@@ -254,6 +260,7 @@ impl RunningEtcd {
             .collect())
     }
 
+    /// Returns the time to live with which a lease was granted, or `None` if the lease no longer exists.
     pub async fn lease_ttl_s(&mut self, id: u64) -> Result<Option<u64>> {
         let lease = self.call(async |etcd| {
             let request = etcd.request(pb::LeaseTimeToLiveRequest {
