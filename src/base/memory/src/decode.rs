@@ -201,7 +201,8 @@ impl DecodeCosts {
         Ok(Some(estimate.size_bytes))
     }
 
-    /// Returns `None` at the first fault, and after too many fields.
+    /// Adds the fields in `rest`, an encoded message of the type at `position`, to `estimate`. Stops early and returns
+    /// `None` at malformed data, or beyond the limits for fields and depth. What was counted until then remains.
     fn walk(
         &self,
         position: usize,
@@ -237,6 +238,7 @@ impl DecodeCosts {
             let Ok(nth) = fields.binary_search_by_key(&number, |field| field.number) else {
                 continue;
             };
+            // A singular field is already part of its parent's struct. Only the elements of a repeated field need more.
             let copies = if fields[nth].is_repeated {
                 ELEMENT_COPIES
             } else {
@@ -252,9 +254,10 @@ impl DecodeCosts {
                 }
                 FieldContent::Binary => estimate.size_bytes += copies * HANDLE_BYTES,
                 FieldContent::Message(position) => {
-                    // A single message may be boxed.
+                    // A singular message may be boxed instead of being part of its parent, so it counts once anyway.
                     estimate.size_bytes += copies.max(1) * self.types[position].struct_bytes;
-                    // A fault in an unknown group doesn't stop the decoder, so it must not stop the count.
+                    // Continue even if the nested message is malformed. This field may lie in an unknown group, which
+                    // the decoder skips without looking into the field. It would then still decode the later fields.
                     self.walk(position, data, depth + 1, estimate);
                 }
             }

@@ -32,6 +32,8 @@ use kvorum_gateway::MessageStream;
 
 /// The time to live of the lease for a contender without one.
 const DEFAULT_TTL_S: i64 = 60;
+/// In a range request, this revision selects the newest state.
+const CURRENT_REVISION: i64 = 0;
 
 pub async fn lock(call: &EtcdCall, request: pb::LockRequest) -> Result<pb::LockResponse, Status> {
     let (own, header) = acquire(call, request.name, request.lease, None).await?;
@@ -93,7 +95,7 @@ pub async fn leader(
     call: &EtcdCall,
     request: pb::LeaderRequest,
 ) -> Result<pb::LeaderResponse, Status> {
-    let response = leader_at(call, &request.name, 0).await?;
+    let response = leader_at(call, &request.name, CURRENT_REVISION).await?;
     if response.kv.is_none() {
         return Err(Status::unknown("election: no leader"));
     }
@@ -103,10 +105,9 @@ pub async fn leader(
 /// Reports each new leader, and each new value of the leader. While there is a leader, only its key is watched.
 pub fn observe(call: EtcdCall, request: pb::LeaderRequest) -> MessageStream<pb::LeaderResponse> {
     Box::pin(async_stream::try_stream! {
-        // The revision at which the leader is read. 0 is the current one.
-        let mut at = 0;
+        let mut read_revision = CURRENT_REVISION;
         loop {
-            let current = leader_at(&call, &request.name, at).await?;
+            let current = leader_at(&call, &request.name, read_revision).await?;
             let has_leader = current.kv.is_some();
             let watcher = next_changes(&request.name, &current);
             if has_leader {
@@ -115,7 +116,8 @@ pub fn observe(call: EtcdCall, request: pb::LeaderRequest) -> MessageStream<pb::
 
             // Report the leader's new values until it is deleted. Without a leader, wait for the first contender.
             let mut responses = watch_all(&call, vec![watcher]);
-            at = 'changes: loop {
+            // Either event can change the leader, so the next round reads the leader at the revision of that event.
+            read_revision = 'changes: loop {
                 let events = next_events(&mut responses).await?;
                 // The events stay in memory until the last of them has been reported.
                 let _memory = call.take_response_memory();
@@ -153,7 +155,8 @@ async fn acquire(
         match outcome.unwrap_or_else(|| Err(errors::stopped())) {
             Ok(header) => Ok((own, header)),
             Err(status) => {
-                // An older key belongs to an earlier call, whose caller may hold the lock.
+                // If the key existed before this call, an earlier call with the same lease has created it. That
+                // caller may hold the lock, so the key must stay.
                 if is_new && let Err(error) = release(&call, &own).await {
                     tracing::debug!(%error, "can't delete the key of a contender; it expires with its lease");
                 }
@@ -198,11 +201,13 @@ async fn enqueue(
         lease,
     };
 
-    // A key that doesn't exist has the revision 0. If it exists, read it instead.
+    // A missing key has the create revision 0, and `own.rev` is still 0. So this transaction creates the key if it is
+    // missing, and reads it otherwise.
     let mut create = if_created(&own, put(&own, value.clone().unwrap_or_default()));
     create.failure.push(get(&own.key).into());
     let response = txn::txn(call, create).await?;
 
+    // `own.rev` becomes the key's create revision: that of this transaction, or that of the existing key.
     own.rev = revision(response.header);
     let is_new = response.succeeded;
     if let Some(existing) = first_key(response) {
@@ -285,7 +290,7 @@ async fn release(call: &EtcdCall, own: &LeaderKey) -> Result<Option<ResponseHead
     Ok(txn::txn(call, request).await?.header)
 }
 
-/// Returns the oldest candidate at a revision, or now if it is 0. Reads the value of no other candidate.
+/// Returns the oldest candidate at the revision `at`, which may be [`CURRENT_REVISION`]. Only its value is read.
 async fn leader_at(call: &EtcdCall, name: &[u8], at: i64) -> Result<pb::LeaderResponse, Status> {
     let request = RangeRequest {
         revision: at,

@@ -113,7 +113,8 @@ impl AlarmCache {
         if self.is_outdated(now) {
             Box::pin(self.refresh(node, now)).await;
         } else if self.is_outdated(now + ALARM_DELAY / 2) && self.refreshing.try_lock().is_ok() {
-            // One call refreshes the copy early, so that the others don't have to wait.
+            // The copy is still valid, but expires soon. One call refreshes it early, so that the others don't have to
+            // wait. `try_lock` only tests that no refresh is running: `refresh` takes the lock itself.
             Box::pin(self.refresh(node, now + ALARM_DELAY / 2)).await;
         }
         self.current.read().alarms.clone()
@@ -124,6 +125,7 @@ impl AlarmCache {
         valid_until.is_none_or(|valid_until| valid_until < at)
     }
 
+    /// Reads the alarms again, unless the copy is still valid at the time `needed_at`.
     async fn refresh(&self, node: &dyn EtcdNode, needed_at: Instant) {
         let _alone = self.refreshing.lock().await;
         // Another call may have refreshed the copy in the meantime.
@@ -153,11 +155,12 @@ impl AlarmCache {
     }
 }
 
-/// Reads the stored alarms, and adds `NOSPACE` if this node exceeds its quota.
+/// Reads the stored alarms, and activates `NOSPACE` for the whole cluster if this node exceeds its quota.
 async fn read_alarms(node: &dyn EtcdNode) -> Result<BTreeSet<MemberAlarm>> {
     let mut alarms = node.record().await?.0.alarms;
     let own = (node.identity().member_id, AlarmType::Nospace.into());
-    if node.exceeds_quota() && alarms.insert(own) {
+    if node.exceeds_quota() && !alarms.contains(&own) {
+        alarms.insert(own);
         node.set_alarm(own, true).await?;
     }
     Ok(alarms)

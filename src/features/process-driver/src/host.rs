@@ -111,6 +111,7 @@ impl<E: ProcessEngine> EngineHost<E> {
         self.engine_on(&replica)
     }
 
+    /// Returns the engine for the replica's current range and leader term. Starts it, with its driver, if necessary.
     fn engine_on(&self, replica: &Arc<Replica>) -> Result<Arc<E>> {
         let token = replica.leader_token()?;
         let client = self.client()?;
@@ -169,10 +170,19 @@ impl<E: ProcessEngine> EngineHost<E> {
 
     /// Starts the engines of the shards that this node leads, and stops all others.
     fn follow_leadership(&self) {
-        let mut replicas = self.node.rows.replicas().overlapping(&saga_range());
-        // `engine_on` starts the engine, and fails if this node is not the leader.
-        replicas.retain(|replica| self.engine_on(replica).is_ok());
-        let led_shards: Vec<_> = replicas.iter().map(|replica| engine_key(replica)).collect();
+        let mut led_replicas = Vec::new();
+        for replica in self.node.rows.replicas().overlapping(&saga_range()) {
+            // This starts the engine unless it is running. It fails if this node is not the leader.
+            let started = self.engine_on(&replica);
+            if started.is_ok() {
+                led_replicas.push(replica);
+            }
+        }
+
+        let led_shards: Vec<_> = led_replicas
+            .iter()
+            .map(|replica| engine_key(replica))
+            .collect();
         self.running.retain(|key| led_shards.contains(key));
     }
 
@@ -193,7 +203,8 @@ impl<E: ProcessEngine> EngineHost<E> {
         if let Some(key) = writes.first().map(TxnWrite::key)
             && saga_range().contains(key)
         {
-            // The engine must not see incomplete processes. Its successor waits until the restore has finished.
+            // A restore can write the rows of a process in several transactions, and an engine must not see only some of
+            // them. So stop the shard's engine. The one that is started in its place waits until the restore has finished.
             let shard = self.node.rows.containing(key)?.group().id();
             self.running.retain(|(id, _)| *id != shard);
         }

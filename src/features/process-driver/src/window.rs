@@ -57,11 +57,13 @@ pub struct PrefetchWindow {
     cursors: Arc<PartitionCursors>,
     /// The lowest of `cursors`.
     first_cursor: Option<Bytes>,
-    /// The first entries that were dropped since the last read began. That read may not have seen their rows.
+    /// For each partition, the first entry that `halve` has dropped since the last read began. That read may have missed
+    /// the entry's row, which can be newer than its snapshot. So its result must not move the cursor past this position.
     dropped: PartitionCursors,
     size_bytes: usize,
 }
 
+/// Returns the memory that an entry counts towards the limit. Entries that can't be dropped don't count.
 fn entry_bytes(position: &[u8], entry: WindowEntry) -> usize {
     if entry.is_stored {
         position.len() + ENTRY_OVERHEAD_BYTES
@@ -182,7 +184,8 @@ impl PrefetchWindow {
             self.remove(&position);
             lower(&mut self.dropped, partition, &position);
 
-            // The row must be read again, so move the cursor back to it. Checking first saves a copy of shared cursors.
+            // The row must be read again, so its partition's cursor must move back to it. `change_cursors` does this for
+            // all dropped entries, even with an empty change. It copies shared cursors, so call it only if necessary.
             let cursor = self.cursors.get(&partition);
             if cursor.is_none_or(|cursor| position < cursor) {
                 self.change_cursors(|_| {});
@@ -194,6 +197,8 @@ impl PrefetchWindow {
     /// be abandoned.
     pub fn begin_read(&mut self, is_needed: impl Fn(&Bytes) -> bool) -> PartitionCursors {
         self.dropped.clear();
+
+        // Only the cursors at or before the first entry in memory keep it from being taken. Read the lowest of them.
         let first = self.entries.keys().next();
         let mut cursors: Vec<_> = self.cursors.iter().collect();
         cursors
@@ -235,7 +240,10 @@ impl PrefetchWindow {
     }
 }
 
-/// Reads a page of `list` at each cursor. The first read of a partition ends before the position `first_end`.
+/// Reads a page of `list` at each cursor.
+///
+/// An empty cursor means that its partition has never been read. If `first_end` is set, such a read stops before that
+/// position, so that it doesn't load timers of the distant future.
 pub async fn read_pages(
     store: &dyn ShardStore,
     list: &[u8],
@@ -259,6 +267,8 @@ pub async fn read_pages(
             .iter()
             .map(|(key, row)| (position(key), size_bytes(&row.value)))
             .collect();
+        // The new cursor is the rest of the page's range if there is one. Otherwise, it is the position at which a first
+        // read was cut off, or `None` because the partition has been read to its end.
         let next = match next {
             Some(next) if all.contains(&next) => Some(position(&next)),
             _ => end.cloned(),

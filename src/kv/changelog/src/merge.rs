@@ -35,7 +35,8 @@ pub struct ChangelogMerger {
     ranges: Vec<RangeProgress>,
     /// The smallest position of all parts.
     watermark: Timestamp,
-    /// The changes that are known but have not been delivered yet, by commit timestamp. An omitted transaction has none.
+    /// The changes that are known but have not been delivered yet, by commit timestamp. An empty list marks a
+    /// transaction that is *omitted* because it is too large: see [`with_max_changes`](Self::with_max_changes).
     pending: BTreeMap<Timestamp, Vec<Change>>,
     max_changes: Option<usize>,
 }
@@ -107,7 +108,9 @@ impl ChangelogMerger {
             self.ranges[*index].epoch = Some(page.epoch);
         }
 
-        // The other parts of an omitted transaction are not needed, and no other transaction has its timestamp.
+        // If the page ends with an omitted transaction, its changes in other parts would be discarded too. No other
+        // transaction has the same commit timestamp. So a part that is complete up to just before this timestamp has
+        // nothing more to learn about it, and advances without reading a page.
         if self.is_omitted(page.through) {
             for progress in &mut self.ranges {
                 if progress.position == page.through.prev() {
@@ -148,10 +151,13 @@ impl ChangelogMerger {
         Some(Changes { commit_ts, changes })
     }
 
+    /// Whether the transaction at `commit_ts` was found to be too large, and has not been delivered yet.
     fn is_omitted(&self, commit_ts: Timestamp) -> bool {
         self.pending.get(&commit_ts).is_some_and(Vec::is_empty)
     }
 
+    /// Discards the buffered changes of a transaction that exceeds the limits. Its empty list stays in `pending`, and
+    /// marks it as omitted.
     fn omit_if_too_large(&mut self, commit_ts: Timestamp) {
         let Some(max_changes) = self.max_changes else {
             return;

@@ -9,6 +9,9 @@
 //!                 ^ no shard truncates its history beyond the oldest active protection
 //! ```
 //!
+//! A *schedule* takes backups continuously. If its protection expires or is revoked, shards may delete changes that it
+//! has not copied yet. Its backups then have a *gap*, which ends with its next full backup.
+//!
 //! Requests can be delayed, reordered and repeated. So none of them moves a protection back, shortens it, or replaces a
 //! recorded gap with an older one.
 //!
@@ -224,7 +227,10 @@ impl ProtectedTimestamps {
         active.map(|protection| protection.ts).min()
     }
 
-    /// Returns the gaps to report, given that a shard has truncated its changelog up to `truncated`.
+    /// Returns the gaps to report, given that a shard has truncated its changelog up to `truncated`. There are two kinds:
+    ///
+    /// - An open gap: changes after the schedule's protected timestamp have been deleted, so it can't continue from there.
+    /// - A closed gap, which the schedule has recorded itself. It is reported for a day after that.
     pub fn gaps(&self, truncated: Timestamp, now: Timestamp) -> Vec<ScheduleGap> {
         let mut gaps = Vec::new();
         for (owner, protection) in self.0.iter().filter(|(owner, _)| is_schedule(owner)) {

@@ -9,8 +9,13 @@
 //!   to the oracle         from the oracle                   over all nodes
 //! ```
 //!
-//! The middle range is wide because clients send more requests when their latency falls. For writes, it falls to about
-//! a third at best. A read may need no round trip at all, so reads can multiply, and never make leaders move away.
+//! Moving leaders changes the load, because clients send more requests when their latency falls. Leaders must not move
+//! back and forth because of this, so the two thresholds differ:
+//!
+//! - Near the oracle, the latency of a write falls to about a third at best, so the rate of writes at most triples.
+//!   Leaders move there only if the load could grow fourfold.
+//! - A read may then need no round trip at all, so the rate of reads can grow by any factor. The upper threshold
+//!   therefore counts only the rate of writes, and how busy the leaders are.
 
 use std::collections::BTreeMap;
 

@@ -229,7 +229,8 @@ impl ChangesPagePlan {
                 first_row = position;
             }
 
-            // A transaction that is too large for a page is read in parts, after all earlier transactions.
+            // A transaction that is too large for a page is read in parts. If the request begins directly before it, return
+            // its first part. Otherwise, end this page directly before it, so that the next request does.
             let change_bytes = change_bytes(&key, &value)?;
             let txn_rows = position - first_row + 1;
             let txn_bytes = plan.size_bytes - complete_bytes + change_bytes;
@@ -320,6 +321,9 @@ impl ChangesPagePlan {
         if !request.before_images {
             return self.size_bytes;
         }
+
+        // The previous values of one transaction have at most `max_before_bytes`. `read_values` begins another transaction
+        // only while those of the earlier ones are below `max_bytes`.
         match self.transactions.len() {
             0 => 0,
             1 => self.size_bytes + request.max_before_bytes,
@@ -351,7 +355,9 @@ impl ChangesPagePlan {
         // The last change of each key so far, with its commit timestamp. Its value has not been read yet.
         let mut last_changes = HashMap::new();
         for (transaction, (commit_ts, keys)) in transactions.iter_mut().zip(&self.transactions) {
-            if !last_changes.is_empty() && before_bytes >= request.max_bytes {
+            // End the page early if the previous values have become too large, but never before its first transaction.
+            let is_first = last_changes.is_empty();
+            if !is_first && before_bytes >= request.max_bytes {
                 through = commit_ts.prev();
                 break;
             }

@@ -159,7 +159,7 @@ fn check_admissible(context: &CommandContext<'_, '_>, operation: &Operation) -> 
     if is_frozen && !matches!(operation, Operation::Unfreeze { .. }) {
         return Some(Refusal::OutOfRange);
     }
-    if !in_range(context.range(), operation) {
+    if !is_in_range_and_well_formed(context.range(), operation) {
         return Some(Refusal::OutOfRange);
     }
 
@@ -190,7 +190,9 @@ fn check_admissible(context: &CommandContext<'_, '_>, operation: &Operation) -> 
 
 /// Returns whether the shard holds all keys of the operation. Ranges that are read must lie entirely within
 /// the shard. Otherwise, changes in the rest of the range would not be detected.
-fn in_range(range: &KeyRange, operation: &Operation) -> bool {
+///
+/// Also returns false for a malformed commit or prepare, which is thus refused as out of range too.
+fn is_in_range_and_well_formed(range: &KeyRange, operation: &Operation) -> bool {
     // Avoid the allocation of `keys` for the most frequent operations.
     if let Operation::Put { key, .. } | Operation::Delete { key } = operation {
         return range.contains(key);
@@ -211,7 +213,7 @@ fn in_range(range: &KeyRange, operation: &Operation) -> bool {
             let has_deletions = !part.deletions.is_empty();
             let has_reads_or_writes = part.has_reads() || !part.writes.is_empty();
             let has_one_kind = has_deletions != has_reads_or_writes;
-            // A STAGING record requires a write lock on the primary key.
+            // A prepare with `listed` keys writes the STAGING record, which requires a write lock on the primary key.
             has_one_kind && (listed.is_none() || writes(primary))
         }
         // The command must write the primary key: after the transaction record has been deleted, only

@@ -18,7 +18,11 @@ pub struct GarbageTotals {
 }
 
 impl GarbageTotals {
-    /// Adds the rows of an entry. In them, a superseded version precedes the version that replaces it.
+    /// Adds the garbage that the rows of one log entry create. `closed` is the closed timestamp after this entry.
+    ///
+    /// Overwriting or deleting a key takes two writes, in this order: the old version is put into the family `History`,
+    /// and the new version or tombstone into `Current`. So the size from the first write is kept until the second one
+    /// shows which kind of garbage it is.
     pub(super) fn count(&mut self, rows: &WriteBatch, closed: Timestamp) -> Result<()> {
         let mut superseded_bytes = 0;
         for entry in rows.entries() {
@@ -50,7 +54,9 @@ impl GarbageTotals {
         }
     }
 
-    /// Adds the garbage of the batch that has split this shard off. All of it may be in this shard.
+    /// Adds garbage to a shard that a split has just created. `added` comes from the other commands in the log entry of
+    /// the split. It is counted only after the whole entry, so [`half`](Self::half) has not seen it. Any of it may lie in
+    /// the new shard, so all of it is added.
     pub(super) fn inherit(&mut self, added: Self, split_ts: Timestamp) {
         if added.deleted_bytes + added.overwritten_bytes > 0 {
             *self = self.plus(Self {

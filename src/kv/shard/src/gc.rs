@@ -1,4 +1,7 @@
 //! Garbage collection: the safe point, and which rows of a shard may be removed.
+//!
+//! A shard has two limits for old data. Reads below the *safe point* are refused, so the versions that only they would
+//! need can be removed. The changelog is *truncated* up to a second timestamp, which is never below the safe point.
 
 use super::context::CommandContext;
 use super::participant::{lock, record};
@@ -7,18 +10,20 @@ use kvorum_rows::mvcc;
 use kvorum_rows::shard_history;
 use kvorum_types::{Outcome, Result, Timestamp, limits};
 
-/// Advances the safe point, and truncates the changelog at least up to the safe point.
+/// Advances the safe point towards `wanted_safe_point`, and truncates the changelog towards `wanted_truncated`, but at
+/// least up to the safe point.
 ///
 /// The safe point stays at least [`limits::RETENTION_MS`] behind the command's timestamp, so that it never
 /// passes the start timestamp of a running transaction (rule R7 in docs/architecture/rules.md). The changelog may
 /// be truncated beyond the safe point, but not beyond the oldest write lock. No rows are deleted here: each
 /// replica removes them during compaction.
 ///
-/// With `is_urgent`, only the oldest write lock limits the safe point. Requests from before it are refused as too old.
+/// With `is_urgent`, the retention is ignored, and only the oldest write lock limits the safe point. Requests that began
+/// before the new safe point are then refused as too old.
 pub(super) fn advance_safe_point(
     context: &mut CommandContext<'_, '_>,
-    wanted: Timestamp,
-    truncated: Timestamp,
+    wanted_safe_point: Timestamp,
+    wanted_truncated: Timestamp,
     is_urgent: bool,
 ) -> Result<Outcome> {
     // Consumers receive only the changes before the oldest write lock. Keep all later changes for them.
@@ -30,10 +35,12 @@ pub(super) fn advance_safe_point(
     let limit = if is_urgent { resolved } else { by_retention };
 
     // Neither timestamp ever moves back.
-    let safe_point = wanted.min(limit);
-    let truncated = truncated.min(resolved);
+    let safe_point = wanted_safe_point.min(limit);
+    let truncated = wanted_truncated.min(resolved);
     state.safe_point = state.safe_point.max(safe_point);
     state.truncated = state.truncated.max(truncated).max(state.safe_point);
+
+    // A history that was inherited in a split or merge is no longer needed once the safe point has reached its end.
     state
         .inherited
         .retain(|history| history.through > state.safe_point);

@@ -8,7 +8,13 @@
 //! driver                            waits for earlier entries ─── reads the ranges in pages ─┘
 //! ```
 //!
-//! Each write is either in the rows that the driver reads, or is seen by the evaluator.
+//! The *evaluator* executes the shard's commands one after another. The *driver* is the task that has submitted the
+//! transaction's command, and runs concurrently with the evaluator.
+//!
+//! No write is missed. A write from before the registration is in the rows that the driver reads, because the driver first
+//! waits until the earlier log entries are applied. The evaluator itself checks each write after the registration.
+//!
+//! A key can also disappear without a write, by expiring. So a validation also finds the earliest expiry in the ranges.
 
 use std::sync::{Arc, Weak};
 
@@ -37,7 +43,7 @@ pub struct RangeValidation {
 pub(super) enum ValidationProgress {
     Changed(AbortReason),
     Unchanged,
-    /// The validation is not complete, and continues at this key.
+    /// The validation is not complete, and continues at this key. The empty key means that it has not begun.
     Paused(Bytes),
 }
 
@@ -107,7 +113,8 @@ impl RangeValidation {
             &mut expires_at,
         )?;
         self.record_expiry(expires_at);
-        Ok(self.record(step))
+        let is_complete = self.record(step);
+        Ok(is_complete)
     }
 
     pub(super) fn expires_at(&self) -> Option<Timestamp> {

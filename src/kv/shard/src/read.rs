@@ -155,11 +155,20 @@ pub fn read_key(
         None => LockEffect::Ignored,
     };
     match effect.read(row, |row| Ok(row.load(view, key)?.into_record()))? {
-        Ok(record) => Ok(ReadAttempt::Read(record)),
-        Err(lock) => Ok(ReadAttempt::Locked(vec![lock])),
+        KeyRead::Known(record) => Ok(ReadAttempt::Read(record)),
+        KeyRead::Locked(lock) => Ok(ReadAttempt::Locked(vec![lock])),
     }
 }
 
+/// The result of reading one key.
+enum KeyRead {
+    /// The record of the key, or `None` if the key doesn't exist.
+    Known(Option<Record>),
+    /// The result depends on the transaction of this lock, which the caller must resolve first.
+    Locked(Lock),
+}
+
+/// What a lock means for a read of its key.
 enum LockEffect {
     Ignored,
     /// The visibility of the transaction is not known.
@@ -171,20 +180,20 @@ enum LockEffect {
         value: Option<Bytes>,
         metadata: StagedMetadata,
     },
-    /// The same for a transaction that deletes a range with the key.
+    /// The transaction is committed at or below the read timestamp, and deletes a range that contains the key.
     Deleted,
 }
 
 impl LockEffect {
     /// Returns the result of reading a key with this lock and the version `row`. Calls `load` only if the result is
-    /// this version. The inner error is the lock, if its transaction must be resolved first.
+    /// this version.
     fn read(
         self,
         row: Option<VersionRow>,
         load: impl FnOnce(VersionRow) -> Result<Option<Record>>,
-    ) -> Result<Result<Option<Record>, Lock>> {
+    ) -> Result<KeyRead> {
         let record = match self {
-            Self::Unresolved(lock) => return Ok(Err(lock)),
+            Self::Unresolved(lock) => return Ok(KeyRead::Locked(lock)),
             Self::Ignored => match row {
                 Some(row) => load(row)?,
                 None => None,
@@ -201,7 +210,7 @@ impl LockEffect {
                 version.into_record()
             }
         };
-        Ok(Ok(record))
+        Ok(KeyRead::Known(record))
     }
 }
 
@@ -394,16 +403,20 @@ pub(super) fn scan_page_examining(
                 let row = raw.map(VersionRow::decode).transpose()?;
                 effect.read(row, |row| Ok(row.load(view, &key)?.into_record()))?
             }
-            (None, Some(raw)) => Ok(mvcc::load_record(view, &key, raw, request.keys_only)?),
-            (None, None) => Ok(None),
+            (None, Some(raw)) => {
+                KeyRead::Known(mvcc::load_record(view, &key, raw, request.keys_only)?)
+            }
+            (None, None) => KeyRead::Known(None),
         };
         match read {
-            Ok(Some(record)) if hides_expired && record.expiry.has_passed(request.at) => {
+            KeyRead::Known(Some(record))
+                if hides_expired && record.expiry.has_passed(request.at) =>
+            {
                 page.last_expiry = page.last_expiry.max(record.expiry.timestamp());
                 // Its value has been read, although it is not returned.
                 hidden_bytes += record.value.len();
             }
-            Ok(Some(mut record)) => {
+            KeyRead::Known(Some(mut record)) => {
                 if request.keys_only {
                     record.value = Bytes::new();
                 }
@@ -417,8 +430,8 @@ pub(super) fn scan_page_examining(
                     continue;
                 }
             }
-            Ok(None) => {}
-            Err(lock) => {
+            KeyRead::Known(None) => {}
+            KeyRead::Locked(lock) => {
                 // A locked key counts as a row, because its staged value may turn out to be visible.
                 rows += 1;
                 bytes += key.len();

@@ -22,7 +22,10 @@ use kvorum_memory::Purpose;
 /// The limit for the keys in a message. It leaves room for the other fields.
 const MAX_KEYS_BYTES: usize = MAX_FRAME_BYTES - 1024;
 
-/// Reads a range. The budget for a response applies only to JSON, and to keys that must be sorted.
+/// Reads a range, and returns the response as one buffer if it is small, and otherwise in pieces.
+///
+/// Pieces are impossible for JSON, and if the keys must be sorted in another order than they are read. Such a response
+/// is built in memory, and fails if it exceeds `max_response_bytes`.
 pub async fn respond(
     call: &EtcdCall,
     request: &RangeRequest,
@@ -38,7 +41,8 @@ pub async fn respond(
             continue;
         }
 
-        // A few concurrent lists must not use up the memory of their user.
+        // Switch to pieces well below the limit, so that a few concurrent reads don't use up the memory of their user.
+        // Otherwise, reserve the memory for the response so far, and switch only if that fails.
         let is_large = size_bytes > call.api.max_response_bytes / 4;
         if is_large || call.reserve_response(size_bytes).is_err() {
             let pieces = measure(call, request, reader).await?;
@@ -65,7 +69,7 @@ async fn measure(
     mut reader: RangeReader<'_>,
 ) -> Result<MessageStream<Bytes>, Status> {
     // The number and the encoded size of the keys in the response.
-    let mut limit = 0;
+    let mut key_count = 0;
     let mut keys_bytes = 0;
     let at = reader.at;
     let now = reader.now;
@@ -77,7 +81,8 @@ async fn measure(
         let size_bytes = keys_bytes + keys.encoded_len();
         drop((keys, call.take_response_memory()));
 
-        // The page fits into no message. A client that reads pages continues after the last key.
+        // With these keys, the response would exceed the maximum size of a gRPC message. A client that has set a limit
+        // reads in pages, so it can be given only the keys before them, with `more` set. Without a limit, the call fails.
         if size_bytes > MAX_KEYS_BYTES && request.limit > 0 {
             let count = count(call, call.prefix().requested(request), at)
                 .await?
@@ -95,15 +100,16 @@ async fn measure(
             MAX_KEYS_BYTES,
             "set a limit, or use RangeStream",
         )?;
-        limit += more_keys;
+        key_count += more_keys;
         keys_bytes = size_bytes;
         if !reader.read_step().await? {
             break reader.finish().await?;
         }
     };
 
+    // The second read must return exactly the keys that were measured.
     let request = RangeRequest {
-        limit,
+        limit: key_count,
         ..request.clone()
     };
     Ok(pieces(

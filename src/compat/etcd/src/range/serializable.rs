@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 const CUT_OFF_TIME: Duration = Duration::from_secs(5);
 
 /// Calls `read` without timestamps, for a linearizable read of the stored keys. If the node is cut off, calls it again
-/// with timestamps that its own replicas have.
+/// with timestamps that its own replicas have. `revision` is that of the request, and 0 or less asks for the newest one.
 pub async fn read_serializable<T, F: Future<Output = Result<T, Status>>>(
     call: &EtcdCall,
     stored: &[KeyRange],
@@ -33,6 +33,7 @@ pub async fn read_serializable<T, F: Future<Output = Result<T, Status>>>(
         result = read(None) => return result,
     };
     if revision > 0 {
+        // Read at the requested revision, and report the replicas' newest one in the header.
         return read(Some((timestamp(revision), now))).await;
     }
     read(Some((now, now))).await.map_err(without_compaction)
@@ -60,8 +61,11 @@ async fn when_cut_off(call: &EtcdCall, stored: &[KeyRange], revision: i64) -> Ti
     }
 }
 
-/// Converts the error of a stale read without a revision. One of its shards may have been idle for so long that another
-/// one has discarded the versions of that time.
+/// Replaces the error "compacted" for a stale read, if the client has not asked for a revision.
+///
+/// A stale read needs one timestamp that all of its shards have reached. If one shard has been idle for a long time, that
+/// timestamp is old, and another shard may have discarded its versions. The client didn't choose the timestamp, so it is
+/// told that the node has no leader.
 fn without_compaction(status: Status) -> Status {
     if status.message() != errors::compacted().message() {
         return status;

@@ -20,10 +20,12 @@ pub struct UnchangedKey {
     pub through: i64,
 }
 
-/// Returns `None` unless the watcher is for a single key that was unchanged until the changelog begins, after `oldest`.
+/// Tries to prove that a watcher misses no events, although the changelog only has the changes after the revision `oldest`.
 ///
-/// The watcher must begin at the key's revision, or directly after it. A client that begins later may have seen a
-/// write that a restore has undone.
+/// This succeeds if the watcher is for a single key, whose last write is at the watcher's first revision or directly before
+/// it. The key is checked in its current state, and then in its state at `oldest`. Returns `None` if both checks fail.
+///
+/// An even older write proves nothing: the client may have taken its revision from a later write that a restore has undone.
 pub async fn find(
     call: &EtcdCall,
     watcher: &EtcdWatcher,
@@ -33,6 +35,7 @@ pub async fn find(
         return Ok(None);
     }
     let key = call.prefix().stored(&watcher.range.start);
+    // The watcher needs the events after `watcher.after`, so its first revision is `watcher.after + 1`.
     let is_start = |record: &Record| {
         let revision = record.commit_ts.0.cast_signed();
         revision == watcher.after || revision == watcher.after + 1

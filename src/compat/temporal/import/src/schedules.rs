@@ -1,7 +1,10 @@
 //! Checks and copies schedules.
 //!
-//! The original keeps starting workflows. The copy continues from the moment of the description, so the target needs exactly
-//! the workflows that were started before. Schedules are therefore copied last, each with its latest workflows.
+//! The original schedule keeps starting workflows during the import. The copy continues from the moment at which Temporal
+//! described the original. So the target needs exactly the workflows that were started before that moment. Schedules are
+//! therefore copied last, each with its latest workflows.
+//!
+//! An *action* is one start of a workflow by a schedule. Where a run is described, an empty run id means the latest run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +26,8 @@ use kvorum_temporal_workflow::attributes::{SCHEDULED_BY_ID, format_second};
 use kvorum_temporal_workflow::time::{optional_unix_ms, unix_ms};
 use kvorum_temporal_workflow::{ApiResult, ignore_not_found};
 
-/// Covers the difference between the clocks, and the delay of lists.
+/// The search for recently started workflows begins this long before the import. This covers the difference between
+/// Temporal's clock and this machine's, and the delay with which workflows appear in Temporal's lists.
 const START_MARGIN_MS: u64 = 600_000;
 
 pub fn wall_time_ms() -> u64 {
@@ -83,13 +87,17 @@ pub async fn visit_schedule(
     let closed_ms = previous_closed_ms(source, &info).await?;
     let mut record =
         ScheduleRecord::import(id, original, closed_ms, &copier.settings, wall_time_ms())?;
-    if target.schedule::<bool>(id, ScheduleCall::IsHeld).await? == Some(false) {
+
+    // A schedule with this id may exist in the target. If it is *held*, it is an earlier copy that the import has not
+    // released, and may be replaced.
+    let is_held: Option<bool> = target.schedule(id, ScheduleCall::IsHeld).await?;
+    if is_held == Some(false) {
         return Err(CopyError::Unmovable(
             "kvorum has another schedule with this id: delete it".to_owned(),
         ));
     }
 
-    // Copy the workflows before the schedule. Only a running one is essential.
+    // Copy the workflows before the schedule. If one can't be moved, this blocks the schedule only if it is still running.
     for action in &info.recent_actions {
         if let Some(run) = &action.start_workflow_result {
             started.insert(run.workflow_id.clone());

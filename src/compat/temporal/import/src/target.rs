@@ -1,4 +1,6 @@
 //! The namespace in kvorum that receives the copy. The calls go directly to the engines, and need `admin cluster`.
+//!
+//! An imported run or schedule is *held* until the import releases it. Until then, only the import may change it.
 
 use std::time::Duration;
 
@@ -40,13 +42,14 @@ impl TargetNamespace {
         attempt: impl FnMut() -> F,
     ) -> ApiResult<T> {
         let until = Instant::now() + self.retry_timeout;
-        // After `Aborted`, the source must be read again.
+        // `Aborted` is temporary too, but repeating this call doesn't help: the caller must read the source again first.
         let may_retry = |error: &ApiError| {
             error.is_temporary() && error.code != ApiCode::Aborted && Instant::now() < until
         };
         Backoff::BACKGROUND.retry(attempt, may_retry).await
     }
 
+    /// Sends a call to the engine of its partition, or to that of the first partition if the call names none.
     async fn call<R: DeserializeOwned>(&self, call: ShardCall) -> ApiResult<R> {
         self.retry(|| self.router.call(call.partition().unwrap_or(0), &call))
             .await
@@ -114,7 +117,7 @@ impl TargetNamespace {
         Ok(ignore_not_found(description)?.is_some())
     }
 
-    /// Deletes the latest run of a workflow id if it is held.
+    /// Deletes the latest run of a workflow id if it is a copy that is still held. Any other run stays.
     pub async fn discard(&self, id: &str) -> ApiResult<()> {
         let progress = self.progress(id).await?;
         if progress.is_held {

@@ -14,24 +14,27 @@ pub const MAX_AGE: Duration = Duration::from_secs(2);
 
 struct CachedNamespace {
     namespace: Arc<Namespace>,
-    /// When the read began that has returned these settings.
+    /// When the read that returned these settings began. It decides which of two concurrent reads is the newer one.
     requested_at: Instant,
-    /// When the last read ended, or the next one began.
-    read_at: Instant,
+    /// The time from which [`MAX_AGE`] counts: when the settings were inserted, or when a caller was last told to read
+    /// them again.
+    age_since: Instant,
 }
 
 #[derive(Default)]
 pub struct NamespaceCache(Mutex<HashMap<String, CachedNamespace>>);
 
 impl NamespaceCache {
-    /// Returns a namespace, and whether the caller must read it again. Only one caller is told so. Until its read ends, other
-    /// callers keep using the cached settings.
+    /// Returns the cached settings, and `true` if the caller must read them again and [`insert`](Self::insert) them.
+    ///
+    /// Returning `true` resets the age of the entry. So only one caller reads, and the others keep using the cached
+    /// settings. If that read fails, another caller is told to read after a further [`MAX_AGE`].
     pub fn get(&self, name: &str) -> Option<(Arc<Namespace>, bool)> {
         let mut all = self.0.lock();
         let cached = all.get_mut(name)?;
-        let is_old = cached.read_at.elapsed() > MAX_AGE;
+        let is_old = cached.age_since.elapsed() > MAX_AGE;
         if is_old {
-            cached.read_at = Instant::now();
+            cached.age_since = Instant::now();
         }
         Some((cached.namespace.clone(), is_old))
     }
@@ -48,7 +51,7 @@ impl NamespaceCache {
         let cached = CachedNamespace {
             namespace,
             requested_at,
-            read_at: Instant::now(),
+            age_since: Instant::now(),
         };
         all.insert(name.to_owned(), cached);
     }

@@ -113,7 +113,10 @@ pub fn plan(definition: &IndexDefinition, query: &Query) -> Result<QueryPlan> {
         None => &columns.key[..],
     };
     let required = required_direction(&columns, ordered, &range_plan.fixed, query)?;
-    let direction = choose_direction(required, grouping.as_mut());
+    let direction = required.unwrap_or(preferred_direction(grouping.as_ref()));
+    if let Some(grouping) = &mut grouping {
+        grouping.skips = grouping.aggregates == [first_found(direction)];
+    }
 
     let mut plan = QueryPlan {
         definition: definition.clone(),
@@ -254,23 +257,24 @@ fn resolve_filter(
     Ok(FilterExpr::all(checked))
 }
 
-/// Returns the direction in which to read the index: `required` if it is set, and otherwise the direction in
-/// which fewer rows must be read. Also sets `Grouping::skips`.
-fn choose_direction(required: Option<Direction>, grouping: Option<&mut Grouping>) -> Direction {
+/// Returns the direction in which fewer rows must be read, for a query whose order allows both.
+fn preferred_direction(grouping: Option<&Grouping>) -> Direction {
     let Some(grouping) = grouping else {
-        return required.unwrap_or_default();
+        return Direction::default();
     };
-    let direction = required.unwrap_or(match grouping.aggregates.as_slice() {
+    match grouping.aggregates.as_slice() {
         // Reading in reverse finds the largest measure of a group first.
         [Aggregate::Max] => Direction::Reverse,
         _ => Direction::Forward,
-    });
-    let first_found = match direction {
+    }
+}
+
+/// Returns the aggregate that the first entry of a group determines, if the index is read in this direction.
+fn first_found(direction: Direction) -> Aggregate {
+    match direction {
         Direction::Forward => Aggregate::Min,
         Direction::Reverse => Aggregate::Max,
-    };
-    grouping.skips = grouping.aggregates == [first_found];
-    direction
+    }
 }
 
 /// Returns the aggregates of each group, or `None` if the query returns single rows. Returns an error if the

@@ -115,7 +115,9 @@ impl ProjectionBatch {
     pub fn add_row(&mut self, key: &Bytes, value: &Bytes, expiry: Expiry, at: Timestamp) {
         self.stage_values(key, None, Some(value));
         self.staged.expiries.replace(key, Expiry::Never, expiry);
-        if self.halt_if_staged_row_fails(Timestamp::ZERO) {
+        // A row of the initial scan belongs to no transaction, so a halt has no commit timestamp.
+        self.halt_if_staged_row_fails(Timestamp::ZERO);
+        if self.is_halted() {
             return;
         }
         self.combine_staged(at);
@@ -184,7 +186,8 @@ impl ProjectionBatch {
     /// Adds the staged changes as the transaction at `commit_ts`. Adds none of them if the index has already halted,
     /// or if one of them causes it to halt.
     pub fn add_staged(&mut self, commit_ts: Timestamp) {
-        if self.halt_if_staged_row_fails(commit_ts) {
+        self.halt_if_staged_row_fails(commit_ts);
+        if self.is_halted() {
             return;
         }
         self.checkpoint.changed_rows += self.staged.deltas.len() as u64;
@@ -214,7 +217,8 @@ impl ProjectionBatch {
     /// Adds the staged changes to an [empty](Self::is_empty) batch, as a part of the transaction at `commit_ts`. The next
     /// batch must continue this transaction. `now` is a timestamp after the commit of the previous batch.
     pub fn add_staged_part(&mut self, commit_ts: Timestamp, now: Timestamp) {
-        if self.halt_if_staged_row_fails(commit_ts) {
+        self.halt_if_staged_row_fails(commit_ts);
+        if self.is_halted() {
             return;
         }
         // Queries keep reading the index as it was before the first part.
@@ -441,9 +445,9 @@ impl ProjectionBatch {
         self.combined.delta(&self.definition, key, before, after)
     }
 
-    /// Halts the index before the transaction at `commit_ts` if one of the staged rows requires it. Returns whether the
-    /// index is halted, in which case all staged changes are discarded.
-    fn halt_if_staged_row_fails(&mut self, commit_ts: Timestamp) -> bool {
+    /// Halts the index before the transaction at `commit_ts` if one of the staged rows requires it. If the index is
+    /// halted, now or from before, all staged changes are discarded.
+    fn halt_if_staged_row_fails(&mut self, commit_ts: Timestamp) {
         if let Some(error) = self.staged.halted_by.take() {
             self.checkpoint.state = IndexState::Halted {
                 reason: error.reason(),
@@ -454,7 +458,6 @@ impl ProjectionBatch {
         if self.is_halted() {
             self.staged = StagedChanges::default();
         }
-        self.is_halted()
     }
 
     /// Moves the staged changes into the batch. New dead letters get the timestamp `commit_ts`.

@@ -54,7 +54,10 @@ impl<'a> SearchDriver<'a> {
         })
     }
 
-    /// Reads the rows that the reader needs next, and pushes them. Acquires `permit` once the search is large.
+    /// Reads the index rows that the reader needs next, passes them to it, and returns the hits that this yields, if any.
+    ///
+    /// `permit` is `None` while the search is small. Once it is large, this acquires a permit, which the caller keeps
+    /// until the page is complete.
     async fn step(&mut self, permit: &mut Option<SemaphorePermit<'a>>) -> Result<Vec<SearchHit>> {
         let store = self.store;
         let keys = self.reader.keys();
@@ -98,7 +101,9 @@ impl<'a> SearchDriver<'a> {
         hits: &mut Vec<SearchHit>,
         results: &mut PageResults,
     ) -> Result<Option<SearchHit>> {
-        // Excerpts need the user rows. The read may return only the first of them.
+        // `rows` has one element for each hit that may be moved: its user row, if an excerpt must be cut from it. Without
+        // excerpts, nothing is read, and all hits may be moved. With them, the read is limited in size, so it may return
+        // rows for only the first hits. The others stay in `hits` for the next call.
         let mut rows = vec![None; hits.len()];
         let mut last = None;
         if self.reader.needs_highlights() {

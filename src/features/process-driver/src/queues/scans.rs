@@ -2,6 +2,9 @@
 //!
 //! The *backlog* of a queue is its ready tasks. A queue that is completely in memory is counted there. For the others,
 //! the metrics use the last *backlog scan*, which reads the task rows of the whole shard in the background.
+//!
+//! A task with a fairness key is *keyed*. Its *finish tag* determines its place in the queue, and comes from a *virtual
+//! clock* that exists only in memory (see `fairness`). So a new leader rebuilds the clocks from the stored tags.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,10 +22,12 @@ use kvorum_platform::task::spawn;
 use kvorum_types::{KeyRange, Result};
 
 const PAGE_ROWS: usize = 256;
-/// A request doesn't count a queue again that had more tasks in the last backlog scan.
+/// If the last backlog scan found more tasks than this in a queue, `backlog` returns that result instead of reading the
+/// queue's rows again.
 const MAX_RECOUNTED_TASKS: u64 = 100_000;
-/// Further queues are counted together, under the empty name.
+/// A backlog scan counts this many queues separately, and all further ones together, as [`OTHER_QUEUES`].
 const MAX_SCANNED_QUEUES: usize = 1_024;
+const OTHER_QUEUES: &str = "";
 const MIN_SCAN_PAUSE: Duration = Duration::from_secs(10);
 /// The pause after a backlog scan is at least this many times as long as the scan.
 const SCAN_PAUSE_FACTOR: u32 = 50;
@@ -68,7 +73,8 @@ impl<M> TaskQueues<M> {
 
     /// Returns pages with the keys of a queue's rows.
     pub(crate) fn scan_queue(&self, name: &str) -> BoxStream<'static, Result<Vec<Bytes>>> {
-        // Always read the unkeyed rows: a task that waits in a preferred queue has its row here, but isn't in the window.
+        // Read the unkeyed rows even if memory shows no such tasks. A task can wait in another queue that it prefers,
+        // while its row is stored under this queue.
         let unkeyed_list = self.rows.queue_list(name, Subqueue::Unkeyed);
         let mut ranges = self.shard.ranges(&unkeyed_list);
 
@@ -143,7 +149,7 @@ impl<M> TaskQueues<M> {
             for (name, task) in keys.iter().filter_map(|key| parse_task_key(key)) {
                 let has_capacity =
                     backlogs.len() < MAX_SCANNED_QUEUES || backlogs.contains_key(name);
-                let name = if has_capacity { name } else { "" };
+                let name = if has_capacity { name } else { OTHER_QUEUES };
                 backlogs.entry(name.to_owned()).or_default().count(&task);
             }
         }
@@ -159,9 +165,11 @@ impl<M: Send + 'static> TaskQueues<M> {
     ) -> HashMap<String, QueueStats> {
         let inner = &mut *self.inner.lock();
         let backlog_scan = &mut inner.backlog_scan;
+        // `initial` is complete if all stored tasks of all queues are in memory. No scan is needed then.
         let is_needed =
             !backlog_scan.is_current && !backlog_scan.is_running && !inner.initial.is_complete();
         if is_needed && backlog_scan.next_at.is_none_or(|at| at <= Instant::now()) {
+            // Set this before the scan begins, so that a change during the scan clears it again.
             backlog_scan.is_current = true;
             backlog_scan.is_running = true;
             let queues = self.clone();
@@ -172,8 +180,9 @@ impl<M: Send + 'static> TaskQueues<M> {
         }
 
         let mut backlogs = backlog_scan.backlogs.clone().unwrap_or_default();
-        // The queues that were counted together may be in memory by now, where their changes go unnoticed.
-        if backlogs.contains_key("") {
+        // The sum for the other queues can't be kept up to date. One of them may have been read into memory completely
+        // since the scan, and changes of such a queue don't clear `is_current`. So always ask for another scan.
+        if backlogs.contains_key(OTHER_QUEUES) {
             backlog_scan.is_current = false;
         }
 

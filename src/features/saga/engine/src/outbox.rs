@@ -30,7 +30,7 @@ use kvorum_saga_core::{
 };
 use kvorum_types::{Error, ErrorKind, Result};
 
-/// The properties of a saga that are needed to deliver its messages.
+/// A copy of what is needed to deliver the messages of a saga, their *sender*.
 pub struct OutboxContext {
     id: String,
     created_ms: u64,
@@ -51,6 +51,25 @@ struct ChildStep {
     /// The name and the version of the child's definition.
     name: String,
     version: u32,
+}
+
+/// What a parent asks of one of its children.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ChildAction {
+    Start,
+    Cancel,
+    Terminate,
+}
+
+impl ChildAction {
+    /// Returns the value for the field `end` of the request. All three actions use the same request.
+    fn end_field(self) -> &'static str {
+        match self {
+            Self::Start => "",
+            Self::Cancel => "cancel",
+            Self::Terminate => "terminate",
+        }
+    }
 }
 
 impl OutboxContext {
@@ -117,16 +136,15 @@ impl SagaEngine {
     }
 
     async fn deliver_message(&self, sender: &OutboxContext, message: &SagaMessage) -> Result<()> {
-        // `end` says how the child is to end. It is empty for a start.
-        let (token, end) = match *message {
-            SagaMessage::StartChild { token } => (token, ""),
-            SagaMessage::CancelChild { token } => (token, "cancel"),
-            SagaMessage::TerminateChild { token } => (token, "terminate"),
+        let (token, action) = match *message {
+            SagaMessage::StartChild { token } => (token, ChildAction::Start),
+            SagaMessage::CancelChild { token } => (token, ChildAction::Cancel),
+            SagaMessage::TerminateChild { token } => (token, ChildAction::Terminate),
             SagaMessage::NotifyParent => return self.notify_parent(sender).await,
         };
-        match self.send_to_child(sender, token, end).await {
+        match self.send_to_child(sender, token, action).await {
             // The child was not started, and another attempt would fail too. So the step fails.
-            Err(error) if error.kind == ErrorKind::Invalid && end.is_empty() => {
+            Err(error) if error.kind == ErrorKind::Invalid && action == ChildAction::Start => {
                 tracing::warn!(id = sender.id, %error, "can't start a child saga");
                 let created_ms = sender.created_ms;
                 let why = error.message;
@@ -167,13 +185,12 @@ impl SagaEngine {
         }
     }
 
-    /// Sends a request about a child saga. If `end` is empty, the request starts the child. Otherwise, `end`
-    /// is `cancel` or `terminate`.
+    /// Sends the request that starts, cancels or terminates the child saga of the step that `token` names.
     async fn send_to_child(
         &self,
         sender: &OutboxContext,
         token: TaskToken,
-        end: &str,
+        action: ChildAction,
     ) -> Result<()> {
         let child = sender
             .children
@@ -196,7 +213,7 @@ impl SagaEngine {
             parent: sender.id.clone(),
             parent_created_unix_ms: sender.created_ms,
             token: token.to_text(&sender.id),
-            end: end.to_owned(),
+            end: action.end_field().to_owned(),
         };
         self.client
             .connection()

@@ -38,6 +38,8 @@ pub enum TxnRow {
 kvorum_types::stored!(TxnRowKind, TxnRow);
 
 impl TxnRow {
+    /// Returns the final decision that this row implies for a transaction, or `None` if it is still undecided. In
+    /// contrast, [`outcome`](Self::outcome) is the reply to a command of any kind, and also exists for a STAGING record.
     fn result(self) -> Option<TxnOutcome> {
         match self {
             Self::Staging { .. } => None,
@@ -100,7 +102,7 @@ pub fn get(
     }
 }
 
-/// Returns the row of the command at `key`, like [`get`].
+/// Returns the row at `key` that has the request id of the current command. See [`get`].
 pub fn own(context: &CommandContext<'_, '_>, key: &[u8]) -> Result<Option<TxnRow>> {
     get(context.view(), key, context.id, context.state.safe_point)
 }
@@ -129,8 +131,9 @@ pub fn put_aborted(
     key: &[u8],
     reason: AbortReason,
 ) -> Result<()> {
-    let existing = own(context, key)?;
-    if context.too_old().is_none() && existing.and_then(TxnRow::result).is_none() {
+    let is_decided = own(context, key)?.and_then(TxnRow::result).is_some();
+    let is_too_old = context.too_old().is_some();
+    if !is_too_old && !is_decided {
         put(context, key, &TxnRow::Aborted { reason });
     }
     Ok(())

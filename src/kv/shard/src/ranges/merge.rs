@@ -44,7 +44,10 @@ use kvorum_types::{
 /// Without this limit, the count could overflow, because a split and a subsequent merge can double it.
 const MAX_COMMITTED: u64 = 1 << 48;
 
-/// Freezes the shard. `timestamp` is the timestamp of the command.
+/// Freezes the shard, so that its left neighbour `into` can absorb it. `timestamp` is the timestamp of the command.
+///
+/// The range in the descriptor becomes empty, so the shard no longer serves any key. [`FrozenShard::range`] keeps the
+/// real range, for [`absorb`] or [`unfreeze`].
 pub fn freeze(state: &mut ShardState, timestamp: Timestamp, into: ShardId) -> Outcome {
     if state.replicas_changing {
         return Outcome::Refused(Refusal::ReplicasChanging);
@@ -111,7 +114,7 @@ pub fn absorb(context: &mut CommandContext<'_, '_>, neighbour: &Bytes) -> Result
     state.garbage = state.garbage.plus(neighbour.garbage);
     state.constraints.absorb(&neighbour.constraints, timestamp);
 
-    // Extend the range.
+    // Extend the range. The neighbour's right boundary becomes this shard's, and keeps its age.
     state.end_since = neighbour.end_since;
     state.range_since = timestamp;
     let ShardDescriptor {

@@ -58,17 +58,18 @@ pub fn split(
     if state.counts.has_locked_ranges() && !bugs::on(Bug::SplitKeepsRangeLocks) {
         lock::split_range_locks(overlay, &kept, at)?;
     }
-    let mut counts = count(state.counts, overlay, &moved)?;
+    let mut child_counts = count(state.counts, overlay, &moved)?;
     if bugs::on(Bug::SplitForgetsLocks) {
-        counts = TxnCounts::default();
+        child_counts = TxnCounts::default();
     }
 
-    // Overlapping range locks of one transaction can have become equal, so count them again.
-    let locks_before = count(state.counts, overlay, &state.descriptor.range)?.locks;
+    // The stored total can't be used for the check below. Dividing a range lock adds a lock, and two overlapping locks of
+    // one transaction can have become a single one. So count the locks of the whole range again.
+    let total_locks = count(state.counts, overlay, &state.descriptor.range)?.locks;
     state.counts = count(state.counts, overlay, &kept)?;
     assert_eq!(
-        state.counts.locks + counts.locks,
-        locks_before,
+        state.counts.locks + child_counts.locks,
+        total_locks,
         "rule R10: a split keeps all locks"
     );
     if state.counts.has_locked_ranges() {
@@ -97,7 +98,7 @@ pub fn split(
         truncated: state.truncated,
         history_start: state.history_start,
         constraints: state.constraints.starting_at(at),
-        counts,
+        counts: child_counts,
         changes: state.changes,
         garbage: state.garbage,
         inherited,

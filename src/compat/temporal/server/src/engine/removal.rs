@@ -1,4 +1,8 @@
 //! Deletes runs.
+//!
+//! A *run* is one execution of a workflow id. The latest run is stored in the workflow's *head*, the row that each
+//! transition writes. When a new run replaces it, it moves to a row of its own. In both cases, the history is stored
+//! separately, and a further row makes the run appear in lists.
 
 use super::state::WorkflowEngine;
 use kvorum_temporal_workflow::api::execution;
@@ -19,6 +23,7 @@ impl WorkflowEngine {
                 ..Default::default()
             };
             let terminated = self.change(name, |transition| {
+                // If the run is still being imported, its termination must not affect its parent or its children.
                 transition.abandon_import();
                 transition.terminate(&request)
             });
@@ -45,7 +50,7 @@ impl WorkflowEngine {
         let now = self.store.now().await?;
         self.store.delete(&history, Vec::new(), now, &[]).await?;
 
-        // The latest run is part of the workflow's head. An earlier one has rows of its own.
+        // If it is the latest run, a transition removes it from the head. Otherwise, the transition changes nothing.
         let (was_latest, _) = self
             .change(name, |transition| Ok(transition.delete_run(run_id)))
             .await?;
@@ -53,13 +58,15 @@ impl WorkflowEngine {
             return Ok(());
         }
 
-        let Some((closed, earlier)) = ignore_not_found(self.earlier_run(name, run_id).await)?
+        // It is an earlier run. If its row is missing, it has already been deleted.
+        let Some((closed, snapshot)) = ignore_not_found(self.earlier_run(name, run_id).await)?
         else {
             return Ok(());
         };
         let mut writes = closed.deletion(name);
+        // The deletion changes the list of runs, so the index of that list must learn of it in the same transaction.
         self.add_summaries(name, &mut writes).await?;
-        self.store.commit(earlier.at, Vec::new(), writes).await?;
+        self.store.commit(snapshot.at, Vec::new(), writes).await?;
         Ok(())
     }
 }

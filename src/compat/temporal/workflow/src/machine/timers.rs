@@ -6,7 +6,8 @@ use crate::api::enums::TimeoutType;
 use crate::api::history::TimerFiredEventAttributes;
 use crate::observation::MetricEvent;
 
-/// The maximum number of activities that one transition times out or retries. It limits the size of the transaction.
+/// The maximum number of activities with heartbeat details that one transition times out or retries. These details can
+/// be large, so this limits the size of the transaction.
 const MAX_DUE_ACTIVITIES: usize = 4;
 
 /// A deadline that has passed.
@@ -71,7 +72,8 @@ impl WorkflowTransition<'_> {
                 RunDeadline::Operation => self.tick_operation(event_id),
                 RunDeadline::Activity => {
                     self.tick_activity(event_id);
-                    needs_task |= !self.workflow.activities.contains_key(&event_id);
+                    let has_ended = !self.workflow.activities.contains_key(&event_id);
+                    needs_task |= has_ended;
                 }
             }
         }
@@ -120,15 +122,19 @@ impl WorkflowTransition<'_> {
         }
         expired.sort_by_key(|deadline| (deadline.due_ms, deadline.event_id));
 
-        // Stop before there are too many large activities. Only the details of heartbeats can make an activity large.
+        // Only the details of heartbeats can make an activity large. Cut the list before the first large activity that
+        // exceeds the limit. The remaining deadlines stay due, and the next tick handles them.
         let mut large_activities = 0;
-        let within_limit = expired.into_iter().take_while(|deadline| {
+        for (position, deadline) in expired.iter().enumerate() {
             let activity = activities.get(&deadline.event_id);
             if activity.is_some_and(|activity| activity.heartbeat_details.is_some()) {
                 large_activities += 1;
             }
-            large_activities <= MAX_DUE_ACTIVITIES
-        });
-        within_limit.collect()
+            if large_activities > MAX_DUE_ACTIVITIES {
+                expired.truncate(position);
+                break;
+            }
+        }
+        expired
     }
 }

@@ -1,5 +1,9 @@
 //! The stored state of operations and callbacks, and the messages that the engine delivers for them.
 //!
+//! A Nexus *operation* is a call from a workflow to a *handler*, which may be in another namespace. The workflow names an
+//! *endpoint*, which is resolved to the task queue of the handler's workers. The handler either answers with the result,
+//! or reports that the operation has started, and delivers the result later with a *callback*.
+//!
 //! An operation sends up to two requests, one after the other: to start, and to cancel. Each takes these phases:
 //!
 //! ```text
@@ -54,11 +58,14 @@ pub struct PendingOperation {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum NexusPhase {
-    /// A message is in the outbox.
+    /// A message in the workflow's outbox asks the engine to find the endpoint, or to serve the system endpoint itself.
     #[default]
     Resolving,
+    /// The request waits in the handler's task queue.
     Ready,
+    /// A worker has the request.
     Running,
+    /// An attempt has failed, and the next one is not due yet.
     BackingOff,
     /// No request is pending: the operation has started, and waits for its callback.
     Idle,
@@ -172,7 +179,8 @@ impl PendingOperation {
         };
         let backoff_ms = (500_u64 << attempts.count.clamp(0, 20)).min(MAX_BACKOFF_MS);
         match self.phase {
-            // A request stays in its queue instead of backing off, so a returning worker receives it at once.
+            // If no worker takes the request, there is no separate `BackingOff` phase. The request spends that time in
+            // its queue instead, so that a worker that returns receives it at once.
             NexusPhase::Ready => Some(self.phase_ms + REQUEST_TIMEOUT_MS.max(backoff_ms)),
             NexusPhase::Running => Some(self.phase_ms + REQUEST_TIMEOUT_MS),
             NexusPhase::BackingOff => Some(self.phase_ms + backoff_ms),

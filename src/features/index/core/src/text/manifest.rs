@@ -132,19 +132,23 @@ impl TextManifest {
         let mut start = 0;
         let mut left_bytes = max_bytes;
         while start < self.segments.len() {
-            let run = start..start + mergeable(&self.segments[start..], max_bytes);
-            let cost_bytes = self.segments[run.clone()]
+            let count = mergeable_count(&self.segments[start..], max_bytes);
+            if count == 0 {
+                start += 1;
+                continue;
+            }
+
+            let run = start..start + count;
+            let cost_bytes: u64 = self.segments[run.clone()]
                 .iter()
                 .map(merge_cost_bytes)
                 .sum();
-            let Some(left) = left_bytes.checked_sub(cost_bytes) else {
+            if cost_bytes > left_bytes {
                 break;
-            };
-            left_bytes = left;
-            start = run.end.max(start + 1);
-            if !run.is_empty() {
-                runs.push(run);
             }
+            left_bytes -= cost_bytes;
+            start = run.end;
+            runs.push(run);
         }
         runs
     }
@@ -158,8 +162,12 @@ fn merge_cost_bytes(segment: &TextSegment) -> u64 {
         .max((segment.total_bytes / 2).min(MAX_MERGED_BYTES))
 }
 
-/// Returns how many of the first segments to merge. A single one is rewritten if more than half of it is deleted.
-fn mergeable(segments: &[TextSegment], max_bytes: u64) -> usize {
+/// Returns how many segments to merge, starting with the first one:
+///
+/// - all that fit into one merge, if they cost at least [`MERGE_FACTOR`] times as much as the first one;
+/// - otherwise 1, if the first one fits and more than half of it is deleted. Rewriting it drops the deleted documents;
+/// - otherwise 0.
+fn mergeable_count(segments: &[TextSegment], max_bytes: u64) -> usize {
     let first = &segments[0];
     let mut cost_bytes = 0;
     let mut count = 0;

@@ -107,7 +107,8 @@ impl<'m> PhraseMatcher<'m> {
             }
         }
 
-        // Add up the items of each document.
+        // A document can have several adjacent items, one for each matching term or occurrence. Add them up into its first
+        // item: `dedup_by` passes the later item first, and removes it if the closure returns true.
         frequencies.dedup_by(|(offset, frequency), (kept_offset, total)| {
             let is_same_document = offset == kept_offset;
             if is_same_document {
@@ -116,6 +117,7 @@ impl<'m> PhraseMatcher<'m> {
             is_same_document
         });
 
+        // Remove the deleted documents. Both lists are sorted, so `seek` passes through `deleted` only once.
         let mut deleted = self.deleted;
         frequencies.retain(|(offset, _)| seek(&mut deleted, *offset, |deleted| *deleted).is_none());
         Ok(frequencies)
@@ -128,6 +130,8 @@ impl<'m> PhraseMatcher<'m> {
             if starts.is_empty() {
                 break;
             }
+            // Keep the starts for which this word occurs `distance` positions later in the same field. Both lists are
+            // sorted, so `seek` passes through the occurrences only once.
             let mut rest = &self.occurrences(word)?[..];
             starts.retain(|&(offset, field, start)| {
                 let expected = (offset, field, start + distance);

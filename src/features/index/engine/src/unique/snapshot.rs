@@ -45,13 +45,17 @@ impl UniqueSnapshot<'_> {
         Ok(found.map(|record| record.value))
     }
 
-    /// Returns the owner rows for the unique values of a stored row. A row that can't be indexed has none, and the
-    /// projector reports it.
+    /// Returns the keys of the owner rows for the unique values of a user row that is already stored. `value` is the
+    /// content of the user row `key`, or `None` if it doesn't exist.
+    ///
+    /// A stored row can no longer be rejected. So if it can't be indexed, it has no unique values, and the projector
+    /// reports it.
     pub async fn owner_rows(&self, key: &Bytes, value: Option<Bytes>) -> BTreeSet<Bytes> {
         self.new_owner_rows(key, value).await.unwrap_or_default()
     }
 
-    /// Like `owner_rows`, but fails if the row can't be indexed.
+    /// Like `owner_rows`, for a row that is about to be written. Fails if the row can't be indexed, so that the caller can
+    /// reject the write.
     pub async fn new_owner_rows(
         &self,
         key: &Bytes,
@@ -60,7 +64,7 @@ impl UniqueSnapshot<'_> {
         let Some(value) = value else {
             return Ok(BTreeSet::new());
         };
-        // A transaction can have thousands of values.
+        // A transaction can have thousands of values, so let other tasks run in between.
         tokio::task::consume_budget().await;
         self.store
             .parse(value.len(), || {
@@ -111,6 +115,7 @@ impl UniqueSnapshot<'_> {
                 .store
                 .read_first(keys, ReadAt::Snapshot(self.at), self.deadline)
                 .await?;
+            // To limit its size, the read may return records for only the first keys.
             let (read, rest) = keys.split_at(records.len().min(keys.len()));
             for (key, record) in read.iter().zip(records) {
                 let mut rows = self

@@ -57,7 +57,8 @@ enum ScanStep<'q> {
     Visit(VisitedRuns),
 }
 
-/// The runs with one sort key, by ordinal. A run has its status if it is known to match.
+/// The runs with one sort key, by *ordinal*, the number that distinguishes them. The value is `Some(status)` if a posting
+/// proves that the run matches the query, and `None` if only its listing row can tell.
 type VisitedRuns = BTreeMap<u32, Option<i32>>;
 
 /// The place of a step in the queue. Steps are sorted field by field.
@@ -209,7 +210,9 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         let mut candidates = ListCandidates::default();
         let cursor = self.partitions.entry(part.partition).or_default();
 
-        // A count needs no listing rows for runs that are known to match, unless a read has already returned them.
+        // If the postings prove that all these runs match, a count needs no listing rows. But if the partition's cursor
+        // has passed the start of this sort key, an earlier read has returned some of the rows, and the caller has counted
+        // them. `read_listing` then returns only the remaining ones, so that no run counts twice.
         let is_known = self.is_count && runs.values().all(Option::is_some);
         if is_known && cursor.next_key <= key_at(&part.listing(), sort_key) {
             for status in runs.into_values().flatten() {
@@ -234,7 +237,8 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         Ok(candidates)
     }
 
-    /// Reads the first rows of a span, and adds a step for its rest. The read may continue up to `limit`.
+    /// Reads up to `max_rows` listing rows from the start of `span`, and adds a step for the rest of the span. `limit` is
+    /// the sort key before which the read must stop: `span.end`, or a later one in order to read ahead.
     async fn read_listing(
         &mut self,
         part: ListPartition<'_>,

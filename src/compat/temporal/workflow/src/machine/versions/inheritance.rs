@@ -39,7 +39,9 @@ impl Workflow {
         let versions = &self.run().versions;
         let inherited = self.inherited_versions(&next.task_queue, upgrade);
 
-        // A retry inherits a version only if the previous attempt has inherited one of the same kind.
+        // A cron run never inherits the version, and a continue-as-new always does. A retry inherits it only if the
+        // previous attempt has itself inherited a version of the same kind, pinned or auto-upgrading. `next` still has the
+        // fields of that attempt's first event, so they tell.
         let keeps_version = match next.initiator() {
             Initiator::CronSchedule => false,
             Initiator::Retry if versions.pinned().is_some() => {
@@ -55,7 +57,9 @@ impl Workflow {
             inherited.without_version().add_to(next);
         }
 
-        // Only the workflow's own code can answer an offer, and only a run that stays pinned has declined it.
+        // Record which upgrade has been declined. Only a continue-as-new can decline the current offer, because only there
+        // does the workflow's code choose. Without such an offer, the upgrade that was declined earlier is passed on.
+        // A successor that doesn't inherit a pinned version has declined nothing.
         let offered = match next.initiator() {
             Initiator::CronSchedule | Initiator::Retry => None,
             _ => versions.offered.as_deref(),
