@@ -9,7 +9,8 @@ use tokio::time::Instant;
 
 use kvorum_temporal_workflow::namespace::Namespace;
 
-/// Changes of a namespace take effect after at most this time. New namespaces and search attributes work at once.
+/// A node reads the settings of a namespace again after this time. It uses the old ones until such a read has succeeded. New
+/// namespaces and search attributes work at once.
 pub const MAX_AGE: Duration = Duration::from_secs(2);
 
 struct CachedNamespace {
