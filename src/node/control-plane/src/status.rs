@@ -38,6 +38,8 @@ pub fn problems(member: &Member) -> Vec<Problem> {
     problems
 }
 
+/// Returns the problems of the node's data: damage, an unfinished rebuild, replicas that can't serve, and missing
+/// replicas. In a *rebuild*, a damaged node joins the cluster again, and its old replicas are replaced.
 fn problems_of_replicas(member: &Member) -> Vec<Problem> {
     if member.is_removed() {
         let fix = "stop the node (`systemctl stop kvorum`), and delete its data directory";
@@ -52,38 +54,44 @@ fn problems_of_replicas(member: &Member) -> Vec<Problem> {
     let rebuild = member.rebuild.lock();
     let mut problems = Vec::new();
     if let Some(damage) = &health.damage {
-        let mut problem = replica_problems::of_damage(member.record.id, damage);
-        // A forked node is never rebuilt.
-        if problem.kind != ProblemKind::Forked
-            && let Some(obstacle) = &rebuild.obstacle
-        {
-            problem.fix = format!(
-                "the node can't be rebuilt yet: {obstacle}. `kvorum status` shows the other nodes"
-            );
-        }
+        let problem = replica_problems::of_damage(member.record.id, damage);
+        let problem = with_rebuild_obstacle(problem, rebuild.obstacle.as_deref());
         problems.push(problem);
     }
 
-    // Without a quorum or with damaged data, the node is not ready anyway, and can't catch up.
     let of_replicas = replica_problems::describe(&health);
     let lacks_quorum = of_replicas
         .iter()
         .any(|problem| problem.kind == ProblemKind::NoQuorum);
-    let mut lacks_redundancy = redundancy::problem(member);
-    if lacks_quorum || health.damage.is_some() {
-        lacks_redundancy = None;
-    }
+
+    // Report missing replicas only if the node is able to catch up. Without a quorum or with damaged data, it is not,
+    // and those problems already show that the node is not ready.
+    let can_catch_up = !lacks_quorum && health.damage.is_none();
+    let missing_replicas = redundancy::problem(member).filter(|_| can_catch_up);
 
     if let Some(mut unfinished) = rebuild.unfinished.clone() {
-        // The rebuild waits for the same missing replicas.
-        if let Some(problem) = &lacks_redundancy {
+        // A rebuild ends when the missing replicas exist, so the advice for them applies to the rebuild too.
+        if let Some(problem) = &missing_replicas {
             unfinished.fix.clone_from(&problem.fix);
         }
         problems.push(unfinished);
     }
     problems.extend(of_replicas);
-    problems.extend(lacks_redundancy);
+    problems.extend(missing_replicas);
     problems
+}
+
+/// Replaces the advice for a damaged node with `obstacle`, the reason why the cluster has refused to rebuild the node.
+fn with_rebuild_obstacle(mut damage: Problem, obstacle: Option<&str>) -> Problem {
+    // A forked node is never rebuilt, so it keeps its advice.
+    if damage.kind != ProblemKind::Forked
+        && let Some(obstacle) = obstacle
+    {
+        damage.fix = format!(
+            "the node can't be rebuilt yet: {obstacle}. `kvorum status` shows the other nodes"
+        );
+    }
+    damage
 }
 
 /// Returns the problem of a node that is stopping, or waits for its cluster.

@@ -26,7 +26,7 @@ use kvorum_types::Error;
 const PIECE_BYTES: usize = 64 * 1024;
 /// A response is cancelled if its client reads nothing for this time.
 const UNREAD_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same, while other calls get no memory.
+/// Replaces [`UNREAD_TIMEOUT`] while the node is short of memory for other calls.
 const SHORTAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The responses that a node is sending.
@@ -120,25 +120,37 @@ impl InFlightResponse {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         self.unread_since = None;
-        if self.rest.is_empty() {
-            let poll_source = || Pin::new(&mut self.source).poll_frame(context);
-            let frame = ready!(self.call.enter(poll_source));
-            let data = match frame {
-                Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) => self.count(data),
-                    Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
-                },
-                error_or_end => return Poll::Ready(error_or_end),
-            };
-
-            // The encoded message replaces the results from which it was made.
-            self.call.release_charges();
-            if data.len() <= PIECE_BYTES {
-                return self.hand_out(data);
-            }
-            self.rest = data;
+        if !self.rest.is_empty() {
+            let piece = self.take_piece();
+            return self.hand_out(piece);
         }
 
+        // Get the next message. Trailers, an error and the end of the body are passed on unchanged.
+        let poll_source = || Pin::new(&mut self.source).poll_frame(context);
+        let frame = match ready!(self.call.enter(poll_source)) {
+            Some(Ok(frame)) => frame,
+            error_or_end => return Poll::Ready(error_or_end),
+        };
+        let message = match frame.into_data() {
+            Ok(message) => message,
+            Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
+        };
+
+        // So far, the call was charged for the results from which the message was encoded. From now on, the encoded
+        // message counts instead.
+        let message = self.count(message);
+        self.call.release_charges();
+
+        if message.len() <= PIECE_BYTES {
+            return self.hand_out(message);
+        }
+        self.rest = message;
+        let piece = self.take_piece();
+        self.hand_out(piece)
+    }
+
+    /// Removes up to [`PIECE_BYTES`] from the front of `rest`, and returns them with their own memory reservation.
+    fn take_piece(&mut self) -> Bytes {
         // Copy the piece. A slice would keep the whole message in memory after a cancellation.
         let piece_bytes = self.rest.len().min(PIECE_BYTES);
         let piece = Bytes::copy_from_slice(&self.rest[..piece_bytes]);
@@ -147,15 +159,16 @@ impl InFlightResponse {
             // An empty slice still refers to the whole message.
             self.rest = Bytes::new();
         }
-        self.hand_out(self.count(piece))
+        self.count(piece)
     }
 
+    /// Gives a piece to the server. The response counts as unread until the server polls again.
     fn hand_out(&mut self, piece: Bytes) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         self.unread_since = Some(Instant::now());
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }
 
-    /// Counts data until it is dropped. It replaces the results for which the call had reserved memory.
+    /// Returns `data` with a reservation attached, so that its size counts towards `account` until it is dropped.
     fn count(&self, data: Bytes) -> Bytes {
         let mut memory = self.account.reservation(Purpose::Responses);
         memory.force_size(data.len());

@@ -1,5 +1,13 @@
 //! Storage keys of a group's records (family `Group`): the group (8 bytes, big-endian) and the kind of record
 //! (1 byte).
+//!
+//! ```text
+//! 00 00 00 00 00 00 00 07 | 03    the record `Applied` of group 7
+//! ff ff ff ff ff ff ff ff | 09    record 9 of the node itself
+//! ```
+//!
+//! The *number* of a record is this last byte. For a group, it is a [`RecordKind`]. The records of the node itself have
+//! the group [`NODE_GROUP`], and the modules that store them choose their numbers.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -28,11 +36,12 @@ pub enum RecordKind {
     Diverged = 7,
 }
 
+/// Returns the key of a group's record.
 pub fn record(group: ShardId, kind: RecordKind) -> Bytes {
     record_key(group, kind as u8)
 }
 
-/// Reads a record that belongs to the node itself, not to a group. The caller chooses the number.
+/// Reads a record that belongs to the node itself, not to a group. `what` names it in the error if it can't be decoded.
 pub fn read_node_record<T: Stored>(
     engine: &dyn Engine,
     number: u8,

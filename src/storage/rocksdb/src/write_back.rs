@@ -306,7 +306,8 @@ impl BufferedDatabase {
         Ok(())
     }
 
-    /// Writes all batches so far to RocksDB, for a sync. The active buffer usually stays active, and keeps its rows.
+    /// Writes all batches so far to RocksDB, for a sync. Unlike with [`write_both`](Self::write_both), the active buffer
+    /// usually stays active, and keeps its rows.
     fn write_all(&self, writing: &MutexGuard<'_, ()>) -> Result<()> {
         self.write_pending(writing)?;
 
@@ -397,10 +398,19 @@ pub(super) struct BufferedView<'a> {
     prefetched: RefCell<HashMap<Bytes, Option<Bytes>, RandomState>>,
 }
 
+/// The last write of a key in the buffers. It hides the row of this key in RocksDB.
+enum BufferedWrite {
+    Put(Bytes),
+    Delete,
+}
+
 impl BufferedView<'_> {
-    /// Returns the last write of a key in the buffers: `Some(None)` for a deletion, `None` if there is no write.
-    fn get_buffered(&self, family: Family, key: &[u8]) -> Option<Option<Bytes>> {
-        let get_from = |prefix: &BufferPrefix| prefix.buffer.get(&prefix.end, family, key);
+    /// Returns the last write of a key in the buffers, or `None` if neither buffer has one.
+    fn get_buffered(&self, family: Family, key: &[u8]) -> Option<BufferedWrite> {
+        let get_from = |prefix: &BufferPrefix| match prefix.buffer.get(&prefix.end, family, key)? {
+            Some(value) => Some(BufferedWrite::Put(value)),
+            None => Some(BufferedWrite::Delete),
+        };
         if let Some(write) = get_from(&self.recent.active) {
             return Some(write);
         }
@@ -482,7 +492,8 @@ impl BufferedView<'_> {
 impl View for BufferedView<'_> {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
         match self.get_buffered(family, key) {
-            Some(written) => Ok(written),
+            Some(BufferedWrite::Put(value)) => Ok(Some(value)),
+            Some(BufferedWrite::Delete) => Ok(None),
             None => self
                 .get_stored(family, key)
                 .map_err(|error| self.database.report(error)),

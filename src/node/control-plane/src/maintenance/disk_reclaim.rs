@@ -109,8 +109,13 @@ pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
 struct CompactionSweep {
     /// The sweep begins again if this changes, because rows may then have been deleted behind it.
     replicas: ReplicaSet,
-    /// The key at which the sweep continues, or `None` if it is complete.
-    next: Option<Bytes>,
+    progress: SweepProgress,
+}
+
+enum SweepProgress {
+    /// The keys before this one have been handled.
+    ContinueAt(Bytes),
+    Complete,
 }
 
 /// Changes when the node gains or loses a replica, or replaces one with a snapshot.
@@ -285,24 +290,24 @@ impl DiskReclaimer {
             count: ranges.len(),
             snapshot_installations: member.multiraft().snapshot_installations(),
         };
-        let next = match &self.sweep {
-            Some(sweep) if sweep.replicas == replicas => sweep.next.clone(),
-            _ => Some(Bytes::new()),
-        };
-        let Some(start) = next else {
-            return Ok(());
+        let start = match &self.sweep {
+            Some(sweep) if sweep.replicas == replicas => match &sweep.progress {
+                SweepProgress::ContinueAt(key) => key.clone(),
+                SweepProgress::Complete => return Ok(()),
+            },
+            // No sweep has begun, or the replicas have changed since it began. Start at the first key of the store.
+            _ => Bytes::new(),
         };
 
-        // The part ends where the next replica begins.
-        let end = ranges
-            .iter()
-            .map(|range| &range.start)
-            .find(|next| **next > start)
-            .cloned();
-        self.sweep = Some(CompactionSweep {
-            replicas,
-            next: end.clone(),
-        });
+        // The part ends where the next replica begins. If no replica follows, it extends to the end of the store.
+        let next_replica = ranges.iter().find(|range| range.start > start);
+        let end = next_replica.map(|range| range.start.clone());
+        let progress = match &end {
+            Some(key) => SweepProgress::ContinueAt(key.clone()),
+            None => SweepProgress::Complete,
+        };
+        self.sweep = Some(CompactionSweep { replicas, progress });
+
         self.compactor
             .compact_keys(member, &KeyRange::new(start, end), 0)
             .await

@@ -85,7 +85,8 @@ pub struct RunningTxn {
     /// The number of resends since the last progress. It determines the next pause.
     resends: u32,
     resend_at: Option<Instant>,
-    /// The requests that are not in a list. They end with the transaction, so that they leave the queues of locks.
+    /// The requests that were sent in calls of their own, and not in a list with the commands of other transactions. Such
+    /// a request may wait in the queue of a lock. It is aborted when this transaction is dropped, and so leaves the queue.
     single_calls: Vec<SingleCall>,
 }
 
@@ -116,7 +117,8 @@ impl RunningTxn {
         }
     }
 
-    /// Returns whether nobody is known to wait for the next commands.
+    /// Returns whether the next commands may be delayed: the commit has been acknowledged, so they only clean up, and
+    /// the job [allows it](TxnJob::defers_cleanup).
     pub fn can_defer(&self) -> bool {
         self.is_committed && self.job.defers_cleanup
     }
@@ -140,13 +142,17 @@ impl RunningTxn {
 
     /// Returns the event that is due, or `None` if the state machine's time is over.
     pub fn timer_event(&self) -> Option<TxnEvent> {
-        if self.wake_at() < self.time_limit() {
-            Some(TxnEvent::Resend)
-        } else if self.has_given_up {
-            None
-        } else {
-            Some(TxnEvent::GiveUp)
+        if let Some(resend_at) = self.resend_at
+            && resend_at < self.time_limit()
+        {
+            return Some(TxnEvent::Resend);
         }
+
+        // The timer was set for the time limit. The first limit is `job.give_up`, and the second is `job.end`.
+        if self.has_given_up {
+            return None;
+        }
+        Some(TxnEvent::GiveUp)
     }
 
     /// Passes an event to the state machine, and appends its actions.

@@ -45,6 +45,7 @@ impl VoteQueries {
     /// Moves the nodes that are most likely to reply quickly to the front.
     pub(crate) fn sort_by_preference(&self, nodes: &mut [NodeId]) {
         let preferred = self.preferred.lock();
+        // A higher position is more recent. A node that is not in the list gets `None`, and sorts last.
         let recency = |node: &NodeId| preferred.iter().rposition(|other| other == node);
         nodes.sort_by_key(|node| Reverse(recency(node)));
     }
@@ -53,8 +54,10 @@ impl VoteQueries {
 /// The queries to one node.
 struct PeerQueries {
     in_flight: Semaphore,
-    /// If this has a shard, a sender is waiting to send it.
+    /// The message that callers can still join. The caller that adds its first shard starts [`send_next_query`], which
+    /// waits for a permit of `in_flight`, and then replaces this message with an empty one.
     next: Mutex<Query>,
+    /// Runs the futures of [`send_next_query`].
     senders: SharedTask,
 }
 
@@ -85,8 +88,8 @@ pub(crate) async fn ask(env: &Arc<Env>, node: NodeId, shard: ShardId) -> Option<
 fn join_next_query(env: &Arc<Env>, node: NodeId, shard: ShardId) -> Arc<SetOnce<Votes>> {
     let peer = Arc::clone(env.vote_queries.peers.lock().entry(node).or_default());
     let mut query = peer.next.lock();
-    // The first caller starts the sender of the message.
-    if query.shards.is_empty() {
+    let is_first_caller = query.shards.is_empty();
+    if is_first_caller {
         let sender = send_next_query(Arc::clone(env), node, Arc::clone(&peer));
         peer.senders.run(sender);
     }

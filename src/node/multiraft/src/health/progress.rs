@@ -66,24 +66,29 @@ impl LagTracker {
             return true;
         }
 
-        if let Some(goal) = self.goal {
-            let is_in_time = now - goal.set_at < limit;
-            if applied < goal.index {
-                if !is_in_time {
-                    self.keeps_up = false;
-                }
-                return self.keeps_up;
-            }
-            if is_in_time {
-                self.keeps_up = true;
-            }
-        }
-
-        // There was no goal, or the replica has reached it.
-        self.goal = Some(Goal {
+        let next_goal = Goal {
             index: newest,
             set_at: now,
-        });
+        };
+        let Some(goal) = self.goal else {
+            self.goal = Some(next_goal);
+            return self.keeps_up;
+        };
+
+        let is_reached = applied >= goal.index;
+        let is_in_time = now - goal.set_at < limit;
+        match (is_reached, is_in_time) {
+            (true, true) => self.keeps_up = true,
+            (false, false) => self.keeps_up = false,
+            // The replica still has time to reach the goal, so the previous result remains.
+            (false, true) => {}
+            // The replica has reached the goal at some time since the last observation. That may have been before or
+            // after the limit, so the previous result remains.
+            (true, false) => {}
+        }
+        if is_reached {
+            self.goal = Some(next_goal);
+        }
         self.keeps_up
     }
 }

@@ -66,10 +66,10 @@ impl OfflineReplica {
             has_diverged,
         };
         let mut gap = None;
-        match continues_after(log, shard, last_applied) {
-            Ok(true) => replay.apply_log(view, log, shard, applied)?,
-            Ok(false) => {}
-            Err(error) => gap = Some(error),
+        match log_continuity(log, shard, last_applied) {
+            LogContinuity::Continues => replay.apply_log(view, log, shard, applied)?,
+            LogContinuity::Conflicts => {}
+            LogContinuity::Gap(error) => gap = Some(error),
         }
 
         // Besides the absorbed ranges, the replica has the range that is in the store. If that range was frozen, the
@@ -157,25 +157,31 @@ impl Replay<'_> {
     }
 }
 
-/// Whether the log can be applied on top of the store, whose rows end with the entry `applied`.
-///
-/// Returns `false` if the log has a different entry at that index. The later entries then continue that other entry,
-/// and don't fit the rows in the store.
-///
-/// # Errors
-///
-/// `Corrupt` if entries after `applied` have been purged, so that there is a gap between the store and the log.
-fn continues_after(log: &SegmentLog, shard: ShardId, applied: LogId) -> Result<bool> {
+/// How the log relates to the last entry whose rows are in the store.
+enum LogContinuity {
+    /// The later entries of the log can be applied on top of the store.
+    Continues,
+    /// The log has a different entry at that index. The later entries continue that other entry, and don't fit the rows
+    /// in the store.
+    Conflicts,
+    /// Later entries have been purged, so that there is a gap between the store and the log.
+    Gap(Error),
+}
+
+/// Compares the log with the store, whose rows end with the entry `applied`.
+fn log_continuity(log: &SegmentLog, shard: ShardId, applied: LogId) -> LogContinuity {
     if let Some(purged) = log.summary(shard).purged
         && purged.index > applied.index
     {
-        return Err(Error::corrupt(format!(
+        return LogContinuity::Gap(Error::corrupt(format!(
             "the log of shard {shard} begins after entry {}, but its rows in the store end with entry {}",
             purged.index, applied.index
         )));
     }
-    let in_log = log.entry(shard, applied.index);
-    Ok(in_log.is_none_or(|entry| entry.log_id == applied))
+    match log.entry(shard, applied.index) {
+        Some(entry) if entry.log_id != applied => LogContinuity::Conflicts,
+        Some(_) | None => LogContinuity::Continues,
+    }
 }
 
 /// Returns the ranges of `neighbours`, or `None` unless all are still frozen for the merge that results in `merged`.

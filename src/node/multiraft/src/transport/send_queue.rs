@@ -208,7 +208,9 @@ impl QueuedMessages {
     /// stays consistent.
     pub async fn next(&mut self, is_blocked: impl Fn() -> bool) -> Option<Result<Frames, Status>> {
         loop {
-            // Wait until there may be something to send. A frame that ends the wait becomes the first of its lane.
+            // Wait until there may be something to send. A channel can only be awaited by receiving from it, so a frame
+            // that ends the wait has already left its lane. It is kept in `first_urgent` or `first_bulk`, and is sent
+            // before the other frames of that lane. While the window is full, bulk frames don't end the wait.
             let has_capacity = self.flow.window.lock().available_bytes(Instant::now()) > 0;
             let mut first_urgent = None;
             let mut first_bulk = None;
@@ -225,20 +227,20 @@ impl QueuedMessages {
             // Let the tasks that are ready add their frames, because a message costs much more than a frame.
             tokio::task::yield_now().await;
 
-            // Fill the message in the order of priority.
+            // Fill the message in the order of priority: urgent frames, a receipt, and then bulk frames.
             let mut frames = self.take_urgent(first_urgent);
             let is_blocked = is_blocked();
             if is_blocked {
                 frames.clear();
             }
-            let owed = self.flow.owed_receipt.swap(0, Ordering::Relaxed);
-            if owed > 0 {
-                frames.push(receipt(owed));
+            if let Some(owed_receipt) = self.take_owed_receipt() {
+                frames.push(owed_receipt);
             }
             if has_capacity {
                 self.take_bulk(first_bulk, is_blocked, &mut frames);
             }
 
+            // There may be nothing to send, for example if a receipt has ended the wait while both lanes are empty.
             if !frames.is_empty() {
                 metrics::counter!("kvorum_peer_messages_total").increment(1);
                 return Some(Ok(Frames {
@@ -246,6 +248,14 @@ impl QueuedMessages {
                     frames,
                 }));
             }
+        }
+    }
+
+    /// Returns the receipt that the other node is waiting for, if any. It is then no longer owed.
+    fn take_owed_receipt(&self) -> Option<Frame> {
+        match self.flow.owed_receipt.swap(0, Ordering::Relaxed) {
+            0 => None,
+            position => Some(receipt(position)),
         }
     }
 

@@ -121,25 +121,27 @@ impl KeyReads {
             ReadKeys::Counted(count) => (count, None),
         };
 
-        // A short read tries the memory first. `None` means that it must run on another thread.
-        let from_memory = match key_count {
-            1 => self.try_memory(&read),
-            2..=MAX_SHORT_READ_KEYS => {
-                // A task with many such reads must not block its thread.
-                for _ in 0..key_count / 2 {
-                    tokio::task::coop::consume_budget().await;
-                }
-                read_cached(&read)
-            }
-            _ => None,
-        };
-        if let Some(result) = from_memory {
-            return result;
-        }
-
+        // A read of one key is a get. Unless the memory answers it, it shares a thread with other cold gets.
         if key_count == 1 {
+            if let Some(result) = self.try_memory(&read) {
+                return result;
+            }
             return self.get_cold(latest.cloned(), value_bytes, read).await;
         }
+
+        // A read of a few keys tries the memory too.
+        if (2..=MAX_SHORT_READ_KEYS).contains(&key_count) {
+            // Reading from memory never yields, so a task with many such reads would keep other tasks from running.
+            // Charge the read to the task's budget in Tokio, which makes the task yield when the budget is used up.
+            for _ in 0..key_count / 2 {
+                tokio::task::coop::consume_budget().await;
+            }
+            if let Some(result) = read_cached(&read) {
+                return result;
+            }
+        }
+
+        // The read is long, or needs the disk. It runs on a thread for blocking work, and is not grouped with others.
         let from_disk = move || read(&ReadViews::separate(ReadTier::Disk));
         self.limits.pages.run(from_disk).await
     }

@@ -28,7 +28,7 @@ use kvorum_types::{Direction, KeyRange, Result, ShardId, Timestamp};
 const GENERATION_ROWS: usize = 1792;
 
 struct Generation {
-    /// All rows in this generation were written after this timestamp.
+    /// Every row that was written after this timestamp is in this generation, or in the newer one.
     since: Timestamp,
     hashes: HashSet<u32, RandomState>,
 }
@@ -67,7 +67,9 @@ impl RecentRequests {
     pub fn record(&mut self, batch: &WriteBatch, closed: Timestamp) {
         for (row, _) in batch.puts(Family::Request) {
             if self.newer.hashes.len() == GENERATION_ROWS {
-                // Reuse the memory of the older generation.
+                // The full generation becomes the older one, and the previous older one is emptied for reuse. This can
+                // happen in the middle of the batch, whose first rows are then in the full generation. So the new one is
+                // complete only for the rows after this batch, that is, after `closed`.
                 std::mem::swap(&mut self.older, &mut self.newer);
                 self.newer.since = closed;
                 self.newer.hashes.clear();

@@ -46,7 +46,10 @@ impl ReplicaSpans {
         }
     }
 
-    /// Adds the histories of other replicas, and their ranges as far as the result is contiguous.
+    /// Adds the histories and the ranges of other replicas.
+    ///
+    /// The result has only one range, so a range is left out if a gap separates it from this one. For example, the union
+    /// of `b..d` with `d..f` and `x..z` has the range `b..f`. The histories of all replicas are added.
     pub fn union(mut self, others: impl IntoIterator<Item = Self>) -> Self {
         let mut ranges = vec![self.range.clone()];
         for other in others {

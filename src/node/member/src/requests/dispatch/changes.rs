@@ -46,7 +46,8 @@ impl Dispatcher {
             let read = replica.changes(&range, query.after, up_to, query.before_images, deadline);
             let (page, source) = read.await?;
 
-            // The page may cover only the first part of the range.
+            // The page may cover only the first part of the range. `page.rest` is then the key at which the remaining
+            // part begins, so the range in the reply must end there.
             if let Some(rest) = &page.rest
                 && let Some(covered) = &mut reply.range
             {
@@ -64,6 +65,7 @@ impl Dispatcher {
             let wait = replica.wait_for_changes(&range, query.after, wait_content(&query), timeout);
             let news = wait.await?;
 
+            // New changes can be read up to `available`. The reply has 0 if none arrived before the timeout.
             reply.available_ts = news.available.unwrap_or_default().0;
             add_page(&mut reply, news.page)?;
         }

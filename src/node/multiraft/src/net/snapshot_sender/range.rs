@@ -76,12 +76,17 @@ impl RangeSender<'_, '_> {
         bounds: RangeBounds,
         earlier: &EarlierRange,
     ) -> TransferResult<SnapshotRange> {
-        if !self.transfer.changed_keys.is_unchanged(earlier).await? {
+        // Unless the log proves that the range is unchanged, read its rows and compare the digests.
+        let is_proven_unchanged = self.transfer.changed_keys.is_unchanged(earlier).await?;
+        if !is_proven_unchanged {
             let summary = self.summarize_again(bounds, &earlier.range).await?;
-            if summary.range != earlier.range && !bugs::on(Bug::StaleSnapshotRangeKept) {
+            let has_changed = summary.range != earlier.range;
+            if has_changed && !bugs::on(Bug::StaleSnapshotRangeKept) {
                 return self.send_difference(summary).await;
             }
         }
+
+        // The staged rows are still right, so nothing is sent.
         reached("snapshot_range_kept");
         Ok(earlier.range.clone())
     }
@@ -92,12 +97,17 @@ impl RangeSender<'_, '_> {
         bounds: RangeBounds,
         earlier: &EarlierRange,
     ) -> TransferResult<SnapshotRange> {
-        // Even an unchanged range needs this call, so that the receiver keeps it for the new snapshot.
-        if self.transfer.changed_keys.is_unchanged(earlier).await?
-            && let CompareReply::Kept = self.compare(&earlier.range).await?
-        {
-            return Ok(earlier.range.clone());
+        let is_proven_unchanged = self.transfer.changed_keys.is_unchanged(earlier).await?;
+        if is_proven_unchanged {
+            // The range needn't be read here. But the receiver has kept it only for the earlier snapshot. A comparison
+            // makes it keep the range for the new one.
+            let reply = self.compare(&earlier.range).await?;
+            if matches!(reply, CompareReply::Kept) {
+                return Ok(earlier.range.clone());
+            }
         }
+
+        // The range may have changed here, or the receiver has not kept it.
         let summary = self.summarize_again(bounds, &earlier.range).await?;
         self.send_difference(summary).await
     }
@@ -136,6 +146,8 @@ impl RangeSender<'_, '_> {
         Ok(summary)
     }
 
+    /// Asks the receiver to compare a range with its base. If its replica has the same rows, it keeps them for this
+    /// snapshot. Otherwise, it returns the hashes of the blocks of its base.
     async fn compare(&self, range: &SnapshotRange) -> TransferResult<CompareReply> {
         let request = SnapshotRequest::Compare(range.clone());
         let reply = self.client.ask(request, MAX_TIMEOUT).await?;
