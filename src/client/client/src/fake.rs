@@ -99,6 +99,8 @@ pub(super) struct FakeState {
     pub(super) requests: HashMap<NodeId, usize>,
     /// The number of writes that took effect.
     pub(super) effects: usize,
+    // Counters for the assertions of tests: the scan pages, timestamps, session streams, session messages and shard
+    // maps that the nodes have served.
     pub(super) pages: usize,
     pub(super) timestamps: usize,
     pub(super) sessions: usize,
@@ -226,6 +228,8 @@ impl FakeState {
                 Reply::Get(convert::get_reply(self.read(&key, at), read_info(node, at)))
             }
             ValidatedRequest::GetMany { mut keys, at } => {
+                // Without a timestamp, answer only the first keys, as far as this node has their shards. Keep at least one
+                // key, so that the check below reports an error if it has none of them.
                 if at == ReadAt::Latest {
                     let here = keys
                         .iter()
@@ -305,6 +309,7 @@ impl FakeState {
         convert::write_reply(operation, outcome)
     }
 
+    /// Writes a value, or deletes the key. Returns the new version number and the creation timestamp.
     fn set(&mut self, ts: Timestamp, key: &Bytes, value: Option<Bytes>) -> (u64, Timestamp) {
         let old = self.read(key, Timestamp::MAX);
         let (version, create_ts) = old.map_or((1, ts), |old| (old.version + 1, old.create_ts));
@@ -431,6 +436,8 @@ impl FakeState {
         }
     }
 
+    /// Returns a page from the first shard in the direction of the scan. Keys are internal: user keys begin with the byte
+    /// 1, so `[2]` is the end of all user keys.
     fn page(&mut self, node: NodeId, scan: ScanQuery) -> Result<Reply> {
         let reverse = scan.direction == Direction::Reverse;
         let end = scan
@@ -502,6 +509,7 @@ impl FakeState {
             reply.rows.push(convert::row_to_proto(key, record)?);
         }
 
+        // The page has covered this shard. If the scan goes beyond it, continue at the shard's boundary.
         reply.next = if reverse {
             (range.start > scan.range.start).then(|| strip_user(&range.start).expect("a user key"))
         } else {

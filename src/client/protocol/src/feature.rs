@@ -14,13 +14,14 @@ pub const INDEX: &str = "index";
 pub const LEASE: &str = "lease";
 pub const SAGA: &str = "saga";
 
-/// What a request for a feature does.
+/// What a request for a feature does. The node uses this to decide how much memory to reserve for the reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RequestEffect {
-    /// Reads up to a page.
+    /// Only reads, and the reply can be as large as a page. The node reserves that much in advance.
     ReadsPage,
-    /// Reads little, or reserves its memory while it reads.
+    /// Only reads, and needs no such reservation: the reply is small, or the feature reserves memory while it reads.
     Reads,
+    /// All other requests, which are treated like writes. This includes some reads with small replies.
     MayChange,
 }
 
@@ -48,6 +49,7 @@ pub fn is_wait(request: &Request) -> bool {
             matches!(request.what, Some(index_version_request::What::ReachTs(_)))
         }
         Request::Saga(request) => matches!(request.what, Some(Poll(_) | Wait(_))),
+        // The content is opaque here, so assume that it may wait.
         Request::Feature(_) => true,
         _ => false,
     }
@@ -68,6 +70,7 @@ pub fn effect(request: &Request) -> RequestEffect {
             _ => MayChange,
         },
         Request::Lease(request) => match request.what {
+            // `true` asks for the lease's keys, too.
             Some(lease_request::What::GetWithKeys(true)) => Reads,
             Some(lease_request::What::List(_)) => ReadsPage,
             _ => MayChange,
@@ -78,6 +81,7 @@ pub fn effect(request: &Request) -> RequestEffect {
             _ => MayChange,
         },
         Request::SagaCatalogue(request) => match &request.what {
+            // An empty name asks for all definitions.
             Some(saga_catalogue_request::What::Find(name)) if !name.is_empty() => Reads,
             Some(
                 saga_catalogue_request::What::Find(_) | saga_catalogue_request::What::Queues(_),

@@ -160,12 +160,14 @@ impl ConnectionState {
         mut until: Instant,
     ) -> Result<Reply> {
         let mut id = self.first_id(&mode, until).await?;
+        // `read` is set if any replica can serve the request. All other requests go to the leader.
         let read = match &mode {
             SendMode::ReplicaRead(routing) => Some(routing),
             _ => None,
         };
         let mut attempts = RetryState::new(mode);
         let mut attempts_made = 0;
+        // The nodes to avoid, because they have failed. The list is cleared when a node names the leader.
         let mut tried: Vec<NodeId> = Vec::new();
         let mut write_limit = FIRST_WRITE_ATTEMPT;
 
@@ -185,6 +187,7 @@ impl ConnectionState {
                 sleep_until((now + MAP_REFRESH_PAUSE).min(until)).await;
                 continue;
             };
+            // The load balancer may ask for a copy of the read to go to an ejected node, to see whether it has recovered.
             if let Some(probe) = &chosen.probe {
                 self.send_probe(probe, &|header| match read {
                     Some(routing) if !routing.is_long_poll => build(header, probe).ok(),
@@ -198,6 +201,7 @@ impl ConnectionState {
                 None if id.is_some() && !attempts.is_commit() => until.min(now + write_limit),
                 None => until,
             };
+            // The attempt ends at the soft deadline, unless its stream is still transferring data.
             let limit = AttemptDeadline {
                 soft: attempt_until,
                 hard: until,
@@ -245,6 +249,8 @@ impl ConnectionState {
 
             let failure = match self.classify(&target, result) {
                 Ok(reply) => {
+                    // Reads of the latest data and requests with an id return a timestamp that has just been issued. The
+                    // timestamps in other replies may be old.
                     let has_new_timestamp = match read {
                         Some(routing) => routing.is_latest,
                         None => id.is_some(),
@@ -272,7 +278,8 @@ impl ConnectionState {
             }
 
             // After a failed read, try another replica immediately. But wait after an overload, because the
-            // other replicas may soon be overloaded too. Count the attempts, because `tried` doesn't always grow.
+            // other replicas may soon be overloaded too. `tried` can't tell whether a replica is left, because some
+            // failures don't add to it. For requests to the leader, `chosen.replicas` is 0, so they always wait.
             let has_other_replica = (attempts_made as usize) < chosen.replicas && !is_overload;
             match attempts.on_failure(failure, kvorum_pacing::jitter()) {
                 RetryDecision::Now => {}
@@ -286,6 +293,7 @@ impl ConnectionState {
                 RetryDecision::Fail(error) => return Err(error),
             }
 
+            // Nodes recognize the repetition of some requests only for a limited time, so the retries must end by then.
             if let Some(window) = attempts.retry_window() {
                 until = until.min(now + window);
             }

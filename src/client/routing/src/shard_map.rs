@@ -85,6 +85,7 @@ impl MapCache {
         self.router.read().pick(destination, tried, salt)
     }
 
+    /// Returns the link to a node. Creates it if there is none, or if the node's address has changed.
     pub fn link(&self, target: &RequestTarget) -> Arc<dyn Link> {
         let find = |links: &BTreeMap<NodeId, AddressedLink>| {
             links
@@ -102,11 +103,13 @@ impl MapCache {
             node: target.node,
             addr: target.addr.clone(),
         };
+        // Search again, because another caller may have created the link between the two locks.
         let link = find(&links).unwrap_or_else(|| self.dialer.link(&to));
         links.insert(to.node, (to.addr, Arc::clone(&link)));
         link
     }
 
+    /// Updates the map from a `Moved` error. Returns whether the error names the shard's leader.
     pub fn apply_hint(&self, shard: Option<ShardId>, moved: &Moved) -> bool {
         Arc::make_mut(&mut *self.router.write()).apply_hint(shard, moved)
     }
@@ -162,7 +165,8 @@ impl MapCache {
         self.is_denied_everywhere.load(Ordering::Relaxed)
     }
 
-    /// Requests the map from one node after the other until one of them provides it.
+    /// Requests the map from one node after the other until one of them provides it, and caches it. The next node is
+    /// asked when a request fails, or after `HEDGE_DELAY` without a reply. Earlier requests keep running.
     async fn fetch_from_any(
         &self,
         avoided: Option<&str>,
@@ -199,6 +203,7 @@ impl MapCache {
         addresses.shuffle(&mut rand::rng());
         for (nth, endpoint) in self.endpoints.iter().enumerate() {
             if !addresses.contains(endpoint) {
+                // The endpoints take the positions 1, 3, 5 and so on, or go to the end if the list is shorter.
                 addresses.insert(addresses.len().min(2 * nth + 1), Arc::clone(endpoint));
             }
         }

@@ -167,6 +167,7 @@ pub struct Scan {
     stage: ScanStage,
     at_ts: Option<Timestamp>,
     read_info: Option<ReadInfo>,
+    /// Whether a limit has ended the scan.
     more: bool,
 }
 
@@ -237,6 +238,7 @@ impl Client {
     ///
     /// The errors of a [`scan`](Self::scan). `Invalid` if the options have `reverse` or a limit.
     pub async fn count(&self, options: ScanOptions) -> Result<u64> {
+        // A new scan has sent nothing yet. Take its cursor, unless the options are invalid or the range is empty.
         let mut left = match self.scan(options).stage {
             ScanStage::Ready(cursor) => Some(cursor),
             ScanStage::Done(Some(error)) => return Err(error),
@@ -452,6 +454,9 @@ impl ScanCursor {
         }
         let (rows, is_full) = self.apply_limits(reply.rows)?;
         let has_more = self.advance(clip, reply.next)?;
+
+        // A limit ends the scan in three cases: this client has dropped rows or used up the size limit (`is_full`), the
+        // page has used up the row limit before the end of the range, or the node has stopped at a limit.
         let is_at_row_limit = has_more && self.limits.rows_left == Some(0);
         let limited = is_full || is_at_row_limit || reply.limited;
         let left = if has_more { Some(self) } else { None };
@@ -485,6 +490,9 @@ impl ScanCursor {
 
     /// Shortens the remaining range by the part that a page has covered. Returns whether there is more to
     /// read.
+    ///
+    /// `clip` is the range that the page was requested for: the part of the remaining range in one shard. `next` is where
+    /// the node says to continue. It is the new start of a forward scan, or the new, exclusive end of a reverse scan.
     fn advance(&mut self, clip: KeyRange, next: Option<Bytes>) -> Result<bool> {
         let makes_progress = |next: &Bytes| {
             if self.reverse {

@@ -12,16 +12,21 @@ use bytes::Bytes;
 use crate::{Scan, ScanOptions, Snapshot};
 use kvorum_types::{Change, KeyRange, Result, key_after, limits};
 
-/// Shorter runs are deleted as keys, because a transaction may have more keys than ranges.
+/// The shortest run that is deleted as a range. A transaction may contain far fewer ranges than keys, so a range must
+/// replace more than its share of the keys.
 const MIN_RANGE_KEYS: usize = limits::MAX_TXN_KEYS / limits::MAX_TXN_RANGES + 1;
 
 pub(super) struct DeletedRanges {
     target: Snapshot,
     /// The ranges that belong to the sink. A run stays within one of them.
     owned: Vec<KeyRange>,
+    /// `None` before the first deletion, and if the sink's range has no room for keys after the last one.
     keys: Option<TargetKeys>,
+    /// The first key of the current run.
     run_start: Bytes,
+    /// The length of the current run. 0 if there is none, because the last change was not a deletion.
     run_keys: usize,
+    /// The runs so far that have at least `MIN_RANGE_KEYS` keys.
     ranges: Vec<KeyRange>,
 }
 
@@ -29,6 +34,7 @@ pub(super) struct DeletedRanges {
 struct TargetKeys {
     range: KeyRange,
     scan: Scan,
+    /// The key that `scan` has returned last, which has not been passed yet. `None` at the end of the scan.
     next: Option<Bytes>,
 }
 
@@ -51,7 +57,7 @@ impl DeletedRanges {
             self.run_keys = 0;
             return Ok(false);
         }
-        let is_adjacent = self.is_adjacent(&change.key).await?;
+        let is_adjacent = self.advance_past(&change.key).await?;
         if is_adjacent && self.run_keys > 0 {
             self.run_keys += 1;
         } else {
@@ -74,13 +80,14 @@ impl DeletedRanges {
         self.ranges
     }
 
-    /// Moves past `key`. Returns whether the target has no key between the previous deleted key and this one.
-    async fn is_adjacent(&mut self, key: &Bytes) -> Result<bool> {
+    /// Moves the scan of the target past the deleted key `key`. Returns true if it has found that the target has no key
+    /// between the previous deleted key and this one. If it must start a new scan, that is unknown, and it returns false.
+    async fn advance_past(&mut self, key: &Bytes) -> Result<bool> {
         if let Some(keys) = &mut self.keys
             && keys.range.contains(key)
         {
             let mut is_adjacent = true;
-            // After more than a page, a new scan is cheaper.
+            // Pass the target's keys up to and including `key`. If they fill more than a page, a new scan is cheaper.
             for _ in 0..limits::MAX_PAGE_ROWS {
                 let Some(passed) = keys.next.take_if(|next| *next <= *key) else {
                     return Ok(is_adjacent);

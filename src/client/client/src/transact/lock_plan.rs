@@ -1,4 +1,10 @@
 //! Decides which keys and ranges the next attempt of a transaction locks before its first read.
+//!
+//! The plan starts empty, and each failed attempt can add to it:
+//!
+//! - the keys that the closure has locked itself, with `get_for_update`,
+//! - the *suspects*: the keys and scanned ranges that may have caused the conflict. Until [`OPTIMISTIC_ATTEMPTS`] attempts
+//!   have failed, only *contended* keys are added: those for which a transaction of this client recently had to wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,11 +24,12 @@ const OPTIMISTIC_ATTEMPTS: u32 = 2;
 /// The locks of a transaction across its attempts. Dropping the plan releases them.
 pub(super) struct LockPlan {
     client: Client,
+    /// Whether suspects are locked. False if the application has asked for an optimistic transaction.
     is_automatic: bool,
     keys: BTreeSet<Bytes>,
     /// Sorted, and without overlaps.
     ranges: Vec<KeyRange>,
-    /// The part of `ranges` in each shard, by its first key.
+    /// `ranges`, divided at the boundaries of shards, by the first key of each part. Locking that key locks the part.
     range_parts: BTreeMap<Bytes, KeyRange>,
     locks: Arc<HeldLocks>,
 }
@@ -72,7 +79,7 @@ impl LockPlan {
             .and_then(|conflict| conflict.key.as_ref());
         let was_rolled_back = reason == Some(ConflictReason::RolledBack);
 
-        // Find the keys that may have caused the conflict. At first, only those that are known to be contended count.
+        // Find the keys that may have caused the conflict.
         let mut suspects = Vec::new();
         if self.is_automatic {
             if let Some(key) = conflict_key
@@ -80,7 +87,7 @@ impl LockPlan {
             {
                 suspects.push(key.clone());
             } else if was_rolled_back && writes.len() + reads.len() <= limits::MAX_TXN_LOCKS {
-                // The commit may have waited too long in the queue of any of its keys.
+                // A commit is rolled back if it waits too long for the locks of others. That can happen at any of its keys.
                 suspects = [writes, reads].concat();
             }
         }
@@ -104,8 +111,11 @@ impl LockPlan {
             }
         }
 
-        // The locks can be kept only if no commit was sent, because their owner is part of its id.
-        let keeps_locks = has_grown && restart.is_some() && reason == Some(ConflictReason::Changed);
+        // The owner of the locks is also the unique part of the commit's id, and each commit needs a new id. So the next
+        // attempt can keep the locks only if this one has sent no commit, because a read has already asked for a restart.
+        let ended_before_commit = restart.is_some();
+        let keeps_locks =
+            has_grown && ended_before_commit && reason == Some(ConflictReason::Changed);
         if !keeps_locks {
             let next =
                 HeldLocks::with_ranges(self.client.connection.clone(), self.range_parts.clone());

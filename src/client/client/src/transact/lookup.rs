@@ -72,7 +72,10 @@ impl Txn {
             return Ok(Some(own_rows.swap_remove(position)));
         }
 
-        // The commit must check that the row is unchanged, or that the value is still free.
+        // The commit must check that the result is still valid. The reply is one of these:
+        // - A key and a record: this row has the value, and must not change.
+        // - Only a key: this row had the value earlier. It must not change, and the value must stay free.
+        // - Neither: the value must stay free.
         let mut buffer = self.inner.buffer.lock();
         if !result.key.is_empty() {
             buffer.record_reads(std::slice::from_ref(&result.key))?;
@@ -81,7 +84,8 @@ impl Txn {
             buffer.record_absent_value(value)?;
         }
 
-        // If the transaction has written the stored row, this row no longer has the value.
+        // If the transaction has overwritten or deleted the stored row, the row no longer has the value. Otherwise, it
+        // would have been found among `own_rows` above.
         let is_written = |row: &Row| writes.iter().any(|(key, _)| *key == row.key);
         Ok(stored_row(result).filter(|row| !is_written(row)))
     }
@@ -105,7 +109,10 @@ impl Txn {
         Ok(rows)
     }
 
-    /// Executes a lookup, and also returns the hashes of each row. Repeats it if the new rows don't fit into one request.
+    /// Executes a lookup in the index version `id`. Returns its result, and the hashes of each of `rows`, in their order.
+    ///
+    /// Only the rows with unknown hashes are sent along. If they don't fit into one request, the lookup is repeated with
+    /// the remaining ones.
     async fn send_with_rows(
         &self,
         id: (u64, u32),

@@ -340,7 +340,11 @@ impl TransactionBuilder {
         }
 
         let left = state.until.saturating_duration_since(Instant::now());
-        if !self.can_retry(&error) {
+        self.discard_timestamp_if_outdated(&error);
+
+        // After these errors, the failed attempt has written nothing, and another one may succeed.
+        let can_retry = matches!(error.kind, ErrorKind::Conflict | ErrorKind::TooOld);
+        if !can_retry {
             // If the deadline has cut this attempt off, the previous conflict explains more.
             let ran_out = error.kind == ErrorKind::Unavailable && left.is_zero();
             return Err(match state.last.take() {
@@ -349,7 +353,8 @@ impl TransactionBuilder {
             });
         }
 
-        // A commit that is cut off by the deadline has an unknown outcome, which is worse than a conflict.
+        // Start another attempt only if it is likely to finish in time, judging by the duration of this one. A commit
+        // that is cut off by the deadline has an unknown outcome, which is worse than a conflict.
         let needed = state
             .began
             .elapsed()
@@ -367,18 +372,18 @@ impl TransactionBuilder {
         Ok(wait.min(left / 2))
     }
 
-    /// Returns whether another attempt may succeed. If so, the failed attempt has written nothing.
-    fn can_retry(&self, error: &Error) -> bool {
-        // A change of a unique index has neither a key nor a timestamp.
+    /// Makes the client fetch a new timestamp if the last one that it has seen may have caused the error. A transaction
+    /// without reads uses that timestamp as its start timestamp, so its next attempt could fail in the same way.
+    fn discard_timestamp_if_outdated(&self, error: &Error) {
+        // Some conflicts, such as that with a change of a unique index, have neither a key nor a timestamp. The client
+        // therefore learns no newer timestamp from them.
         let is_unspecific = error
             .conflict
             .as_ref()
             .is_some_and(|conflict| conflict.key.is_none() && conflict.ts.is_none());
         if error.kind == ErrorKind::TooOld || is_unspecific {
-            // The next attempt must not reuse an old timestamp as its start timestamp.
             self.client.connection.shared.observed.invalidate();
         }
-        matches!(error.kind, ErrorKind::Conflict | ErrorKind::TooOld)
     }
 
     fn name(&self) -> String {

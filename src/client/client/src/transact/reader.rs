@@ -3,9 +3,13 @@
 //! A *provisional* value is one that the previous holder of its lock is still committing. The *planned* keys are those
 //! that the attempt locks before its first read, because of earlier attempts.
 //!
-//! A further lock also compares its key with the attempt's timestamp, so the earlier keys are usually not read again. If
-//! the key has changed, and the attempt has made only locking reads, the timestamp moves forward after a *read refresh*:
-//! a check that the earlier values are still current (rule R17 in docs/architecture/rules.md). Any other read fixes it.
+//! All reads of an attempt must be valid at one timestamp. An ordinary read *fixes* this timestamp: it becomes the start
+//! timestamp, and never changes again. While the attempt has made only locking reads, the timestamp can still move.
+//!
+//! Each further locking read sends the attempt's timestamp along, and the node reports whether the key has changed since
+//! then. Usually it hasn't, and the timestamp stays. If it has, a fixed timestamp makes the closure run again. Any other
+//! timestamp moves forward after a *read refresh*: a check that the earlier values are still current at the new timestamp
+//! (rule R17 in docs/architecture/rules.md).
 //!
 //! ```text
 //! get_for_update a    locks and reads a at 10
@@ -32,6 +36,7 @@ use kvorum_types::{
 /// A refresh of this many locking reads fixes the timestamp, because each further one would read all of them again.
 const MAX_REFRESHABLE_READS: usize = 16;
 
+/// The locking reads of an attempt, which a read refresh checks again.
 #[derive(Default)]
 struct RefreshableReads {
     /// The records that the closure has seen. Those of `get_for_update` have no timestamps and no version.
@@ -142,7 +147,7 @@ impl TxnReader {
 
         // Earlier locking reads determine the timestamp.
         let mut refreshable = self.refreshable.lock().await;
-        if let Some(read_ts) = self.confirm(&mut refreshable).await? {
+        if let Some(read_ts) = self.confirm_provisional(&mut refreshable).await? {
             let ts = *self.start.get_or_init(|| read_ts);
             return Ok(Start { ts, records: None });
         }
@@ -198,7 +203,7 @@ impl TxnReader {
                     last = Some(LockedKeys { keys: locked, read });
                     keys = rest;
                 }
-                // Find out which keys the user may write.
+                // The error doesn't say which key was denied, so lock the remaining keys one by one.
                 Err(error) if error.kind == ErrorKind::Denied && requested.len() > 1 => {
                     max_keys = 1
                 }
@@ -241,7 +246,7 @@ impl TxnReader {
         unread.dedup();
         if !unread.is_empty() {
             for key in &unread {
-                self.count_lock(key)?;
+                self.record_lock(key)?;
             }
             self.lock_and_read(&mut refreshable, &unread).await?;
         }
@@ -257,7 +262,9 @@ impl TxnReader {
         refreshable: &mut RefreshableReads,
         mut keys: &[Bytes],
     ) -> Result<()> {
-        let is_first = self.confirm(refreshable).await?.is_none();
+        let earlier_read_ts = self.confirm_provisional(refreshable).await?;
+        let is_first = earlier_read_ts.is_none();
+
         // The planned keys are locked before the first read, unless this call locks all of them anyway.
         if is_first && self.planned.iter().any(|planned| !keys.contains(planned)) {
             self.lock_planned().await?;
@@ -312,13 +319,13 @@ impl TxnReader {
     /// Reads the keys that a scan has just locked, and returns those that still exist.
     pub(super) async fn read_scanned(&self, keys: Vec<Bytes>) -> Result<Vec<Row>> {
         let mut refreshable = self.refreshable.lock().await;
-        self.confirm(&mut refreshable).await?;
+        self.confirm_provisional(&mut refreshable).await?;
         let latest = self.client.get_many(&keys[..]).await?;
         // If the timestamp is fixed, the rows must be unchanged since then. Otherwise, it moves forward.
         if let Some(start) = self.start.get() {
             let earlier = self.client.get_many_at(&keys[..], *start).await?.records;
             for ((key, record), earlier) in keys.iter().zip(&latest.records).zip(earlier) {
-                self.check(key, record.is_none() || *record == earlier)?;
+                self.restart_unless(key, record.is_none() || *record == earlier)?;
             }
         } else if latest.records.iter().any(Option::is_some) {
             self.refresh(&refreshable, latest.at_ts).await?;
@@ -345,7 +352,8 @@ impl TxnReader {
         }
         let records = self.client.get_many_at(&keys[..], at).await?.records;
         for ((key, seen), record) in refreshable.values.iter().zip(records) {
-            self.check(key, record == *seen || unversioned(record) == *seen)?;
+            // Scans store whole records, but `get_for_update` stores them without timestamps and version.
+            self.restart_unless(key, record == *seen || unversioned(record) == *seen)?;
         }
         if keys.len() + 1 >= MAX_REFRESHABLE_READS {
             self.start.get_or_init(|| at);
@@ -353,7 +361,8 @@ impl TxnReader {
         Ok(())
     }
 
-    fn count_lock(&self, key: &Bytes) -> Result<()> {
+    /// Adds a key of `get_for_update` to the hints for the next attempt. Fails if the transaction has too many locks.
+    fn record_lock(&self, key: &Bytes) -> Result<()> {
         let mut hints = self.hints.lock();
         if hints.lock_count() >= limits::MAX_TXN_LOCKS && !hints.locked.contains(key) {
             return Err(Error::invalid(format!(
@@ -368,23 +377,30 @@ impl TxnReader {
     }
 
     /// Waits until a provisional value is committed. Returns the timestamp of all reads so far, if there were any.
-    async fn confirm(&self, refreshable: &mut RefreshableReads) -> Result<Option<Timestamp>> {
+    async fn confirm_provisional(
+        &self,
+        refreshable: &mut RefreshableReads,
+    ) -> Result<Option<Timestamp>> {
         if let Some(start) = self.start.get() {
             return Ok(Some(*start));
         }
+
+        // A value without a timestamp is provisional. Only the attempt's first read, of a single key, can return one.
+        // Locking the key again, without accepting a provisional value, waits for the previous holder's commit.
         if refreshable.at.is_none()
             && let Some((key, value)) = refreshable.values.first_key_value()
         {
             let mut read = self
                 .lock(std::slice::from_ref(key), LockedReadOptions::default())
                 .await?;
-            self.check(key, unversioned(read.records.pop().flatten()) == *value)?;
+            self.restart_unless(key, unversioned(read.records.pop().flatten()) == *value)?;
             refreshable.at = read.at;
         }
         Ok(refreshable.at)
     }
 
-    fn check(&self, key: &Bytes, is_unchanged: bool) -> Result<()> {
+    /// Makes the closure run again, and fails, unless `key` is unchanged.
+    fn restart_unless(&self, key: &Bytes, is_unchanged: bool) -> Result<()> {
         if is_unchanged {
             Ok(())
         } else {
@@ -411,8 +427,11 @@ impl TxnReader {
 
     /// Returns the timestamp of the reads, if there is one. Fails if the closure may have seen a wrong value.
     ///
-    /// If the only read was a locking read of a key in `writes`, it becomes a condition of `commit` instead. The leader
-    /// can then hand the lock on early.
+    /// `commit` is `None` if the attempt commits nothing. `writes` are the keys that it writes.
+    ///
+    /// If the only read was a locking read of a key in `writes`, the read is replaced with a condition of `commit`: that
+    /// the key still has the value that the closure has seen. The shard then checks the value, so a provisional one needn't
+    /// be confirmed here. This allows the leader to pass the lock to the next transaction before a commit has finished.
     pub(super) async fn end(
         &self,
         commit: Option<&mut v1::CommitRequest>,
@@ -436,7 +455,7 @@ impl TxnReader {
             ));
         };
         let Some(commit) = commit else {
-            return self.confirm(&mut refreshable).await;
+            return self.confirm_provisional(&mut refreshable).await;
         };
         let Some((key, seen)) = refreshable.values.first_key_value() else {
             // The attempt only writes, so no read has locked the planned keys yet.
@@ -449,7 +468,7 @@ impl TxnReader {
         let can_be_condition =
             is_only_read && writes.contains(key) && seen.as_ref().is_none_or(is_only_a_small_value);
         if !can_be_condition {
-            return self.confirm(&mut refreshable).await;
+            return self.confirm_provisional(&mut refreshable).await;
         }
 
         let expect = match seen {
@@ -476,5 +495,7 @@ fn unversioned(record: Option<Record>) -> Option<Record> {
 
 /// Returns whether a small condition can check everything that the closure has seen of a key.
 fn is_only_a_small_value(seen: &Record) -> bool {
+    // A condition compares only the value. Version 0 means that the closure has seen no timestamps and no version, and a
+    // permanent record has no lease or expiry.
     seen.version == 0 && seen.is_permanent() && seen.value.len() <= limits::MAX_INLINE_VALUE_BYTES
 }

@@ -359,10 +359,14 @@ impl Txn {
         };
 
         self.set_timestamps(&mut commit, read_ts, until).await?;
+        // Tell the shards whether a later attempt could lock all of these keys. If so, they roll this commit back once it
+        // has waited too long for the locks of others. If not, they let it overtake the waiting transactions.
         commit.can_lock = reader.is_automatic
             && commit.absent_values.is_empty()
             && reads.len() + writes.len() + commit.read_ranges.len() <= limits::MAX_TXN_LOCKS;
         validate::commit(&commit)?;
+        // The closure has seen a value that the previous holder of its lock was still committing. Such a read has no
+        // timestamp, and `reader.end` has turned it into a condition.
         let is_provisional = read_ts.is_none() && !commit.conditions.is_empty();
         let ranges = commit
             .read_ranges
@@ -433,8 +437,11 @@ impl Txn {
     }
 }
 
-/// Turns a rejection into a conflict, because the coordinator rejects a commit before the shard has confirmed its
-/// provisional value. The next attempt reads a committed value.
+/// Turns `Invalid` and `Denied` into a conflict, for a commit that depends on a provisional value.
+///
+/// The coordinator can reject a commit before the shard has checked the condition on that value. The value may then never
+/// have been committed, and may have led the closure to the rejected writes. After a conflict, the closure runs again, and
+/// reads a committed value.
 fn after_provisional_read(error: Error) -> Error {
     if !matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied) {
         return error;

@@ -42,9 +42,11 @@ pub struct FieldPath {
     pub(super) text: String,
     compiled: JsonPath,
     is_list: bool,
-    /// The parts of the path before each wildcard and slice.
+    /// The prefixes of the path at which it expects a list, because a wildcard or a slice follows. For example, `$.tags`
+    /// in `$.tags[*]`. [`misplaced_scalar`](Self::misplaced_scalar) uses them to find values of the wrong shape.
     containers: Vec<JsonPath>,
-    /// The parts of the path in which it looks up a name.
+    /// The prefixes of the path at which it expects an object, because a name follows. For example, `$.address` in
+    /// `$.address.city`. [`lacks_wildcard_for`](Self::lacks_wildcard_for) uses them in the same way.
     objects: Vec<JsonPath>,
     /// The steps of the path, if all of them are plain names.
     names: Option<Vec<String>>,
@@ -161,6 +163,7 @@ impl FieldPath {
             return Some(first.clone());
         }
         self.text
+            // A `..` within a quoted name is skipped, because the text before it doesn't compile.
             .match_indices("..")
             .find_map(|(at, _)| compile(&self.text[..at]).ok())
     }
@@ -171,7 +174,7 @@ impl FieldPath {
     }
 }
 
-/// Returns `$.a` and `$.a[*].b` for the valid path `$.a[*].b[1:3]`.
+/// Returns the prefixes of a valid path that a wildcard or a slice follows: `$.a` and `$.a[*].b` for `$.a[*].b[1:3]`.
 fn containers(path: &str) -> Vec<JsonPath> {
     let mut containers = Vec::new();
     for (position, _) in path.match_indices(['*', ':']) {
@@ -196,7 +199,8 @@ fn containers(path: &str) -> Vec<JsonPath> {
     containers
 }
 
-/// Returns `$.a` and `$.a.b[*].c` for the valid path `$.a.b[*].c['d']`.
+/// Returns the prefixes of a valid path that a name follows: `$.a` and `$.a.b[*].c` for `$.a.b[*].c['d']`. It omits `$`
+/// and `$.a.b[*]`, because rows and the elements of lists may have any type.
 fn objects(path: &str) -> Vec<JsonPath> {
     let mut objects = Vec::new();
     for (at, separator) in path.match_indices(['.', '[']) {
@@ -210,7 +214,7 @@ fn objects(path: &str) -> Vec<JsonPath> {
         // Rows, and the values that a wildcard or `..` selects, can have any type.
         let has_any_type = before == "$" || before.trim_end_matches(']').ends_with(['*', '.']);
         if is_name && !has_any_type {
-            // This fails for a separator within a quoted name.
+            // If the separator is part of a quoted name, `before` has an unclosed quote. It doesn't compile, and is skipped.
             objects.extend(compile(before).ok());
         }
     }

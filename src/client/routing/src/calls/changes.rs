@@ -36,6 +36,7 @@ impl Connection {
 
     async fn lag_of(&self, record: v1::ConsumerRecord, now: Timestamp) -> Result<LaggingConsumer> {
         let done = Timestamp(record.done_ts);
+        // A consumer has no position, and thus no lag, until it has finished its initial scan and acknowledged something.
         if done == Timestamp::ZERO {
             return Ok(LaggingConsumer {
                 record,
@@ -132,6 +133,7 @@ impl Connection {
                 ..request.clone()
             }))
         };
+        // A request without an upper timestamp waits for new changes, unless it only counts them.
         let is_long_poll = request.up_to_ts == 0 && !request.count_only;
         let mode = SendMode::ReplicaRead(ReadRouting {
             is_long_poll,

@@ -58,6 +58,7 @@ impl Connection {
         let mut progress = Vec::new();
         for version in record.active.iter().chain(&record.building) {
             let mut version_progress = self.index_progress(record.id, version.number).await?;
+            // The lag is measured from the watermark. 0 means that the version has none yet.
             if version_progress.watermark > 0 {
                 let keys = version
                     .spec
@@ -94,6 +95,7 @@ impl Connection {
         let Some(record) = self.find_index(name).await? else {
             return Ok(false);
         };
+        // Version 0 drops the whole index. The request has the id, so a retry can't drop a new index with the same name.
         self.index_catalogue_request(CatalogueRequest::Drop(version_ref(name, &record, 0)))
             .await?;
         Ok(true)
@@ -239,6 +241,9 @@ impl Connection {
         request: impl Fn(&IndexProgress) -> Option<RequestKind>,
     ) -> Result<IndexProgress> {
         let record = self.require_index(name).await?;
+
+        // The version that is being built is the newer one, and comes first. So `changed` keeps the first reply, and
+        // `unchanged` keeps the last progress.
         let mut changed = None;
         let mut unchanged = IndexProgress::default();
         for version in record.building.iter().chain(&record.active) {

@@ -25,10 +25,13 @@ const DEFAULT_TTL: Duration = Duration::from_hours(24);
 /// The time to live until the first renewal. Work that fails before then has nothing to continue.
 const INITIAL_TTL: Duration = Duration::from_mins(2);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
-/// A reader with a smaller lag has caught up. This is half of the shortest retention.
-const CAUGHT_UP_LAG_MS: u64 = 500;
-/// The same for a reader that has read all changes from the time of its snapshot. Idle shards report progress late.
-const STREAMING_LAG_MS: u64 = 5000;
+/// The lag below which a reader has caught up while it is still reading its backlog, as defined at
+/// [`HistoryProtection::follow`]. This is half of the shortest retention that a node allows, so the retention alone
+/// keeps the changes that the reader still needs.
+const BACKLOG_MAX_LAG_MS: u64 = 500;
+/// The lag below which a reader has caught up once it has read its backlog. This limit is higher because idle shards
+/// report their progress late: a reader can seem to lag even though it has read every change.
+const STREAMING_MAX_LAG_MS: u64 = 5000;
 
 impl Connection {
     /// Returns all protected timestamps, sorted by owner.
@@ -75,7 +78,7 @@ pub struct HistoryProtection {
     owner: String,
     ttl: Duration,
     known: KnownState,
-    /// The timestamp of the first call of [`follow`](Self::follow).
+    /// The cluster's time at the first call of [`follow`](Self::follow), which is the end of the reader's backlog.
     following_since: Option<Timestamp>,
 }
 
@@ -86,7 +89,8 @@ impl HistoryProtection {
         Self { ttl, ..self }
     }
 
-    /// Protects all timestamps that are issued after this call. For earlier ones, garbage collection may be under way.
+    /// Protects all timestamps that are issued after this call. Choose the timestamp of the snapshot only afterwards,
+    /// because garbage collection may already be deleting the history of earlier ones.
     pub async fn begin(&mut self) -> Result<()> {
         self.forget_state();
         let request = self.request(
@@ -97,10 +101,14 @@ impl HistoryProtection {
         self.connection.protection_request(request).await.map(drop)
     }
 
-    /// Keeps the history from `ts` on. Call this after each step of the work: it rarely sends a request. It never
-    /// moves the protection back, because stalled work could then release that of its successor.
+    /// Keeps the history from `ts` on, and creates the protection if it is missing. Call this after each step of the
+    /// work: it does nothing within `RENEWAL_INTERVAL` of the last renewal.
+    ///
+    /// It never moves the protection back. A process that has stalled shares the protection with the process that has
+    /// taken over its work. If the old process could move the protection back to its own timestamp, its
+    /// [`release`](Self::release) would then delete the protection that the new process needs.
     pub async fn hold(&mut self, ts: Timestamp) -> Result<()> {
-        if self.is_fresh() {
+        if self.is_recently_renewed() {
             return Ok(());
         }
         let exists = self.advance(ts, None).await?.is_some();
@@ -117,28 +125,38 @@ impl HistoryProtection {
         Ok(())
     }
 
-    /// Moves an existing protection to the stored position of a reader of changes, or releases it if the reader has
-    /// caught up. Sends no requests after that.
+    /// Moves an existing protection to `position`, the stored position of a reader of changes, or releases it if the
+    /// reader has caught up. Once the protection is gone, this sends no more requests.
+    ///
+    /// The reader's *lag* is the time from `position` to now. Its *backlog* consists of the changes that were committed
+    /// before the first call, typically while it was reading its snapshot. The lag that counts as caught up depends on
+    /// whether the reader has finished this backlog.
     pub async fn follow(&mut self, position: Timestamp) -> Result<()> {
         if self.known == KnownState::Absent {
             return Ok(());
         }
         let now = self.connection.timestamp().await?;
         let following_since = *self.following_since.get_or_insert(now);
-        let max_lag_ms = if position >= following_since {
-            STREAMING_LAG_MS
+        let has_read_backlog = position >= following_since;
+        let max_lag_ms = if has_read_backlog {
+            STREAMING_MAX_LAG_MS
         } else {
-            CAUGHT_UP_LAG_MS
+            BACKLOG_MAX_LAG_MS
         };
-        if now.ms() < position.ms() + max_lag_ms {
+
+        let has_caught_up = now.ms() < position.ms() + max_lag_ms;
+        if has_caught_up {
             self.release(position).await?;
-        } else if !self.is_fresh() {
+        } else if !self.is_recently_renewed() {
             self.advance(position, None).await?;
         }
         Ok(())
     }
 
     /// Renews the protection, and moves it forward to `ts`. Returns its timestamp, or `None` if it doesn't exist.
+    ///
+    /// Only backup schedules pass a `gap`. It is a period before `ts` that none of the schedule's backups covers, so that
+    /// it can't be restored. The cluster records the gap with the protection in order to report it.
     pub async fn advance(
         &mut self,
         ts: Timestamp,
@@ -174,7 +192,7 @@ impl HistoryProtection {
         self.following_since = None;
     }
 
-    fn is_fresh(&self) -> bool {
+    fn is_recently_renewed(&self) -> bool {
         matches!(self.known, KnownState::Renewed(at) if at.elapsed() < RENEWAL_INTERVAL)
     }
 

@@ -63,7 +63,10 @@ impl NodeRoutes {
         to: &NodeAddress,
         call: NodeCall<'_, 'a, T>,
     ) -> Result<(String, T)> {
-        // An attempt that returns `Err` lets the other one continue. `Ok(Err(_))` is a final error.
+        // `first_success` runs the direct attempt and the relayed one, and returns the first `Ok`. So an attempt returns:
+        // - `Ok(Ok(_))` if the call has succeeded,
+        // - `Ok(Err(_))` for an error that ends the other attempt too,
+        // - `Err(_)` for an error after which the other attempt may still succeed.
         let mut attempts: Vec<BoxFuture<'_, _>> = vec![Box::pin(async {
             match self.call_at(&to.addr, to, call).await {
                 // The node would refuse a relayed call, too.
@@ -82,6 +85,7 @@ impl NodeRoutes {
             attempts.push(Box::pin(async move {
                 let result = self.call_at(&relay, to, call).await;
                 let value = result.map_err(|error| {
+                    // Any other error may come from the relay, and says nothing about the node. So the caller may retry.
                     if is_refusal(&error) {
                         error
                     } else {
@@ -111,7 +115,8 @@ impl NodeRoutes {
             .connect_and(&endpoint(addr)?, &start)
             .await
             .map_err(|error| {
-                // Another host may have taken over the address.
+                // These errors suggest that another host has taken over the address. The node may still be reachable
+                // through a relay or at a new address, so don't report a permanent error.
                 let is_stranger = error.kind == ErrorKind::Invalid
                     || error.has_cause(ErrorCause::UntrustedCertificate);
                 if is_stranger {

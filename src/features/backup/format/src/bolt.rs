@@ -4,6 +4,16 @@
 //! meta pages 0 and 1 -> root bucket -> "key"  -> branch pages -> leaf pages
 //!                                      "meta" -> a leaf page inside the value (an inline bucket)
 //! ```
+//!
+//! A branch or leaf page has a header, one *element* for each child or row, and then the keys and values. The header and
+//! each element have 16 bytes. An element locates its key by the distance from its own start:
+//!
+//! ```text
+//! leaf page        header | element 1 | element 2 | key 1 | value 1 | key 2 | value 2
+//! header           page id (8) | kind (2) | number of elements (2) | number of overflow pages (4)
+//! leaf element     flags (4) | distance (4) | key size (4) | value size (4)
+//! branch element   distance (4) | key size (4) | page id of the child (8)
+//! ```
 
 use bytes::Bytes;
 
@@ -90,7 +100,10 @@ impl BoltReader {
         Ok(true)
     }
 
-    /// A tree can't be larger than the file, so `unread_bytes` ends a walk over pages that repeat.
+    /// Visits the rows below the page `id`.
+    ///
+    /// In a damaged file, pages can refer to each other in a cycle, or share children. A valid tree can't be larger than
+    /// the file. So each page is subtracted from `unread_bytes`, and the walk fails when that is used up.
     fn visit_tree(
         &self,
         id: u64,
@@ -154,17 +167,17 @@ fn visit_leaf(page: &Bytes, offset: u64, visit: &mut RowVisitor<'_>) -> Result<(
     for at in (1..=count as usize).map(|number| number * HEADER_BYTES) {
         let [_, distance, key_bytes, value_bytes] =
             numbers(page, at, LEAF_FIELDS)?.map(|field| field as usize);
-        let start = at + distance;
-        let middle = start + key_bytes;
-        let end = start + key_bytes + value_bytes;
-        if start < previous_end || end > page.len() {
+        let key_start = at + distance;
+        let value_start = key_start + key_bytes;
+        let end = value_start + value_bytes;
+        if key_start < previous_end || end > page.len() {
             return Err(malformed());
         }
         previous_end = end;
-        let value_offset = offset + middle as u64;
+        let value_offset = offset + value_start as u64;
         visit(BoltRow {
-            key: page.slice(start..middle),
-            value: page.slice(middle..end),
+            key: page.slice(key_start..value_start),
+            value: page.slice(value_start..end),
             value_offset,
         })?;
     }
@@ -225,6 +238,7 @@ fn encode_leaf(id: u64, flags: u64, rows: &[BoltPair]) -> Vec<u8> {
     let mut page = encode_numbers([id, LEAF_PAGE, rows.len() as u64, 0], PAGE_FIELDS);
     let mut data = Vec::<u8>::new();
     for (number, (key, value)) in rows.iter().enumerate() {
+        // This element, the remaining ones, and the data of the earlier rows come before the key.
         let distance = (rows.len() - number) * HEADER_BYTES + data.len();
         page.extend(encode_numbers(
             [flags, distance as u64, key.len() as u64, value.len() as u64],

@@ -26,7 +26,11 @@ const MAX_INDEX_BYTES: usize = 128 * 1024 * 1024;
 /// The memory for a key in the index or in a page, in addition to its bytes.
 pub(crate) const ENTRY_BYTES: usize = 128;
 const PAGE_BYTES: usize = 8 * 1024 * 1024;
-/// The size of a revision and its sub-revision. The key of a deletion has one more byte.
+/// The size of a key in the bucket `key`. Both numbers are big-endian, and a deletion has an additional `t`:
+///
+/// ```text
+/// revision (8 bytes) | '_' | sub-revision (8 bytes) | 't' for a deletion
+/// ```
 const REVISION_BYTES: usize = 17;
 
 #[derive(Message)]
@@ -63,7 +67,7 @@ pub struct EtcdSnapshotFile {
     pub users: u64,
     /// The position of the newest row of each existing key in `indexed`.
     index: BTreeMap<Bytes, FilePart>,
-    /// The keys that the last pass has covered.
+    /// The keys that the last pass has covered. The range is empty before the first pass, and after a failed one.
     indexed: KeyRange,
     pub(crate) max_index_bytes: usize,
 }
@@ -113,7 +117,7 @@ impl EtcdSnapshotFile {
                 key: row.key,
                 value: Some(row.value),
                 commit_ts: 0,
-                // Without its lease, a key never expires.
+                // If the snapshot lacks the key's lease, return the key without a lease (0), so that it never expires.
                 lease: if self.lease_ttls_s.contains_key(&row.lease) {
                     row.lease
                 } else {
@@ -213,7 +217,8 @@ fn read_revision(database: &BoltReader) -> Result<u64> {
         previous = row.key;
         Ok(())
     })?;
-    // A compaction removes deletions, even the newest ones.
+    // A compaction removes the rows of deletions. If the newest change was a deletion, the last row is then older than
+    // etcd's revision, but the recorded revision of the compaction is not.
     let has_meta = database.visit("meta", &mut |row| {
         if row.key == "scheduledCompactRev" || row.key == "finishedCompactRev" {
             revision = parse_revision(&row.value)?.max(revision);

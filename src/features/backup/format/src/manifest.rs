@@ -37,6 +37,7 @@ impl BackupKind {
     }
 }
 
+/// Returns the id of a backup, such as `0000000000012345-full`. It is also the name of the backup's directory.
 pub fn backup_id(ts: Timestamp, kind: BackupKind) -> String {
     format!("{:016}-{}", ts.0, kind.name())
 }
@@ -65,7 +66,8 @@ pub enum Section {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DataFile {
     pub section: Section,
-    /// The position of the file's [`SnapshotPart`]. In a complete backup, the files are sorted by it, and thus by key.
+    /// The index of the [`SnapshotPart`] whose rows the file contains, in the list of [`ResumePoint::Snapshot`]. In a
+    /// complete backup, the files are sorted by it, and thus by key.
     pub part: u32,
     pub rows: u64,
     pub size_bytes: u64,
@@ -212,7 +214,8 @@ pub struct Manifest {
     pub files: Vec<DataFile>,
     /// `None` if the backup is complete.
     pub resume: Option<ResumePoint>,
-    /// A number that the backup has stored in the cluster. Only a cluster that still has it can continue the backup.
+    /// A random number that the backup has stored in the cluster. A cluster that is put back to an earlier state loses it,
+    /// together with writes that the backup may contain. So only a cluster that still has it can continue the backup.
     pub mark: Option<u64>,
     /// A random number that the backups of a location share. It identifies their protected timestamps.
     pub series: u64,
@@ -275,7 +278,8 @@ impl Manifest {
         parse_id(self.previous.as_ref()?).map(|(ts, _)| ts)
     }
 
-    /// The start of the time that the backup covers, and of the history from which it is created.
+    /// The oldest timestamp whose history is needed to create this backup: that of the previous backup if this one is
+    /// incremental, and otherwise its own.
     pub fn first_ts(&self) -> Timestamp {
         self.previous_ts().unwrap_or(self.ts)
     }

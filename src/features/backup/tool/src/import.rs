@@ -49,6 +49,7 @@ impl<'a> ImportTarget<'a> {
         };
         target.check(revision, replaces).await?;
         target.advance_time_past(revision).await?;
+        // Take over the record of an unfinished import, or create the record.
         match target.writer.progress()? {
             Some(_) => target.claim().await?,
             None => target.writer.begin(&target.state, checked_ts).await?,
@@ -72,6 +73,7 @@ impl<'a> ImportTarget<'a> {
                  --replace to delete or overwrite them",
             )
         })?;
+        // The record of an import has the name of its source in place of a cluster id.
         if stored.cluster_id != self.state.cluster_id {
             return Err(other_restore(&stored));
         }
@@ -96,7 +98,10 @@ impl<'a> ImportTarget<'a> {
         self.writer.store(&self.state).await
     }
 
-    /// Makes sure that new revisions are above `revision`. This matters only if it is very large.
+    /// Makes sure that later writes get a higher revision than the imported `revision`.
+    ///
+    /// The cluster's timestamps serve as etcd's revisions. They are usually far larger, and then nothing is done. Otherwise,
+    /// the cluster's time is moved forward.
     pub async fn advance_time_past(&self, revision: u64) -> Result<()> {
         let client = self.writer.client;
         let ts = Timestamp(revision);
@@ -146,7 +151,10 @@ impl<'a> ImportTarget<'a> {
             .await
     }
 
-    /// Deletes the record. Also discards the history, whose snapshots are incomplete, unless other keys need it.
+    /// Ends the import, and deletes its record.
+    ///
+    /// A snapshot from the time of the import would contain only some of the keys. So the cluster's history is discarded
+    /// too, unless the cluster has keys outside the prefix, whose readers may need it.
     pub async fn finish(&mut self) -> Result<()> {
         self.state.discards_history = !has_keys_outside(self.writer.client, &self.prefix).await?;
         self.writer.discard_history(&self.state).await?;

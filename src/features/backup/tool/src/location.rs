@@ -23,11 +23,13 @@ use kvorum_platform::task::run_blocking;
 use kvorum_protocol::v1::BackupRow;
 use kvorum_types::{Error, Result};
 
+/// The name of the file with the manifest of an unfinished backup, which says where to continue.
 pub(crate) const PROGRESS: &str = "progress";
 /// The content of the manifest of a discarded backup.
 const DISCARDED: &[u8] = b"discarded";
 
-/// The content of a file, or the reason why it can't be used. Failures of the storage are reported separately.
+/// The content of a file, or the reason why it can't be used. In a `Result<FileContent<T>>`, the outer error is a failure
+/// of the storage, and the inner one is a problem of the file itself, such as damage or a wrong key.
 pub(crate) type FileContent<T> = Result<T>;
 
 /// What the file [`MANIFEST`] or [`PROGRESS`] says.
@@ -99,7 +101,7 @@ impl BackupLocation {
                 &"expected a directory, or a URL that begins with s3://, gs:// or az://",
             ));
         }
-        // This fails only if the process already has a provider, which the HTTP client then uses.
+        // The HTTP client needs a default crypto provider for TLS. Installing one fails only if the process already has one.
         let _ = Arc::unwrap_or_clone(kvorum_tls::provider()).install_default();
         let (store, root) = object_store::parse_url_opts(&url, storage_options())
             .map_err(|error| unusable(&error))?;
@@ -211,7 +213,8 @@ impl BackupLocation {
                     return Ok(ManifestFile::Discarded);
                 }
                 let manifest = Manifest::decode(&content)?;
-                if manifest.id() == id && (name == PROGRESS || manifest.resume.is_none()) {
+                let is_complete = manifest.resume.is_none();
+                if manifest.id() == id && (name == PROGRESS || is_complete) {
                     Ok(ManifestFile::Present(manifest))
                 } else {
                     Err(damaged("it describes another backup, or an unfinished one"))
@@ -236,14 +239,16 @@ impl BackupLocation {
         .await
     }
 
-    /// Completes a backup with `proposed`, or discards it, unless another command has already decided. Deletes the files
-    /// that are no longer needed. Returns the manifest if the backup is complete.
+    /// Decides the fate of a backup, unless another command already has. `Some` proposes to complete the backup with this
+    /// manifest, and `None` proposes to discard it. Then deletes the files that are no longer needed.
+    ///
+    /// Returns the decision in the same form. It differs from `proposed` if another command has decided otherwise.
     pub(crate) async fn conclude(
         &self,
         id: &str,
         proposed: Option<&Manifest>,
     ) -> Result<Option<Manifest>> {
-        // Look first, because some stores ignore the condition.
+        // `PutMode::Create` should fail if the file exists, but some stores overwrite it. So check for the file first.
         if self.get(id, MANIFEST).await?.is_none() {
             let file = self.seal_manifest(id, MANIFEST, proposed)?;
             match self

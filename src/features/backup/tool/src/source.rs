@@ -52,7 +52,10 @@ impl BackupSource<'_> {
         }
     }
 
-    /// Proves that the source still has all writes from before the mark `after`, and returns a new mark.
+    /// Stores a new *mark* in a running cluster, and returns it. `Fixed` rows have no marks.
+    ///
+    /// A mark is a random number. If a cluster is put back to an earlier state, it loses the marks since then, together with
+    /// the writes. So this fails with `TooOld` if the cluster lacks `after`, the mark of the backup that is to be continued.
     pub(crate) async fn mark(self, after: Option<u64>) -> Result<Option<u64>> {
         match self {
             Self::Cluster(client) => client.connection().mark_backup(after).await.map(Some),
@@ -73,7 +76,8 @@ impl BackupSource<'_> {
         })
     }
 
-    /// Returns the protection for the running backup of this kind in a location, or `None` if the rows don't change.
+    /// Returns a handle for the protected timestamp that keeps the history for a running backup, or `None` if the rows don't
+    /// change. `series` identifies the backup's location, which has one such timestamp for each kind of backup.
     pub(crate) fn protection(self, series: u64, kind: BackupKind) -> Option<HistoryProtection> {
         let Self::Cluster(client) = self else {
             return None;
@@ -114,6 +118,7 @@ impl BackupSource<'_> {
                     continue;
                 }
             };
+            // Each request divides only the keys of the first shard in `range`. A part begins where the previous one ends.
             while !range.is_empty() {
                 for part in client.connection().divide_for_backup(&range).await? {
                     let start = std::mem::replace(&mut range.start, part.end.clone());
@@ -145,6 +150,7 @@ impl BackupSource<'_> {
             }
             Self::Fixed { page, .. } => page(range)?,
         };
+        // Without `next`, the page has reached the end of the range, which leaves the range empty.
         range.start = page.next.or(range.end.clone()).unwrap_or_default();
         Ok(page.rows)
     }

@@ -61,7 +61,8 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     Ok(Exit::Success)
 }
 
-/// Returns the sizes before the first step and after the last one.
+/// Compacts a node in several steps: first everything but the current keys of its shards, such as old versions and the
+/// Raft log, and then the keys of each shard. Returns the node's size before the first step and after the last one.
 async fn compact_node(
     context: &CliContext,
     map: &GetMapReply,
@@ -82,6 +83,7 @@ async fn compact_node(
         .max(context.deadline)
         .max(admin::time_for_all_data(&status));
     let mut client = admin::connect_to(context, map, node, timeout).await?;
+    // The request without a shard is the first step.
     let reply = client.compact(CompactRequest { shard: None }).await;
     let mut sizes = admin::read_reply(context, &node.grpc_addr, reply).await?;
     for shard in shards {

@@ -126,7 +126,8 @@ pub async fn drain(context: &CliContext, args: LeaveArgs) -> Result<Exit, CliErr
     if args.node.dry_run || args.no_wait {
         return Ok(Exit::Success);
     }
-    // A node that doesn't reply may still lead shards, so it doesn't count as drained.
+    // Wait until the node leads no shards. A node that doesn't reply may lead some without our knowledge, so its count
+    // stays at 1 or more.
     let left = |node: &PlacedNode| {
         if node.down_ms.is_some() {
             node.leaders.max(1)
@@ -184,7 +185,8 @@ pub async fn decommission(context: &CliContext, args: LeaveArgs) -> Result<Exit,
     if args.node.dry_run || args.no_wait {
         return Ok(Exit::Success);
     }
-    // The count never reaches 0, so this waits until the node has left the cluster.
+    // A node without replicas is still a member until the cluster removes it. `wait` returns when the count is 0 or the
+    // node is gone, so keep the count at 1 or more.
     wait(context, node, NodeState::Decommissioning, |node| {
         node.replicas.max(1)
     })
@@ -313,7 +315,8 @@ pub(crate) async fn change(
     what: What,
     dry_run: bool,
 ) -> Result<Vec<PlacementStep>> {
-    // A change such as a split must not be sent twice, so use a read to wait for the end of an election.
+    // During an election, requests fail and must be retried. But a change such as a split must not be sent twice. So retry
+    // a read until it reaches the driver, and then send the change once, over the same connection.
     let (mut node, _) = reach_driver(context, context.deadline).await?;
     let reply = node
         .change_placement(ChangePlacementRequest {

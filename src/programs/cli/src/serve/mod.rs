@@ -485,6 +485,9 @@ pub async fn run(context: &CliContext, args: Args, build: BuildInfo) -> Result<E
     let tls = config.tls.is_some();
     let memory_mib = config.memory_mib;
     let data_dir = config.data_dir.clone();
+
+    // A node that must be rebuilt records this in its data directory, and stops. The rebuild continues at the next start.
+    // If the record is there already, this process is that next start.
     let was_restarted = needs_restart(&data_dir);
     let node = Node::start(config).await.inspect_err(|error| {
         // If the last restart has not helped, another one wouldn't either.

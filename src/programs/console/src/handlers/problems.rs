@@ -216,6 +216,8 @@ fn lag_of(last: Option<&LagPoint>) -> Lag {
     };
     Lag {
         lag_ms: point.lag_ms,
+        // `changes` is the number of unprocessed changes. It is NaN if that is unknown, and infinite if the changelog has
+        // already lost some of them.
         has_changes: point.changes > 0.0,
         is_truncated: point.changes.is_infinite(),
     }
@@ -259,6 +261,7 @@ pub async fn of_applications(request: &ApiRequest) -> Result<Value> {
             ..Default::default()
         };
         let paused = NewestSagas::find(&request.caller, filter, None, MAX_PAUSED_SAGAS + 1).await?;
+        // A search that has run out of time without a result doesn't show that no saga is paused.
         let is_unknown = paused.is_partial && paused.sagas.is_empty();
         facts.paused_sagas = if is_unknown {
             None

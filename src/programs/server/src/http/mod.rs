@@ -154,11 +154,14 @@ impl HttpPort {
         render(&uri, status, &self.metrics)
     }
 
+    /// Checks the caller's permission if the port uses TLS. Without TLS, everyone is allowed, and this only chooses the
+    /// memory account for the call.
     async fn authorize(&self, head: Box<CallHead>) -> Result<()> {
         if self.tls.is_some() {
             admit(&self.started()?.gateway, head, CallRoute::STATUS).await?;
         } else if let Some(node) = self.node.get() {
-            // A health check must not fail for lack of memory.
+            // A health check must not fail for lack of memory. So use the node's own account, whose reservations always
+            // succeed.
             let account = node.gateway.memory().node_account();
             CallMemory::current().open(account.reservation(Purpose::Requests));
         }

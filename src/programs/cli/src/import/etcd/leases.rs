@@ -22,12 +22,20 @@ use kvorum_types::{Error, ErrorKind, Result};
 const RENEWAL_TICK: Duration = Duration::from_millis(250);
 const CONCURRENT_REQUESTS: usize = 64;
 
+/// The result of an attempt to revoke the copy of a lease.
+enum Revocation {
+    /// The copy no longer exists.
+    Gone,
+    /// The cluster has refused, because the copy has keys outside the import's prefix, which would be deleted too.
+    Refused,
+}
+
 pub struct CopiedLeases {
     client: Client,
     prefix: Bytes,
     /// The owner of the copies. It is the same for all commands that import under this prefix.
     owner: String,
-    /// The time of each lease's next renewal.
+    /// The copies that this command renews: the time of the next renewal, by the lease's id.
     held: Mutex<BTreeMap<u64, Instant>>,
     /// Whether a copy has expired, and its keys with it.
     has_lost_keys: AtomicBool,
@@ -67,8 +75,11 @@ impl CopiedLeases {
         Ok(())
     }
 
-    /// Copies the leases that are missing, and revokes those that have ended, including the copies of earlier commands.
-    /// Fails with `TooOld` if the keys must be copied again.
+    /// Copies the leases that are missing, and revokes the copies of those that have ended in etcd, including copies
+    /// that earlier runs of the import have made.
+    ///
+    /// Fails with `TooOld` if a copy has expired before it was renewed. Its keys were deleted with it, so the caller must
+    /// copy the keys again.
     pub async fn copy_all(&self, source: &mut EtcdSource) -> Result<()> {
         let existing = source.leases().await?;
         let stored = self
@@ -79,7 +90,7 @@ impl CopiedLeases {
         let mut copies: BTreeSet<u64> = stored.leases.iter().map(|copy| copy.id).collect();
         copies.extend(self.held.lock().keys().copied());
         for &id in copies.difference(&existing) {
-            // The list may come from a member that lags behind.
+            // `existing` may come from an etcd member that lags behind, so check that the lease has really ended.
             if source.lease_ttl_s(id).await?.is_none() {
                 self.held.lock().remove(&id);
                 self.revoke(id).await?;
@@ -95,8 +106,8 @@ impl CopiedLeases {
         Ok(())
     }
 
-    /// Revokes a copy, unless it has keys outside the prefix. Returns whether the copy is gone.
-    async fn revoke(&self, id: u64) -> Result<bool> {
+    /// Revokes a copy, unless it has keys outside the prefix.
+    async fn revoke(&self, id: u64) -> Result<Revocation> {
         let what = Some(What::Revoke(true));
         let revoke_prefix = self.prefix.clone();
         let request = LeaseRequest {
@@ -106,15 +117,16 @@ impl CopiedLeases {
             ..Default::default()
         };
         match self.client.connection().send_lease_request(request).await {
-            Ok(_) => Ok(true),
+            Ok(_) => Ok(Revocation::Gone),
             Err(error) if error.kind == ErrorKind::Denied => {
                 tracing::warn!(%error, id, "keeping the copy of a lease that has ended in etcd");
-                Ok(false)
+                Ok(Revocation::Refused)
             }
             Err(error) => Err(error),
         }
     }
 
+    /// Copies those of `ids` that this command doesn't renew yet. Skips the leases that have ended in etcd.
     async fn copy(&self, source: &mut EtcdSource, mut ids: BTreeSet<u64>) -> Result<()> {
         ids.retain(|id| !self.held.lock().contains_key(id));
         let mut leases = Vec::new();
@@ -130,26 +142,39 @@ impl CopiedLeases {
             .await
     }
 
+    /// Makes sure that the cluster has a lease with this id, and renews it from now on.
+    ///
+    /// A grant does nothing if the id is in use, for example by a copy from an interrupted import. The existing lease is
+    /// then in one of three states:
+    ///
+    /// - *Expired*, but not deleted yet. It is deleted, and the grant is repeated.
+    /// - *Outdated*: it is a copy of this import, but has another time to live. So etcd has reused the id for a new
+    ///   lease. The copy is revoked, and the grant is repeated. The revocation deletes the keys of the old lease only,
+    ///   because those of the new lease are copied after this call. If it is refused, the old copy is used.
+    /// - *Usable*, in all other cases.
     async fn grant(&self, id: u64, ttl_ms: u64) -> Result<()> {
         let connection = self.client.connection();
         loop {
             let granted = connection
                 .lease_request_as(&self.owner, id, What::GrantTtlMs(ttl_ms))
                 .await?;
-            if !granted.leases.is_empty() {
+            let is_id_in_use = granted.leases.is_empty();
+            if !is_id_in_use {
                 break;
             }
 
-            // After an interruption, the copy may still exist.
-            let Some(copy) = connection.keep_lease_alive(id).await? else {
-                // It has expired, and must be deleted first.
+            let Some(existing) = connection.keep_lease_alive(id).await? else {
+                // The existing lease has expired.
                 connection.revoke_lease(id).await?;
                 continue;
             };
-            // etcd may have granted the id again. The keys of the new lease are copied after this call.
-            let is_outdated = copy.owner == self.owner && copy.ttl_ms != ttl_ms;
-            if !is_outdated || !self.revoke(id).await? {
+            let is_outdated = existing.owner == self.owner && existing.ttl_ms != ttl_ms;
+            if !is_outdated {
                 break;
+            }
+            match self.revoke(id).await? {
+                Revocation::Gone => {}
+                Revocation::Refused => break,
             }
         }
         self.held.lock().insert(id, Instant::now());
@@ -159,23 +184,32 @@ impl CopiedLeases {
     pub async fn keep_alive(self: Arc<Self>) {
         loop {
             sleep(RENEWAL_TICK).await;
-            if let Err(error) = self.renew_due(Some(Instant::now())).await {
+            if let Err(error) = self.renew_due(Instant::now()).await {
                 tracing::warn!(%error, "can't renew the copied leases; retrying");
             }
         }
     }
 
-    /// Renews the leases that are due at the time `now`, or all leases.
-    pub async fn renew_due(&self, now: Option<Instant>) -> Result<()> {
-        let is_due = |(_, due): &(&u64, &Instant)| now.is_none_or(|now| **due <= now);
-        let due: Vec<u64> = self
+    /// Renews the copies whose next renewal is at or before `now`.
+    async fn renew_due(&self, now: Instant) -> Result<()> {
+        let due_ids: Vec<u64> = self
             .held
             .lock()
             .iter()
-            .filter(is_due)
+            .filter(|(_, due)| **due <= now)
             .map(|(id, _)| *id)
             .collect();
-        stream::iter(due)
+        self.renew_each(due_ids).await
+    }
+
+    /// Renews all copies, so that each has its full time to live.
+    pub async fn renew_all(&self) -> Result<()> {
+        let ids: Vec<u64> = self.held.lock().keys().copied().collect();
+        self.renew_each(ids).await
+    }
+
+    async fn renew_each(&self, ids: Vec<u64>) -> Result<()> {
+        stream::iter(ids)
             .map(|id| self.renew(id))
             .buffer_unordered(CONCURRENT_REQUESTS)
             .try_collect()
@@ -193,7 +227,9 @@ impl CopiedLeases {
                 }
             }
             None => {
-                if held.remove(&id).is_some() {
+                // The copy has ended. If the import has revoked it on purpose, it is no longer in `held`.
+                let was_held = held.remove(&id).is_some();
+                if was_held {
                     self.has_lost_keys.store(true, Ordering::Relaxed);
                 }
             }

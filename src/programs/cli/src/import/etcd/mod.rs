@@ -41,10 +41,13 @@ const MAX_REPEATS: u32 = 5;
 
 #[derive(Default)]
 struct EtcdImportStats {
+    /// The keys of the source that the initial check has read.
     checked: u64,
     /// The keys that the latest copy has found equal or written.
     copied: u64,
+    /// The keys that all copies have written, because the cluster's keys differed.
     written: u64,
+    /// The events of the watch that have been applied.
     changes: u64,
     repeats: u32,
 }
@@ -155,7 +158,8 @@ impl EtcdImport<'_> {
         Error::new(error.kind, message)
     }
 
-    /// Returns the error, unless another copy can overcome it.
+    /// Counts another repetition of the copy if that can overcome the error, and otherwise returns the error. `TooOld`
+    /// means that etcd has compacted its history, or that the copy of a lease has expired.
     fn allow_repeat(&mut self, error: Error) -> Result<()> {
         if error.kind != ErrorKind::TooOld || self.stats.repeats == MAX_REPEATS {
             return Err(error);
@@ -195,6 +199,7 @@ impl EtcdImport<'_> {
         Ok(())
     }
 
+    /// Follows etcd's changes until `stop` is cancelled, and then marks the import as complete.
     async fn finish(&mut self, stop: &CancellationToken) -> Result<()> {
         while let Err(error) = self.follow(stop).await {
             self.allow_repeat(error)?;
@@ -210,14 +215,16 @@ impl EtcdImport<'_> {
         let mut events = None;
         let status = progress::spinner(String::new());
         let mut lease_list = tokio::time::interval(LEASE_LIST_INTERVAL);
-        // Each revision of etcd has an event, because all keys are watched.
+        // `self.revision` advances only with events. It does reach `last`, because the watch covers all keys, and
+        // therefore has an event for each revision.
         while last.is_none_or(|last| self.revision < last) {
             let EtcdSource::Running(etcd) = &mut self.source else {
                 break;
             };
             let responses = match &mut events {
                 Some(responses) => responses,
-                // Not from the next revision: a compaction at that revision would silently remove its deletions.
+                // Start at the revision that is already applied. If the watch started at the next one, and etcd had
+                // compacted at exactly that revision, etcd would omit its deletions without reporting an error.
                 None => events.insert(etcd.watch(self.revision).await?),
             };
             tokio::select! {
@@ -243,12 +250,15 @@ impl EtcdImport<'_> {
                 self.stats.changes, self.revision
             ));
         }
-        self.leases.renew_due(None).await?;
+
+        // Clients take over the leases next, so give them as much time as possible.
+        self.leases.renew_all().await?;
         self.copy_leases().await
     }
 
     async fn copy_leases(&mut self) -> Result<()> {
-        // After another command has finished the import, the leases belong to the clients.
+        // If another command has taken over and finished the import, the leases belong to the clients, and must not be
+        // revoked. The claim fails in that case.
         self.target.claim().await?;
         self.leases.copy_all(&mut self.source).await
     }
@@ -285,7 +295,8 @@ impl EtcdImport<'_> {
         let changes = rows.len() as u64;
         self.target.apply(rows).await?;
         self.stats.changes += changes;
-        // The next fragment may continue the newest revision.
+        // etcd splits a large response into fragments, even within a revision. If more fragments follow, `newest` may
+        // have more events, so it doesn't count as applied yet.
         self.revision = if response.fragment {
             newest - 1
         } else {
