@@ -2791,7 +2791,7 @@ pub mod protection_request {
     pub enum Action {
         /// Lists all protections.
         Unspecified = 0,
-        /// Creates the protection, or moves it back to `ts`.
+        /// Creates the protection at `ts`. An active one keeps its timestamp, and is only renewed.
         Protect = 1,
         /// Renews the protection if it exists, and moves it forward to `ts`.
         Advance = 2,
