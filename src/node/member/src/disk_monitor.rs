@@ -165,21 +165,28 @@ impl DiskMonitor {
         }
     }
 
-    /// Tells all nodes about each change at once, and repeats the report while the disk is full.
+    /// Whether the other nodes must be told about `disk`, which is `None` if the disk is not full.
+    fn is_report_due(&self, disk: Option<FullDisk>) -> bool {
+        match (self.reported, disk) {
+            // The disk still has space.
+            (None, None) => false,
+            // The disk has just become full, or has space again.
+            (None, Some(_)) | (Some(_), None) => true,
+            // The disk is still full. The other nodes ignore a report once it is old, so it must be repeated.
+            (Some(old), Some(new)) => {
+                let has_changed = new.pauses_deletions != old.pauses_deletions;
+                has_changed || self.reported_at.elapsed() >= INTERVAL / 2
+            }
+        }
+    }
+
+    /// Records on this node whether its disk is full, and tells the other nodes if a report is due.
     fn report(&mut self, context: &NodeContext) {
         let own = context.record.id;
         let disk = self.space.own().if_full();
         self.space.record(own, disk);
 
-        let is_due = match (disk, self.reported) {
-            (None, None) => false,
-            (Some(new), Some(old)) => {
-                let has_changed = new.pauses_deletions != old.pauses_deletions;
-                has_changed || self.reported_at.elapsed() >= INTERVAL / 2
-            }
-            (Some(_), None) | (None, Some(_)) => true,
-        };
-        if !is_due {
+        if !self.is_report_due(disk) {
             return;
         }
 

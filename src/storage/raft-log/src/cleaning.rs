@@ -82,7 +82,11 @@ impl SegmentLog {
         self.clean(tail, CleaningMode::Shrink)
     }
 
-    /// Does one step towards deleting the oldest segment. Returns whether there may be more to do.
+    /// Does one step towards deleting the oldest segment: copies some of its remaining entries, or deletes it if it has
+    /// none. Returns `true` after such a step, because there may be more to do.
+    ///
+    /// Does nothing, and returns `false`, if the segment is the tail, if its entries are not worth copying, or if its
+    /// file is kept for recycling.
     pub(super) fn clean(&self, tail: &mut Tail, mode: CleaningMode) -> Result<bool> {
         let oldest = self.oldest_segment(tail);
         if oldest == tail.number {
@@ -100,13 +104,8 @@ impl SegmentLog {
             return Ok(true);
         }
 
-        // The oldest segment is now unused. A log with at least a segment's worth of unpurged entries counts as busy: it
-        // keeps the file, and reuses it for a later segment, unless its files already take too much space.
-        let is_busy = self.used_bytes() >= self.segment_bytes;
-        if mode == CleaningMode::Routine
-            && is_busy
-            && self.size_bytes() <= self.recycling_limit_bytes
-        {
+        // The oldest segment is now unused, so its file is either recycled later or deleted now.
+        if mode == CleaningMode::Routine && self.should_recycle_files() {
             return Ok(false);
         }
 
@@ -117,6 +116,13 @@ impl SegmentLog {
         self.directory.remove(oldest)?;
         reached("segment_removed");
         Ok(true)
+    }
+
+    /// Whether to keep the file of an unused segment, and reuse it for a later segment. Only a busy log does so: one with
+    /// at least a segment's worth of unpurged entries. Even that log deletes the file if its files take too much space.
+    fn should_recycle_files(&self) -> bool {
+        let is_busy = self.used_bytes() >= self.segment_bytes;
+        is_busy && self.size_bytes() <= self.recycling_limit_bytes
     }
 
     /// Whether to copy the oldest segment's remaining entries, which have the size `remaining_bytes`.

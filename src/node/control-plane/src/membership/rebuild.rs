@@ -57,6 +57,12 @@ struct RebuildRecord {
     has_moved_data: bool,
 }
 
+/// Steps 1 and 2 have succeeded, and the node must now restart.
+struct RebuildBegun {
+    /// The error with which the node stops. It names the damage, and announces the rebuild.
+    stop_reason: Error,
+}
+
 fn read(data_dir: &Path) -> Result<Option<RebuildRecord>> {
     let path = data_dir.join(FILE_NAME);
     let bytes =
@@ -233,21 +239,14 @@ pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member
 
         // Step 4, for an earlier rebuild.
         if member.rebuild.lock().unfinished.is_some() {
-            let data_dir = config.data_dir.clone();
-            let member = member.clone();
-            let finished = match task::spawn_blocking(move || finish(&data_dir, &member)).await {
-                Ok(finished) => finished,
-                Err(thread_error) => Err(io::Error::other(thread_error)),
-            };
-            if let Err(error) = finished {
-                tracing::warn!(%error, "can't finish the rebuild; retrying");
-            }
+            try_finish(config, member).await;
         }
 
         let Some(damage) = member.multiraft().damage() else {
             continue;
         };
-        // A forked node is never rebuilt. It only leaves a mark.
+        // A forked node is never rebuilt. It writes `forked.json`, which also prevents a rebuild after a restart, and
+        // keeps running.
         if damage.kind == DamageKind::Forked {
             return match identity::write_atomically(&config.data_dir, FORK_FILE_NAME, &damage) {
                 Ok(()) => std::future::pending().await,
@@ -259,9 +258,22 @@ pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member
         leadership_transfer::transfer_all(member.multiraft()).await;
         let join = peer_addresses(member);
         match begin(connector, &config.data_dir, &member.record, damage, join).await {
-            Ok(restart) => return restart,
+            Ok(RebuildBegun { stop_reason }) => return stop_reason,
             Err(refusal) => member.rebuild.lock().obstacle = Some(refusal.message),
         }
+    }
+}
+
+/// Runs [`finish`] on a thread for blocking work. A failure is only logged, because the next check tries again.
+async fn try_finish(config: &NodeConfig, member: &Arc<Member>) {
+    let data_dir = config.data_dir.clone();
+    let member = member.clone();
+    let finished = match task::spawn_blocking(move || finish(&data_dir, &member)).await {
+        Ok(finished) => finished,
+        Err(thread_error) => Err(io::Error::other(thread_error)),
+    };
+    if let Err(error) = finished {
+        tracing::warn!(%error, "can't finish the rebuild; retrying");
     }
 }
 
@@ -407,7 +419,7 @@ pub async fn after_failed_start(
             others.clone(),
         );
         let refusal = match begun.await {
-            Ok(restart) => return restart,
+            Ok(RebuildBegun { stop_reason }) => return stop_reason,
             Err(refusal) => refusal,
         };
         obstacle = refusal.message;
@@ -424,14 +436,14 @@ pub async fn after_failed_start(
     store::with_advice(&config.data_dir, Error::corrupt(message))
 }
 
-/// Carries out steps 1 and 2. If this succeeds, returns the error with which the node stops.
+/// Carries out steps 1 and 2. Fails if no node in `join` agrees, or if `rebuild.json` can't be written.
 async fn begin(
     connector: &Connector,
     data_dir: &Path,
     node: &NodeRecord,
     damage: NodeDamage,
     join: Vec<String>,
-) -> Result<Error> {
+) -> Result<RebuildBegun> {
     retire(connector, node, &join).await?;
     let cause = replica_problems::of_damage(node.id, &damage).message;
     let record = RebuildRecord {
@@ -441,9 +453,10 @@ async fn begin(
         has_moved_data: false,
     };
     identity::write_atomically(data_dir, FILE_NAME, &record)?;
-    Ok(Error::corrupt(format!(
+    let stop_reason = Error::corrupt(format!(
         "{cause}. At its next start, the node is rebuilt from the other nodes"
-    )))
+    ));
+    Ok(RebuildBegun { stop_reason })
 }
 
 /// Carries out step 1: asks the nodes at `addresses` to mark `node` as lost, until one agrees. A refusal is not final,

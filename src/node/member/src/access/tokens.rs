@@ -80,7 +80,8 @@ pub struct RenewedTokens(HashMap<Box<str>, u64>);
 impl RenewedTokens {
     /// Records a use of a token whose own expiry is `signed_unix_s`. Returns its current expiry.
     pub fn renew(&mut self, token: &str, signed_unix_s: u64, lifetime_s: u64, now_s: u64) -> u64 {
-        // A signature has many spellings in hexadecimal, with which one token could fill the map.
+        // The key of the map is the *claim*: the token without its signature. Each hexadecimal letter of a signature is
+        // valid in upper and in lower case, so with whole tokens as keys, the spellings of one token could fill the map.
         let claim = token.rsplit_once('.').map_or(token, |(claim, _)| claim);
         let expires_unix_s = self.0.get(claim).copied().unwrap_or(signed_unix_s);
 
@@ -91,15 +92,20 @@ impl RenewedTokens {
             return expires_unix_s;
         }
 
-        // If the map stays full even without its expired tokens, this one is not renewed.
-        if self.0.len() >= MAX_RENEWED_TOKENS {
-            self.0.retain(|_, expires_unix_s| *expires_unix_s >= now_s);
-        }
-        if self.0.len() >= MAX_RENEWED_TOKENS && !self.0.contains_key(claim) {
+        let has_room = self.make_room_for(claim, now_s);
+        if !has_room {
             return expires_unix_s;
         }
         self.0.insert(claim.into(), now_s + lifetime_s);
         now_s + lifetime_s
+    }
+
+    /// Removes the expired tokens if the map is full. Returns whether `claim` then fits, or already has an entry.
+    fn make_room_for(&mut self, claim: &str, now_s: u64) -> bool {
+        if self.0.len() >= MAX_RENEWED_TOKENS {
+            self.0.retain(|_, expires_unix_s| *expires_unix_s >= now_s);
+        }
+        self.0.len() < MAX_RENEWED_TOKENS || self.0.contains_key(claim)
     }
 }
 

@@ -90,7 +90,8 @@ pub async fn handle(
         ))
     })?;
 
-    // A request without an action lists all protections. The reply to a release shows what has existed before.
+    // A request without an action changes nothing, and its reply lists the protections of all owners. Any other reply has
+    // only the protection of the request's owner: as it is after `Protect` or `Advance`, or as it was before `Release`.
     let edit = |protections: &mut ProtectedTimestamps, now| apply(protections, &request, now);
     let mut protections = match action {
         Action::Unspecified => read_latest(rows, deadline).await?,
@@ -100,9 +101,10 @@ pub async fn handle(
     let now = rows.now().await?;
     protections.remove_expired(now);
 
+    let lists_all = action == Action::Unspecified;
     let mut reply = v1::BackupReply::default();
     for (owner, protection) in protections.by_owner() {
-        if action == Action::Unspecified || *owner == request.owner {
+        if lists_all || *owner == request.owner {
             reply.protections.push(v1::ProtectedTimestamp {
                 owner: owner.clone(),
                 ts: protection.ts.0,

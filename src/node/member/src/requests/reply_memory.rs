@@ -162,7 +162,8 @@ impl ReplyMemory {
         self.reserved.shrink_to(0);
     }
 
-    /// Reserves the actual size of a reply, or drops the reply.
+    /// Changes the reservation to the actual size of a reply. Without enough memory, drops the reply and returns an error,
+    /// except that a request that has waited for new changes gets an empty page.
     pub fn settle(&mut self, estimate: ReplyEstimate, mut reply: Reply) -> Result<Reply> {
         let encoded_bytes = reply.encoded_len();
         if encoded_bytes <= SMALL_REPLY_BYTES {
@@ -176,21 +177,13 @@ impl ReplyMemory {
         } else {
             self.keep_reply_of_write(&reply, size_bytes, encoded_bytes)
         };
-        let Err(error) = reserved else {
-            return Ok(reply);
-        };
-        self.release();
-
-        // A request that has waited for the changelog doesn't fail. Its reply only says that there are new changes. The
-        // client then asks for them with another request, which reserves its memory in advance.
-        if let Some(after_ts) = estimate.awaited_after_ts
-            && let Reply::ChangesPage(mut page) = reply
-        {
-            page.transactions = Vec::new();
-            page.through_ts = after_ts;
-            return Ok(Reply::ChangesPage(page));
+        match reserved {
+            Ok(()) => Ok(reply),
+            Err(error) => {
+                self.release();
+                empty_page_after_wait(estimate, reply).ok_or(error)
+            }
         }
-        Err(error)
     }
 
     /// Reserves `size_bytes` for the reply to a request that may have taken effect, even beyond the caller's share.
@@ -202,6 +195,8 @@ impl ReplyMemory {
     ) -> Result<()> {
         self.reserved.shrink_to(size_bytes);
         let missing_bytes = size_bytes - self.reserved.size_bytes();
+
+        // A write that has taken effect must fail as undetermined. A swap that didn't happen can fail like a read.
         let has_no_effect = matches!(reply, Reply::CompareAndSwap(swap) if !swap.swapped);
         match self.reserved.overdraw(missing_bytes) {
             Ok(()) => Ok(()),
@@ -228,6 +223,20 @@ impl ReplyMemory {
             CallMemory::current().charge_reserved(self.reserved);
         }
     }
+}
+
+/// Returns `reply` without its changes if the request has waited for new changes, and `None` for any other request.
+///
+/// Such a request reserves nothing in advance, so a lack of memory must not fail it. The empty page leaves the client's
+/// position unchanged. The client then asks for the changes with another request, which reserves its memory in advance.
+fn empty_page_after_wait(estimate: ReplyEstimate, reply: Reply) -> Option<Reply> {
+    let after_ts = estimate.awaited_after_ts?;
+    let Reply::ChangesPage(mut page) = reply else {
+        return None;
+    };
+    page.transactions = Vec::new();
+    page.through_ts = after_ts;
+    Some(Reply::ChangesPage(page))
 }
 
 /// Whether the current caller has no memory for a reply with the largest value.

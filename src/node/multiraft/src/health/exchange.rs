@@ -80,22 +80,30 @@ pub(crate) async fn run(registry: Arc<GroupRegistry>) {
             env.report_corruption(error);
         }
 
-        // A node that turns out to have lost data is quarantined, so that its replicas can't vote without entries that
-        // they had acknowledged. Once all replicas have been in step with their leaders, they have these entries again,
-        // and a quarantine would prevent nothing.
-        if registry.is_complete() {
-            let health = assess(&registry);
-            if health.outages.is_empty() && !health.lacks_system_shard {
-                let detector = env.rollback_detector();
-                detector.has_caught_up.store(true, Ordering::Relaxed);
-            }
-        }
+        record_if_caught_up(&registry);
 
         // If the disk hangs, don't pile up further writes.
         let is_saving = saving.as_ref().is_some_and(|task| !task.is_finished());
         if !is_saving {
             saving = Some(task::spawn(save_marks(Arc::clone(env))));
         }
+    }
+}
+
+/// Tells the rollback detector if this node has all its replicas, and all of them can serve requests.
+///
+/// A node that turns out to have lost data is *quarantined*: its replicas are stopped, so that they can't vote without
+/// entries that they had acknowledged. Once all replicas have been in step with their leaders, they have these entries
+/// again, and a quarantine would prevent nothing.
+fn record_if_caught_up(registry: &GroupRegistry) {
+    let is_opening_groups = !registry.is_complete();
+    if is_opening_groups {
+        return;
+    }
+    let health = assess(registry);
+    if health.outages.is_empty() && !health.lacks_system_shard {
+        let detector = registry.env.rollback_detector();
+        detector.has_caught_up.store(true, Ordering::Relaxed);
     }
 }
 

@@ -67,7 +67,8 @@ impl FrameHandler for GroupRegistry {
             let mut response = response.map_err(stopped)?;
             match &mut response {
                 Ok(_) => group.receive_from_leader(),
-                // The leader must see the entry for which it has asked, not the replacement.
+                // If the probe was replaced, Raft reports a conflict at the made-up index of `beyond_log`. The leader must
+                // instead see the entry for which it has asked.
                 Err(AppendError::Conflict { log_id, .. }) => {
                     if let Some(probed) = response_notes.replaced_probe.get() {
                         *log_id = *probed;
@@ -112,14 +113,30 @@ fn checked_requests(
             };
 
             // Only the first request can be a probe. The others follow entries that may not be stored yet.
-            if is_first && let Some(probed) = request.prev_log_id && group.has_other_entry(probed) {
-                notes.replaced_probe.get_or_init(|| probed);
-                request = beyond_log(request, probed);
+            if is_first {
+                request = replace_conflicting_probe(&group, request, &notes);
             }
             is_first = false;
             yield request;
         }
     }
+}
+
+/// Returns the request that Raft gets for a probe. A probe *conflicts* if this replica has a different, unapplied entry
+/// at the probed index. It is then [replaced](beyond_log), and `notes` keeps the probed entry for the response.
+fn replace_conflicting_probe(
+    group: &Group,
+    probe: AppendEntriesRequest<TypeConfig>,
+    notes: &StreamNotes,
+) -> AppendEntriesRequest<TypeConfig> {
+    let Some(probed) = probe.prev_log_id else {
+        return probe;
+    };
+    if !group.has_other_entry(probed) {
+        return probe;
+    }
+    notes.replaced_probe.get_or_init(|| probed);
+    beyond_log(probe, probed)
 }
 
 fn check_request(
@@ -135,9 +152,9 @@ fn check_request(
 
 /// Replaces a conflicting probe with one that Raft rejects without deleting entries.
 ///
-/// openraft truncates the log at each conflict while a leader searches for the last common entry. If the search then
-/// reveals a fork, these entries were the only copies of acknowledged writes. Raft must still see a request, because
-/// the leader takes each answer as a sign that this replica follows it.
+/// openraft truncates the log at each conflict while a leader searches for the last common entry. But the search may then
+/// reveal a *fork*: the cluster has lost writes that it had acknowledged. The truncated entries would have been their
+/// only copies. Raft must still see a request, because the leader takes each answer as a sign that this replica follows it.
 fn beyond_log(
     request: AppendEntriesRequest<TypeConfig>,
     probed: LogId,

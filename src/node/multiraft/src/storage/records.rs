@@ -102,18 +102,7 @@ impl AppliedRecord {
                 })
             }
             EntryPayload::Membership(membership) => {
-                let replicas: Vec<NodeId> = membership.voter_ids().collect();
-                if state.descriptor.replicas != replicas {
-                    state.descriptor.replicas = replicas;
-                    state.descriptor.epoch = Epoch(state.descriptor.epoch.0 + 1);
-                }
-
-                let is_joint = membership.get_joint_config().len() > 1;
-                if is_joint {
-                    kvorum_platform::reached("joint_voters_applied");
-                }
-                state.replicas_changing =
-                    is_joint || membership.non_write_voter_ids().next().is_some();
+                apply_membership(state, &membership);
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
                 Ok(AppliedEntry::default())
             }
@@ -139,6 +128,23 @@ impl AppliedRecord {
         }
         Ok(Some(record))
     }
+}
+
+/// Copies a new Raft membership to the state of the shard.
+fn apply_membership(state: &mut ShardState, membership: &openraft::Membership<NodeId, EmptyNode>) {
+    // The descriptor lists only the voters. Each change of them begins a new epoch.
+    let voters: Vec<NodeId> = membership.voter_ids().collect();
+    if state.descriptor.replicas != voters {
+        state.descriptor.replicas = voters;
+        state.descriptor.epoch = Epoch(state.descriptor.epoch.0 + 1);
+    }
+
+    // In joint consensus, the group has two sets of voters: the old one and the new one.
+    let is_joint = membership.get_joint_config().len() > 1;
+    if is_joint {
+        kvorum_platform::reached("joint_voters_applied");
+    }
+    state.replicas_changing = is_joint || membership.non_write_voter_ids().next().is_some();
 }
 
 /// Shows that this node has a replica of a group.

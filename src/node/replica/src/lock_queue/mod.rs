@@ -58,7 +58,7 @@ struct Place {
     wake: CancellationToken,
     /// Whether the command should be executed once, regardless of the commands before it.
     skips_queue: bool,
-    /// Wake the commands whose predecessor is this one.
+    /// The `wake` tokens of the commands whose predecessor is this one. They are cancelled when it leaves this rank.
     successors: Vec<CancellationToken>,
 }
 
@@ -237,25 +237,33 @@ impl Queue {
     /// Returns the last conflicting command before `rank`. Commands with the same id belong to the same transaction, so
     /// they must not wait for each other.
     fn predecessor(&self, rank: Rank, id: RequestId, access: &AccessSet) -> Option<Rank> {
-        // `None` is less than any rank.
-        let mut last = None;
+        let by_key = self.predecessor_by_key(rank, id, access);
+        let by_range = self.predecessor_by_range(rank, id, access);
+        // `None` is less than any rank, so the result is `None` only if both are.
+        by_key.max(by_range)
+    }
 
-        // The commands that name a key which this one uses.
+    /// Like [`predecessor`](Self::predecessor), but considers only the single keys that the other commands use.
+    fn predecessor_by_key(&self, rank: Rank, id: RequestId, access: &AccessSet) -> Option<Rank> {
+        let mut last: Option<&Rank> = None;
         for own in access.parts() {
             for ranks in self.conflicting_by_key(own) {
-                let last_by_key = ranks
+                let last_at_key = ranks
                     .range(..rank)
                     .rfind(|other| self.places[*other].id != id);
-                last = last.max(last_by_key);
+                last = last.max(last_at_key);
             }
         }
+        last.copied()
+    }
 
-        // The commands with a range that overlaps this one's keys or ranges.
-        let last_by_range = self.with_ranges.range(..rank).rfind(|other| {
+    /// Like [`predecessor`](Self::predecessor), but considers only the ranges that the other commands use.
+    fn predecessor_by_range(&self, rank: Rank, id: RequestId, access: &AccessSet) -> Option<Rank> {
+        let last = self.with_ranges.range(..rank).rfind(|other| {
             let other = &self.places[*other];
             other.id != id && access.conflicts_with_ranges_of(&other.access)
         });
-        last.max(last_by_range).copied()
+        last.copied()
     }
 
     /// Returns the entries of `by_key` that conflict with the keys and ranges in `own`.

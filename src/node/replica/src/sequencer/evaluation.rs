@@ -64,6 +64,7 @@ impl BatchEvaluator {
         commands: Vec<BoxedCommand>,
         newest_read: Timestamp,
     ) -> Result<Evaluation> {
+        // Each miss in memory raises the count, and each batch lowers it. Batches are cold until it reaches zero.
         self.cold_batches = self.cold_batches.saturating_sub(1);
         let is_cold = self.cold_batches > 0;
         let is_inline = !is_cold && is_short(&commands);
@@ -133,6 +134,8 @@ impl EvaluationJob {
 
     fn execute_commands(&self, state: &ShardState, tier: ReadTier) -> Result<EvaluatedBatch> {
         let view = self.replica.view_of(tier)?;
+
+        // A cold batch is expected to need the disk, so read the keys of its small commands together in advance.
         if self.is_cold {
             let small = self
                 .commands
@@ -141,7 +144,7 @@ impl EvaluationJob {
             view.prefetch(small.flat_map(|command| command.operation.keys()).collect());
         }
 
-        // The evaluator runs each command through this wrapper.
+        // The evaluator calls this wrapper for each command, with its position in the batch and a closure that executes it.
         let wrapper = |position: usize, execute: &mut dyn FnMut() -> Result<Outcome>| {
             execute_guarded(&self.commands[position], self.newest_read, execute)
         };

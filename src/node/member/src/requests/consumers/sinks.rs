@@ -64,31 +64,17 @@ impl ConsumerState {
             // `opening` is a random id of the call that has opened the consumer. A call without one never counts as a
             // retry.
             let is_retry = !open.opening.is_empty() && old.opening == open.opening;
-            let is_held_by_other =
-                last.process != report.process && has_lease(&last, old.acknowledged, clock);
-            if is_retry || (is_held_by_other && !open.reset) {
+            let other_lease_end =
+                if last.process != report.process && has_lease(&last, old.acknowledged, clock) {
+                    Some(lease_end(&last, old.acknowledged))
+                } else {
+                    None
+                };
+            let is_locked_out = other_lease_end.is_some() && !open.reset;
+            if is_retry || is_locked_out {
                 return Ok(old.clone());
             }
-
-            // If another process still holds the lease here, this call is a reset that takes it away. That process may
-            // keep sending events until its lease would have ended. `replaced_until_ts` tells this process and all
-            // later ones how long that can be.
-            let replaced_until = if is_held_by_other {
-                lease_end(&last, old.acknowledged)
-            } else {
-                Timestamp::ZERO
-            };
-            report.replaced_until_ts = last.replaced_until_ts.max(replaced_until.0);
-
-            // Keep the checkpoint even after a reset. The new process may fail before it has cleared the target.
-            // Without the checkpoint, the next process wouldn't know that the target has old rows, and would miss
-            // deletions.
-            report.checkpoint = last.checkpoint;
-            report.receipt = last.receipt;
-            if !open.reset {
-                report.snapshot_rows = last.snapshot_rows;
-                report.dead_letters = last.dead_letters;
-            }
+            carry_over(&mut report, last, open, other_lease_end);
         }
         Self::open(old, open, ranges, now).with_report(&report, clock)
     }
@@ -150,6 +136,34 @@ impl ConsumerState {
     }
 }
 
+/// Copies the fields that outlast a process from `last`, the stored report, to `first`, the first report of the process
+/// that opens the consumer. `revoked_lease_end` is the end of another process's lease, if a reset takes one away.
+fn carry_over(
+    first: &mut v1::SinkReport,
+    last: v1::SinkReport,
+    open: &v1::OpenConsumer,
+    revoked_lease_end: Option<Timestamp>,
+) {
+    // A process that loses its lease to a reset doesn't know that yet, and may keep sending events until the lease
+    // would have ended. `replaced_until_ts` tells the opening process, and all later ones, how long that can be.
+    first.replaced_until_ts = last.replaced_until_ts;
+    if let Some(end) = revoked_lease_end {
+        first.replaced_until_ts = first.replaced_until_ts.max(end.0);
+    }
+
+    // Keep the checkpoint even after a reset. The opening process may fail before it has cleared the target. Without
+    // the checkpoint, the next process wouldn't know that the target has old rows, and would miss deletions.
+    first.checkpoint = last.checkpoint;
+    first.receipt = last.receipt;
+
+    // A reset starts the sink over, so it doesn't keep the progress so far.
+    if !open.reset {
+        first.snapshot_rows = last.snapshot_rows;
+        first.dead_letters = last.dead_letters;
+    }
+}
+
+/// Whether the lease of a report that was stored at the time `reported` still lasts at `now`.
 fn has_lease(report: &v1::SinkReport, reported: Timestamp, now: Timestamp) -> bool {
     // A process releases its lease by reporting a length of 0. That must count at once, even if `reported` is after `now`.
     report.lease_ms > 0 && now < lease_end(report, reported)

@@ -121,7 +121,8 @@ impl Dispatcher {
             response.value.next
         };
 
-        // The scan continues in this shard, in the next one, or not at all.
+        // If the page has ended inside `part`, the scan continues in this shard. Otherwise, it continues in the adjacent
+        // shard, unless `part` was all that was left of its range.
         let next = next_in_shard.or_else(|| rest(&part, &scan.range, scan.direction));
         reply.next = next.as_ref().map(user_bound);
         Ok(Reply::ScanPage(reply))
@@ -139,6 +140,7 @@ fn page_request(scan: &ScanQuery, range: KeyRange) -> PageRequest {
         direction: scan.direction,
         keys_only: scan.keys_only,
         with_expired: scan.with_expired,
+        // A placeholder: `ReplicaReader::page` chooses the timestamp.
         at: Timestamp::ZERO,
         max_rows: at_most(scan.limit_rows, limits::MAX_PAGE_ROWS),
         max_bytes: at_most(scan.limit_bytes, limits::MAX_PAGE_BYTES),

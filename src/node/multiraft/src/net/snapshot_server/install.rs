@@ -25,7 +25,8 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 impl SnapshotCall {
     /// Checks that the ranges form the snapshot, and hands it to Raft. Returns openraft's encoded response.
     pub(super) async fn install(self, vote: Vote, digest: u128) -> Result<Vec<u8>, Status> {
-        // Take all kept ranges that are still valid for this snapshot.
+        // Rewinding to the end cuts nothing off. It returns all kept ranges, or none if they were compared with another
+        // snapshot, or if the replica has applied an entry since the comparison.
         let kept = self.rewind_kept(&RowPosition::end());
         let Self {
             group,
@@ -35,19 +36,19 @@ impl SnapshotCall {
         group.check_snapshot(vote, &snapshot).map_err(aborted)?;
         let core = group.core();
 
-        // The reply to an earlier call may have been lost. openraft then only checks the vote.
+        // If the reply to an earlier `Install` was lost, the sender repeats the call, although the replica already has
+        // the snapshot's last entry. openraft then only checks the vote, so it needs neither rows nor disk space.
         let is_applied = snapshot.last_log_id <= core.replica.applied().last_log_id;
-        let mut received;
-        let _held_space;
-        if is_applied {
-            received = ReceivedSnapshot::without_rows(snapshot);
+        let (mut received, _held_space) = if is_applied {
+            (ReceivedSnapshot::without_rows(snapshot), None)
         } else {
-            received = assemble(&group, &core, snapshot, kept, digest).await?;
+            let received = assemble(&group, &core, snapshot, kept, digest).await?;
 
             // Moving a range into the store needs its space once more. Hold this space until the function returns.
             let range_bytes = received.largest_staged_bytes.min(MAX_RANGE_BYTES);
-            _held_space = group.env.disk_budget.hold(range_bytes).map_err(aborted)?;
-        }
+            let held_space = group.env.disk_budget.hold(range_bytes).map_err(aborted)?;
+            (received, Some(held_space))
+        };
 
         // The snapshot carries the lock, so that the staged ranges can't change until it is installed.
         received.lock = Some(lock);
@@ -59,6 +60,7 @@ impl SnapshotCall {
         let installed = core.raft.install_full_snapshot(vote, snapshot).await;
         let response = installed.map_err(not_running)?;
 
+        // Raft has answered, so forget the state of this transfer.
         *group.incoming_copy.lock() = IncomingCopy::new(group.applied_index());
         if response.vote != vote {
             tracing::info!(shard = %group.id(), "rejected a snapshot from an old leader");

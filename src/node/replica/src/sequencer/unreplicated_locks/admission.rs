@@ -37,6 +37,8 @@ impl UnreplicatedLocks {
         operation: &Operation,
         mut deadline: Instant,
     ) -> Option<WritePermit<'_>> {
+        // Find the keys that only other transactions have locked. If that leaves exactly one key or range, the command
+        // also gets a place in the queue, which keeps later locks behind it.
         let owner = id.unique;
         let ranges = blocked_ranges(operation);
         let write = self.update(|table| table.enter_write(owner, ranges));
@@ -47,11 +49,13 @@ impl UnreplicatedLocks {
             handed_on: None,
         };
 
-        // Others may be waiting for this transaction, and no search would find that deadlock. So wait only briefly.
+        // If the command's transaction holds locks, the owners for which it waits may in turn be waiting for those locks.
+        // The deadlock detector doesn't know about the waits of commands, so only a short timeout ends such a cycle.
         if write.holds_locks || holds_locks_elsewhere(operation) {
             deadline = deadline.min(Instant::now() + HOLDER_TIMEOUT);
         }
-        if !write.ranges.is_empty() {
+        let must_wait = !write.ranges.is_empty();
+        if must_wait {
             let waiter = Waiter {
                 owner,
                 ticket: write.ticket,
@@ -64,13 +68,17 @@ impl UnreplicatedLocks {
         }
 
         // If the new value is already known, the next owner needn't wait for its replication.
-        if let Some((key, value)) = predictable_write(operation) {
-            let key = [KeyRange::single(key.clone())];
-            if self.update(|table| table.hand_on(owner, &key, value)) {
-                permit.handed_on = Some(key);
-            }
-        }
+        permit.handed_on = self.try_hand_on(owner, operation);
         Some(permit)
+    }
+
+    /// Offers the value that a commit will write to the next owner of its key, and returns this key. Returns `None`, and
+    /// offers nothing, if the value can't be predicted, or if `owner` has no granted lock on exactly this key.
+    fn try_hand_on(&self, owner: u128, operation: &Operation) -> Option<[KeyRange; 1]> {
+        let (key, value) = predictable_write(operation)?;
+        let key = [KeyRange::single(key.clone())];
+        let is_handed_on = self.update(|table| table.hand_on(owner, &key, value));
+        if is_handed_on { Some(key) } else { None }
     }
 
     /// Admits a commit whose wait in [`admit`](Self::admit) has timed out, although its keys are still locked.
@@ -120,7 +128,7 @@ impl UnreplicatedLocks {
 pub struct WritePermit<'a> {
     locks: &'a UnreplicatedLocks,
     owner: u128,
-    /// The ticket of the command's place in the queue.
+    /// The ticket (the sequence number) of the command's entry in the queue of locks, if it has an entry.
     place: Option<u64>,
     /// The key whose new value the next owner may have received.
     handed_on: Option<[KeyRange; 1]>,
