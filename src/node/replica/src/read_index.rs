@@ -415,35 +415,46 @@ pub async fn answer(
     // All reads of the message arrived before it was sent, so they can share a timestamp.
     let shared_timestamp = OnceCell::new();
 
-    let answer_query = async |ReadIndexQuery { shard, requirement }| {
-        let replica = replicas.of(shard).ok_or_else(|| {
-            Error::unavailable(format!("this node has no replica of shard {shard}"))
-        })?;
-        if let Some(requirement) = requirement {
-            return Ok(GrantedIndex {
-                index: replica.read_index(from, &requirement, deadline).await?,
-                timestamp: None,
-            });
-        }
-
-        // The query also asks for a new timestamp. Its index must include all writes up to that timestamp.
-        let allocate_once = || Box::pin(allocate(&replica, from, deadline));
-        let timestamp = shared_timestamp.get_or_init(allocate_once).await.clone()?;
-        let mut requirement = ReadRequirement::Snapshot(timestamp.unconfirmed_value().first);
-        if bugs::on(Bug::IndexIgnoresOwnTimestamp) {
-            requirement = ReadRequirement::Latest(Vec::new());
-        }
-        let index = replica.read_index(from, &requirement, deadline).await?;
-        Ok(GrantedIndex {
-            index,
-            timestamp: Some(timestamp),
-        })
-    };
-    let replies: Vec<_> = queries
-        .into_iter()
-        .map(|query| reply_of(answer_query(query), deadline))
-        .collect();
+    let mut replies = Vec::with_capacity(queries.len());
+    for query in queries {
+        let granted = answer_query(&replicas, query, from, &shared_timestamp, deadline);
+        replies.push(reply_of(granted, deadline));
+    }
     Ok(join_all(replies).await)
+}
+
+/// Answers one query of the node `from`. The first query of a message that asks for a new timestamp allocates it, and
+/// leaves it in `shared_timestamp` for the others.
+async fn answer_query(
+    replicas: &LocalReplicas,
+    query: ReadIndexQuery,
+    from: NodeId,
+    shared_timestamp: &OnceCell<Result<LeaderReply<Allocation>>>,
+    deadline: Instant,
+) -> Result<GrantedIndex> {
+    let ReadIndexQuery { shard, requirement } = query;
+    let replica = replicas
+        .of(shard)
+        .ok_or_else(|| Error::unavailable(format!("this node has no replica of shard {shard}")))?;
+    if let Some(requirement) = requirement {
+        return Ok(GrantedIndex {
+            index: replica.read_index(from, &requirement, deadline).await?,
+            timestamp: None,
+        });
+    }
+
+    // A query without a requirement asks for a new timestamp. Its index must include all writes up to that timestamp.
+    let allocate_once = || Box::pin(allocate(&replica, from, deadline));
+    let timestamp = shared_timestamp.get_or_init(allocate_once).await.clone()?;
+    let mut requirement = ReadRequirement::Snapshot(timestamp.unconfirmed_value().first);
+    if bugs::on(Bug::IndexIgnoresOwnTimestamp) {
+        requirement = ReadRequirement::Latest(Vec::new());
+    }
+    let index = replica.read_index(from, &requirement, deadline).await?;
+    Ok(GrantedIndex {
+        index,
+        timestamp: Some(timestamp),
+    })
 }
 
 /// Allocates a timestamp for the node `from`, if this node runs the oracle.

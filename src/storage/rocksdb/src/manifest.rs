@@ -48,28 +48,40 @@ fn measure(file: &File, number: u64, max_bytes: u64) -> io::Result<SyncMark> {
     })
 }
 
-/// Updates the mark of an open database. `last` is the mark that this process has written before.
-pub(super) fn update_mark(directory: &Path, last: &mut SyncMark) -> io::Result<()> {
+/// Opens the current manifest, and returns it with the mark for its whole length. Returns `None` if `CURRENT` names no
+/// manifest, or if RocksDB is changing the manifest at this moment.
+fn measure_current(directory: &Path) -> io::Result<Option<(File, SyncMark)>> {
     let Some(number) = current(directory)? else {
-        return Ok(());
+        return Ok(None);
     };
     let file = match File::open(directory.join(name(number))) {
-        // RocksDB has just replaced its manifest. The next flush records the new one.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        opened => opened?,
+        Ok(file) => file,
+        // RocksDB has just replaced its manifest.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error),
     };
-    let mark = match measure(&file, number, u64::MAX) {
-        // Some file systems report this only when the open file is read.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        // RocksDB is appending. FUSE can report the new size before the bytes are readable. An old mark is always safe.
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
-        measured => measured?,
+    match measure(&file, number, u64::MAX) {
+        Ok(mark) => Ok(Some((file, mark))),
+        // Some file systems report the replacement only when the open file is read.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        // RocksDB is appending. FUSE can report the new size before the bytes are readable.
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Updates the mark of an open database. `last` is the mark that this process has written before.
+pub(super) fn update_mark(directory: &Path, last: &mut SyncMark) -> io::Result<()> {
+    let Some((file, mark)) = measure_current(directory)? else {
+        // An old mark is always safe, and the next flush updates it.
+        return Ok(());
     };
     if mark == *last {
         return Ok(());
     }
 
-    // The mark must not be on disk before the manifest. A compaction may be in the middle of its own update.
+    // The mark must not be on disk before the bytes that it describes. A compaction may have appended to the manifest
+    // without having synced it yet, so sync it here. A new manifest also needs its entry in the directory.
     file.sync_data()?;
     if mark.file != last.file {
         File::open(directory)?.sync_all()?;

@@ -69,12 +69,19 @@ pub async fn merge(member: &Arc<Member>, replica: &Arc<Replica>, into: ShardId) 
     }
 
     // This fails if the outcome is unknown. The shard then stays frozen until `settle` finds out.
-    let refusal = ask_to_absorb(member, group, &neighbour, frozen_at).await?;
-    if let Some(reason) = refusal {
-        unfreeze_after_refusal(member, replica, frozen_at).await?;
-        return Err(Error::new(ErrorKind::Conflict, reason));
+    match ask_to_absorb(member, group, &neighbour, frozen_at).await? {
+        AbsorbAnswer::Absorbed => Ok(()),
+        AbsorbAnswer::Refused { reason } => {
+            unfreeze_after_refusal(member, replica, frozen_at).await?;
+            Err(Error::new(ErrorKind::Conflict, reason))
+        }
     }
-    Ok(())
+}
+
+/// The definite answer of the left neighbour.
+enum AbsorbAnswer {
+    Absorbed,
+    Refused { reason: String },
 }
 
 /// Lets a shard that was certainly not absorbed serve its keys again.
@@ -88,8 +95,7 @@ async fn unfreeze_after_refusal(
     Ok(())
 }
 
-/// Asks the leader of `neighbour` to absorb a shard that was frozen at `at`. Returns `None` if it has done so, and the
-/// reason if it refuses.
+/// Asks the leader of `neighbour` to absorb a shard that was frozen at `at`.
 ///
 /// # Errors
 ///
@@ -99,7 +105,7 @@ async fn ask_to_absorb(
     group: &Group,
     neighbour: &Group,
     at: Timestamp,
-) -> Result<Option<String>> {
+) -> Result<AbsorbAnswer> {
     reached("freeze_confirmed");
     // If this node has lost the leadership, the next leader may have unfrozen the shard, and frozen
     // it again. The replicas have not confirmed the second freeze.
@@ -122,11 +128,13 @@ async fn ask_to_absorb(
     let reply = calls::ABSORB
         .send(member.multiraft(), leader, &request, ABSORB_TIMEOUT)
         .await;
-    reply.map_err(|error| {
-        Error::undetermined(format!(
+    match reply {
+        Ok(None) => Ok(AbsorbAnswer::Absorbed),
+        Ok(Some(reason)) => Ok(AbsorbAnswer::Refused { reason }),
+        Err(error) => Err(Error::undetermined(format!(
             "the left neighbour may have absorbed the shard: {error}"
-        ))
-    })
+        ))),
+    }
 }
 
 fn is_frozen_at(state: &ShardState, at: Timestamp) -> bool {
@@ -249,7 +257,7 @@ pub async fn answer_confirm_freeze(member: Arc<Member>, point: FreezePoint) -> R
     Ok(())
 }
 
-/// Answers [`calls::ABSORB`]. The reply contains the reason if the shard was certainly not absorbed.
+/// Answers [`calls::ABSORB`]. The reply is `None` if the shard was absorbed, and the reason if it certainly was not.
 ///
 /// # Errors
 ///

@@ -146,13 +146,30 @@ impl ConsumerState {
     }
 }
 
-/// Returns the sort key of a cursor: its timestamp, whether it is streaming, and the next key of its scan.
-/// Cursors are sorted by timestamp. At the same timestamp, cursors of the
-/// initial scan come before cursors of the change stream.
-fn position(state: &CursorState) -> (Timestamp, bool, &[u8]) {
+/// The sort key of a cursor. The fields are compared in this order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CursorPosition<'a> {
+    timestamp: Timestamp,
+    phase: CursorPhase<'a>,
+}
+
+/// At the same timestamp, the cursors of the initial scan come first, in the order of their next keys.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum CursorPhase<'a> {
+    Scanning { next_key: &'a [u8] },
+    Streaming,
+}
+
+fn position(state: &CursorState) -> CursorPosition<'_> {
     match state {
-        CursorState::Scanning { at, next } => (*at, false, next),
-        CursorState::Streaming { after } => (*after, true, &[]),
+        CursorState::Scanning { at, next } => CursorPosition {
+            timestamp: *at,
+            phase: CursorPhase::Scanning { next_key: next },
+        },
+        CursorState::Streaming { after } => CursorPosition {
+            timestamp: *after,
+            phase: CursorPhase::Streaming,
+        },
     }
 }
 
@@ -191,6 +208,8 @@ impl Consumers<'_> {
             ..
         } = &open;
         validate::name("a consumer", name)?;
+        // The record stores "all keys" as an empty list. `ranges` has this stored form, while `key_ranges` has the
+        // ranges against which cursors are checked.
         let ranges = if ranges.is_empty() {
             Vec::new()
         } else {
@@ -338,7 +357,7 @@ fn record_of(name: &str) -> String {
 /// Rejects a cursor whose timestamp is in the future. The changelog never returns such a cursor, but a client
 /// can construct one.
 fn check_not_future(cursor: &Cursor, now: Timestamp) -> Result<()> {
-    let (ts, _, _) = position(cursor.state());
+    let ts = position(cursor.state()).timestamp;
     if ts <= now {
         Ok(())
     } else {

@@ -115,19 +115,16 @@ async fn acquire(
 
     let latest = reader.get_many(keys, ReadAt::Latest).await?;
 
-    // Tell the client whether a key has changed since the snapshot of its transaction.
+    // Tell the client whether a key has changed since the snapshot of its transaction. 0 means that it has no snapshot.
     if request.read_ts != 0 {
         // The read above was at a new timestamp, so the replica has all changes up to the older `read_ts`. This second
         // read therefore asks no other node.
         let at = ReadAt::Snapshot(Timestamp(request.read_ts));
         let count = latest.value.len();
         let earlier = Box::pin(reader.get_many(&keys[..count], at)).await?;
-        for position in 0..count {
-            if earlier.value.get(position) != latest.value.get(position) {
-                reply.first_changed = Some(position as u32);
-                break;
-            }
-        }
+        let has_changed =
+            |position: &usize| earlier.value.get(*position) != latest.value.get(*position);
+        reply.first_changed = (0..count).find(has_changed).map(|position| position as u32);
     }
 
     reply.at_ts = latest.at.0;
@@ -141,45 +138,25 @@ async fn acquire(
 
 impl LockAcquirer<'_> {
     /// Waits for the lock on the key at `position` in the request.
+    ///
+    /// The wait consists of attempts, each of which ends at `wake_at`. Between two attempts, a new holder is checked for a
+    /// deadlock. The first attempt doesn't wait, so that a deadlock is found at once.
     async fn lock(&mut self, key: &Bytes, position: u32) -> LockWait {
-        let Self {
-            reader,
-            owner,
-            request,
-            wait_deadline,
-            ..
-        } = *self;
-        let range = match request.range.clone() {
-            Some(range) => KeyRange::new(range.start, range.end),
-            None => KeyRange::single(key.clone()),
-        };
+        let reader = self.reader;
         let locks = &reader.replica.unreplicated_locks;
-        // A provisional value is the whole reply, so it is an option only if the request reads a single key.
-        let takes_provisional =
-            request.allow_provisional && request.range.is_none() && request.keys.len() == 1;
+        let range = self.range_to_lock(key);
         // Only a transaction that holds other locks can be part of a deadlock. It has these from earlier requests, or
         // on the earlier keys of this one.
-        let may_deadlock = request.holds_others || position > 0;
+        let may_deadlock = self.request.holds_others || position > 0;
 
-        // Each attempt waits for the lock until `wake_at`. Between attempts, the holder is checked for a deadlock. The
-        // first attempt doesn't wait, so that a deadlock is found at once.
         let mut wake_at = Instant::now();
-        let mut checked_holder = None;
-
-        // A blocked attempt leaves the lock in the queue. If a later attempt doesn't find it there, the lock has been
-        // released or has expired, and must not be queued again.
         let mut has_queued = false;
-
-        // The pause grows while the holder stays the same.
+        let mut checked_holder = None;
         let mut checks_of_holder = 0;
         loop {
-            let options = LockOptions {
-                takes_provisional,
-                round: request.round,
-                has_queued,
-            };
-            let lock = locks.lock_for_read(owner, range.clone(), options, wake_at);
-            let holder = match lock.await {
+            let options = self.options(has_queued);
+            let attempt = locks.lock_for_read(self.owner, range.clone(), options, wake_at);
+            let holder = match attempt.await {
                 // Without room for its lock, the transaction continues optimistically.
                 AcquireResult::Granted | AcquireResult::TableFull => return LockWait::Granted,
                 AcquireResult::Provisional(value) => return LockWait::Provisional(value),
@@ -188,29 +165,62 @@ impl LockAcquirer<'_> {
             };
             has_queued = true;
             self.last_blocked = Some(position);
-            if wake_at >= wait_deadline {
+            if wake_at >= self.wait_deadline {
                 return LockWait::Unfinished;
             }
             if !may_deadlock {
                 // The holder needs no checks, so a single further attempt waits for the remaining time.
-                wake_at = wait_deadline;
+                wake_at = self.wait_deadline;
                 continue;
             }
 
-            // Search for a deadlock once for each new holder. Then look again soon, because the holder can change.
+            // Search for a deadlock once for each new holder.
             if checked_holder != Some(holder) {
                 checked_holder = Some(holder);
-                let search = is_deadlock(reader.router, owner, holder);
-                if timeout_at(wait_deadline, search).await == Ok(true) {
-                    metrics::counter!("kvorum_deadlocks_total").increment(1);
+                checks_of_holder = 0;
+                if self.search_for_deadlock(holder).await {
                     return LockWait::Deadlock;
                 }
-                checks_of_holder = 0;
             }
-            wake_at =
-                wait_deadline.min(Instant::now() + HOLDER_CHECK_BACKOFF.ceiling(checks_of_holder));
+
+            // Look again soon, because the holder can change. The pause grows while the holder stays the same.
+            let pause = HOLDER_CHECK_BACKOFF.ceiling(checks_of_holder);
+            wake_at = self.wait_deadline.min(Instant::now() + pause);
             checks_of_holder += 1;
         }
+    }
+
+    /// Returns the range of the request if it has one, and otherwise the range that contains only `key`.
+    fn range_to_lock(&self, key: &Bytes) -> KeyRange {
+        match self.request.range.clone() {
+            Some(range) => KeyRange::new(range.start, range.end),
+            None => KeyRange::single(key.clone()),
+        }
+    }
+
+    /// Returns the options of one attempt. `has_queued` tells whether an earlier attempt was blocked, which leaves the
+    /// lock in the queue. If this attempt doesn't find it there, the lock has been released or has expired, and must not
+    /// be queued again.
+    fn options(&self, has_queued: bool) -> LockOptions {
+        let request = self.request;
+        // A provisional value is the whole reply, so it is an option only if the request reads a single key.
+        let reads_single_key = request.range.is_none() && request.keys.len() == 1;
+        LockOptions {
+            takes_provisional: request.allow_provisional && reads_single_key,
+            round: request.round,
+            has_queued,
+        }
+    }
+
+    /// Reports the wait for `holder` to the deadlock detector. Returns whether the wait closes a cycle, or false if there
+    /// is no answer before `wait_deadline`.
+    async fn search_for_deadlock(&self, holder: u128) -> bool {
+        let search = is_deadlock(self.reader.router, self.owner, holder);
+        let closes_cycle = timeout_at(self.wait_deadline, search).await == Ok(true);
+        if closes_cycle {
+            metrics::counter!("kvorum_deadlocks_total").increment(1);
+        }
+        closes_cycle
     }
 }
 

@@ -353,29 +353,7 @@ impl TxnDriver {
         };
         let Some(call) = action.call() else { return };
 
-        let router = self.router.clone();
-        let is_large = is_large(&action);
-        let request = async move {
-            if let Some(delay) = failpoint::delay(&action) {
-                tokio::time::sleep(delay).await;
-            }
-            let event = single_call::execute(&router, job.txn, action, blocked_by)?;
-            Some(event.await)
-        };
-        let wait_times = running.job.wait_times.clone();
-        let request = wait_times
-            .scope(request)
-            .instrument(running.job.span.clone());
-
-        // In both cases, a panic ends the request without an event.
-        let request = if is_large {
-            // Copying and encoding the command would delay the other transactions.
-            let task = AbortOnDropHandle::new(task::spawn(request));
-            task.map(Result::unwrap_or_default).boxed()
-        } else {
-            let caught = AssertUnwindSafe(request).catch_unwind();
-            caught.map(Result::unwrap_or_default).boxed()
-        };
+        let request = single_request(self.router.clone(), running, job.txn, action, blocked_by);
 
         // The request is aborted when its job ends.
         let (request, abort) = futures::future::abortable(request);
@@ -383,6 +361,7 @@ impl TxnDriver {
         let ended = request.map(move |result| {
             let event = match result {
                 Ok(Some(event)) => event,
+                // The request has ended without an event, or was aborted.
                 Ok(None) | Err(_) => TxnEvent::Failed { call },
             };
             EndedCall::Single { job, event }
@@ -547,6 +526,39 @@ fn pacing_for(context: &NodeContext, route: ShardRoute) -> Option<BatchPacing> {
         round_trip,
         ROUND_TRIPS_PER_LIST,
     ))
+}
+
+/// Returns the future that sends an action in a call of its own, within the trace of its job. The result is the event for
+/// the job, or `None` if the action is not a request, or if sending it has panicked.
+fn single_request(
+    router: TxnRouter,
+    running: &RunningTxn,
+    txn: TxnId,
+    action: TxnAction,
+    blocked_by: Option<Box<BlockingLock>>,
+) -> BoxFuture<'static, Option<TxnEvent>> {
+    let is_large = is_large(&action);
+    let request = async move {
+        if let Some(delay) = failpoint::delay(&action) {
+            tokio::time::sleep(delay).await;
+        }
+        let event = single_call::execute(&router, txn, action, blocked_by)?;
+        Some(event.await)
+    };
+    let wait_times = running.job.wait_times.clone();
+    let request = wait_times
+        .scope(request)
+        .instrument(running.job.span.clone());
+
+    // In both branches, `unwrap_or_default` turns a panic into `None`.
+    if is_large {
+        // Use a task of its own: copying and encoding the command in the driver would delay the other transactions.
+        let task = AbortOnDropHandle::new(task::spawn(request));
+        task.map(Result::unwrap_or_default).boxed()
+    } else {
+        let caught = AssertUnwindSafe(request).catch_unwind();
+        caught.map(Result::unwrap_or_default).boxed()
+    }
 }
 
 /// Returns the call that sends a list, and waits for its reply. A panic only makes the list fail.

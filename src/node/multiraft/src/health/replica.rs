@@ -45,15 +45,7 @@ impl Group {
     /// Each call is also an observation on which later calls depend: it records the replica's lag, and whether it
     /// hibernates.
     pub(super) fn outage(&self, node_heartbeats: &RecentHeartbeats) -> Option<ReplicaOutage> {
-        let outage = match self.leadership() {
-            Leadership::Stopped { .. } => Some(ReplicaOutage::Stopped),
-            _ if self.replica().has_diverged() => Some(ReplicaOutage::Diverged),
-            Leadership::Following { leader: None } => Some(ReplicaOutage::NoLeader),
-            Leadership::Following {
-                leader: Some(leader),
-            } => self.follower_outage(leader, node_heartbeats),
-            Leadership::Leading(_) => self.leader_outage(node_heartbeats),
-        };
+        let outage = self.outage_in_role(node_heartbeats);
 
         // The failure of a leader wakes its hibernating followers. `is_election_queued` must then still know that they
         // were hibernating.
@@ -74,6 +66,19 @@ impl Group {
             *self.progress.lag.lock() = LagTracker::default();
         }
         outage
+    }
+
+    /// Applies the checks for the replica's role: leader or follower. Doesn't recognize a queued election.
+    fn outage_in_role(&self, node_heartbeats: &RecentHeartbeats) -> Option<ReplicaOutage> {
+        match self.leadership() {
+            Leadership::Stopped { .. } => Some(ReplicaOutage::Stopped),
+            _ if self.replica().has_diverged() => Some(ReplicaOutage::Diverged),
+            Leadership::Following { leader: None } => Some(ReplicaOutage::NoLeader),
+            Leadership::Following {
+                leader: Some(leader),
+            } => self.follower_outage(leader, node_heartbeats),
+            Leadership::Leading(_) => self.leader_outage(node_heartbeats),
+        }
     }
 
     /// Whether the replica has been frozen for much longer than a merge usually takes. The first call that sees a

@@ -157,14 +157,18 @@ impl RollbackDetector {
         check_address(from, &sender, self.marks.lock().get(&from)).map_err(too_old)?;
         check_address(self.node, &self.own, receiver.as_ref())?;
 
-        // Check whether this node has lost records that the sender has seen.
+        if let Some(earlier) = receiver {
+            self.report_if_shorter_than(&earlier, from);
+        }
+        Ok(())
+    }
+
+    /// Reports a loss if this node lacks records of the mark `earlier`, which the node `from` remembers of it.
+    fn report_if_shorter_than(self: &Arc<Self>, earlier: &LogWatermark, from: NodeId) {
         let own = self.own_mark();
-        let Some(earlier) = receiver else {
-            return Ok(());
-        };
         let seen = format!("node {from} has seen it reach {}", earlier.synced);
-        // Usually, a loss means that this node was restarted with a shorter log than the sender has seen.
-        if own.lacks(&earlier) {
+        // Usually, a loss means that this node was restarted with a shorter log than `from` has seen.
+        if own.lacks(earlier) {
             self.report_loss(format!(
                 "its Raft log ended at {} when it started, but {seen}",
                 own.at_start
@@ -175,7 +179,6 @@ impl RollbackDetector {
             self.has_caught_up.store(false, Ordering::Relaxed);
             self.report_loss(format!("its Raft log ends at {}, but {seen}", own.synced));
         }
-        Ok(())
     }
 
     /// Records that another node has seen a longer log of this node.
@@ -230,7 +233,8 @@ impl RollbackDetector {
 
     /// Records the damage at once. Also stores it in the background, so that a restart doesn't hide it.
     pub fn report(self: &Arc<Self>, damage: NodeDamage) {
-        if !self.damage.raise(&damage) {
+        let is_worst_so_far = self.damage.raise(&damage);
+        if !is_worst_so_far {
             return;
         }
 

@@ -17,12 +17,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use openraft::RaftMetrics;
 use tokio::time::{Duration, Instant};
 
-use crate::Group;
 use crate::core::Env;
 use crate::health::RecentHeartbeats;
 use crate::registry::GroupRegistry;
+use crate::{Group, TypeConfig};
 use kvorum_rows::mvcc;
 use kvorum_types::{NodeId, ShardId};
 
@@ -99,47 +100,19 @@ impl CatchUpLogs {
             let member = members
                 .entry(*node)
                 .or_insert_with(|| MemberPosition::new(purged_index, applied_index));
-            member.backlog = None;
 
-            let heartbeat = heartbeats.get(node);
-            let is_running = heartbeat.is_some() && group.env.transport.is_connected(*node);
-            let is_up_to_date =
-                heartbeat.is_some_and(|heartbeat| heartbeat.is_up_to_date(group.id()));
-
-            // Update the member's position from the best evidence:
-            //
-            // 1. This replica leads, and the member has confirmed entries to it. The position is exact.
-            // 2. The member runs, and its heartbeat says that it is up to date. It has no backlog.
-            // 3. The member is down or behind. The position stays about where the member was last up to date.
-            if let Some(replication) = &metrics.replication
-                && let Some(Some(matched)) = replication.get(node)
-            {
-                member.has_through = matched.index;
-                member.was_up_to_date = false;
-            } else if is_running && is_up_to_date {
-                member.record_up_to_date(purged_index, applied_index, max_lag);
-                continue;
-            } else {
-                member.record_behind(purged_index);
-            }
-
-            // Keep no backlog for a member with a full disk. Entries are stored in order, and the member refuses the
-            // writes in its backlog. So the later deletions that would free its disk can reach it only in a copy.
-            if heartbeat.is_some_and(|heartbeat| heartbeat.is_disk_full) {
-                continue;
-            }
-
-            // If a running member lacks entries that are already purged, it is receiving a copy. Keep the rest of the log
-            // for it anyway: if this replica has to continue the copy, these entries show which ranges have changed.
-            if is_running {
-                member.has_through = member.has_through.max(purged_index);
-            }
+            let status = MemberStatus::of(*node, group, &metrics, heartbeats);
+            member.update(&status, purged_index, applied_index, max_lag);
 
             // A backlog is useful only if it is not empty, and the log still has all of it.
+            member.backlog = None;
             let after = member.has_through;
-            let size_bytes = core.log.bytes_after(after);
             let is_in_log = (purged_index..applied_index).contains(&after);
-            if is_in_log && is_cheaper_than_copy(group, size_bytes) {
+            if !status.may_have_backlog() || !is_in_log {
+                continue;
+            }
+            let size_bytes = core.log.bytes_after(after);
+            if is_cheaper_than_copy(group, size_bytes) {
                 member.backlog = Some(Backlog {
                     after,
                     entries: applied_index - after,
@@ -147,6 +120,60 @@ impl CatchUpLogs {
                 });
             }
         }
+    }
+}
+
+/// What this replica currently knows about another member of its group.
+struct MemberStatus {
+    evidence: PositionEvidence,
+    /// Whether the member's node is connected, and has sent a recent heartbeat.
+    is_running: bool,
+    is_disk_full: bool,
+}
+
+/// The best available evidence of how much of the log a member has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PositionEvidence {
+    /// This replica leads, and the member has confirmed the entries up to this index. The position is exact.
+    Confirmed(u64),
+    /// The member runs, and its heartbeat says that it is up to date.
+    UpToDate,
+    /// The member is down or behind. Its position stays about where it was last up to date.
+    Behind,
+}
+
+impl MemberStatus {
+    fn of(
+        node: NodeId,
+        group: &Group,
+        metrics: &RaftMetrics<TypeConfig>,
+        heartbeats: &RecentHeartbeats,
+    ) -> Self {
+        let heartbeat = heartbeats.get(&node);
+        let is_running = heartbeat.is_some() && group.env.transport.is_connected(node);
+        let is_up_to_date = heartbeat.is_some_and(|heartbeat| heartbeat.is_up_to_date(group.id()));
+        let evidence = if let Some(replication) = &metrics.replication
+            && let Some(Some(matched)) = replication.get(&node)
+        {
+            PositionEvidence::Confirmed(matched.index)
+        } else if is_running && is_up_to_date {
+            PositionEvidence::UpToDate
+        } else {
+            PositionEvidence::Behind
+        };
+        Self {
+            evidence,
+            is_running,
+            is_disk_full: heartbeat.is_some_and(|heartbeat| heartbeat.is_disk_full),
+        }
+    }
+
+    /// Whether entries may be kept for the member.
+    ///
+    /// A member that is up to date needs none. One with a full disk can't use them: entries are stored in order, and it
+    /// refuses the writes in its backlog. So the later deletions that would free its disk can reach it only in a copy.
+    fn may_have_backlog(&self) -> bool {
+        self.evidence != PositionEvidence::UpToDate && !self.is_disk_full
     }
 }
 
@@ -215,6 +242,32 @@ impl MemberPosition {
             sampled_at: Instant::now(),
             was_up_to_date: false,
             backlog: None,
+        }
+    }
+
+    /// Updates the estimate. This replica has purged its log up to `purged_index`, and applied it up to `applied_index`.
+    fn update(
+        &mut self,
+        status: &MemberStatus,
+        purged_index: u64,
+        applied_index: u64,
+        max_lag: Duration,
+    ) {
+        match status.evidence {
+            PositionEvidence::Confirmed(index) => {
+                self.has_through = index;
+                self.was_up_to_date = false;
+            }
+            PositionEvidence::UpToDate => {
+                self.record_up_to_date(purged_index, applied_index, max_lag)
+            }
+            PositionEvidence::Behind => self.record_behind(purged_index),
+        }
+
+        // If a running member lacks entries that are already purged, it is receiving a copy. Keep the rest of the log
+        // for it anyway: if this replica has to continue the copy, these entries show which ranges have changed.
+        if status.is_running && status.may_have_backlog() {
+            self.has_through = self.has_through.max(purged_index);
         }
     }
 

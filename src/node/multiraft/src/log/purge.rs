@@ -13,7 +13,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 
 use super::catch_up::CatchUpLogs;
 use super::purge_steps::{change_files, purge};
@@ -133,35 +133,50 @@ struct AppliedMark {
     applied: u64,
 }
 
+impl AppliedMark {
+    fn new(applied: u64) -> Self {
+        Self {
+            taken_at: Instant::now(),
+            applied,
+        }
+    }
+
+    /// If the mark is at least `max_age` old, returns its index, and moves the mark to the index `applied`.
+    fn renew_if_expired(&mut self, applied: u64, max_age: Duration) -> Option<u64> {
+        if self.taken_at.elapsed() < max_age {
+            return None;
+        }
+        let expired = std::mem::replace(self, Self::new(applied));
+        Some(expired.applied)
+    }
+}
+
 /// Returns the index up to which a group's log should be purged, or `None` if the log is within all limits.
-/// `target` is the index that the size of all logs calls for.
+/// `by_size` is the index that the size of all logs calls for, if any. Also renews the group's mark if it has expired.
 fn purge_index(
     group: &Group,
     marks: &mut HashMap<ShardId, AppliedMark>,
-    mut target: Option<u64>,
+    by_size: Option<u64>,
 ) -> Option<u64> {
     let core = group.core();
     let timing = &group.env.timing;
     let applied = core.replica.applied().index();
     let (first, _) = core.log.bounds()?;
 
-    // If there are too many applied entries, keep half of the allowed number. `None` is less than any index.
+    // If there are too many applied entries, keep half of the allowed number.
+    let mut by_count = None;
     if applied.saturating_sub(first) >= timing.log_keep_entries {
-        target = target.max(Some(applied - timing.log_keep_entries / 2));
+        by_count = Some(applied - timing.log_keep_entries / 2);
     }
 
     // Purge the entries that had already been applied `log_keep_age` ago.
-    let mark = marks.entry(group.id()).or_insert_with(|| AppliedMark {
-        taken_at: Instant::now(),
-        applied,
-    });
-    if mark.taken_at.elapsed() >= timing.log_keep_age {
-        target = target.max(Some(mark.applied));
-        *mark = AppliedMark {
-            taken_at: Instant::now(),
-            applied,
-        };
-    }
+    let mark = marks
+        .entry(group.id())
+        .or_insert_with(|| AppliedMark::new(applied));
+    let by_age = mark.renew_if_expired(applied, timing.log_keep_age);
+
+    // The limit that purges the most entries wins. `None`, for a limit that is not exceeded, is less than any index.
+    let target = by_size.max(by_count).max(by_age);
 
     // The receiver of a snapshot (a *copy*) needs the entries that follow the snapshot. Members that are down or behind
     // need the entries that they have missed. Each limit is the last index that may be purged, or `None` if nobody

@@ -104,6 +104,7 @@ impl Replica {
             if let Leadership::Stopped { .. } = self.group.leadership() {
                 return Err(self.not_ready("has stopped"));
             }
+            // Mark the progress as seen before observing, so that each later entry ends the wait below.
             applied.borrow_and_update();
             let observed = self.observe(range, after)?;
 

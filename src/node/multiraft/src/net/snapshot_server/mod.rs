@@ -106,6 +106,7 @@ pub async fn receive(
                 Ok(reply) => reply,
                 Err(error) => {
                     tracing::warn!(%shard, %error, "can't compare a range of a snapshot; requesting all of its rows");
+                    // The sender omits only the blocks whose hashes are listed, so an empty list requests all rows.
                     CompareReply::BlockHashes(Vec::new())
                 }
             };
