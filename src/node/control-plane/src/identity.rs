@@ -144,31 +144,47 @@ pub fn read(data_dir: &Path, supported: SupportedVersions) -> Result<Option<Iden
     // A bad copy is replaced at the next start.
     let copy = read_file(&data_dir.join(COPY_NAME)).ok().flatten();
 
-    // Return a usable identity. Otherwise, describe what is wrong with `node.json`.
-    let damage = match original {
-        Ok(Some(mut identity)) => {
-            // Only a copy that shows a membership can prove that the original is outdated.
-            let members_copy = copy.as_ref().filter(|copy| copy.membership.is_some());
-            if !is_outdated(data_dir, &identity, members_copy)? {
-                // The versions differ after a crash between the two writes, or if one file was put back.
-                if let Some(copy) = members_copy {
-                    identity.version = identity.version.max(copy.version);
-                }
-                return Ok(Some(identity));
+    let mut identity = match original {
+        Ok(Some(identity)) => identity,
+        Ok(None) => {
+            let is_new_directory = copy.is_none() && !has_data(data_dir);
+            if is_new_directory {
+                return Ok(None);
             }
-            format!(
-                "{} is older than the data beside it, or belongs to another node",
-                path.display()
-            )
+            let damage = format!("{} has data but no {FILE_NAME}", data_dir.display());
+            return Err(damage_error(data_dir, &damage, copy.as_ref()));
         }
-        Ok(None) if copy.is_none() && !has_data(data_dir) => return Ok(None),
-        Ok(None) => format!("{} has data but no {FILE_NAME}", data_dir.display()),
-        Err(error) if error.kind == ErrorKind::Corrupt && copy.is_some() => error.message,
+        Err(error) if error.kind == ErrorKind::Corrupt && copy.is_some() => {
+            return Err(damage_error(data_dir, &error.message, copy.as_ref()));
+        }
         Err(error) => return Err(error),
     };
 
-    let advice = repair_advice(data_dir, copy.as_ref())?;
-    Err(Error::corrupt(format!("{damage}. {advice}")))
+    // `node.json` is intact, but may be outdated. It is written before its copy, so a crash while the node joins can leave
+    // a copy without the membership. Only a copy that has a membership can therefore contradict `node.json`.
+    let members_copy = copy.as_ref().filter(|copy| copy.membership.is_some());
+    if is_outdated(data_dir, &identity, members_copy)? {
+        let damage = format!(
+            "{} is older than the data beside it, or belongs to another node",
+            path.display()
+        );
+        return Err(damage_error(data_dir, &damage, copy.as_ref()));
+    }
+
+    // The versions differ after a crash between the two writes, or if one file was replaced with an older one.
+    if let Some(copy) = members_copy {
+        identity.version = identity.version.max(copy.version);
+    }
+    Ok(Some(identity))
+}
+
+/// Returns the error for a bad `node.json`: `damage`, followed by advice. Choosing the advice may read the Raft log. If
+/// that fails, its error is returned instead.
+fn damage_error(data_dir: &Path, damage: &str, copy: Option<&Identity>) -> Error {
+    match repair_advice(data_dir, copy) {
+        Ok(advice) => Error::corrupt(format!("{damage}. {advice}")),
+        Err(error) => error,
+    }
 }
 
 fn has_data(data_dir: &Path) -> bool {

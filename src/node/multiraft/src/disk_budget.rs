@@ -132,11 +132,15 @@ impl DiskBudget {
         // Each entry is written twice: to the log, and to the store.
         let size_bytes = 2 * entries.iter().map(counted_bytes).sum::<u64>();
         let mut state = self.0.lock();
-        let needed_bytes = size_bytes + state.floor_bytes;
-        let leaves_floor = state
-            .left_bytes
-            .is_none_or(|left_bytes| needed_bytes <= left_bytes);
-        leaves_floor && state.take(size_bytes, 0).is_ok()
+        if let Some(left_bytes) = state.left_bytes
+            && size_bytes + state.floor_bytes > left_bytes
+        {
+            return false;
+        }
+
+        // Deletions may use the margin, so none of them count as backlog, even if they are committed.
+        let backlog_bytes = 0;
+        state.take(size_bytes, backlog_bytes).is_ok()
     }
 
     pub fn set_floor(&self, floor_bytes: u64) {

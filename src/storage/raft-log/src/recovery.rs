@@ -126,20 +126,17 @@ impl Recovered {
                 continue;
             }
 
-            // The bytes here are invalid. At the end of the log, this is normal, unless they had been synced.
-            let mut later_offsets = offset + 1..contents.len();
-            if is_last {
-                let mut later_records = later_offsets.clone().filter_map(read);
-                let was_synced = later_records.any(|record| record.synced > offset as u64);
-                if !was_synced {
-                    break;
-                }
+            // The bytes here are invalid. A crash can interrupt only a write to the last segment that was not synced yet.
+            // Such bytes are the normal end of the log.
+            if is_last && !is_proven_synced(number, salt, contents, offset) {
+                break;
             }
 
             // Continue with the next intact record, so that a damaged log can be salvaged.
             self.report(format!(
                 "segment {number} of the Raft log is damaged at byte {offset}, although it was on disk"
             ));
+            let mut later_offsets = offset + 1..contents.len();
             let next_record = later_offsets.find(|later| read(*later).is_some());
             offset = next_record.unwrap_or(contents.len());
         }
@@ -165,4 +162,18 @@ impl Recovered {
         }
         Ok(())
     }
+}
+
+/// Whether an intact record later in the segment says that the byte at `offset` had been synced.
+///
+/// The bytes at `offset` are invalid, so the start of the next record is unknown, and every later offset is tried.
+fn is_proven_synced(segment: u64, salt: u64, contents: &Bytes, offset: usize) -> bool {
+    for later_offset in offset + 1..contents.len() {
+        if let Some(record) = LogRecord::read(segment, salt, contents, later_offset)
+            && record.synced > offset as u64
+        {
+            return true;
+        }
+    }
+    false
 }

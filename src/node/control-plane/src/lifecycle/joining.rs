@@ -30,6 +30,13 @@ use kvorum_types::{ClusterVersion, Error, ErrorKind, KeyRange, NodeId, Result};
 /// How long `init` waits for the new shards to elect their leaders.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The result of trying one `join` address.
+enum JoinOutcome {
+    Joined,
+    /// The node at the address doesn't belong to a cluster, or is this node itself.
+    NothingToJoin,
+}
+
 impl NodeLifecycle {
     /// Bootstraps a single-node cluster.
     pub(super) async fn bootstrap_alone(self: &Arc<Self>) -> Result<()> {
@@ -222,8 +229,8 @@ impl NodeLifecycle {
                     return;
                 }
                 let error = match self.join_through(addr).await {
-                    Ok(true) => return,
-                    Ok(false) => continue,
+                    Ok(JoinOutcome::Joined) => return,
+                    Ok(JoinOutcome::NothingToJoin) => continue,
                     Err(error) => error,
                 };
 
@@ -245,13 +252,14 @@ impl NodeLifecycle {
         }
     }
 
-    /// Joins the cluster of the node at `addr`. Returns `false` if the node at `addr` doesn't belong to a
-    /// cluster, or if `addr` is the address of this node.
-    async fn join_through(self: &Arc<Self>, addr: &str) -> Result<bool> {
+    /// Joins the cluster of the node at `addr`.
+    async fn join_through(self: &Arc<Self>, addr: &str) -> Result<JoinOutcome> {
         let node = peer_client::probe(&self.security.connector, addr).await?;
-        if node.cluster_id.is_empty() || node.store_id == self.own.store.to_string() {
-            return Ok(false);
+        let has_cluster = !node.cluster_id.is_empty();
+        if !has_cluster || node.store_id == self.own.store.to_string() {
+            return Ok(JoinOutcome::NothingToJoin);
         }
+        // A node reports the version 0 unless it is running as a member.
         if node.cluster_version == 0 {
             return Err(Error::unavailable(format!(
                 "the node at {addr} is starting or stopping"
@@ -282,6 +290,6 @@ impl NodeLifecycle {
             shards: Vec::new(),
         };
         self.adopt(assignment).await?;
-        Ok(true)
+        Ok(JoinOutcome::Joined)
     }
 }

@@ -4,6 +4,7 @@
 //! The storage engine has to step over deleted rows. So a *sweep* of the queue begins at the oldest row that the previous
 //! one has seen. Snapshots and late commits can add older rows, which an occasional complete sweep finds.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -69,7 +70,7 @@ pub async fn run(member: Weak<Member>, engine: SharedEngine) {
     }
 }
 
-/// The due keys of a shard that this node leads.
+/// The due keys of a shard that has a replica on this node.
 struct DueKeys {
     replica: Arc<Replica>,
     keys: Vec<Bytes>,
@@ -109,10 +110,14 @@ impl Sweep {
             let engine = engine.clone();
             let read = move || expiry_queue::read_page(&*engine.view(), &range);
             let page = run_blocking("reading the expiry queue", read).await?;
-            let led = self.collect_led_keys(member, page.keys);
+            let mut shards = self.group_keys_and_wake_late_shards(member, page.keys);
+            // Skip the shards that have failed in this sweep, or that another node leads.
+            shards.retain(|shard, due| {
+                !self.failed.contains(shard) && due.replica.check_leads().is_ok()
+            });
             self.read_time += began.elapsed();
 
-            self.delete_in_shards(member, led).await;
+            self.delete_in_shards(member, shards).await;
             rest = page.rest;
         }
 
@@ -137,38 +142,38 @@ impl Sweep {
         }
     }
 
-    /// Groups due keys by shard, and returns those of the shards that this node leads. Each item of `due` is a due time
-    /// and a key, oldest first.
+    /// Groups due keys by shard, and omits those whose shard has no replica on this node. Each item of `due` is a due time
+    /// and a key, oldest first. Also records the oldest due time of the sweep.
     ///
-    /// Has two side effects, for all shards with a replica on this node: records the oldest due time of the sweep, and
-    /// wakes the shards whose keys are very late, so that they can elect a leader.
-    fn collect_led_keys(
+    /// A hibernating shard that has lost its leader deletes no keys. So if a key is very late, its shard is woken, and can
+    /// then elect a leader.
+    fn group_keys_and_wake_late_shards(
         &mut self,
         member: &Member,
         due: Vec<(u64, Bytes)>,
     ) -> BTreeMap<ShardId, DueKeys> {
-        let mut shards = BTreeMap::new();
+        let mut shards = BTreeMap::<ShardId, DueKeys>::new();
         for (due_unix_ms, key) in due {
             let Some(replica) = member.replicas().containing(&key) else {
                 continue;
             };
-            self.oldest_unix_ms.get_or_insert(due_unix_ms);
-            let of_shard = shards.entry(replica.group().id()).or_insert_with(|| {
-                // This is the shard's oldest key. If it is very late, wake the shard.
-                if self.now_unix_ms - due_unix_ms >= WAKE_AFTER_MS {
-                    replica.group().mark_used();
-                }
-                DueKeys {
-                    replica,
-                    keys: Vec::new(),
-                }
-            });
-            of_shard.keys.push(key);
-        }
+            if self.oldest_unix_ms.is_none() {
+                self.oldest_unix_ms = Some(due_unix_ms);
+            }
 
-        // Skip the shards that have failed in this sweep, or that another node leads.
-        shards
-            .retain(|shard, due| !self.failed.contains(shard) && due.replica.check_leads().is_ok());
+            match shards.entry(replica.group().id()) {
+                // This is the shard's oldest key in `due`.
+                Entry::Vacant(entry) => {
+                    let late_ms = self.now_unix_ms - due_unix_ms;
+                    if late_ms >= WAKE_AFTER_MS {
+                        replica.group().mark_used();
+                    }
+                    let keys = vec![key];
+                    entry.insert(DueKeys { replica, keys });
+                }
+                Entry::Occupied(mut entry) => entry.get_mut().keys.push(key),
+            }
+        }
         shards
     }
 }

@@ -58,12 +58,7 @@ pub async fn revoke_oversized(
 ) -> Result<Option<Timestamp>> {
     let now = known.now;
     let mut protections = known.protections.clone();
-    let disk_limit_bytes = member
-        .disk
-        .own()
-        .usage
-        .map_or(u64::MAX, DiskUsage::protected_bytes);
-    let limit_bytes = disk_limit_bytes.min(changelog.protected_bytes.unwrap_or(u64::MAX));
+    let limit_bytes = history_limit_bytes(member, changelog.protected_bytes);
 
     // Revoke the oldest protections until the history of the others fits into `limit_bytes`. A protection within the normal
     // retention of the changelog is never revoked, because its history would be kept even without it.
@@ -76,6 +71,8 @@ pub async fn revoke_oversized(
             set_metrics(age, size.total_bytes);
             break;
         }
+
+        // The reply has the protections after the revocation, so the next iteration checks the oldest one that is left.
         protections = member
             .call_system_leader(CALL, &ProtectionsCall::RevokeThrough(oldest))
             .await?;
@@ -100,6 +97,14 @@ pub async fn revoke_oversized(
     Ok(oldest)
 }
 
+/// Returns the space that this node allows for protected history: the smaller of the limit for its disk and the configured
+/// one. A disk that has not been measured sets no limit.
+fn history_limit_bytes(member: &Member, configured_bytes: Option<u64>) -> u64 {
+    let disk_usage = member.disk.own().usage;
+    let disk_limit_bytes = disk_usage.map_or(u64::MAX, DiskUsage::protected_bytes);
+    disk_limit_bytes.min(configured_bytes.unwrap_or(u64::MAX))
+}
+
 /// Returns the timestamp up to which shards may delete their history: the oldest protected timestamp, but at most `now`.
 ///
 /// `now` must have been issued before this call, which makes the result safe against new protections. Their *owner*, such
@@ -119,7 +124,9 @@ fn set_metrics(age: Duration, size_bytes: u64) {
 }
 
 struct HistorySize {
+    /// The size in all replicas on this node together.
     total_bytes: u64,
+    /// The largest size of the changelog in any one replica.
     largest_changelog_bytes: u64,
 }
 

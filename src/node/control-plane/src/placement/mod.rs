@@ -87,32 +87,37 @@ impl Placement {
         })
     }
 
-    /// Regularly checks the frozen replicas on this node until the node stops; see [`merge::settle`].
+    /// Regularly settles interrupted merges, until the node stops.
+    ///
+    /// A merge first *freezes* the right shard, which then serves no keys. If the merge is interrupted, the shard stays
+    /// frozen. To *settle* the merge means to find out whether the left shard has absorbed the frozen one, and then to
+    /// remove or unfreeze it; see [`merge::settle`].
     async fn settle_merges(placement: Weak<Self>, stopping: CancellationToken) {
         let mut timer = AlignedTimer::new(SETTLE_INTERVAL);
         while let Some(placement) = next_tick(&mut timer, &placement, &stopping).await {
-            let Self {
-                member,
-                changes,
-                manager,
-                ..
-            } = &*placement;
+            let member = &placement.member;
             let is_frozen = |replica: &Replica| replica.group().state().frozen.is_some();
             let active = member.multiraft().active_groups();
             for replica in member.replicas().matching(&active, is_frozen) {
-                let group = replica.group();
-                let Some(frozen) = group.state().frozen.clone() else {
-                    continue;
-                };
-                // Do nothing while the merge is running.
-                let action = PlacementAction::Merge { into: frozen.into };
-                let Ok(_running) = changes.begin(group.id(), action) else {
-                    continue;
-                };
-                if let Err(error) = merge::settle(member, manager, &replica).await {
-                    tracing::debug!(shard = %group.id(), %error, "can't settle an interrupted merge yet; retrying");
-                }
+                placement.settle_merge(&replica).await;
             }
+        }
+    }
+
+    async fn settle_merge(&self, replica: &Arc<Replica>) {
+        let group = replica.group();
+        // The shard may have been unfrozen since it was selected.
+        let Some(frozen) = group.state().frozen.clone() else {
+            return;
+        };
+
+        // Only one change of a shard can run on this node. If one is running, such as the merge itself, leave it alone.
+        let action = PlacementAction::Merge { into: frozen.into };
+        let Ok(_running) = self.changes.begin(group.id(), action) else {
+            return;
+        };
+        if let Err(error) = merge::settle(&self.member, &self.manager, replica).await {
+            tracing::debug!(shard = %group.id(), %error, "can't settle an interrupted merge yet; retrying");
         }
     }
 

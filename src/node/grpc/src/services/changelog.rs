@@ -145,23 +145,40 @@ fn reply_stream(
                 },
             };
             let first = next?;
-            let mut size_bytes = first.size_bytes;
-            let mut events = vec![first.event];
-
-            // Add the events that are available without waiting.
-            while pending.is_none() && events.len() < MAX_MESSAGE_EVENTS && size_bytes < MAX_MESSAGE_BYTES {
-                let Some(next) = changes.try_recv() else { break };
-                match next.map(event_to_proto) {
-                    Ok(next) if size_bytes + next.size_bytes <= MAX_MESSAGE_BYTES => {
-                        size_bytes += next.size_bytes;
-                        events.push(next.event);
-                    }
-                    other => pending = Some(other),
-                }
-            }
+            let FilledMessage { events, leftover } = fill_message(first, &mut changes);
+            pending = leftover;
             yield v1::SubscribeReply { events };
         }
     }
+}
+
+struct FilledMessage {
+    events: Vec<v1::ChangeEvent>,
+    /// An event that didn't fit, or an error. It was already taken from the stream, so it must be sent next.
+    leftover: Option<Result<SizedEvent>>,
+}
+
+/// Begins a message with `first`, and adds the events that are available without waiting, until the message is full.
+fn fill_message(first: SizedEvent, changes: &mut ChangeStream) -> FilledMessage {
+    let mut size_bytes = first.size_bytes;
+    let mut events = vec![first.event];
+    let mut leftover = None;
+    while events.len() < MAX_MESSAGE_EVENTS && size_bytes < MAX_MESSAGE_BYTES {
+        let Some(next) = changes.try_recv() else {
+            break;
+        };
+        match next.map(event_to_proto) {
+            Ok(next) if size_bytes + next.size_bytes <= MAX_MESSAGE_BYTES => {
+                size_bytes += next.size_bytes;
+                events.push(next.event);
+            }
+            too_large_or_error => {
+                leftover = Some(too_large_or_error);
+                break;
+            }
+        }
+    }
+    FilledMessage { events, leftover }
 }
 
 /// Omits some of the previous values in a transaction if all of them together are too large for one message.

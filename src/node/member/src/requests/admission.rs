@@ -231,21 +231,24 @@ impl RequestAdmission {
             }
         }
 
+        // At most two attempts. An error of the reservation or of the dispatcher is final.
         loop {
             memory.reserve(estimate).await?;
             let result = self.dispatcher.call(request).await;
             let reply = result.inspect_err(|_| memory.release())?;
-            let settled = memory.settle(estimate, reply);
 
-            if settled.is_err()
-                && let Some(get) = repeatable_get.take()
-            {
-                // This time, wait for enough memory first.
-                request = get;
-                estimate = ReplyEstimate::PAGE;
-            } else {
-                return settled;
-            }
+            // Replace the estimate with the real size of the reply. If there is no memory for it, the reply is dropped.
+            let no_memory = match memory.settle(estimate, reply) {
+                Ok(reply) => return Ok(reply),
+                Err(error) => error,
+            };
+
+            // Repeat a get that has reserved nothing. This time, it waits for enough memory before it reads.
+            let Some(get) = repeatable_get.take() else {
+                return Err(no_memory);
+            };
+            request = get;
+            estimate = ReplyEstimate::PAGE;
         }
     }
 

@@ -123,9 +123,11 @@ async fn commit_checked(
         Some(Ok(Outcome::Txn(TxnOutcome::Aborted { reason }))) => {
             return to_reply(TxnResult::Aborted { reason });
         }
-        // The coordinator sends the command again, and the shard recognises the retry.
+        // The command was sent, but has failed or has left the transaction undecided. The coordinator sends it again, and
+        // the shard recognises the retry.
         Some(_) => true,
-        // The commit needs more than one command on this node.
+        // Nothing was sent. The shortcut requires that this node leads a shard that has all the keys and no locks, and
+        // that the commit deletes no ranges.
         None => false,
     };
 

@@ -124,7 +124,7 @@ fn check_leaders(registry: &GroupRegistry, passed: Duration) {
         let silence = silences.entry(leader).or_default();
         *silence += passed;
         if *silence >= registry.env.timing.election_max {
-            wake_followers_of(registry, leader, *silence);
+            wake_followers_of(registry, leader, LeaderFailure::SilentFor(*silence));
         }
     }
 }
@@ -142,9 +142,17 @@ pub(super) fn election_delay(timing: &Timing, shard: ShardId, count: usize) -> D
     timeout + ELECTION_INTERVAL.mul_f64(position_in_queue)
 }
 
-/// Wakes all groups that `leader` leads, because it has sent no heartbeats for `silence`. The groups then elect
-/// new leaders.
-fn wake_followers_of(registry: &GroupRegistry, leader: NodeId, silence: Duration) {
+/// How this node has noticed that a leader of hibernating groups has failed.
+#[derive(Clone, Copy)]
+enum LeaderFailure {
+    /// The leader has sent no message about hibernation for this long.
+    SilentFor(Duration),
+    /// The failure detector suspects the leader.
+    Suspected,
+}
+
+/// Wakes all groups that `leader` leads, each after a random delay. The groups then elect new leaders.
+fn wake_followers_of(registry: &GroupRegistry, leader: NodeId, failure: LeaderFailure) {
     let hibernation = &registry.env.hibernation;
     let shards = hibernation.table.lock().followed.shards(leader);
     tracing::info!(%leader, groups = shards.len(), "a node sends no heartbeats: waking the groups that it leads");
@@ -152,9 +160,17 @@ fn wake_followers_of(registry: &GroupRegistry, leader: NodeId, silence: Duration
     let timing = &registry.env.timing;
     let count = shards.len();
     for group in shards.into_iter().filter_map(|shard| registry.group(shard)) {
-        // A follower that is awake would campaign this long after the last heartbeat. `silence` has already passed.
-        let delay = timing.election_max + election_delay(timing, group.id(), count);
-        group.wake_after(delay.saturating_sub(silence));
+        // This is at least `election_min`.
+        let random_delay = election_delay(timing, group.id(), count);
+        let delay = match failure {
+            // Campaign when a follower that is awake would: `election_max` plus the random delay after the last heartbeat.
+            LeaderFailure::SilentFor(silence) => {
+                (timing.election_max + random_delay).saturating_sub(silence)
+            }
+            // Don't wait for the leader any longer. Keep only the random part, which spreads out the elections.
+            LeaderFailure::Suspected => random_delay.saturating_sub(timing.election_min),
+        };
+        group.wake_after(delay);
     }
 }
 
@@ -162,10 +178,7 @@ fn wake_followers_of(registry: &GroupRegistry, leader: NodeId, silence: Duration
 pub(super) fn wake_followers_of_failed(registry: &GroupRegistry, leader: NodeId) {
     let leaders = registry.env.hibernation.table.lock().followed.nodes();
     if leaders.contains(&leader) {
-        // Act as if the fixed part of the election timeout had already passed.
-        let timing = &registry.env.timing;
-        let silence = timing.election_max + timing.election_min;
-        wake_followers_of(registry, leader, silence);
+        wake_followers_of(registry, leader, LeaderFailure::Suspected);
     }
 }
 

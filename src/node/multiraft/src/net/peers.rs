@@ -249,14 +249,15 @@ impl AddressBook {
         // Sync new store ids and addresses, which are rare. If a crash lost the store id of a peer, this node
         // could no longer detect that the peer was wiped. If it lost the address, this node could not find
         // the peer.
-        let mut has_moved = false;
-        let mut durability = Durability::Synced;
-        if let Some(known) = book.get(&record.id) {
-            has_moved = known.grpc_addr != record.grpc_addr;
-            if !has_moved && known.http_addr == record.http_addr {
-                durability = Durability::Buffered;
-            }
-        }
+        let known = book.get(&record.id);
+        let is_new = known.is_none();
+        let has_moved = known.is_some_and(|known| known.grpc_addr != record.grpc_addr);
+        let has_other_http_addr = known.is_some_and(|known| known.http_addr != record.http_addr);
+        let durability = if is_new || has_moved || has_other_http_addr {
+            Durability::Synced
+        } else {
+            Durability::Buffered
+        };
 
         // Another record may already have this address. There are two cases:
         // - A known node has moved there. The other node must then have moved away, so its address is now unknown.

@@ -7,6 +7,7 @@
 //! the new process               the node was restarted, or has two addresses     accepted
 //! nothing, or another node      the node has moved                               accepted
 //! another process of the node   the new process is a copy                        refused
+//! no reply, but a connection    the earlier process may still be running         must retry
 //! ```
 
 use std::time::Duration;
@@ -21,7 +22,7 @@ use kvorum_types::{Error, NodeId, NodeRecord, Result};
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Transport {
-    /// Returns `Some` if the sender of `hello` is a copy of a node that is running.
+    /// Returns `Some` if the sender of `hello` is a copy of a node that is running, and records this conflict.
     ///
     /// # Errors
     ///
@@ -38,27 +39,40 @@ impl Transport {
             return Ok(None);
         }
 
+        // Only one process can listen at an address. If the sender has the known address, and the connection to the
+        // earlier process has ended, the node was restarted.
         let is_restart = known.grpc_addr == hello.grpc_addr && !self.is_connected(from);
-        if is_restart || self.is_current(from, hello.from_process) {
+        if is_restart {
+            return Ok(None);
+        }
+        // The process that was accepted last is only opening another connection.
+        if self.is_current(from, hello.from_process) {
             return Ok(None);
         }
 
         // Ask who runs at the known address. A timeout counts as no reply.
         let probe = tokio::time::timeout(PROBE_TIMEOUT, self.process_of(&known)).await;
-        match probe.unwrap_or(None) {
-            Some(process) if process != hello.from_process => {
-                let copy = DuplicateNode::new(&known, &hello.grpc_addr);
-                self.peers
-                    .identity_conflicts()
-                    .record_duplicate(copy.clone());
-                Ok(Some(copy))
+        let Ok(Some(process_at_known_address)) = probe else {
+            // While the connection to the earlier process is open, that process may only be slow to reply.
+            if self.is_connected(from) {
+                return Err(Error::unavailable(format!(
+                    "node {} is still connected to another process of node {from}, at {}: retry",
+                    self.identity.node.id, known.grpc_addr
+                )));
             }
-            None if self.is_connected(from) => Err(Error::unavailable(format!(
-                "node {} is still connected to another process of node {from}, at {}: retry",
-                self.identity.node.id, known.grpc_addr
-            ))),
-            _ => Ok(None),
+            // The node has moved.
+            return Ok(None);
+        };
+        if process_at_known_address == hello.from_process {
+            return Ok(None);
         }
+
+        // Two processes run as the same node.
+        let copy = DuplicateNode::new(&known, &hello.grpc_addr);
+        self.peers
+            .identity_conflicts()
+            .record_duplicate(copy.clone());
+        Ok(Some(copy))
     }
 
     /// Whether `process` has sent the last accepted Hello of `node`. Messages of other processes must be ignored.
@@ -66,7 +80,7 @@ impl Transport {
         self.processes.lock().get(&node) == Some(&process)
     }
 
-    /// Returns the process that runs as `node` at the node's address.
+    /// Returns the process that runs as `node` at the node's address, or `None` if the call fails or another store replies.
     async fn process_of(&self, node: &NodeRecord) -> Option<u64> {
         let channel = self.connect_directly(node.id, &node.grpc_addr).await.ok()?;
         let response = NodeClient::new(channel)

@@ -191,22 +191,32 @@ impl LockTable {
     /// Finds the keys among `ranges` for which a write must wait, and keeps later locks behind the write.
     pub(super) fn enter_write(&mut self, owner: u128, mut ranges: Vec<KeyRange>) -> QueuedWrite {
         // Wait only for keys that others have locked, and that this transaction hasn't.
-        let own = self.locked_keys(&ranges, |other| other == owner);
-        let others = self.locked_keys(&ranges, |other| other != owner);
+        let own_keys = self.locked_keys(&ranges, |lock_owner| lock_owner == owner);
+        let foreign_keys = self.locked_keys(&ranges, |lock_owner| lock_owner != owner);
         ranges.retain(|range| {
-            range.overlapping(&own).is_empty() && !range.overlapping(&others).is_empty()
+            let is_locked_by_owner = !range.overlapping(&own_keys).is_empty();
+            let is_locked_by_others = !range.overlapping(&foreign_keys).is_empty();
+            is_locked_by_others && !is_locked_by_owner
         });
         let holds_locks = self
             .locks
             .iter()
             .any(|entry| entry.owner == owner && entry.is_lock());
 
-        // A write that waits for several keys or ranges gets no entry, because it could become part of a deadlock.
+        // The write waits for the entries that exist now, whether or not it gets one of its own.
         let ticket = self.next_ticket;
-        let mut place = None;
-        if ranges.len() == 1 {
-            place = self.push(owner, ranges.clone(), LockState::Write);
-        }
+
+        // An entry keeps later locks behind the write. There are three cases without one:
+        // - The write waits for nothing.
+        // - It waits for several keys or ranges. Its entry would block locks on one of them while it waits for another,
+        //   and so could become part of a deadlock.
+        // - The table is full.
+        let waits_for_one_range = ranges.len() == 1;
+        let place = if waits_for_one_range {
+            self.push(owner, ranges.clone(), LockState::Write)
+        } else {
+            None
+        };
         QueuedWrite {
             ranges,
             ticket,

@@ -106,14 +106,7 @@ impl<'v> SkippingScan<'v> {
             if !self.may_skip(&span) {
                 return self.end_run(Some(key));
             }
-            // Learn even a short run, because it may be all that separates two spans.
-            self.learn_run_before(&span.range)?;
-            let after_span = self
-                .rest
-                .as_ref()
-                .and_then(|rest| self.after(rest, &span.range));
-            self.seek(after_span);
-            return Ok(());
+            return self.jump_over(&span.range);
         }
 
         self.last_tombstone = key.clone();
@@ -124,7 +117,20 @@ impl<'v> SkippingScan<'v> {
         Ok(())
     }
 
-    /// Ends the run at its last tombstone: new keys are usually written behind it. The next run begins after `key`.
+    /// Ends the current run at a span that the scan has reached, and continues after the span.
+    fn jump_over(&mut self, span: &KeyRange) -> Result<()> {
+        // Learn even a short run, because it may be all that separates two spans.
+        self.learn_run_before(span)?;
+        let after_span = self.rest.as_ref().and_then(|rest| self.after(rest, span));
+        self.seek(after_span);
+        Ok(())
+    }
+
+    /// Ends the current run, and learns it if it is long enough. The next run begins after `key`, which is `None` at the
+    /// end of the scan.
+    ///
+    /// The learned range ends at the last tombstone, and not at `key`. New keys are usually written just behind that
+    /// tombstone, and a span must not contain a live row.
     fn end_run(&mut self, key: Option<&Bytes>) -> Result<()> {
         if self.run_rows >= MIN_RUN_ROWS {
             let last_tombstone = only(&self.last_tombstone);
