@@ -56,20 +56,25 @@ pub fn placements(context: &NodeContext) -> BoxFuture<'_, Result<Vec<(ShardDescr
             }
         }
         let mut shards = without_merged(by_id.into_values().collect(), |(shard, _)| shard);
-
-        // The entry of a shard that was just split may still contain the keys of the new shard. So go from the last shard
-        // to the first, and cut each range off where the next one starts.
-        let mut next_start: Option<Bytes> = None;
-        for (shard, _) in shards.iter_mut().rev() {
-            if let Some(next_start) = next_start
-                && shard.range.end.as_ref().is_none_or(|end| *end > next_start)
-            {
-                shard.range.end = Some(next_start);
-            }
-            next_start = Some(shard.range.start.clone());
-        }
+        trim_overlaps(&mut shards);
         Ok(shards)
     })
+}
+
+/// Cuts each range off where the next one starts. The shards must be sorted by key.
+///
+/// The entry of a shard that was just split may still contain the keys of the new shard. For example, the outdated entry
+/// `a..z` and the new entry `m..z` become `a..m` and `m..z`.
+fn trim_overlaps(shards: &mut [(ShardDescriptor, NodeId)]) {
+    let mut next_start: Option<Bytes> = None;
+    for (shard, _) in shards.iter_mut().rev() {
+        if let Some(next_start) = next_start
+            && shard.range.end.as_ref().is_none_or(|end| *end > next_start)
+        {
+            shard.range.end = Some(next_start);
+        }
+        next_start = Some(shard.range.start.clone());
+    }
 }
 
 /// Returns the shards in the catalogue, from this node's replica of the system shard or from another node.

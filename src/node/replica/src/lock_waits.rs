@@ -90,6 +90,13 @@ impl Blocker {
     }
 }
 
+/// How a command's wait in the lock queue has ended.
+enum WaitEnd {
+    /// There is nothing left to wait for: the holder and the earlier waiters are gone, or the leadership has changed.
+    Ready,
+    TimedOut,
+}
+
 /// Whether the transaction of a command may already have locked keys in other shards.
 pub(crate) fn holds_locks_elsewhere(operation: &Operation) -> bool {
     matches!(
@@ -177,22 +184,28 @@ impl Replica {
             }
 
             let lock = blocker.map(|blocker| blocker.lock);
-            let has_turn = self
+            let wait_end = self
                 .wait_for_turn(&mut waiter, lock.as_ref(), until)
                 .await?;
+            match (wait_end, lock) {
+                (WaitEnd::Ready, _) => {}
 
-            // Handle a timeout. A command that has only waited behind other waiters is executed anyway.
-            if !has_turn {
-                if risks_deadlock {
-                    // The brief wait has ended, so this may be a deadlock. The command takes its original rank again,
-                    // and is executed with the note that it can't wait for a younger holder. If such a holder still
-                    // has the lock, the shard aborts the command's transaction.
+                // The brief wait has ended, so this may be a deadlock. The command takes its original rank again,
+                // and is executed with the note that it can't wait for a younger holder. If such a holder still
+                // has the lock, the shard aborts the command's transaction.
+                (WaitEnd::TimedOut, _) if risks_deadlock => {
                     risks_deadlock = false;
                     submission.may_wait_for_younger = false;
                     waiter.reset_rank();
-                } else if let Some(lock) = lock {
+                }
+
+                // The deadline for locks has passed. Tell the caller which lock has refused the command.
+                (WaitEnd::TimedOut, Some(lock)) => {
                     return Ok(Outcome::Refused(Refusal::Locked(lock)));
                 }
+
+                // The command has only waited behind other waiters. No lock has refused it yet, so it gets an attempt.
+                (WaitEnd::TimedOut, None) => {}
             }
 
             let began = Instant::now();
@@ -220,19 +233,19 @@ impl Replica {
         (command_time * BRIEF_WAIT_COMMANDS).clamp(MIN_BRIEF_WAIT, MAX_BRIEF_WAIT)
     }
 
-    /// Waits for the release of `lock`, and then for the commands before this one. Returns false at `deadline`.
+    /// Waits for the release of `lock`, and then for the commands before this one, at most until `deadline`.
     async fn wait_for_turn(
         &self,
         waiter: &mut LockWaiter<'_>,
         lock: Option<&Lock>,
         deadline: Instant,
-    ) -> Result<bool> {
+    ) -> Result<WaitEnd> {
         let _timer = WaitTimer::start(WaitCause::Lock);
         let mut leadership = self.group.watch_leadership();
         let token = leadership.borrow().token();
         // Only the leader is notified when locks are released. Other replicas refuse the command anyway.
         if token.is_none() {
-            return Ok(true);
+            return Ok(WaitEnd::Ready);
         }
 
         // Register before checking the lock, so that a release in between isn't missed.
@@ -254,9 +267,9 @@ impl Replica {
         };
         tokio::select! {
             biased;
-            () = sleep_until(deadline) => Ok(false),
-            () = turn => Ok(true),
-            _ = leadership.wait_for(|now| now.token() != token) => Ok(true),
+            () = sleep_until(deadline) => Ok(WaitEnd::TimedOut),
+            () = turn => Ok(WaitEnd::Ready),
+            _ = leadership.wait_for(|now| now.token() != token) => Ok(WaitEnd::Ready),
         }
     }
 

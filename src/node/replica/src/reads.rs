@@ -181,15 +181,20 @@ impl Replica {
             for span in &known {
                 oldest_count = oldest_count.min(span.at);
             }
-            let oldest = oldest_count.max(replica.state().truncated);
-            let history_hold = watermarks.protect(replica.group(), oldest);
+
+            // The changelog up to `truncated` is gone already, so the hold needn't begin earlier.
+            let history_start = oldest_count.max(replica.state().truncated);
+            // If this hold is refused, the count still succeeds; see `complete_after`.
+            let history_hold = watermarks.protect(replica.group(), history_start);
 
             let (state, view) = replica.state_and_view(|shard| shard.covers(&range))?;
             // A snapshot from the leader may have replaced the data before the view was created.
             let current = replica.state();
             shard::check_readable(&current, at)?;
 
-            // Without `history_hold`, the changelog can't be used, and all spans are counted again.
+            // The changelog has all changes after `complete_after`, so only spans that were counted since then can be
+            // brought up to date. Without `history_hold`, garbage collection may delete any of these changes.
+            // `Timestamp::MAX` then rules out every span, and all are counted again.
             let complete_after = if history_hold.is_ok() {
                 current.truncated
             } else {

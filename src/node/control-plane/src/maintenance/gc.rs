@@ -108,6 +108,16 @@ struct HistoryLimits {
     truncated: Timestamp,
 }
 
+impl HistoryLimits {
+    /// Lowers both limits, so that no history after `deletable` is deleted.
+    fn capped_at(self, deletable: Timestamp) -> Self {
+        Self {
+            safe_point: self.safe_point.min(deletable),
+            truncated: self.truncated.min(deletable),
+        }
+    }
+}
+
 /// Makes one pass over the shards that this node leads, and advances the limits of those that are due.
 ///
 /// Getting the exact time and the latest protections would wake the system shard. So each shard goes through two steps:
@@ -129,6 +139,7 @@ async fn advance_safe_points(
 
     // Revoke the protections for which the node has no space. Step 1 uses the oldest one that remains.
     let oldest_protected = protected_history::revoke_oversized(member, changelog, known).await?;
+    // Without a protection, nothing holds the limits back.
     let protected = oldest_protected.unwrap_or(Timestamp::MAX);
 
     // The limit from the latest protections, for step 2. The first shard that is due reads it for the whole pass.
@@ -146,16 +157,19 @@ async fn advance_safe_points(
         };
 
         // Step 1. A shard is due because of new writes, or because it has been idle for long enough.
-        let mut after_writes = None;
-        if checked_before.get(&shard) != Some(&inputs) {
-            match limits_after_writes(&replica, changelog, protected).await {
-                Ok(limits) => after_writes = limits,
-                Err(error) => {
-                    tracing::warn!(%shard, %error, "can't determine the size of the changelog; retrying");
-                    continue;
-                }
+        let is_unchanged = checked_before.get(&shard) == Some(&inputs);
+        let measured = if is_unchanged {
+            Ok(None)
+        } else {
+            limits_after_writes(&replica, changelog, protected).await
+        };
+        let after_writes = match measured {
+            Ok(limits) => limits,
+            Err(error) => {
+                tracing::warn!(%shard, %error, "can't determine the size of the changelog; retrying");
+                continue;
             }
-        }
+        };
         let is_due = after_writes.is_some()
             || limits_when_idle(&state, changelog, protected, estimate).is_some();
         if !is_due {
@@ -167,7 +181,7 @@ async fn advance_safe_points(
         let now = member.timestamps.take(1).await?;
         let cluster_time = member.timestamps.reached(now);
         let when_idle = limits_when_idle(&state, changelog, protected, cluster_time);
-        let Some(limits) = after_writes.or(when_idle) else {
+        let Some(wanted) = after_writes.or(when_idle) else {
             continue;
         };
 
@@ -178,10 +192,8 @@ async fn advance_safe_points(
         };
         confirmed_deletable = Some(deletable);
 
-        let limits = HistoryLimits {
-            safe_point: limits.safe_point.min(deletable),
-            truncated: limits.truncated.min(deletable),
-        };
+        let limits = wanted.capped_at(deletable);
+
         // If this fails, for example because the shard has no majority, continue with the other shards.
         if let Err(error) = advance(&replica, limits, now).await {
             tracing::debug!(%shard, %error, "can't advance the safe point; retrying");
@@ -250,9 +262,10 @@ async fn limits_after_writes(
     // Each advance is a write to the log, so small ones wait unless the changelog is too large.
     let interval_ms = as_ms(gc_interval(changelog));
     let has_advanced = |new: Timestamp, old: Timestamp| new.ms() > old.ms() + interval_ms;
-    let is_due = has_advanced(safe_point, state.safe_point)
-        || has_advanced(truncated, state.truncated)
-        || (by_size.is_some() && truncated > state.truncated);
+    let is_large_step =
+        has_advanced(safe_point, state.safe_point) || has_advanced(truncated, state.truncated);
+    let is_too_large = by_size.is_some();
+    let is_due = is_large_step || (is_too_large && truncated > state.truncated);
     if !is_due {
         return Ok(None);
     }

@@ -192,30 +192,45 @@ async fn parts_of(replica: &Replica) -> Result<Vec<KeyRange>> {
 /// that the leader reports a [`problem`].
 async fn compare_part(member: &Member, replica: &Replica, range: &KeyRange) -> Result<PartVerdict> {
     let shard = replica.group().id();
-    // `None` is a dispute: the replicas differ, and no majority agrees.
-    let first = diverged(&checksums(member, replica, range).await?);
-    record_dispute(replica, range, first.is_none());
-    let Some(mut nodes) = first else {
+    let first_checksums = checksums(member, replica, range).await?;
+    let outside_majority = diverged(&first_checksums);
+    let is_disputed = outside_majority.is_none();
+    record_dispute(replica, range, is_disputed);
+    let Some(suspects) = outside_majority else {
         tracing::error!(%shard, "the replicas differ, but there is no majority with the same data");
         return Ok(PartVerdict::Disputed);
     };
-    if nodes.is_empty() {
+    if suspects.is_empty() {
         return Ok(PartVerdict::Equal);
     }
 
-    // Confirm the result with a second comparison before a replica is replaced.
-    let second = diverged(&checksums(member, replica, range).await?).unwrap_or_default();
-    nodes.retain(|node| second.contains(node));
+    let nodes = confirm_diverged(member, replica, range, suspects).await?;
+    if nodes.is_empty() {
+        return Ok(PartVerdict::Equal);
+    }
     for &node in &nodes {
         tracing::error!(%shard, %node, "a replica differs from the other replicas, and will be replaced");
         calls::DIVERGED
             .send(member.multiraft(), node, &shard, MARK_TIMEOUT)
             .await?;
     }
-    if nodes.is_empty() {
-        return Ok(PartVerdict::Equal);
-    }
     Ok(PartVerdict::Diverged)
+}
+
+/// Compares `range` a second time, and returns the `suspects` that differ from the majority again. Only these are
+/// replaced. If no majority agrees this time, no suspect is confirmed.
+async fn confirm_diverged(
+    member: &Member,
+    replica: &Replica,
+    range: &KeyRange,
+    mut suspects: Vec<NodeId>,
+) -> Result<Vec<NodeId>> {
+    let second_checksums = checksums(member, replica, range).await?;
+    let Some(outside_majority) = diverged(&second_checksums) else {
+        return Ok(Vec::new());
+    };
+    suspects.retain(|node| outside_majority.contains(node));
+    Ok(suspects)
 }
 
 /// Updates the list of *disputed* ranges, in which the replicas differ and no majority agrees. The keys of `compared`

@@ -67,6 +67,42 @@ struct RequestTicket {
     memory: RequestMemory,
 }
 
+/// The requests of a message that have not been started. They get their tickets in order.
+///
+/// ```text
+/// requests   r1  r2  r3  r4
+/// tickets    t1  t2            r3 is the next request without a ticket
+/// ```
+struct UnstartedRequests {
+    requests: IntoIter<SessionRequest>,
+    tickets: Vec<RequestTicket>,
+}
+
+impl UnstartedRequests {
+    fn new(requests: IntoIter<SessionRequest>) -> Self {
+        let tickets = Vec::with_capacity(requests.len().min(MAX_IN_FLIGHT));
+        Self { requests, tickets }
+    }
+
+    fn all_have_tickets(&self) -> bool {
+        self.tickets.len() == self.requests.len()
+    }
+
+    /// Returns the first request without a ticket. Panics if all have tickets.
+    fn next_without_ticket(&self) -> &SessionRequest {
+        &self.requests.as_slice()[self.tickets.len()]
+    }
+
+    /// Removes and returns the requests that have tickets.
+    fn take_with_tickets(&mut self) -> Self {
+        let requests: Vec<_> = self.requests.by_ref().take(self.tickets.len()).collect();
+        Self {
+            requests: requests.into_iter(),
+            tickets: std::mem::take(&mut self.tickets),
+        }
+    }
+}
+
 /// What the task of a message does after `poll_calls`.
 enum Turn {
     /// The task has done enough work for now, and lets other tasks run.
@@ -141,30 +177,27 @@ impl ServedSession {
         } = message;
         let shared_memory = SharedMessageMemory::default();
 
-        // `tickets[n]` belongs to the n-th of the `unstarted` requests. Each round adds one ticket.
-        let mut unstarted = requests.into_iter();
-        let mut tickets = Vec::with_capacity(unstarted.len().min(MAX_IN_FLIGHT));
-        while tickets.len() < unstarted.len() {
-            let slots = self.slots_for(&unstarted.as_slice()[tickets.len()]);
+        let mut unstarted = UnstartedRequests::new(requests.into_iter());
+        while !unstarted.all_have_tickets() {
+            let slots = self.slots_for(unstarted.next_without_ticket());
             let slot = match slots.clone().try_acquire_owned() {
                 Ok(slot) => slot,
                 Err(_) => {
-                    // No slot is free. Start the requests that have tickets, or they would never release theirs.
-                    let earlier: Vec<_> = unstarted.by_ref().take(tickets.len()).collect();
-                    let their_tickets = std::mem::take(&mut tickets);
-                    self.start(earlier.into_iter(), their_tickets, shared_memory.clone());
+                    // No slot is free. The earlier requests of this message may hold all of them, and a request releases
+                    // its slot only after it has run. So start these requests before waiting.
+                    let earlier = unstarted.take_with_tickets();
+                    self.start(earlier.requests, earlier.tickets, shared_memory.clone());
                     self.wait_for_slot(slots).await?
                 }
             };
 
-            let request = &unstarted.as_slice()[tickets.len()];
-            let memory = memory.split_off(request);
-            tickets.push(RequestTicket { slot, memory });
+            let memory = memory.split_off(unstarted.next_without_ticket());
+            unstarted.tickets.push(RequestTicket { slot, memory });
         }
 
         // The rest of the message's memory stays reserved until all of its tasks have ended.
         shared_memory.get_or_init(|| memory);
-        self.start(unstarted, tickets, shared_memory);
+        self.start(unstarted.requests, unstarted.tickets, shared_memory);
         Ok(())
     }
 

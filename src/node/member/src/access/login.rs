@@ -87,13 +87,16 @@ impl LoginFailures {
                 .retain(|_, failures| now.duration_since(failures.last) < MAX_PAUSE);
         }
 
-        // Count each user only once, so that a client with an old password doesn't block the others on its machine.
-        if self.add_failure(user, now) == 1 {
+        let failures_of_user = self.add_failure(user, now);
+
+        // Only a user's first recent failure counts for the address. So a client that keeps sending an old password
+        // doesn't block the other users on its machine.
+        if failures_of_user == 1 {
             self.add_failure(FailureScope::Address(addr), now);
         }
     }
 
-    /// Returns the new number of recent failures.
+    /// Counts a failure in `scope`, and returns the new number of its recent failures.
     fn add_failure(&mut self, scope: FailureScope, now: Instant) -> u32 {
         let none = RecentFailures {
             count: 0,

@@ -75,7 +75,8 @@ impl ConstrainedWrites {
         let mut backoff = Backoff::from_millis(1, 25);
         let mut had_conflict = false;
         while Instant::now() < deadline {
-            // Without locks, a stream of transactions that only write these keys would win every time.
+            // Another write of these keys between the command and its transaction aborts the transaction. With a steady
+            // stream of such writes, no attempt would commit. So lock the keys after a conflict, or if others use locks.
             let _locks = if had_conflict || replica.unreplicated_locks.is_used() {
                 Some(self.lock_keys(id, operation, deadline).await?)
             } else {
@@ -84,13 +85,17 @@ impl ConstrainedWrites {
 
             // The command writes nothing if a constraint applies. It only chooses the snapshot and the branch of a batch.
             let outcome = replica.execute(id, operation, deadline).await?;
-            let Outcome::Refused(Refusal::Constrained { at, succeeded }) = outcome else {
+            let Outcome::Refused(Refusal::Constrained {
+                at,
+                succeeded: conditions_hold,
+            }) = outcome
+            else {
                 return Ok(outcome);
             };
 
             // Make the same writes in a transaction that starts at this snapshot.
             id.seen_ts = at;
-            match self.commit(id, operation, succeeded, deadline).await {
+            match self.commit(id, operation, conditions_hold, deadline).await {
                 Err(error) if is_final_conflict(&error) => {}
                 result => return result,
             }
@@ -143,7 +148,8 @@ impl ConstrainedWrites {
         Ok(locks)
     }
 
-    /// Executes a command as a transaction on the snapshot at `id.seen_ts`. `succeeded` selects the branch of a batch.
+    /// Executes a command as a transaction on the snapshot at `id.seen_ts`. `succeeded` says whether the conditions of a
+    /// batch were true at that snapshot. If so, its branch `then` is executed, and otherwise its branch `otherwise`.
     async fn commit(
         &self,
         id: RequestId,

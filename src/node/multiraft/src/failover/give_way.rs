@@ -39,15 +39,19 @@ impl GiveWay {
         // Give way in each group that has a healthier successor.
         let mut last_round = std::mem::take(&mut self.0);
         let healthier = env.healthier_nodes();
-        let mut groups = Vec::new();
-        if !healthier.is_empty() && !bugs::on(Bug::StalledLeaderStays) {
-            groups = registry.groups();
-        }
+        let may_give_way = !healthier.is_empty() && !bugs::on(Bug::StalledLeaderStays);
+        let groups = if may_give_way {
+            registry.groups()
+        } else {
+            Vec::new()
+        };
         let mut hibernating_count = 0;
         for group in groups {
             let Some(successor) = group.successor(&healthier) else {
                 continue;
             };
+
+            // Giving way wakes a hibernating group. Those beyond the limit are left for a later round.
             if group.is_hibernating() {
                 hibernating_count += 1;
                 if hibernating_count > MAX_WOKEN_GROUPS {
@@ -55,8 +59,9 @@ impl GiveWay {
                 }
             }
 
-            let is_new = last_round.remove(&group.id()).is_none();
-            if is_new {
+            // Take the group out of `last_round`, so that only the groups that stop giving way remain there.
+            let gave_way_before = last_round.remove(&group.id()).is_some();
+            if !gave_way_before {
                 tracing::warn!(shard = %group.id(), to = %successor, "giving up the leadership, because the disk is slow or full");
                 metrics::counter!("kvorum_leaderships_given_up_total").increment(1);
             }

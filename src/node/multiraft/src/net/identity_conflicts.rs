@@ -1,8 +1,11 @@
 //! Evidence that a process is not the node that the others expect.
 //!
-//! A *duplicate* is a second process that runs on a copy of a node's data directory. A *foreign caller* is a node of another
-//! cluster that expects one of its members at this node's address. The transport refuses both, and records them here, so
-//! that the health checks can report them.
+//! A *duplicate*, or *copy*, is a second process that runs on a copy of a node's data directory, while the *original*
+//! process is still running.
+//!
+//! A *foreign caller* is a node of another cluster that expects one of its members at this node's address.
+//!
+//! The transport refuses both, and records them here, so that the health checks can report them.
 
 use std::collections::BTreeMap;
 use std::sync::{LazyLock, OnceLock};
@@ -75,8 +78,16 @@ struct RefusedCopy {
 
 struct ForeignCaller {
     address: String,
-    /// `None` if the caller is reported until this node stops.
-    expires: Option<Instant>,
+    reported: ReportedUntil,
+}
+
+/// How long a foreign caller is reported.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReportedUntil {
+    /// Until this time, which each further call postpones.
+    Expiry(Instant),
+    /// Until this node stops; see `FOUNDING_PERIOD`.
+    Shutdown,
 }
 
 /// What a node has recently learned from the connections that it has refused, and from those that others have refused.
@@ -139,21 +150,20 @@ impl IdentityConflicts {
             Some(founded) => founded.elapsed() <= FOUNDING_PERIOD,
             None => false,
         };
-        let expires = if has_just_founded {
-            None
+        let reported = if has_just_founded {
+            ReportedUntil::Shutdown
         } else {
-            Some(Instant::now() + CALLER_REPORTED_FOR)
+            ReportedUntil::Expiry(Instant::now() + CALLER_REPORTED_FOR)
         };
 
         let mut callers = self.callers.lock();
         if let Some(known) = callers.get_mut(&(cluster, node)) {
-            // A caller without an expiry never gets one.
-            if known.expires.is_some() {
-                known.expires = expires;
+            if known.reported != ReportedUntil::Shutdown {
+                known.reported = reported;
             }
         } else if callers.len() < MAX_CALLERS && Some(cluster) != self.predecessor {
             let address = shortened(address);
-            callers.insert((cluster, node), ForeignCaller { address, expires });
+            callers.insert((cluster, node), ForeignCaller { address, reported });
         }
     }
 
@@ -165,9 +175,9 @@ impl IdentityConflicts {
             return None;
         }
 
-        callers.retain(|_, caller| match caller.expires {
-            Some(expires) => Instant::now() < expires,
-            None => true,
+        callers.retain(|_, caller| match caller.reported {
+            ReportedUntil::Expiry(expires) => Instant::now() < expires,
+            ReportedUntil::Shutdown => true,
         });
 
         let mut clusters: BTreeMap<ClusterId, Vec<String>> = BTreeMap::new();

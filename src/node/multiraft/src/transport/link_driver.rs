@@ -92,12 +92,7 @@ impl LinkDriver {
 
             // If a connection that was working has just been lost, reconnect without a pause. If the other process has
             // died, that attempt is refused, which tells the failure detector sooner than a timeout would.
-            //
-            // `replies_due` is `election_max` after the last reply. So the first condition means that replies still
-            // arrived `election_max` after this attempt began. A connection that fails at once never skips the pause.
-            let has_worked_for_a_while = self.link.replies_due() > began + 2 * timing.election_max;
-            let has_recent_replies = !self.link.lacks_replies();
-            if has_worked_for_a_while && has_recent_replies {
+            if self.has_lost_working_connection(began) {
                 continue;
             }
             tokio::select! {
@@ -105,6 +100,17 @@ impl LinkDriver {
                 () = self.link.wake.notified() => {}
             }
         }
+    }
+
+    /// Whether the attempt to connect that began at `began` led to a connection that worked for a while, and until just
+    /// now. This is false for a connection that fails at once, so such failures never cause a busy loop.
+    fn has_lost_working_connection(&self, began: Instant) -> bool {
+        let election_max = self.transport.timing.election_max;
+        // `replies_due` is `election_max` after the last reply. So this means that a reply arrived more than
+        // `election_max` after `began`.
+        let has_worked_for_a_while = self.link.replies_due() > began + 2 * election_max;
+        let has_recent_replies = !self.link.lacks_replies();
+        has_worked_for_a_while && has_recent_replies
     }
 
     /// Changes the state, and then fails the calls on the previous connection. In this order, a caller whose call has

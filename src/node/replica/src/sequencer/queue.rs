@@ -1,6 +1,7 @@
 //! The commands that wait for the next batch.
 //!
-//! Commands with the small budget have their own queue, and each batch takes commands from both queues. So a small
+//! The *budget* of a command limits its work, such as the size of the rows that it writes. A command is *small* if it has
+//! the small budget, and otherwise *large*. Each kind has its own queue, and each batch takes commands from both. So a small
 //! command waits for about one large command, however many of them are queued.
 //!
 //! A caller can give up while its command is queued. The caller and the sequencer then race to *claim* the command:
@@ -183,14 +184,16 @@ impl CommandCaller {
         is_closed || self.deadline <= now
     }
 
-    /// Returns whether the command may be executed.
-    fn claim(&self) -> bool {
+    /// Claims the command for the sequencer, so that its caller can no longer withdraw it. Returns false if the caller
+    /// has withdrawn it already. The command must then not be executed.
+    fn try_claim(&self) -> bool {
         match &self.reply_to {
             ReplyTarget::Single { claimed, .. } => !claimed.swap(true, Ordering::AcqRel),
             ReplyTarget::List { .. } => true,
         }
     }
 
+    /// Lets the caller withdraw the command again, because it returns to the queue without having had an effect.
     fn unclaim(&self) {
         if let ReplyTarget::Single { claimed, .. } = &self.reply_to {
             claimed.store(false, Ordering::Release);
@@ -223,7 +226,8 @@ impl CommandBatch {
     pub fn claim(&mut self) {
         let mut position = 0;
         while position < self.callers.len() {
-            if self.callers[position].claim() {
+            let is_claimed = self.callers[position].try_claim();
+            if is_claimed {
                 position += 1;
             } else {
                 self.commands.remove(position);

@@ -53,6 +53,16 @@ struct PreviousBatch {
     began: Instant,
 }
 
+/// What the task waits for before it can begin a batch.
+enum NextBatch {
+    /// No command is waiting.
+    NeedsCommands,
+    /// The pipeline is full or broken, so a batch in flight must end first.
+    NeedsRoom,
+    /// The batch should begin at this time, which may have passed.
+    DueAt(Instant),
+}
+
 /// The consecutive timestamps of a batch.
 struct BatchTimestamps {
     first: Timestamp,
@@ -113,53 +123,61 @@ impl SequencerTask {
                 continue;
             }
 
-            // Without commands, only a new command or the end of a batch matters.
-            if self.waiting.is_empty() {
-                next_check_at = None;
-                tokio::select! {
-                    received = queue.recv() => match received {
-                        Some(submitted) => self.waiting.receive(submitted),
-                        None => return false,
-                    },
-                    _ = pipeline_changes.changed() => {}
-                }
-                continue;
-            }
+            match self.next_batch(&pipeline, now) {
+                NextBatch::DueAt(start_at) if start_at <= now => return true,
 
-            // If the pipeline is full or broken, wait for the end of a batch, and check the quorum regularly. New
-            // commands stay in the channel, so that they don't wake this task.
-            let Some(start_at) = self.next_start_time(&pipeline, now) else {
-                let check_at = *next_check_at.get_or_insert(now + QUORUM_CHECK_INTERVAL);
-                tokio::select! {
-                    _ = pipeline_changes.changed() => {}
-                    () = sleep_until(check_at) => {
-                        next_check_at = None;
-                        self.check_quorum(&mut quorum_check).await;
+                // Collect more commands until the batch is due.
+                NextBatch::DueAt(start_at) => {
+                    tokio::select! {
+                        received = queue.recv() => match received {
+                            Some(submitted) => self.waiting.receive(submitted),
+                            None => return false,
+                        },
+                        _ = pipeline_changes.changed() => {}
+                        () = sleep_until(start_at) => {}
                     }
                 }
-                continue;
-            };
-            if start_at <= now {
-                return true;
-            }
 
-            // Collect more commands until the batch is due.
-            tokio::select! {
-                received = queue.recv() => match received {
-                    Some(submitted) => self.waiting.receive(submitted),
-                    None => return false,
-                },
-                _ = pipeline_changes.changed() => {}
-                () = sleep_until(start_at) => {}
+                // Wait for a command. The end of a batch also wakes the task, for the cleanup above.
+                NextBatch::NeedsCommands => {
+                    next_check_at = None;
+                    tokio::select! {
+                        received = queue.recv() => match received {
+                            Some(submitted) => self.waiting.receive(submitted),
+                            None => return false,
+                        },
+                        _ = pipeline_changes.changed() => {}
+                    }
+                }
+
+                // Wait for the end of a batch, and check the quorum regularly. New commands stay in the channel, so
+                // that they don't wake this task.
+                NextBatch::NeedsRoom => {
+                    let check_at = *next_check_at.get_or_insert(now + QUORUM_CHECK_INTERVAL);
+                    tokio::select! {
+                        _ = pipeline_changes.changed() => {}
+                        () = sleep_until(check_at) => {
+                            next_check_at = None;
+                            self.check_quorum(&mut quorum_check).await;
+                        }
+                    }
+                }
             }
         }
     }
 
-    /// Returns when the next batch should begin, or `None` if a batch in flight must end first.
-    fn next_start_time(&self, pipeline: &Pipeline, now: Instant) -> Option<Instant> {
+    fn next_batch(&self, pipeline: &Pipeline, now: Instant) -> NextBatch {
+        if self.waiting.is_empty() {
+            return NextBatch::NeedsCommands;
+        }
         let previous_began = self.previous.as_ref().map(|previous| previous.began);
-        self.pacing
-            .start_time(pipeline, self.waiting.len(), previous_began, now)
+        let start_time = self
+            .pacing
+            .start_time(pipeline, self.waiting.len(), previous_began, now);
+        match start_time {
+            Some(start_at) => NextBatch::DueAt(start_at),
+            None => NextBatch::NeedsRoom,
+        }
     }
 
     /// Rejects the waiting commands if the leader has lost its quorum.

@@ -25,6 +25,14 @@ use kvorum_platform::{reached, thread};
 use kvorum_protocol::internal::v1;
 use kvorum_types::{Error, ErrorKind, Result, codec};
 
+/// How far the reused rows are staged.
+#[derive(Clone, Copy)]
+enum StageUntil<'r> {
+    /// Up to the place of this received row in the order of rows.
+    Received(&'r v1::SnapshotRow),
+    EndOfRange,
+}
+
 impl SnapshotCall {
     /// Passes the chunks of a range to a thread that stages them.
     ///
@@ -84,14 +92,24 @@ impl SnapshotCall {
         while let Some(chunk) = chunks.recv().await {
             self.take_space(chunk.encoded_len(), missing_bytes)?;
             for row in chunk.rows {
-                self.stage_reused(&mut receiver, &mut reused, Some(&row), missing_bytes)?;
+                self.stage_reused(
+                    &mut receiver,
+                    &mut reused,
+                    StageUntil::Received(&row),
+                    missing_bytes,
+                )?;
                 receiver.rows(&[row])?;
             }
 
             // Only the last chunk describes the whole range.
             let is_last_chunk = chunk.range.is_some();
             if is_last_chunk {
-                self.stage_reused(&mut receiver, &mut reused, None, missing_bytes)?;
+                self.stage_reused(
+                    &mut receiver,
+                    &mut reused,
+                    StageUntil::EndOfRange,
+                    missing_bytes,
+                )?;
             }
             reached("snapshot_chunk_staged");
             if let Some(encoded_range) = chunk.range {
@@ -105,16 +123,20 @@ impl SnapshotCall {
         )))
     }
 
-    /// Stages the reused rows that sort before the `received` one, or with `None`, all that remain.
+    /// Stages the reused rows up to `until`. Does nothing if the sender sends all rows, so that none are reused.
     fn stage_reused(
         &self,
         receiver: &mut RangeReceiver<'_>,
         reused: &mut Option<ReusedRows<'_>>,
-        received: Option<&v1::SnapshotRow>,
+        until: StageUntil<'_>,
         missing_bytes: u64,
     ) -> Result<()> {
         let Some(reused) = reused else {
             return Ok(());
+        };
+        let received = match until {
+            StageUntil::Received(row) => Some(row),
+            StageUntil::EndOfRange => None,
         };
         while let Some(row) = reused.next_before(received)? {
             self.take_space(row.encoded_len(), missing_bytes)?;
