@@ -19,6 +19,12 @@ pub struct SystemRecords<'a> {
     pub reads: ReplicaReader<'a>,
 }
 
+enum SwapResult {
+    Written,
+    /// Another request has changed the record since it was read, and there is time for another attempt.
+    Retry,
+}
+
 impl SystemRecords<'_> {
     /// Checks that this node leads the system shard.
     ///
@@ -141,22 +147,25 @@ impl SystemRecords<'_> {
                 value: value.map(Bytes::from),
                 expiry: Expiry::Never,
             };
-            if self.swap(&swap, what).await? {
-                return Ok((old, new));
+            match self.swap(&swap, what).await? {
+                SwapResult::Written => return Ok((old, new)),
+                SwapResult::Retry => {}
             }
         }
     }
 
-    /// Executes a compare-and-swap. Returns false if the version doesn't match, and there is time for another attempt.
-    async fn swap(&self, swap: &Operation, what: &str) -> Result<bool> {
+    /// Executes a compare-and-swap. A version that doesn't match becomes a `Conflict` once the deadline has passed.
+    async fn swap(&self, swap: &Operation, what: &str) -> Result<SwapResult> {
         let id = RequestId {
             seen_ts: self.now().await?,
             unique: rand::random(),
         };
         let replica = self.reads.replica;
         match replica.execute(id, swap, self.reads.deadline).await? {
-            Outcome::Put { .. } | Outcome::Deleted { .. } => Ok(true),
-            Outcome::NotMatched { .. } if Instant::now() < self.reads.deadline => Ok(false),
+            Outcome::Put { .. } | Outcome::Deleted { .. } => Ok(SwapResult::Written),
+            Outcome::NotMatched { .. } if Instant::now() < self.reads.deadline => {
+                Ok(SwapResult::Retry)
+            }
             Outcome::NotMatched { .. } => Err(Error::new(
                 ErrorKind::Conflict,
                 format!(

@@ -223,22 +223,28 @@ impl PeerClocks {
         }
     }
 
-    /// Returns whether the node has replied in time.
+    /// Asks a node for its clock, and records the sample and the round trip. Returns whether it has replied in time.
     async fn request_sample(&self, multiraft: &MultiRaft, peer: NodeId) -> bool {
         let sent = Instant::now();
         let reply = CALL.send(multiraft, peer, &(), CALL_TIMEOUT).await;
         let received = Instant::now();
-        match reply {
-            // If this process was paused, a late reply can be handled before its timeout.
-            Ok(_) if received - sent > CALL_TIMEOUT => {}
-            Ok(sample) => {
-                self.samples.lock().insert(peer, (sample, received));
-                self.round_trips.record(peer, received - sent);
-                return true;
+        let sample = match reply {
+            Ok(sample) => sample,
+            Err(error) => {
+                tracing::debug!(%peer, %error, "can't read the clock of this node");
+                return false;
             }
-            Err(error) => tracing::debug!(%peer, %error, "can't read the clock of this node"),
+        };
+
+        // If this process was paused, a late reply can be handled before its timeout. Discard it: the sample would count
+        // as new, although the clock was read long ago.
+        let round_trip = received - sent;
+        if round_trip > CALL_TIMEOUT {
+            return false;
         }
-        false
+        self.samples.lock().insert(peer, (sample, received));
+        self.round_trips.record(peer, round_trip);
+        true
     }
 }
 

@@ -54,7 +54,8 @@ impl KeySampler {
         let sample: Vec<KeyRange> = self.sample.lock().iter().cloned().collect();
         let split_key = shard::split_key_for_load(&sample, range)?;
 
-        // If keys are written in order, the newest requests and all later ones are on one side. A split wouldn't help.
+        // If keys are used in order, an older key can divide the sample, but all future requests go to one side of it,
+        // so a split wouldn't help. To detect this, require the newest eighth of the sample to be on both sides.
         let newest = &sample[sample.len() * 7 / 8..];
         let on_left = newest.iter().filter(|span| span.start < split_key).count();
         if on_left == 0 || on_left == newest.len() {

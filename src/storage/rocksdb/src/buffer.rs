@@ -388,17 +388,29 @@ impl BufferIndex {
 pub(super) fn last_writes(family: Family, segments: &[Bytes]) -> Vec<RowWrite<'_>> {
     let all_writes = segments.iter().flat_map(|segment| EncodedRows(segment));
 
-    // Hashing is much cheaper than sorting, so remove the replaced writes first.
-    let is_packed = options::blocks_name(family).is_some();
-    if !is_packed {
-        let by_key: IndexMap<_, _, RandomState> = all_writes.collect();
-        let mut writes = by_key.into_iter().collect();
-        rows::sort_and_keep_last(&mut writes);
-        return writes;
+    // Only the families of shard histories are packed into blocks.
+    let is_shard_history = options::blocks_name(family).is_some();
+    if is_shard_history {
+        sort_appended(all_writes)
+    } else {
+        sort_overwritten(all_writes)
     }
+}
 
-    // The rows of a shard history are unique, and often sorted already. Compare them while they are in the CPU's cache.
-    let mut writes: Vec<RowWrite<'_>> = Vec::new();
+/// Implements [`last_writes`] for a family in which the same keys are often written again.
+fn sort_overwritten<'a>(all_writes: impl Iterator<Item = RowWrite<'a>>) -> Vec<RowWrite<'a>> {
+    // Hashing is much cheaper than sorting, so remove the replaced writes first.
+    let by_key: IndexMap<_, _, RandomState> = all_writes.collect();
+    let mut writes = by_key.into_iter().collect();
+    rows::sort_and_keep_last(&mut writes);
+    writes
+}
+
+/// Implements [`last_writes`] for a shard history. Its keys begin with a shard and a timestamp, so they are often
+/// unique and sorted already.
+fn sort_appended<'a>(all_writes: impl Iterator<Item = RowWrite<'a>>) -> Vec<RowWrite<'a>> {
+    // Check the order while collecting the rows, when their keys are in the CPU's cache.
+    let mut writes: Vec<RowWrite<'a>> = Vec::new();
     let mut is_sorted = true;
     for (key, value) in all_writes {
         if is_sorted && let Some((previous, _)) = writes.last() {

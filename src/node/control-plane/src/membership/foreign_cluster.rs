@@ -54,7 +54,8 @@ pub async fn detect(connector: &Connector, config: &NodeConfig, member: &Member)
     let has_other_members = lists_a_member
         || clusters_at(connector, &peer_addresses, member)
             .await
-            .contains(&Some(cluster));
+            .known
+            .contains(&cluster);
     if has_other_members {
         tracing::error!(%error, "the node stays in its own cluster");
         return std::future::pending().await;
@@ -69,41 +70,49 @@ async fn foreign_cluster_in(
     join: &[String],
     member: &Member,
 ) -> Option<String> {
-    let own_cluster = Some(member.cluster.to_string());
+    let own_cluster = member.cluster.to_string();
     let mut backoff = Backoff::BACKGROUND;
     loop {
         let clusters = clusters_at(connector, join, member).await;
-        if clusters.contains(&own_cluster) {
+        if clusters.known.contains(&own_cluster) {
             return None;
         }
-        let are_all_known = clusters.iter().all(Option::is_some);
-        if are_all_known {
-            return clusters.into_iter().flatten().next();
+        // A node whose cluster is unknown may still turn out to be in this node's cluster, so ask again in that case.
+        if !clusters.has_unknown {
+            return clusters.known.into_iter().next();
         }
         backoff.wait().await;
     }
 }
 
-/// Returns the cluster ID of the node at each address, except for this node. The ID is `None` if the node is
-/// unreachable, or doesn't belong to a cluster.
+/// The clusters to which the nodes at some addresses belong.
+#[derive(Default)]
+struct ProbedClusters {
+    /// The cluster ID of each node that has reported one, in the order of the addresses.
+    known: Vec<String>,
+    /// Whether some node is unreachable, or doesn't belong to a cluster.
+    has_unknown: bool,
+}
+
+/// Asks the node at each address for its cluster. Ignores the reply of this node itself.
 async fn clusters_at(
     connector: &Connector,
     addresses: &[String],
     member: &Member,
-) -> Vec<Option<String>> {
+) -> ProbedClusters {
     let own_store = member.record.store.to_string();
     let probes = addresses
         .iter()
         .map(|addr| peer_client::probe(connector, addr));
-    let mut clusters = Vec::new();
+    let mut clusters = ProbedClusters::default();
     for reply in join_all(probes).await {
         match reply {
             // The address is that of this node.
             Ok(node) if node.store_id == own_store => {}
             // The node has not joined a cluster yet.
-            Ok(node) if node.cluster_id.is_empty() => clusters.push(None),
-            Ok(node) => clusters.push(Some(node.cluster_id)),
-            Err(_) => clusters.push(None),
+            Ok(node) if node.cluster_id.is_empty() => clusters.has_unknown = true,
+            Ok(node) => clusters.known.push(node.cluster_id),
+            Err(_) => clusters.has_unknown = true,
         }
     }
     clusters

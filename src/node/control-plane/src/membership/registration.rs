@@ -55,15 +55,10 @@ pub async fn register(
     };
     check_address(member, &peers, &joining)?;
 
-    // A node that repeats its request keeps its ID.
     let registry = cluster_map::registry(&system)?;
-    let is_same_node = |record: &&NodeRecord| record.store == joining.store;
-    let id = if let Some(registered) = registry.iter().find(is_same_node) {
-        registered.id
-    } else if let Some(known) = peers.iter().find(is_same_node) {
-        return Err(unfinished(known.id));
-    } else {
-        allocate_node_id(member, &peers, joining.store).await?
+    let id = match existing_id(&registry, &peers, joining.store)? {
+        Some(id) => id,
+        None => allocate_node_id(member, &peers, joining.store).await?,
     };
     let record = NodeRecord { id, ..joining };
     put_node(member, &record).await?;
@@ -81,6 +76,25 @@ pub async fn register(
         node_id: id.0,
         peers: peers.iter().map(peer_client::peer_to_proto).collect(),
     })
+}
+
+/// Returns the ID under which the data directory `store` is registered, or `None` if its node is new.
+///
+/// `registry` has the records in the system shard. `peers` has this node and the nodes in its address book. A joining
+/// node is registered before it becomes a peer. So a peer without a registration has got its ID from an unfinished
+/// `init`, and is rejected.
+fn existing_id(
+    registry: &[NodeRecord],
+    peers: &[NodeRecord],
+    store: StoreId,
+) -> Result<Option<NodeId>> {
+    if let Some(registered) = registry.iter().find(|node| node.store == store) {
+        return Ok(Some(registered.id));
+    }
+    if let Some(peer) = peers.iter().find(|node| node.store == store) {
+        return Err(unfinished(peer.id));
+    }
+    Ok(None)
 }
 
 /// Passes a request on to the other nodes, until one of them can register the new node.

@@ -62,10 +62,7 @@ pub async fn change_replicas(
     let mut voters: BTreeSet<NodeId> = members.next_voters.iter().copied().collect();
     if let Some(node) = add {
         if !members.contains(node) {
-            create_replica(member, node, group).await?;
-            reached("replica_created");
-            check_unfrozen(group)?;
-            group.add_learner(node).await?;
+            add_empty_learner(member, group, node).await?;
         }
         reached("learner_added");
         if !bugs::on(Bug::LearnerPromotedEarly) {
@@ -74,15 +71,14 @@ pub async fn change_replicas(
         voters.insert(node);
     }
 
-    // The leader can't remove its own replica. The placement driver requests this only if the shard has no
-    // other replica. In this case, the leader adds the new replica, and transfers the leadership to it. The
-    // driver then requests the removal of the old replica.
-    let removes_leader = remove == Some(group.node());
-    if !removes_leader && let Some(node) = remove {
+    // The leader can't remove its own replica, so it stays a voter.
+    if let Some(node) = remove
+        && node != group.node()
+    {
         voters.remove(&node);
     }
 
-    // Change the voters, or complete an interrupted change.
+    // Complete an interrupted change, or begin a new one. Only a new one first checks for a connected majority.
     let voters_differ = !voters.iter().eq(&members.next_voters);
     if members.is_joint {
         change_voters(group, voters).await?;
@@ -91,16 +87,28 @@ pub async fn change_replicas(
         change_voters(group, voters).await?;
     }
 
-    if removes_leader {
-        return match add {
-            Some(next_leader) => group.transfer_leader(next_leader, TRANSFER_TIMEOUT).await,
-            None => Ok(()),
-        };
+    let Some(old_node) = remove else {
+        return Ok(());
+    };
+    if old_node != group.node() {
+        return finish_removal(member, group, old_node).await;
     }
-    match remove {
-        Some(node) => finish_removal(member, group, node).await,
-        None => Ok(()),
+
+    // The replica to remove is the leader's own. The placement driver requests this only if the shard had no other
+    // replica. Transfer the leadership to the new replica. The driver then asks the new leader for the removal.
+    if let Some(new_node) = add {
+        group.transfer_leader(new_node, TRANSFER_TIMEOUT).await?;
     }
+    Ok(())
+}
+
+/// Creates an empty replica on `node`, and adds it to the group as a learner.
+async fn add_empty_learner(member: &Weak<Member>, group: &Arc<Group>, node: NodeId) -> Result<()> {
+    create_replica(member, node, group).await?;
+    reached("replica_created");
+    check_unfrozen(group)?;
+    group.add_learner(node).await?;
+    Ok(())
 }
 
 async fn change_voters(group: &Arc<Group>, voters: BTreeSet<NodeId>) -> Result<()> {

@@ -155,42 +155,42 @@ fn has_voter(member: &Member, shard: ShardId) -> bool {
 /// Returns the problem of a node that lacks a replica, or doesn't know yet whether it does.
 pub fn problem(member: &Member) -> Option<Problem> {
     let state = member.redundancy.lock();
-    let catching_up = |message: String, obstacle: Option<&str>| {
-        let fix = obstacle.unwrap_or(crate::replica_problems::WAIT_FIX);
-        Some(Problem::new(ProblemKind::CatchingUp, message, fix))
-    };
     let Some((redundancy, _)) = &state.last else {
         let is_alone = member.multiraft().peers().ids().is_empty();
         if is_alone {
             return None;
         }
-        return catching_up(
-            "the node doesn't know yet which replicas it should have".to_owned(),
-            None,
-        );
+        let message = "the node doesn't know yet which replicas it should have".to_owned();
+        return Some(catching_up(message, None));
     };
+    let under_replicated = redundancy.under_replicated.as_ref();
+    let obstacle = under_replicated.and_then(|shard| shard.obstacle.as_deref());
 
-    // Only a new node, or the node that should get the replica, reports a shard that has too few.
-    let mut obstacle = None;
-    if let Some(shard) = &redundancy.under_replicated {
-        obstacle = shard.obstacle.as_deref();
+    // Some shard has too few replicas. Only a new node, or the node that should get the replica, reports this.
+    if let Some(shard) = under_replicated {
         if state.is_new_node {
-            return catching_up(format!("the node is new, and {}", shard.message), obstacle);
+            let message = format!("the node is new, and {}", shard.message);
+            return Some(catching_up(message, obstacle));
         }
         if redundancy.is_awaited {
-            return catching_up(shard.message.clone(), obstacle);
+            return Some(catching_up(shard.message.clone(), obstacle));
         }
     }
 
-    // Report a replica that this node still lacks.
-    let shard = redundancy
-        .owed
-        .iter()
-        .find(|shard| !has_voter(member, **shard))?;
-    catching_up(
-        format!("the node lacks its replica of shard {shard}"),
-        obstacle,
-    )
+    // `owed` lists the replicas that this node lacked at the time of the answer. Some may have arrived since then.
+    for shard in &redundancy.owed {
+        if !has_voter(member, *shard) {
+            let message = format!("the node lacks its replica of shard {shard}");
+            return Some(catching_up(message, obstacle));
+        }
+    }
+    None
+}
+
+/// Returns a problem about missing replicas. Its fix is the `obstacle` that the driver has named, or else to wait.
+fn catching_up(message: String, obstacle: Option<&str>) -> Problem {
+    let fix = obstacle.unwrap_or(crate::replica_problems::WAIT_FIX);
+    Problem::new(ProblemKind::CatchingUp, message, fix)
 }
 
 /// Returns how many more nodes can fail before some shard loses its majority, or `None` if this is unknown.

@@ -94,15 +94,21 @@ pub(super) async fn check_and_confirm(
     rules: &[Bytes],
     deadline: Instant,
 ) -> Result<TxnCommit> {
-    match check(router, commit.clone(), rules, deadline).await {
-        Err(error) if error.conflict.is_some() => {
-            // Only a rejection that also holds at a new timestamp is reported as such.
-            commit.id.seen_ts = router.host()?.context.timestamps.take(1).await?;
-            check(router, commit, rules, deadline).await?;
-            Err(convert::abort_to_error(&AbortReason::ConstraintChanged))
-        }
-        checked => checked,
+    // The error of a violated constraint has `conflict` set. Any other result needs no confirmation.
+    let at_start = check(router, commit.clone(), rules, deadline).await;
+    let is_violation = at_start
+        .as_ref()
+        .is_err_and(|error| error.conflict.is_some());
+    if !is_violation {
+        return at_start;
     }
+
+    // Check again at a new timestamp. If the violation still exists, `?` returns it.
+    commit.id.seen_ts = router.host()?.context.timestamps.take(1).await?;
+    check(router, commit, rules, deadline).await?;
+
+    // The violation is gone. The transaction still can't commit, because it is invalid in its own snapshot.
+    Err(convert::abort_to_error(&AbortReason::ConstraintChanged))
 }
 
 /// Stores a constraint with its new stage (announced, enforced or ended) in all shards that need it, and waits until they

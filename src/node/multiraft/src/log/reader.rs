@@ -258,14 +258,15 @@ impl Log {
     pub(crate) fn read(&self, start: u64, end: u64, limit_bytes: u64) -> Result<Vec<LogEntry>> {
         loop {
             let state = self.state.lock();
-            let changes = state.changes;
+            let changes_before = state.changes;
             let start = start.max(state.first);
             let end = end.min(state.end());
             if start >= end {
                 return Ok(Vec::new());
             }
 
-            // The newest entries are in the cache.
+            // The entries `start..cached_from` are only on disk, and `cached_from..end` are in the cache. Copy the cached
+            // ones first, because they can be evicted once the lock is released.
             let cached_from = state.cache.first_index().unwrap_or(end).clamp(start, end);
             let read_cached = |index| match state.cache.get(index) {
                 Some(cached) => Ok(cached.entry.clone()),
@@ -277,20 +278,29 @@ impl Log {
                 return Ok(cached);
             }
 
-            // The older ones are read from disk, without the lock.
-            let read_stored = |index| match self.segments.read(self.group, index)? {
-                Some(stored) => Ok(stored.entry),
-                None => Err(self.hole(index)),
-            };
-            let stored = (start..cached_from).map(read_stored);
-            let all = stored.chain(cached.into_iter().map(Ok));
-            let result = take_bytes(all, limit_bytes);
+            let result = self.prepend_stored(start..cached_from, cached, limit_bytes);
 
-            // After an error, read again if the log was purged or truncated in the meantime.
-            if result.is_ok() || self.state.lock().changes == changes {
-                return result;
+            // The disk was read without the lock, so a purge or truncation may have removed entries in the meantime.
+            // An error then doesn't show that the log is damaged: read again, with the new bounds.
+            if result.is_err() && self.state.lock().changes != changes_before {
+                continue;
             }
+            return result;
         }
+    }
+
+    /// Reads the entries at `indexes` from disk, and returns them followed by `cached`, until they reach `limit_bytes`.
+    fn prepend_stored(
+        &self,
+        indexes: Range<u64>,
+        cached: Vec<LogEntry>,
+        limit_bytes: u64,
+    ) -> Result<Vec<LogEntry>> {
+        let stored = indexes.map(|index| match self.segments.read(self.group, index)? {
+            Some(stored) => Ok(stored.entry),
+            None => Err(self.hole(index)),
+        });
+        take_bytes(stored.chain(cached.into_iter().map(Ok)), limit_bytes)
     }
 
     pub(super) fn hole(&self, index: u64) -> Error {

@@ -132,7 +132,8 @@ impl LogStore {
         state.cache.truncate_from(from);
         state.end_position = kept_position.unwrap_or(state.start_position);
 
-        // In an empty log, `last` is the last purged entry. If there is none, the log is like a new one again.
+        // If no entry is kept, `state.last` must be the last purged entry. If nothing was ever purged either, reset
+        // `first`, so that the next append can begin at any index, as in a new log (see `append_entries`).
         state.last = if keeps_entries { last } else { state.purged };
         if state.last.is_none() {
             state.first = 0;

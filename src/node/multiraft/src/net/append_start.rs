@@ -38,8 +38,10 @@ pub(super) struct LogProber<'a> {
 }
 
 impl LogProber<'_> {
-    /// Removes the entries that the follower has, or returns its rejection of the request. Even if no entry remains,
-    /// the follower accepts the request only when the removed ones are on its disk.
+    /// Removes the entries that the follower has from `request`, which the caller must then send. Returns a rejection
+    /// instead if the follower refuses the first probe, which has the vote and the `prev_log_id` of the request.
+    ///
+    /// Even if no entry remains, the follower accepts the request only when the removed ones are on its disk.
     pub async fn trim(
         &self,
         request: &mut AppendRequest,
@@ -100,14 +102,27 @@ pub(super) struct SlowStart {
     sent_bytes: u64,
 }
 
+#[derive(Default)]
+struct PieceSize {
+    entry_count: usize,
+    size_bytes: u64,
+}
+
 impl SlowStart {
     pub fn split(
         &mut self,
         mut request: AppendRequest,
     ) -> impl Iterator<Item = AppendRequest> + use<> {
         let mut pieces = Vec::new();
-        while let Some(count) = self.count_next_piece(&request) {
-            let entries: Vec<_> = request.entries.drain(..count).collect();
+        loop {
+            let piece = self.next_piece(&request);
+            self.sent_bytes += piece.size_bytes;
+            if piece.entry_count == request.entries.len() {
+                break;
+            }
+
+            // Split the piece off. The rest of the request then follows the last entry of the piece.
+            let entries: Vec<_> = request.entries.drain(..piece.entry_count).collect();
             let last = entries.last().map(|entry| entry.log_id);
             pieces.push(AppendRequest { entries, ..request });
             request.prev_log_id = last;
@@ -116,18 +131,19 @@ impl SlowStart {
         pieces.into_iter().chain([request])
     }
 
-    /// Chooses the next piece at the front of `request`, and adds its size to `sent_bytes`. Returns its number of entries,
-    /// or `None` if all entries of the request belong to it.
-    fn count_next_piece(&mut self, request: &AppendRequest) -> Option<usize> {
+    /// Measures the next piece: the first entries of `request` that together reach the target size, or all of them.
+    fn next_piece(&self, request: &AppendRequest) -> PieceSize {
         // A follower accepts appends below `SMALL_APPEND_BYTES` even on a full disk. If pieces were smaller than that, a
         // large request would bypass its check for free space.
-        let piece_end_bytes = self.sent_bytes + SMALL_APPEND_BYTES.max(self.sent_bytes / 4);
-        for (position, entry) in request.entries.iter().enumerate() {
-            if self.sent_bytes >= piece_end_bytes {
-                return Some(position);
+        let target_bytes = SMALL_APPEND_BYTES.max(self.sent_bytes / 4);
+        let mut piece = PieceSize::default();
+        for entry in &request.entries {
+            if piece.size_bytes >= target_bytes {
+                break;
             }
-            self.sent_bytes += counted_bytes(entry);
+            piece.entry_count += 1;
+            piece.size_bytes += counted_bytes(entry);
         }
-        None
+        piece
     }
 }

@@ -9,6 +9,8 @@
 //! the snapshot at entry 9                   skipped   compared  skipped
 //! ```
 //!
+//! A range that is not skipped is *compared*: the two sides must read it to find out whether it differs.
+//!
 //! This works only for the family `current`. Each replica deletes large values at its own times, without a log entry.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +31,7 @@ use kvorum_types::Result;
 const MAX_KEYS_BYTES: usize = 8 * 1024 * 1024;
 /// The approximate memory for a key in a set, apart from its bytes.
 const KEY_OVERHEAD_BYTES: usize = 64;
-/// The ranges of further earlier snapshots are compared.
+/// The log is read for at most this many earlier snapshots. Ranges from any others are compared instead of skipped.
 const MAX_EARLIER_SNAPSHOTS: usize = 4;
 /// The size of the entries that are in memory at a time.
 const READ_BYTES: u64 = 1024 * 1024;

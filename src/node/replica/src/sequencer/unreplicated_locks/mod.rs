@@ -179,8 +179,8 @@ impl UnreplicatedLocks {
         max_keys: usize,
     ) -> Vec<bool> {
         self.update(|table| {
-            let own = table.keys_of(|lock| lock.is_granted_to(owner));
-            let locked = table.keys_of(|_| true);
+            let granted_to_owner = table.keys_of(|lock| lock.is_granted_to(owner));
+            let locked_by_anyone = table.keys_of(|_| true);
 
             let mut results = Vec::new();
             let mut owned_keys = 0;
@@ -189,19 +189,21 @@ impl UnreplicatedLocks {
                     break;
                 }
 
-                // The owner gets a key if nobody has locked it, or if it already has the lock.
-                let is_free = key.overlapping(&locked).is_empty();
-                let is_owned = is_free || !key.overlapping(&own).is_empty();
+                let is_free = key.overlapping(&locked_by_anyone).is_empty();
                 if is_free {
                     let has_room = table.grant_for_scan(owner, key);
                     if !has_room {
                         break;
                     }
+                } else if key.overlapping(&granted_to_owner).is_empty() {
+                    // The key has a lock that is not granted to this owner, so the scan skips it.
+                    results.push(false);
+                    continue;
                 }
-                if is_owned {
-                    owned_keys += 1;
-                }
-                results.push(is_owned);
+
+                // The owner has just got the lock, or had it before.
+                owned_keys += 1;
+                results.push(true);
             }
             results
         })
