@@ -388,9 +388,9 @@ impl BufferIndex {
 pub(super) fn last_writes(family: Family, segments: &[Bytes]) -> Vec<RowWrite<'_>> {
     let all_writes = segments.iter().flat_map(|segment| EncodedRows(segment));
 
-    // Only the families of shard histories are packed into blocks.
-    let is_shard_history = options::blocks_name(family).is_some();
-    if is_shard_history {
+    // The families that are packed into blocks all belong to the shard history.
+    let is_packed = options::blocks_name(family).is_some();
+    if is_packed {
         sort_appended(all_writes)
     } else {
         sort_overwritten(all_writes)

@@ -116,7 +116,7 @@ impl HeldLocks {
         let keys = self.keys_of_one_call(keys);
         let mut request = {
             let mut state = self.state.lock();
-            // A node searches for deadlocks only if this is set.
+            // Without this flag, a node doesn't search for deadlocks while the request waits for its first key.
             let holds_others = state.keys.iter().any(|held| *held != keys[0]);
             if !state.is_closed {
                 state.keys.extend(keys.iter().cloned());

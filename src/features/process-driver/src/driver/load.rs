@@ -21,7 +21,7 @@ impl<E: ProcessEngine> Driver<E> {
     ///
     /// | Case | Source of the copy | Flag |
     /// | --- | --- | --- |
-    /// | cached, and checked less than `MAX_CACHE_AGE` ago | memory | false |
+    /// | cached, not outdated, checked less than `MAX_CACHE_AGE` ago, and not `Freshness::Checked` | memory | false |
     /// | cached, but older or `Freshness::Checked`, and the head is unchanged | memory | true |
     /// | not cached, `Freshness::New`, and a recent snapshot has no head | that snapshot | false |
     /// | any other | the latest rows | true |

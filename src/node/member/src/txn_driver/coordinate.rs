@@ -127,7 +127,7 @@ async fn commit_checked(
         // the shard recognises the retry.
         Some(_) => true,
         // Nothing was sent. The shortcut requires that this node leads a shard that has all the keys and no locks, and
-        // that the commit deletes no ranges.
+        // that the commit deletes no ranges, and neither waits for a lock nor overtakes a waiting command.
         None => false,
     };
 

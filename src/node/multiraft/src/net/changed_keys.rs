@@ -9,7 +9,7 @@
 //! the snapshot at entry 9                   skipped   compared  skipped
 //! ```
 //!
-//! A range that is not skipped is *compared*: the two sides must read it to find out whether it differs.
+//! A range that is not skipped is *compared*: the sender reads it, and checks whether its digest has changed.
 //!
 //! This works only for the family `current`. Each replica deletes large values at its own times, without a log entry.
 

@@ -115,7 +115,7 @@ impl RunListBudget {
         self.steps += 1;
     }
 
-    /// Whether the call must end. Until it has taken `min_steps`, it has the longer limit [`MAX_SLOW_CALL_TIME`].
+    /// Whether the call must end. For its first `min_steps` steps, it has the longer limit [`MAX_SLOW_CALL_TIME`].
     fn is_spent(&self) -> bool {
         let until = if self.steps > self.min_steps {
             self.until

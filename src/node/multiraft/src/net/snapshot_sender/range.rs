@@ -146,8 +146,8 @@ impl RangeSender<'_, '_> {
         Ok(summary)
     }
 
-    /// Asks the receiver to compare a range with its base. If its replica has the same rows, it keeps them for this
-    /// snapshot. Otherwise, it returns the hashes of the blocks of its base.
+    /// Asks the receiver to compare a range with its base. If its replica has the same rows, and they can stay in place,
+    /// it keeps them for this snapshot. Otherwise, it returns the hashes of the blocks of its base.
     async fn compare(&self, range: &SnapshotRange) -> TransferResult<CompareReply> {
         let request = SnapshotRequest::Compare(range.clone());
         let reply = self.client.ask(request, MAX_TIMEOUT).await?;
