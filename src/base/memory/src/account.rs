@@ -10,6 +10,17 @@
 //!
 //! That half is the account's *share*. An account is *idle* while it uses almost nothing. A user's *quota* is a further,
 //! optional limit that an administrator sets.
+//!
+//! An *account* belongs to a user, a connection, or the node itself. A *reservation* is memory that is counted for an
+//! account until it is dropped. Whether a reservation may grow depends on these limits:
+//!
+//! | Reservation | Account | The pool may fill up to | The account may use |
+//! | --- | --- | --- | --- |
+//! | small | idle | all of it | no limit |
+//! | small | not idle | 15/16 | its share, plus 1/32 of the pool |
+//! | large and brief | idle | 15/16 | no limit |
+//! | any other | any | 13/16 | its share |
+//! | overdraft, tried first | any | 13/16 | its share, plus 1/8 of the pool |
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
@@ -55,9 +66,10 @@ kvorum_types::named_enum! {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReservationMode {
     Normal,
-    /// Held only while a read runs. An idle account gets it as if it were small.
+    /// Covers the largest possible result of a read, and is held only while this read runs. An idle account may take a
+    /// large one from the part of the pool for small reservations.
     Brief,
-    /// May exceed the account's quota, and its share by an eighth of the pool.
+    /// For a call that has already taken effect. It may exceed the account's quota, and its share by an eighth of the pool.
     Overdraft,
 }
 
@@ -83,7 +95,9 @@ impl MemoryRequest {
 pub(crate) enum ExceededLimit {
     /// The reservation would not fit even into an empty pool.
     TooLarge,
+    /// The account's other calls have used up its quota.
     Quota,
+    /// The account has used up its share, or the pool is too full for this kind of reservation.
     Share,
 }
 

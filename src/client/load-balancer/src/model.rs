@@ -4,6 +4,13 @@
 //! Each run is determined by its seed. A server has several workers with a common queue. A follower first
 //! gets the read index from the leader, and then queues the read. A paused server makes no progress, but
 //! doesn't drop any reads.
+//!
+//! Each client has its own `Balancer`, which is the code under test. A client *ejects* a server that it finds slow or failing,
+//! and avoids it. It then sends this server *probes*: copies of reads, which show when it has recovered. Servers also *report*
+//! the nodes that the cluster considers slow, in each reply.
+//!
+//! A pause is either a *stall*, which is random and affects healthy servers too, or comes from a *disruption*, which is a fault
+//! that a test injects for a fixed time.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -347,6 +354,7 @@ struct ReadSimulation {
     random: SimRng,
     balancers: Vec<Balancer>,
     candidates: Vec<Candidate>,
+    /// For each server, the nodes that it reports as slow over time.
     lists: Vec<SlowNodeLists>,
     /// For each scheduled event: its time, its sequence number, and its index in `store`.
     events: BinaryHeap<Reverse<(u64, u64, usize)>>,

@@ -15,10 +15,11 @@ use kvorum_gateway::GatewayNode;
 use kvorum_types::Timestamp;
 
 const MAX_KEYS: usize = 256;
-/// Up to this many keys are read at the leader, in one round trip. A follower needs two, and must wait for the last commit,
-/// but it saves the transfer of the values.
+/// A batch of up to this many keys is read at the leader, in one round trip. Larger batches may be read at a follower. That
+/// takes two round trips, and the follower must first apply the last commit. But the leader then needn't send the values.
 const MAX_LEADER_KEYS: usize = 4;
-/// The values of a batch count for the node until its callers have received them, so only few batches run at once.
+/// A batch is read with the node's own client, so no caller is charged for the memory of its values until it has received
+/// them. Running only few batches at once limits this memory.
 const CONCURRENT_BATCHES: usize = 2;
 /// After this time, the callers read their keys separately. So an unavailable shard only briefly delays the others.
 const TIMEOUT: Duration = Duration::from_millis(100);

@@ -9,6 +9,10 @@
 //!
 //! The totals follow the order in which the rows were written. If a transaction has held its locks for a long time, this
 //! differs from the order of the commit timestamps, so all results are approximate.
+//!
+//! A shard reads several changelogs: its own, and those of the shards that had its keys before a split or merge. `changelogs`
+//! returns them all, each with its last timestamp, `through`, and with its totals at that time. `state.closed` is the timestamp
+//! of the shard's last applied entry, and changes up to `state.truncated` count as deleted.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +48,8 @@ pub fn count_changes_after(view: &dyn View, state: &ShardState, after: Timestamp
     Ok(count)
 }
 
-/// Returns the approximate size of the changes after a timestamp in each history that a shard reads.
+/// Returns the approximate size of the changes after a timestamp in each changelog that a shard reads, by the id of the
+/// shard that has written it.
 ///
 /// # Errors
 ///

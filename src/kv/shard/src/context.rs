@@ -1,4 +1,8 @@
 //! The context in which the operations of a shard are executed.
+//!
+//! The leader evaluates several commands as one *batch*, which becomes one log entry. Their writes collect in the *overlay*,
+//! which lies on top of the stored rows, so that each command sees those before it. A command has a *budget* for the rows that
+//! it reads and writes, and its *meter* counts them.
 
 use bytes::Bytes;
 
@@ -44,7 +48,8 @@ pub(super) struct CommandContext<'a, 'v> {
     pub may_wait_for_younger: bool,
     pub meter: &'a CommandMeter<'v>,
     pub range_locks: &'a RangeLocks,
-    /// The validation of the command's ranges. The evaluator has checked all writes since its first page.
+    /// The result of checking the ranges that the command's transaction has read, if they were too large to check within
+    /// the command. That check reads them in pages, so the evaluator has also checked all writes since its first page.
     pub validation: Option<&'a RangeValidation>,
     /// Set if the command has exceeded the largest budget. It must then record this refusal, so that a delayed copy
     /// of it can't succeed later (rule R8).
@@ -166,7 +171,8 @@ impl CommandContext<'_, '_> {
         self.overlay.batch().encoded_bytes() - self.before_bytes
     }
 
-    /// Whether the command has written so much that it should release no more locks.
+    /// Whether the command has written so much for a committed transaction that it should leave the remaining locks to
+    /// the next command.
     pub fn is_full(&self) -> bool {
         self.written_bytes() >= self.meter.budget().release_bytes
     }

@@ -85,7 +85,7 @@ pub fn variant<T: Copy>(wanted: &str, all: &[T], name: fn(T) -> &'static str) ->
     )))
 }
 
-/// A `timedelta` or a `datetime`.
+/// The expiry of a record that is returned to Python. It becomes a `timedelta` or a `datetime`.
 #[derive(IntoPyObject)]
 pub enum PythonExpiry {
     After(Duration),
@@ -104,7 +104,11 @@ impl PythonExpiry {
     }
 }
 
-/// Whether the expiry is a fixed time, and its milliseconds.
+/// An expiry as the Python half passes it in:
+///
+/// - `None`: the key never expires.
+/// - `Some((false, ttl_ms))`: it expires after this time.
+/// - `Some((true, unix_ms))`: it expires at this time.
 pub type ExpiryTuple = Option<(bool, u64)>;
 
 pub fn expiry(expiry: ExpiryTuple) -> Expiry {
@@ -150,7 +154,8 @@ pub fn row(row: Row) -> RecordTuple {
     record(row.key, row.record)
 }
 
-/// A prefix, a start and an end.
+/// A prefix, a start and an end. It selects the keys that have the prefix and are between the bounds. The end is exclusive,
+/// and `None` if there is none.
 pub type RangeTuple = (Vec<u8>, Vec<u8>, Option<Vec<u8>>);
 
 pub fn scan_options(

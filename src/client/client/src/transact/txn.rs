@@ -359,14 +359,21 @@ impl Txn {
         };
 
         self.set_timestamps(&mut commit, read_ts, until).await?;
-        // Tell the shards whether a later attempt could lock all of these keys. If so, they roll this commit back once it
-        // has waited too long for the locks of others. If not, they let it overtake the waiting transactions.
+
+        // Other transactions may have locked this commit's keys, or be waiting for those locks. `can_lock` tells the shards
+        // what to do once the commit has waited too long for them. If a later attempt could lock all of its keys and take
+        // its turn, they roll the commit back. If not, it might never succeed, so they let it overtake the others.
+        //
+        // `is_automatic` means that the transaction locks contended keys by itself. `absent_values` are the values that
+        // lookups in a unique index have not found.
         commit.can_lock = reader.is_automatic
             && commit.absent_values.is_empty()
             && reads.len() + writes.len() + commit.read_ranges.len() <= limits::MAX_TXN_LOCKS;
         validate::commit(&commit)?;
-        // The closure has seen a value that the previous holder of its lock was still committing. Such a read has no
-        // timestamp, and `reader.end` has turned it into a condition.
+
+        // A locking read can return a *provisional* value: one that the previous holder of the lock is still committing. If
+        // that was the attempt's only read and the attempt writes the key, `reader.end` doesn't confirm the value. It returns
+        // no timestamp, and adds a condition to the commit instead, so that the shard checks the value.
         let is_provisional = read_ts.is_none() && !commit.conditions.is_empty();
         let ranges = commit
             .read_ranges
@@ -384,7 +391,8 @@ impl Txn {
             .commit(commit, id, until)
             .await;
 
-        // After a failure, the next attempt needs to know which keys this one has used.
+        // A successful commit has released the locks on its keys. After a failure, leave the keys as hints, from which the
+        // next attempt chooses those to lock before its first read.
         if result.is_ok() {
             reader.locks.committed(&reads, &writes);
         } else {

@@ -3,6 +3,13 @@
 //! Comparisons and single keys are read first, and the commit *validates* them: it fails if they have changed. The
 //! ranges of the operations are *scanned* after a savepoint, so that they can be read again at the commit timestamp. A
 //! scan keeps only the keys that the response may contain. The others are *omitted*, and only counted.
+//!
+//! A *selection* is a `RangeRequest` whose limit, order and filters say which keys of a range a scan must keep.
+//!
+//! The keys of a deleted range are either *listed*, and deleted one by one, or the range is deleted as a whole.
+//!
+//! Two budgets can make a read fail. `TxnCost::examine` limits the keys and bytes that the transaction looks at, even if
+//! it drops them again. `reserve` limits the bytes that stay in memory.
 
 use std::collections::BTreeMap;
 
@@ -24,22 +31,23 @@ use kvorum_types::{KeyRange, Timestamp};
 
 /// The memory for the entries of a key in the map, in its copy during the execution, and in the list of writes.
 const ENTRY_BYTES: usize = 3 * size_of::<KeyValue>();
-/// A get always returns the value. After this many bytes of values that were not needed, single keys are scanned instead.
+/// A get always returns the value, even if the transaction doesn't need it, whereas a scan can omit values. Once the gets
+/// have returned this many unneeded bytes, further single keys whose values aren't needed are scanned instead.
 const MAX_UNNEEDED_BYTES: usize = 4 * 1024 * 1024;
 /// A transaction deletes up to this many keys of ranges one by one, which in one shard takes a single command.
 const MAX_LISTED_DELETIONS: u64 = 128;
-/// Counting the keys of a range counts like examining this many keys.
+/// What a range adds to the number of examined keys if it needs a separate request to count its keys.
 const COUNT_COST_KEYS: usize = 2_000;
 
 /// Estimates the work for a transaction: each operation may examine all keys that were read or written.
-pub fn work_bytes(operations: usize, held_bytes: usize) -> usize {
-    operations.saturating_mul(held_bytes + operations * ENTRY_BYTES) / 4
+pub fn work_bytes(operations: usize, kvs_bytes: usize) -> usize {
+    operations.saturating_mul(kvs_bytes + operations * ENTRY_BYTES) / 4
 }
 
 /// The state of a snapshot before the ranges that are read again after the commit.
 struct SnapshotSavepoint {
     cost: TxnCost,
-    held_bytes: usize,
+    kvs_bytes: usize,
     added_keys: Vec<Bytes>,
 }
 
@@ -59,6 +67,7 @@ struct NeededKey {
 }
 
 pub struct TxnSnapshot {
+    /// The keys that were read and kept. The comparisons and operations are evaluated on them.
     pub kvs: KeyValues,
     pub cost: TxnCost,
     /// The timestamp of the reads.
@@ -78,8 +87,8 @@ pub struct TxnSnapshot {
     /// The responses to the reads at earlier revisions.
     historical: Vec<RangeResponse>,
     historical_bytes: usize,
-    /// The size of `kvs`.
-    held_bytes: usize,
+    /// The estimated memory for the keys in `kvs`, including their later copies.
+    kvs_bytes: usize,
     memory: Reservation,
     savepoint: Option<SnapshotSavepoint>,
 }
@@ -99,7 +108,7 @@ impl TxnSnapshot {
             unneeded_bytes: 0,
             historical: Vec::new(),
             historical_bytes: 0,
-            held_bytes: 0,
+            kvs_bytes: 0,
             memory: call.memory.reservation(Purpose::Results),
             savepoint: None,
         }
@@ -111,7 +120,7 @@ impl TxnSnapshot {
         call: &EtcdCall,
         step: impl FnOnce(&mut Self) -> Result<T, Status> + Send + 'static,
     ) -> Result<(Self, T), Status> {
-        let size_bytes = work_bytes(self.operations, self.held_bytes + self.historical_bytes);
+        let size_bytes = work_bytes(self.operations, self.kvs_bytes + self.historical_bytes);
         call.work(size_bytes, move || {
             let result = step(&mut self)?;
             Ok((self, result))
@@ -140,18 +149,19 @@ impl TxnSnapshot {
     pub fn set_savepoint(&mut self) {
         self.savepoint = Some(SnapshotSavepoint {
             cost: self.cost,
-            held_bytes: self.held_bytes,
+            kvs_bytes: self.kvs_bytes,
             added_keys: Vec::new(),
         });
     }
 
-    /// Forgets the keys and the work since the savepoint, and reads at `at` from now on. Their memory stays reserved.
+    /// Forgets the keys and the work since the savepoint, and reads at `at` from now on. The memory of the forgotten keys
+    /// stays reserved.
     pub fn roll_back_and_move(&mut self, at: Timestamp) {
         self.at = at;
         self.scanned = Vec::new();
         if let Some(savepoint) = self.savepoint.take() {
             self.cost = savepoint.cost;
-            self.held_bytes = savepoint.held_bytes;
+            self.kvs_bytes = savepoint.kvs_bytes;
             for key in &savepoint.added_keys {
                 self.kvs.remove(key);
             }
@@ -160,7 +170,7 @@ impl TxnSnapshot {
 
     /// Checks the budget, and reserves the memory for `kvs` and for `other_bytes`.
     fn reserve(&mut self, other_bytes: usize) -> Result<(), Status> {
-        let size_bytes = self.held_bytes + other_bytes;
+        let size_bytes = self.kvs_bytes + other_bytes;
         let advice =
             "set a limit, compare smaller ranges, omit prev_kv, or read outside of a transaction";
         check_budget(
@@ -187,7 +197,7 @@ impl TxnSnapshot {
 
         let is_new = known.is_none();
         // The key is also copied into the writes of the commit.
-        self.held_bytes += memory_bytes(&kv) + kv.key.len() + ENTRY_BYTES;
+        self.kvs_bytes += memory_bytes(&kv) + kv.key.len() + ENTRY_BYTES;
         self.reserve(0)?;
         let kv = detached(&kv);
         if is_new && let Some(savepoint) = &mut self.savepoint {

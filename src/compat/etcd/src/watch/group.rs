@@ -2,8 +2,19 @@
 //!
 //! A *feed* is the node's subscription to the changelog of some shards. It keeps the latest revisions in a cache.
 //!
-//! A watcher is either *attached*, and receives its events from the feed's cache, or *behind*, and catches up from the
-//! changelog in steps. The events that those behind still need are the *backlog*.
+//! Each watcher has a position, its field `after`: it needs no events up to and including this revision. A watcher is
+//! in one of two states:
+//!
+//! - It is *attached* if the cache has all revisions that it still needs. It receives its events from there. Its `after`
+//!   may lag while it has no events, because the cache tracks one position for the whole stream.
+//! - It is *behind* if it needs revisions from before the cache's `start`. It catches up in *steps*, each of which reads
+//!   a part of the changelog. The events that these watchers still need are the *backlog*.
+//!
+//! ```text
+//! the cache has the revisions after 100
+//! a new watcher with after = 120    is attached at once
+//! a new watcher with after = 40     is behind; once its steps have reached 100, it can be attached
+//! ```
 //!
 //! The group also schedules *progress notifications*, which tell a client that a watcher has all events up to a
 //! revision. Idle watchers get them periodically. An *announced list* causes them too: it says that a client has listed
@@ -30,6 +41,7 @@ pub struct WatcherGroup {
     pub feed: Arc<ShardFeed>,
     stream: StreamId,
     pub by_id: HashMap<i64, EtcdWatcher>,
+    /// Finds the ids of the watchers whose ranges contain a key.
     index: RangeIndex<i64>,
     /// The watchers that are not attached to the feed.
     pub behind: BTreeSet<i64>,
@@ -100,6 +112,7 @@ impl WatcherGroup {
         keys
     }
 
+    /// Returns how many revisions one batch may have. The more watchers there are, the smaller it is.
     pub fn max_revisions(&self) -> usize {
         MAX_DUE_REVISIONS
             .div_ceil(self.by_id.len().max(1))
@@ -125,8 +138,8 @@ impl WatcherGroup {
         self.notify_lists();
         let target = self.notifications.values().copied().chain(requested).max();
 
-        // Ask to be woken when the feed advances. Notifications need this to reach their targets. Watchers that are
-        // behind need it too, because their steps only start once the feed is live.
+        // Ask the feed to read up to the highest target, and to wake the stream when it advances. Watchers that are
+        // behind need the wake-up too: the stream starts a step only if the feed has recently read all of its shards.
         if target.is_some() || !self.behind.is_empty() {
             self.feed
                 .request_progress(self.stream, target.unwrap_or_default());
@@ -136,6 +149,7 @@ impl WatcherGroup {
             .cache()
             .take(self.stream, self.max_revisions(), through);
         if let WatchCacheRead::Behind(after) = delivery {
+            // A watcher whose own position is further ahead may still find its revisions in the cache.
             self.detach(after);
             self.attach(&self.behind.clone());
         }
@@ -213,7 +227,7 @@ impl WatcherGroup {
         due
     }
 
-    /// Attaches those of the watchers that are behind, and whose next events are in the feed's cache.
+    /// Attaches each watcher in `ids` that is behind, if the feed's cache has all revisions after its position.
     pub fn attach(&mut self, ids: &BTreeSet<i64>) {
         let start = self.feed.cache().start;
         let mut keys = self.attached_keys.clone();
@@ -249,7 +263,8 @@ impl WatcherGroup {
     ) -> BTreeSet<i64> {
         let mut due = BTreeSet::new();
         for revision in revisions {
-            // The keys of an omitted revision are unknown, so it may concern any watcher.
+            // A revision with too many events is stored without them, and is then *omitted*. Its keys are unknown, so it
+            // may concern any watcher.
             let mut candidates = Vec::new();
             if revision.is_omitted {
                 candidates.extend(self.by_id.keys().copied());

@@ -1,5 +1,15 @@
 //! What the import has learned about one workflow id of the *source*, which is the Temporal server. The *target* is
 //! kvorum.
+//!
+//! A workflow id can have many runs. The import *visits* a workflow to copy them, and repeats this until no client or worker
+//! has changed the source. A run passes through these states:
+//!
+//! - *Open*: it is still running at the source. Its copy can become outdated, so it needs another visit.
+//! - *Closed*: it has ended at the source, but the target may lack some of its events.
+//! - *Finished*: it is closed, and the target has all of it. It needs no further visit.
+//!
+//! The copy of an open run is *held*: it doesn't act at the target. At the end, the import *releases* it, and it continues
+//! there. A workflow has then *moved*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +29,7 @@ pub struct KnownWorkflow {
     pub children: Vec<String>,
     /// The workflow ids of the children to which a recently closed run has applied its close policy.
     pub orphans: Vec<String>,
+    /// The task queues of the latest run and of its pending activities, if this run is open.
     pub queues: BTreeSet<String>,
     /// The reason why the workflow can't be moved.
     pub obstacle: Option<String>,
@@ -33,6 +44,7 @@ pub struct KnownWorkflow {
 #[derive(PartialEq, Eq)]
 pub(crate) struct CopiedRun {
     pub run_id: String,
+    /// Temporal's count of the changes of the run. Another count means that the run has changed since it was copied.
     pub state_transitions: i64,
 }
 
@@ -51,7 +63,7 @@ pub(crate) struct KnownRun {
 struct CopyOrder {
     /// The source's latest run comes last.
     is_latest: bool,
-    /// The run that the target has begun comes first.
+    /// False for the target's latest run, whose copy has already begun. It therefore comes first.
     is_new_to_target: bool,
     started_ms: u64,
     run_id: String,

@@ -1,4 +1,13 @@
 //! Sends calls to the engines, on this node or on others. kvorum's client finds the leaders, and retries.
+//!
+//! Each workflow, schedule and batch operation belongs to one of 256 *partitions*, chosen by a hash of its id. A shard holds a
+//! range of partitions, and its leader runs the *engine* that answers their calls. A call is therefore addressed to a
+//! partition. Namespaces and Nexus endpoints are stored in partition 0.
+//!
+//! ```text
+//! partitions   0..64     64..256
+//!              shard A   shard B      `starts` is {0, 64}
+//! ```
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -200,6 +209,7 @@ impl EngineRouter {
     /// merge in the meantime, a partition may receive the call again.
     pub async fn call_all<R: DeserializeOwned>(&self, call: &ShardCall) -> ApiResult<Vec<R>> {
         let mut replies = ShardReplies::default();
+        // Once all partitions are covered, the end is 256. That is not a `u8`, which ends the loop.
         while let Ok(partition) = u8::try_from(replies.end()) {
             let (reply, partitions) = self.send(partition, call).await?;
             replies.add(reply, partitions);
@@ -211,7 +221,8 @@ impl EngineRouter {
             .collect()
     }
 
-    /// Makes all shards use a revision of a namespace's deployments. Returns whether their waiting tasks have moved.
+    /// Makes all shards use a revision of a namespace's deployments, which decide the version of the workers for each task.
+    /// Waiting tasks may then have to move to the queue of another version. Returns whether all shards have finished this.
     pub async fn reroute(&self, namespace: &str, revision: u64) -> ApiResult<bool> {
         let moved: Vec<bool> = self
             .call_all(&ShardCall::Reroute(namespace.to_owned(), revision))
@@ -266,6 +277,9 @@ impl ShardReplies {
     }
 
     /// Adds a reply in place of those that it overlaps. If this leaves a gap, the new reply is dropped too.
+    ///
+    /// Replies overlap if a boundary has changed between two calls. For example, a reply for `64..256` replaces one for
+    /// `0..128`. Nothing covers `0..64` then, so both are dropped, and the calls begin again at partition 0.
     fn add(&mut self, reply: Bytes, partitions: Partitions) {
         self.0
             .retain(|(_, earlier)| earlier.end <= partitions.start);

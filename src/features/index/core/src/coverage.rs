@@ -67,7 +67,8 @@ pub(super) fn check<'d>(
 
     // The query must not match a row that is left out because it lacks a field.
     for field in required_fields(definition).filter(|field| is_queried(field)) {
-        // A missing field counts as null, so all conditions on it are known.
+        // Evaluate the query for such a row. A missing field counts as null, which decides each condition on this field.
+        // The row's other fields could have any value, so assume that the conditions on them hold.
         let without_field = |one: &FilterCondition| match find(&one.field) {
             Ok(other) if other.source.is_same(&field.source) => one.matches(&Datum::Null),
             _ => true,
@@ -117,7 +118,11 @@ struct RowSearch<'c, 'd> {
 }
 
 impl RowSearch<'_, '_> {
-    /// Returns `false` if no row can match all filters in `open` and all conditions in `chosen`.
+    /// Returns `false` if no row can match all filters in `open` and all conditions in `chosen`. `true` only means that
+    /// the search has found no contradiction.
+    ///
+    /// `chosen` has the single conditions that this branch of the search assumes, and `open` has the filters that are yet
+    /// to be split into conditions. For `a and (b or c)`, the search assumes `a`, and then tries `a, b` and `a, c`.
     fn may_match<'f>(
         &mut self,
         mut open: Vec<&'f FilterExpr>,
@@ -181,7 +186,8 @@ fn field_may_meet(field: &Field, conditions: &[&FilterCondition]) -> bool {
     if !field.is_list() {
         return value_may_meet(conditions);
     }
-    // Each positive condition needs one element, and every element must meet the negated conditions.
+    // A list meets a positive condition if any of its elements does, and a negated one only if all of them do. So each
+    // positive condition needs a value that meets it together with all negated ones. These values may differ.
     let (negated, positive): (Vec<_>, Vec<_>) =
         conditions.iter().copied().partition(|one| one.is_negated);
     positive
@@ -191,6 +197,7 @@ fn field_may_meet(field: &Field, conditions: &[&FilterCondition]) -> bool {
 
 /// Returns `false` if no single value meets all conditions.
 fn value_may_meet(conditions: &[&FilterCondition]) -> bool {
+    // If a condition is `=` or `in`, only its values are possible, so try each of them.
     if let Some(values) = conditions.iter().find_map(|one| one.listed_values()) {
         return values
             .iter()

@@ -17,8 +17,19 @@
 //! [`Datum::encode`] encodes the fields. The fields of a key are encoded for ascending or descending order,
 //! as the index's definition specifies. Covering fields are always encoded for ascending order.
 //! A key has only one element of a list, and the folded form of a `nocase` field. The original values of these fields
-//! follow the covering fields. The module `lists` describes shared values.
+//! follow the covering fields. The module `lists` has the details of shared values.
 //! The module `text` describes the segments of a `text` index, which take the place of groups.
+//!
+//! For example, the user row `user/7` with the value `{"team": "blue", "name": "Ada"}` leads to these index rows:
+//!
+//! ```text
+//! index                              key                    value
+//! `value` on team, covering name     header "blue" user/7   FORMAT "Ada"
+//! `count` on team                    header "blue"          FORMAT 1
+//! ```
+//!
+//! A list field causes one entry for each element. Instead of repeating their value, these entries can contain only `SHARED`,
+//! which refers to one *shared value* for the user row.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -4,6 +4,12 @@
 //! A *head* is the row that each transition of a process writes. An *input* is a row that another writer leaves for a
 //! process. A *record* is a single row with background work, such as a schedule. To *wake* a process or a record is to
 //! continue its work in the background.
+//!
+//! A *process* is a saga or a workflow. Waking it runs a *tick*: a transition that applies its inputs and everything that is
+//! due. The *takeover* is the start of a driver on a node that has become the leader of the shard.
+//!
+//! Some engines have *fairness*: a task can have a fairness key, and then gets a *finish tag*, which is its place in the fair
+//! order of its queue. Each queue keeps such tasks in a *keyed* subqueue, and the others in an *unkeyed* one.
 
 use std::sync::Arc;
 
@@ -80,11 +86,13 @@ impl<E: ProcessEngine> Driver<E> {
         }
         let at = self.store().now().await?;
         self.clock.observe(at);
+        // Read at most one row. `next_page` leaves the unread keys in `rest`, or `None` if it has reached the end. The shard
+        // is known to be empty only if the read has reached the end without finding a row.
         let mut rest = self.shard.keys.intersect(&saga_range());
         let first = self.store().next_page(&mut rest, at, 1).await?;
         let has_rows = rest.is_some() || first.is_some_and(|rows| !rows.is_empty());
 
-        // Lists that are known to be empty needn't be read.
+        // The timers and the subqueues begin by reading their stored rows. Spare them this if there can't be any.
         if !has_rows {
             self.timers.skip_initial_read();
             self.queues.skip_initial_read(Subqueue::Unkeyed);
@@ -120,7 +128,11 @@ impl<E: ProcessEngine> Driver<E> {
             return;
         };
         while let Some((key, is_deleted)) = changes.next().await {
-            // The transition that deletes an input also changes the head. A deleted record needs no further work.
+            // A changed head needs no work if this driver has written it. `arrived` tells this, and also removes the write
+            // from those whose notifications the driver still expects.
+            //
+            // An input or a record needs no work if it was deleted. The transition that deletes an input also changes the
+            // head, which has its own notification.
             let is_handled = if E::ROWS.is_head(&key) {
                 self.own_writes.arrived(&key)
             } else {
@@ -134,6 +146,7 @@ impl<E: ProcessEngine> Driver<E> {
 
     /// Continues the work to which a head, an input or a record belongs.
     async fn wake(self: &Arc<Self>, key: Bytes) {
+        // A key begins with three bytes: the keyspace, the partition, and the kind of row.
         let row_kind = key.get(2);
         if row_kind.is_some_and(|kind| E::RECORD_KINDS.contains(kind)) {
             return self.wake_record(&key, self.clock.now_ms());

@@ -7,6 +7,13 @@
 //!
 //! The *pivot* is the step after which a saga can only go forward. Its *check* is a task that finds out whether it took
 //! effect.
+//!
+//! The functions that choose a transition return whether to continue: `true` if they have changed the state so that another
+//! transition may follow, and `false` if the saga now waits, is paused, or has ended. They are `go_forward`, `step_failed`
+//! and `check_pivot` here, as well as `finish_halting` and `compensate`.
+//!
+//! A saga is *halting* while it waits for the running tasks of its stage, before it begins to compensate. A *fence* is a
+//! fencing token: a number that grows with each attempt of the saga, so that the result of an older one can be rejected.
 
 use bytes::Bytes;
 
@@ -53,7 +60,12 @@ impl SagaMachine<'_> {
                     return true;
                 }
                 TaskStatus::Failed => return self.step_failed(step),
-                TaskStatus::Running if self.consume_signal(action) => return true,
+                TaskStatus::Running => {
+                    let is_completed = self.consume_signal(action);
+                    if is_completed {
+                        return true;
+                    }
+                }
                 _ => {}
             }
         }
@@ -93,6 +105,8 @@ impl SagaMachine<'_> {
         task.scheduled_ms = now_ms;
         self.change.must_store = true;
 
+        // A task for a worker is now ready, and needs nothing more. That includes compensations and checks, for which
+        // `step_kind` is `None`. The other steps wait, where `u64::MAX` means without a limit.
         let wait_ms = match step_kind {
             None | Some(StepKind::Task(_)) => return,
             Some(StepKind::Sleep { sleep_ms }) => *sleep_ms,

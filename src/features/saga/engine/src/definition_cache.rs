@@ -51,7 +51,7 @@ fn definition_bytes(definition: &Definition) -> usize {
 
 /// Returns the part of a definition's memory that is charged to each of the sagas that share it.
 pub fn share_bytes(definition: &Arc<Definition>) -> usize {
-    // The cache and the current request may have references, too.
+    // Each saga in memory has one reference. Subtract two, for those that the cache and the current request may have.
     let users = Arc::strong_count(definition).saturating_sub(2).max(1);
     definition_bytes(definition) / users
 }
@@ -59,6 +59,8 @@ pub fn share_bytes(definition: &Arc<Definition>) -> usize {
 /// The name and the version of a definition.
 type DefinitionKey = (String, u32);
 
+/// Returns the definitions that the steps start as child sagas. Version 0 stands for the newest one, as in
+/// [`DefinitionCache::get`].
 fn children(definition: &Definition) -> impl Iterator<Item = DefinitionKey> {
     definition
         .steps()
@@ -81,7 +83,8 @@ impl Weighter<DefinitionKey, Arc<Definition>> for DefinitionWeighter {
 
 /// Definitions by name and version. They don't expire, because a version of a definition never changes.
 struct CachedVersions {
-    /// All definitions in memory, so that sagas share them.
+    /// All definitions in memory, including those that `recent` has evicted while a saga still uses them. Further sagas
+    /// find them here, instead of parsing another copy.
     shared: HashMap<DefinitionKey, Weak<Definition>>,
     /// When `shared` has more entries than this, those of freed definitions are removed.
     max_shared: usize,

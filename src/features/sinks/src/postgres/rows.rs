@@ -9,6 +9,9 @@
 //! 3. repeat step 2 with the remaining changes while that makes progress
 //! 4. delete the outdated rows of the refused keys, try those keys once more, and report the rest to the driver
 //! ```
+//!
+//! A row is *refused* if PostgreSQL rejects its data, for example because of a constraint. This concerns only that row: the
+//! other rows of the batch are still written. A row is *outdated* if the table still has the old value of a refused key.
 
 use std::collections::HashSet;
 
@@ -174,7 +177,10 @@ impl<'a> TableWriter<'a> {
         })
     }
 
-    /// Applies the deletions that affect no other row of a sink, and leaves the others in `changes`.
+    /// Deletes the rows that no foreign key references, and leaves the others in `changes`.
+    ///
+    /// Deleting a referenced row would fail, or would cascade to rows that a sink maintains, although their keys have not
+    /// changed. The batch may also delete or change the referencing rows, so a later attempt can succeed.
     async fn delete_unreferenced(&self, changes: &mut TableChanges<'_>) -> Result<()> {
         if changes.deleted.is_empty() {
             return Ok(());
@@ -358,8 +364,12 @@ impl<'a> TableWriter<'a> {
     async fn upsert(&self, rows: &[&SinkEvent]) -> Result<u64, tokio_postgres::Error> {
         let keys = keys_of(rows);
 
-        // `replaced` has a storable copy of each value that `jsonb` would refuse. `key_bytes` has each key that differs
-        // from its text.
+        // Each column is sent as an array with one element per row. Two of the arrays are usually all null:
+        //
+        // - `jsonb` refuses some valid JSON, such as the escape `\u0000`. For such a value, `replaced` has a copy without
+        //   these escapes. The copy goes into the column `value`, and the original into the column `EXACT_VALUE`. If the
+        //   table lacks that column, nothing is replaced, and PostgreSQL refuses the row.
+        // - The column `key` is text. If this text differs from the bytes of the key, `key_bytes` has those bytes.
         let mut replaced = Vec::new();
         let mut timestamps = Vec::new();
         let mut key_bytes = Vec::new();
@@ -376,7 +386,8 @@ impl<'a> TableWriter<'a> {
             .iter()
             .map(|row| row.change.value.as_deref().unwrap_or_default())
             .collect();
-        let statement = self.upsert_statement(rows.iter().all(|row| row.snapshot));
+        let are_new = rows.iter().all(|row| row.snapshot);
+        let statement = self.upsert_statement(are_new);
         self.connection
             .client
             .execute(

@@ -93,7 +93,8 @@ pub fn absorb(context: &mut CommandContext<'_, '_>, neighbour: &Bytes) -> Result
         Err(reason) => return Ok(Outcome::Refused(Refusal::CannotAbsorb(reason))),
     };
 
-    // Combine the states of both shards.
+    // Combine the states of both shards. Counts add up. `safe_point`, `history_start` and `truncated` each say from when on
+    // a shard can serve reads or changes. They must hold for all keys of the merged shard, so the later one applies.
     context.shards.absorbed.push(neighbour.descriptor.id);
     state.inherited = inherited(state, &neighbour);
     let ours = state.counts;
@@ -163,6 +164,10 @@ fn check(
 
 /// Returns the histories of other shards that contain earlier rows of the merged shard. Each shard occurs
 /// only once. The history of the absorbing shard itself is not inherited.
+///
+/// A shard writes old versions and changes under its own id, and they stay there after a split or merge. So the merged
+/// shard inherits the neighbour's own history, and all that the neighbour has inherited. If both shards refer to the same
+/// history, the reference that reaches further in time is kept.
 fn inherited(state: &ShardState, neighbour: &ShardState) -> Vec<InheritedHistory> {
     let mut inherited: Vec<InheritedHistory> = state.inherited.clone();
     for history in changes::changelogs(neighbour, neighbour.closed) {

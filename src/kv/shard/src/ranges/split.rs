@@ -18,6 +18,9 @@
 //! The new shard begins with the timestamp of the split as its closed timestamp. All its commands get later
 //! timestamps, because its Raft group exists only after the split was applied.
 //!
+//! A shard's *history* consists of the old versions and the changelog that it has written. The new shard *inherits* it: it
+//! keeps reading its earlier rows from there. No command gets a timestamp at or below a shard's *closed timestamp*.
+//!
 //! [Region split]: https://tikv.org/blog/building-distributed-storage-system-on-raft/
 
 use bytes::Bytes;
@@ -82,7 +85,9 @@ pub fn split(
         );
     }
 
-    // Create the state of the new shard, and shrink this one.
+    // Create the state of the new shard, and shrink this one. The size of the garbage is known only as a total, so each
+    // shard gets half. `end_since` is the time at which a shard's right boundary was created. The new shard takes over the
+    // old boundary with its time, and this shard gets a new one.
     let epoch = Epoch(state.descriptor.epoch.0 + 1);
     let inherited = changes::changelogs(state, timestamp).collect();
     let replicas = state.descriptor.replicas.clone();

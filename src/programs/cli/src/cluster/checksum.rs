@@ -1,4 +1,7 @@
 //! `kvorum checksum`: check that the replicas of each shard are equal.
+//!
+//! Each replica reports two checksums: `rows_checksum` covers the rows that it stores now, and `running` covers all writes that
+//! it has applied. Both change with the log, so only replicas at the same log index can be compared.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -114,11 +117,13 @@ impl ReplicaAgreement {
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let deadline = Instant::now() + args.wait.unwrap_or(RETRY_TIME);
+    // The worst result with which the command succeeds.
     let accepted = if args.wait.is_some() {
         ReplicaAgreement::Equal
     } else {
         ReplicaAgreement::Behind
     };
+    // A result is final if reading the shard again is pointless: it is good enough, or the replicas are known to differ.
     let is_final = |shard: &ShardReplicas| {
         let verdict = ReplicaAgreement::of(shard);
         verdict <= accepted || verdict == ReplicaAgreement::Differ

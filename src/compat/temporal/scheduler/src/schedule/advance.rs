@@ -8,6 +8,16 @@
 //! times ── enqueue ──> waiting ── overlap policy ──> starting ── the driver starts the workflow ──> running
 //! ```
 //!
+//! A *trigger* requests a single action, and a *backfill* the actions for a range of times. The *driver* is the caller of
+//! this module, and performs the *effects* that the record asks for, such as starting a workflow.
+//!
+//! - `handled_until_ms` is the position in the specification: all nominal times up to it have been handled.
+//! - A schedule is *active* unless it is paused, or has used up its limited number of actions. Only an active schedule
+//!   takes times from its specification. Manual actions don't depend on this.
+//! - A waiting action is *suspended* if the schedule is paused and the action is not manual. All others are *eligible*.
+//! - A *tracked* start becomes `running`: the one workflow that later actions wait for, stop, or are skipped for. Starts
+//!   with the policy `AllowAll` are not tracked.
+//!
 //! A specification may have no time for years, so the search for its next time has a limit of work. A search that
 //! reaches this limit is *interrupted*. It reports how far it has come, and a later call continues from there.
 
@@ -25,7 +35,7 @@ use kvorum_temporal_workflow::time::{duration_ms, unix_ms};
 const MAX_PLANNED_STARTS: usize = 32;
 /// The maximum number of times that one call takes from the specification.
 const MAX_TIMES_PER_STEP: usize = 100;
-/// Backfills leave the rest of the buffer to the specification and to triggers.
+/// A backfill adds actions only while fewer than this are waiting. This leaves room for the specification and for triggers.
 const MAX_WAITING_FOR_BACKFILLS: usize = MAX_WAITING_ACTIONS / 2;
 /// How long a schedule is kept after its last change or action, if it has no more times.
 const FINISHED_RETENTION_MS: u64 = 7 * 24 * 3_600_000;
@@ -34,7 +44,8 @@ impl ScheduleRecord {
     /// Handles the times up to `now_ms`. One call does a limited amount of work: if there is more,
     /// [`wake_ms`](Self::wake_ms) is not in the future.
     pub fn advance(&mut self, now_ms: u64) {
-        // The overlap policy can only be applied once it is known whether a workflow is running.
+        // The overlap policy depends on whether a workflow is running. That is unknown until the driver has performed the
+        // planned starts.
         if !self.starting.is_empty() {
             return;
         }
@@ -93,6 +104,7 @@ impl ScheduleRecord {
     /// Returns the time until the running workflow is polled again. It grows with the workflow's age.
     fn poll_delay_ms(&self, now_ms: u64) -> u64 {
         let age_ms = now_ms.saturating_sub(self.last_action_ms());
+        // Poll more often if something depends on the workflow's end: a waiting action, or a pause after a failure.
         let is_awaited =
             self.eligible_actions().next().is_some() || self.definition.policies.pause_on_failure;
         if is_awaited {
@@ -211,7 +223,7 @@ impl ScheduleRecord {
                 continue;
             }
 
-            // The schedule has used up its limited actions.
+            // The action is not suspended, so an inactive schedule is not paused here: it has used up its limited actions.
             if !action.is_manual && !self.is_active() {
                 self.counters.dropped += 1;
                 continue;
@@ -220,7 +232,10 @@ impl ScheduleRecord {
             let policy = self.overlap_policy(&action);
             let is_idle = self.running.is_none();
             match policy {
-                AllowAll if self.starting.len() < MAX_PLANNED_STARTS => self.plan(action, false),
+                AllowAll if self.starting.len() < MAX_PLANNED_STARTS => {
+                    let is_tracked = false;
+                    self.plan(action, is_tracked);
+                }
                 AllowAll => self.waiting.push(action),
                 _ if is_idle && successor.is_none() => successor = Some(action),
                 // This action would stop the workflow of the previous `successor` at once, so it replaces that action.
@@ -236,7 +251,10 @@ impl ScheduleRecord {
 
         // The starts that `AllowAll` has planned above may have used up the limited number of actions.
         match successor {
-            Some(action) if action.is_manual || self.is_active() => self.plan(action, true),
+            Some(action) if action.is_manual || self.is_active() => {
+                let is_tracked = true;
+                self.plan(action, is_tracked);
+            }
             Some(_) => self.counters.dropped += 1,
             None => {}
         }

@@ -2,6 +2,10 @@
 //!
 //! The *driver* is the generic part that workflows share with sagas: it locks, caches and commits them, and runs their
 //! timers and queues. A workflow is stored as one *head* row, and a *part* row for each pending item, such as an activity.
+//!
+//! Workflows are spread over 256 *partitions* by a hash of their ids, and a shard holds a range of them. The *lists* are the
+//! answers to calls such as `ListWorkflowExecutions`. They are computed from one *listing row* for each run. The engine indexes
+//! these rows in the background, once a partition has had enough changes.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -84,7 +88,7 @@ pub struct CachedWorkflow {
 /// Estimates the memory of a workflow from the sizes of its rows.
 #[derive(Default)]
 pub struct WorkflowMemory {
-    /// The sizes of the parts. The head has the empty key.
+    /// The estimated memory for each row, by its key. The head has the empty key.
     row_bytes: HashMap<Bytes, usize>,
     pub size_bytes: usize,
 }
@@ -174,10 +178,12 @@ pub struct WorkflowEngine {
     /// By namespace.
     pub(super) routings: Mutex<HashMap<String, ShardRouting>>,
     pub(super) waiters: ChangeWaiters<ChangeNotification>,
+    /// The workers that have recently polled each queue of this shard.
     pub(super) workers: RecentWorkers,
     pub(super) heartbeats: WorkerRegistry,
     pub(super) metrics: Arc<WorkflowMetrics>,
     pub(super) limits: Arc<EngineLimits>,
+    /// The queries that wait for a worker's answer, by id.
     pub(super) queries: Mutex<HashMap<u128, WaitingQuery>>,
     /// The waiting polls, by id.
     pub(super) polls: Mutex<HashMap<u128, CancellationToken>>,

@@ -1,4 +1,7 @@
 //! Lists the times of a schedule: the union of its calendars and intervals, without the excluded times.
+//!
+//! A *source* is one calendar or one interval. The iterator merges the sources: it keeps the next time of each, its
+//! *candidate*, and returns the earliest one that is not excluded. Names with `_s` are Unix times or durations in seconds.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -25,7 +28,11 @@ pub struct ActionTime {
 
 enum TimeSource {
     Calendar(Box<Calendar>),
-    Interval { interval_s: i64, phase_s: i64 },
+    /// The times `phase_s + n * interval_s`, for all integers `n`.
+    Interval {
+        interval_s: i64,
+        phase_s: i64,
+    },
 }
 
 /// The compiled form of a schedule's specification.
@@ -72,6 +79,7 @@ impl CompiledSpec {
     /// Returns the actions whose nominal time is later than `after_ms`, in order.
     pub fn after(&self, after_ms: u64) -> ActionTimes<'_> {
         let from_s = ((after_ms / 1000).cast_signed() + 1).max(self.first_s);
+        // `i64::MIN` is before `from_s`, so each candidate begins as outdated, and is computed when it is first needed.
         let candidates_s = vec![Some(i64::MIN); self.sources.len()];
         ActionTimes {
             compiled_spec: self,

@@ -5,6 +5,9 @@
 //!
 //! A [`RoutingChange`] is one of two requests. Without `ramp_percent`, it makes its version current. With it, it makes
 //! the version ramping at this percentage. A ramp of 0% to the empty build id removes the ramp.
+//!
+//! A *deployment* is a group of workers, and each of its *versions* is identified by a *build id*. A version is *routed* while it
+//! is current or ramping. A run that is *pinned* to a version keeps using it after it has lost its role.
 
 use super::changes::{DeploymentRequest, RoutingChange};
 use super::state::{Deployment, Drainage};
@@ -116,6 +119,7 @@ impl Deployment {
     fn activate(&mut self, build_id: &str, change: &RoutingChange, now_ms: u64) -> ApiResult<()> {
         let name = &self.name;
         let is_current = change.ramp_percent.is_none();
+        // A version becomes known when its first worker polls. With `allows_no_pollers`, an unknown one is created below.
         let is_usable = change.allows_no_pollers || self.versions.contains_key(build_id);
         require!(
             is_usable,
@@ -123,7 +127,8 @@ impl Deployment {
             "build ID '{build_id}' not found in Worker Deployment '{name}'"
         )?;
 
-        // A version that is already ramping may change its percentage even if it lacks queues.
+        // `lacks_queues` means that the current version has queues in use that this version doesn't poll. Such a version
+        // can't get a new role. But if it is already ramping, it may still change its percentage.
         if change.lacks_queues && (is_current || !self.is_ramping(build_id)) {
             let role = if is_current { "current" } else { "ramping" };
             return Err(ApiError::precondition(format!(

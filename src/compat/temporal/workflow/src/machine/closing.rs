@@ -5,6 +5,11 @@
 //!
 //! Parents and children are informed through messages in the workflow's outbox. Each message of a run has a unique
 //! *position*, which orders them. It is normally the id of the event that has caused the message.
+//!
+//! The workflow's state contains only its *latest* run. When another run replaces it, the closed run moves to a row of its
+//! own. Each run also has a *listing row*, from which lists of workflows show it.
+//!
+//! A *standalone* activity or Nexus operation is one that a client has started without a workflow. It is stored as a run too.
 
 use super::retry;
 use super::rows::ClosedRun;
@@ -172,7 +177,8 @@ impl WorkflowTransition<'_> {
         self.schedule_task();
     }
 
-    /// Closes the run of a standalone activity or operation. A marker keeps its encoded `description`.
+    /// Closes the run of a standalone activity or operation. Closing drops the pending state from which it is described. So
+    /// its final, encoded `description` is first stored in the history, in a `MarkerRecorded` event.
     pub(super) fn close_standalone(
         &mut self,
         status: Status,
@@ -243,6 +249,9 @@ impl WorkflowTransition<'_> {
     }
 
     /// Completes `base` with the fields that a run inherits from its predecessor.
+    ///
+    /// The result is the first event of the next run. `initiator` says why this run starts, `upgrade` whether it may move to
+    /// another version of the workers, and `delay_ms` how long its first workflow task waits.
     pub(super) fn successor(
         &mut self,
         initiator: Initiator,
@@ -407,6 +416,7 @@ impl WorkflowTransition<'_> {
     /// If this terminates the run, the result is the error for the caller of the request.
     pub fn enforce_limits(&mut self) -> Option<ApiError> {
         let run = self.run();
+        // A *held* run is being imported from a Temporal server, and must not act until the import releases it.
         if !run.is_running() || self.workflow.is_held() {
             return None;
         }

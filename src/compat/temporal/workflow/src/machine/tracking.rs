@@ -3,6 +3,18 @@
 //!
 //! New events and the events that a reset or an import copies take the same path, which rebuilds the state from the history.
 //!
+//! A pending activity or child is identified by the id of the event that has scheduled or initiated it. The event that ends
+//! it refers to this id.
+//!
+//! A *message* is a request to another workflow: to start as a child, to receive a signal, or to be cancelled. It waits in
+//! the `outbox` until an event records its outcome. Its key is the number of the run (`head.runs` for the latest one) and a
+//! position, which is here the id of the initiating event:
+//!
+//! ```text
+//! event 5   SignalExternalWorkflowExecutionInitiated     adds the message (run 1, position 5)
+//! event 6   ExternalWorkflowExecutionSignaled, for 5     removes it
+//! ```
+//!
 //! `details` and `restart` are maps with the single key `()`, because each is stored in one row.
 
 use std::collections::{BTreeSet, HashMap};
@@ -24,7 +36,8 @@ use crate::proto::Proto;
 use crate::time::{duration_ms, unix_ms};
 
 impl Workflow {
-    /// Updates the state for an event. The id of a buffered event is 0.
+    /// Updates the state for an event. An event that arrives during a workflow task is *buffered*: it enters the history
+    /// only after this task, so its id is still 0.
     pub(super) fn track(&mut self, event: &HistoryEvent) {
         let Some(attributes) = &event.attributes else {
             return;
@@ -248,7 +261,7 @@ impl Workflow {
     }
 
     /// Sets or removes a search attribute that the server maintains. Writes nothing unless the value changes, because
-    /// each change also rewrites the run's entry in the lists.
+    /// each change also rewrites the row from which lists of workflows show this run.
     pub(super) fn set_attribute(
         &mut self,
         name: &str,

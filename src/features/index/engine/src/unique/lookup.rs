@@ -1,4 +1,14 @@
-//! Finds the row that has a unique value. Owner rows are written together with the rows, so a lookup doesn't lag.
+//! Finds the row that has a unique value.
+//!
+//! The *owner* of a value is the user row that has it. An internal *owner row* maps the value to the key of its owner:
+//!
+//! ```text
+//! user row     user/7                           {"email": "ada@example.org"}
+//! owner row    index, version, hash of value    user/7
+//! ```
+//!
+//! An owner row is written in the same transaction as its user row, so a lookup doesn't lag. But it may stay when the
+//! user row gives up the value. It is then *outdated*, and names the *previous owner*.
 //!
 //! A transaction must conflict if the result of its lookup changes before the commit. For this, it reads these keys:
 //!
@@ -55,13 +65,15 @@ pub async fn lookup(
         at,
         deadline,
     };
-    // The checkpoint is deleted first. Lookups end then, so that their read locks don't delay the rest of the deletion.
+    // The deletion of a version begins with its checkpoint, so a missing checkpoint means that the version is being deleted.
+    // Fail from then on. Otherwise, transactions would keep locking its rows for their lookups, and delay the deletion.
     snapshot
         .get(&checkpoint_key(id))
         .await?
         .ok_or_else(not_in_use)?;
     let value = UniqueValue::parse(definition, &request.value_json)?;
 
+    // Until the index is `Complete`, existing rows may lack their owner rows, and a lookup could miss them.
     let state = read_state(store, id, at, deadline).await?;
     if !matches!(state, Some(UniqueState::Complete { .. })) {
         return Err(not_in_use());
@@ -104,6 +116,7 @@ pub async fn lookup(
     Ok(result)
 }
 
+/// Returns the hash of the value, with which the key of an owner row ends.
 fn hash_in(owner_row: &Bytes) -> Bytes {
     owner_row.slice(owner_row.len() - VALUE_HASH_BYTES..)
 }

@@ -8,6 +8,10 @@
 //!
 //! The copy compares both sides, and writes only the differences. So it can continue from any state, without etcd's
 //! history. Keys keep their revisions and versions, so locks and elections keep their order.
+//!
+//! The *source* is etcd, and the *target* is this cluster. To *switch over* is to point etcd's clients at the target. Until
+//! then, the import keeps a copy of each of etcd's leases alive in the target. If such a copy expires nevertheless, its keys
+//! are deleted there, and the import must compare all keys again.
 
 mod connection;
 mod leases;
@@ -212,6 +216,7 @@ impl EtcdImport<'_> {
     async fn follow(&mut self, stop: &CancellationToken) -> Result<()> {
         // The revision at which to end. It is known once `stop` is cancelled.
         let mut last = None;
+        // The open watch. `None` before the first one, and after a watch has ended.
         let mut events = None;
         let status = progress::spinner(String::new());
         let mut lease_list = tokio::time::interval(LEASE_LIST_INTERVAL);
@@ -257,8 +262,9 @@ impl EtcdImport<'_> {
     }
 
     async fn copy_leases(&mut self) -> Result<()> {
-        // If another command has taken over and finished the import, the leases belong to the clients, and must not be
-        // revoked. The claim fails in that case.
+        // `copy_all` revokes the copies of leases that etcd no longer has. But another command may have taken over this
+        // import and finished it. The leases then belong to the clients, and must not be revoked. So first call `claim`,
+        // which fails if another command has taken over.
         self.target.claim().await?;
         self.leases.copy_all(&mut self.source).await
     }

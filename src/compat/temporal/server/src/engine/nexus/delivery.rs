@@ -1,4 +1,13 @@
 //! Delivers the Nexus messages in a workflow's outbox.
+//!
+//! With Nexus, a workflow (the *caller*) starts an operation at a named *endpoint*, whose *target* is a queue in some namespace.
+//! A worker of this queue (the *handler*) serves it. A transition can't call other shards, so it leaves a message in its outbox:
+//!
+//! - `FindEndpoint` asks for the target of an endpoint.
+//! - `SignalWithStart` executes the operation of the *system endpoint*, which the server handles without a worker.
+//! - `Callbacks` sends the outcome of a handler's workflow or update to the callers that wait for it.
+//!
+//! After the delivery, another transition of the sender *confirms* the message: it stores the result.
 
 use prost::{Message, Name};
 
@@ -81,6 +90,9 @@ impl WorkflowEngine {
     }
 
     /// Returns the queue that serves an endpoint, or the failure that the caller's workflow receives.
+    ///
+    /// An outer error is an error of this attempt, and leaves the message in the outbox. The inner result is the answer to the
+    /// message.
     async fn find_target(
         &self,
         caller: &ObjectName,
