@@ -15,6 +15,13 @@
 //! a failure, even without an ejection. And it is *reported slow* if most recent replies say that the cluster considers
 //! it slow. A node's *peers* are the other replicas with which it is compared.
 //!
+//! There are three counts of reads in flight. `in_flight` has only those of this client. The *load* is the number from
+//! all clients, which the node reports with each reply. The *queue* is the larger of the two.
+//!
+//! A *probe* is a copy of a read whose result only goes into these statistics. It is *good* if it succeeds, and for a
+//! node that was ejected for its latency, if it is also fast. An ejected node still gets real reads if there is no
+//! better replica. Their results count as probes too.
+//!
 //! [outlier detection]: https://www.envoyproxy.io/docs/envoy/latest/intro/arch_overview/upstream/outlier
 
 /// The period over which a node's latency is averaged. Older replies have little weight.
@@ -222,6 +229,8 @@ pub(super) struct NodeStats {
     min_latency_us: f64,
     /// The smoothed number of reads in flight that the node has reported, from all clients.
     load: f64,
+    /// The number of replies above [`bound_us`](Self::bound_us), as of `last_slow_us`. Older ones count less. These are
+    /// the client's own measurements, whereas `slow_reports` counts what other nodes say.
     slow_replies: f64,
     last_slow_us: u64,
     /// The number of consecutive failures.
@@ -235,7 +244,7 @@ pub(super) struct NodeStats {
     ejection_level: u32,
     /// The time of the first reply after the node was first used or readmitted. As long as there is no reply
     /// after a readmission, this is the time of the readmission.
-    readmitted_us: u64,
+    in_use_since_us: u64,
     probe_sent_us: Option<u64>,
     last_probe_us: u64,
     next_probe_us: u64,
@@ -367,7 +376,7 @@ impl NodeStats {
         }
 
         if self.reply_count == 0 {
-            self.readmitted_us = now_us;
+            self.in_use_since_us = now_us;
         }
         self.reply_count = self.reply_count.saturating_add(1);
         self.last_reply_us = now_us;
@@ -416,7 +425,7 @@ impl NodeStats {
             && now_us.saturating_sub(ejected.last_bad_us) >= QUICK_READMIT_US;
         if ejected.good_probes >= ejected.needed_probes || quick {
             self.ejected = None;
-            self.readmitted_us = now_us;
+            self.in_use_since_us = now_us;
             self.failure_ratio = 0.0;
             self.reply_count = 0;
             // Keep a part of the history, but so little that one more slow reply is needed for another ejection.
@@ -425,7 +434,8 @@ impl NodeStats {
     }
 
     pub(super) fn eject(&mut self, now_us: u64, cause: EjectionCause) {
-        let forgotten = now_us.saturating_sub(self.readmitted_us) / LEVEL_DECAY_US;
+        // Each ejection raises the level, and a long time in use lowers it. A higher level needs more good probes.
+        let forgotten = now_us.saturating_sub(self.in_use_since_us) / LEVEL_DECAY_US;
         let level = self
             .ejection_level
             .saturating_sub(u32::try_from(forgotten).unwrap_or(u32::MAX));
@@ -492,8 +502,8 @@ impl NodeStats {
     }
 
     /// Returns a reason to eject this node if it replies much more slowly than other nodes, or not at all.
-    /// `peers_us` is the time of the last reply from any other replica.
-    pub(super) fn outlier(&self, now_us: u64, peers_us: u64) -> Option<EjectionCause> {
+    /// `peers_replied_us` is the time of the last reply from any other replica.
+    pub(super) fn outlier(&self, now_us: u64, peers_replied_us: u64) -> Option<EjectionCause> {
         let bound_us = self.bound_us()?;
         let slow = decayed(
             self.slow_replies,
@@ -509,7 +519,7 @@ impl NodeStats {
         let waited_us = self.unanswered_us(now_us);
 
         // If no other node replies either, the problem is probably on the client's side.
-        let peers_reply = now_us.saturating_sub(peers_us) < SILENT_US / 4;
+        let peers_reply = now_us.saturating_sub(peers_replied_us) < SILENT_US / 4;
         (waited_us >= SILENT_US && peers_reply).then_some(EjectionCause::Silent { waited_us })
     }
 
@@ -556,7 +566,7 @@ impl NodeStats {
     /// Returns whether at least three replies have arrived, the first of them at least a second ago. Replies
     /// before the node's last readmission don't count.
     fn is_settled(&self, now_us: u64) -> bool {
-        self.reply_count >= MIN_REPLIES && now_us.saturating_sub(self.readmitted_us) >= SETTLED_US
+        self.reply_count >= MIN_REPLIES && now_us.saturating_sub(self.in_use_since_us) >= SETTLED_US
     }
 
     /// Returns the mean latency. It is halved for every two seconds since the last reply.
@@ -612,8 +622,8 @@ impl NodeStats {
     }
 }
 
-/// Returns the latency above which a node is an outlier, if other replicas have the latency `peers_us`.
-pub(super) fn outlier_bound(peers_us: f64) -> f64 {
-    let excess_us = (peers_us * OUTLIER_FACTOR + OUTLIER_EXCESS_US).min(MAX_EXCESS_US);
-    peers_us * OUTLIER_FACTOR + excess_us
+/// Returns the latency above which a node is an outlier, if other replicas have the latency `peer_latency_us`.
+pub(super) fn outlier_bound(peer_latency_us: f64) -> f64 {
+    let excess_us = (peer_latency_us * OUTLIER_FACTOR + OUTLIER_EXCESS_US).min(MAX_EXCESS_US);
+    peer_latency_us * OUTLIER_FACTOR + excess_us
 }

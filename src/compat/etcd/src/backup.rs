@@ -1,4 +1,8 @@
 //! `Snapshot`: streams a full backup as an archive.
+//!
+//! The archive consists of a header, one file for each page of rows, and a trailer with the *manifest*, which lists the
+//! files. All pages are read at one timestamp. If that takes long, the snapshot *protects* this timestamp, so that
+//! garbage collection keeps the versions that it still has to read.
 
 use bytes::Bytes;
 use tokio::time::{Duration, Instant};
@@ -45,7 +49,8 @@ pub fn snapshot(call: EtcdCall, _: pb::SnapshotRequest) -> MessageStream<pb::Sna
             })
         };
 
-        // A snapshot that has begun never waits for this memory.
+        // Reserve the memory for one page before the first response, and reuse it for all pages, so that none waits for
+        // it.
         let mut memory = call.memory.reservation(Purpose::Streams);
         memory.grow(PAGE_MEMORY_BYTES).or_status()?;
         for response in responses(archive::header(manifest.ts), 1) {
@@ -133,7 +138,8 @@ async fn next_file(
     section: Section,
     range: &mut KeyRange,
 ) -> Result<Vec<u8>, Status> {
-    // Without keys, this only checks that the caller would still be admitted.
+    // A snapshot can take long, so check for each page that the caller would still be admitted. There are no keys to
+    // check.
     call.check_keys(&[], &[]).await?;
     let page = call
         .client

@@ -8,6 +8,9 @@
 //! | task | Work for a worker. It is *ready* while it waits in a queue. |
 //! | outbox | The messages to other processes that have not been delivered yet. |
 //! | record | A single row with background work, such as a schedule. |
+//! | pinned | A process that must stay in memory, because its copy there has information that the rows lack. |
+//! | preferred queue | A queue that a task uses instead of its normal one while it has a worker, such as a sticky queue. |
+//! | skipping time | For tests, the clock can jump to the next timer whenever no process has work to do. |
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,7 +54,8 @@ pub enum CachePolicy {
     /// The process stays unless there are many others.
     KeepUnlessFull,
     Keep,
-    /// The copy in memory has information that is not stored.
+    /// The copy in memory has information that is not stored, so it must stay. For example, heartbeats extend the leases
+    /// of a saga's tasks only in memory.
     Pin,
 }
 
@@ -90,13 +94,16 @@ pub trait ProcessEngine: Send + Sync + Sized + 'static {
 
     fn size_bytes(state: &Self::State) -> usize;
 
-    /// Shrinks a pinned process that exceeds the budget. What remains is only used by [`resume`](Self::resume).
+    /// Shrinks a pinned process that exceeds the budget for caches. Keep only the information that is not stored: the
+    /// rows are read again before the next transition, and [`resume`](Self::resume) then receives the shrunken copy.
     fn shrink(_state: &mut Self::State) {}
 
-    /// Adds the information that is not stored to a state that was just read. `before` is the previous copy in memory.
+    /// Completes a state that was just read from the rows with the information that is not stored. `before` is the
+    /// previous copy in memory, or `None` if this driver has none, as after a change of the leader.
     fn resume(_state: &mut Self::State, _before: Option<&Self::State>, _now_ms: u64) {}
 
-    /// Returns the keys that a transition must read: the head, and the possible inputs.
+    /// Returns the keys that a transition must read: the head, and the possible inputs. If another writer changes one of
+    /// them, the transition's commit fails with a conflict.
     fn guards(key: &Bytes, _state: &Self::State) -> Vec<Bytes> {
         Self::ROWS.head_keys(key)
     }
@@ -153,7 +160,7 @@ pub trait ProcessEngine: Send + Sync + Sized + 'static {
     /// Calls [`TokenBuckets::reserve`](crate::TokenBuckets::reserve) at the shard that the limit's name selects.
     fn reserve_permits(&self, rate: QueueRate) -> BoxFuture<'_, Result<Duration>>;
 
-    /// Whether the preferred queue of a task should be used.
+    /// Whether `queue`, the preferred queue of a task, has a worker. If not, the task waits in its normal queue.
     fn has_worker(&self, _queue: &str) -> bool {
         false
     }

@@ -18,6 +18,15 @@
 //!
 //! The reply from the primary key's shard determines the result of the transaction, and overrides the replies
 //! from all other shards (rule R5).
+//!
+//! - The *primary key* is the key at which the transaction record is stored.
+//! - A *span* is a key range in which the transaction may hold locks.
+//! - A *rollback marker* is a row at a key which makes a later prepare of this key fail. A listed key that is not locked
+//!   might still be locked by a delayed prepare. Only a marker makes it certain that the transaction can't be committed.
+//! - A participant's *window* contains the timestamps at which it allows the commit: from its prepare timestamp until the
+//!   first expiry of a key that the transaction depends on. The commit timestamp must be in the windows of all participants.
+//!
+//! The rules are in docs/architecture/rules.md.
 
 use bytes::Bytes;
 
@@ -41,6 +50,7 @@ enum CompletionStage {
     /// marker. If all keys are locked, the transaction is committed at the largest prepare timestamp (rule
     /// R5), unless a key has expired by then (rule R18).
     Marking {
+        /// The intersection of the windows of the locks found so far. `None` before the first reply.
         window: Option<CommitWindow>,
     },
     /// The transaction is committed. Reading its record to find out where the participants hold locks.
@@ -70,6 +80,7 @@ pub(super) struct Completion {
     /// The ranges in which the transaction is known to hold no locks. Only used if the transaction is
     /// aborted.
     pub(super) unlocked: Vec<KeyRange>,
+    /// Whether the result has been reported. This happens at most once, and before the locks are released.
     acknowledged: bool,
     /// The result to report to the client if the transaction is aborted. It can be more specific than the
     /// reason in the ABORTED record.
@@ -324,6 +335,8 @@ impl Completion {
                 self.primary_shard_released();
                 self.on_aborted(reason, actions);
             }
+            // The shard has no trace of the transaction, but it is so old that the traces of a commit may have been
+            // deleted. So the client can't be told that it was aborted.
             (Aborting, TxnOutcome::AbortedLate) => {
                 self.acknowledge(TxnResult::Undetermined, actions);
                 self.primary_shard_released();

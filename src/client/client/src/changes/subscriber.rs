@@ -22,6 +22,12 @@
 //!
 //! The *merger* buffers the pages of the shards, and joins the parts of each transaction. Its *watermark* is the
 //! timestamp up to which it knows the changes of all shards.
+//!
+//! The merger returns a transaction once the watermark has reached its timestamp. A *page* has the changes of one shard
+//! in an interval of time. A *batch* is a list of events that is sent to the application together.
+//!
+//! The application can *request progress* up to a timestamp, which is then the `progress_target`. It wants to learn
+//! soon that it has all changes up to there, so the task starts a round without waiting for its long polls.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -135,14 +141,14 @@ impl Subscriber {
         merger: &mut ChangelogMerger,
         after: Timestamp,
     ) -> Result<()> {
-        let mut waits = LongPolls::default();
+        let mut long_polls = LongPolls::default();
         loop {
             let now = self.retry(|| self.client.timestamp()).await?;
             // If progress up to a future timestamp is requested, remember the timestamp, so that the request
             // doesn't interrupt the next wait. The regular progress events will reach that timestamp.
-            let target = *self.progress_target.borrow();
-            self.future_target = if target > now {
-                target
+            let requested_ts = *self.progress_target.borrow();
+            self.future_target = if requested_ts > now {
+                requested_ts
             } else {
                 Timestamp::ZERO
             };
@@ -155,8 +161,8 @@ impl Subscriber {
 
             // If progress up to a timestamp was requested, read only up to this timestamp. The round then
             // doesn't wait for concurrent writes with later timestamps.
-            let is_requested = target > merger.watermark() && target <= now;
-            let up_to = if is_requested { target } else { now };
+            let is_requested = requested_ts > merger.watermark() && requested_ts <= now;
+            let up_to = if is_requested { requested_ts } else { now };
             let has_changes = self.fetch_up_to(merger, up_to).await?;
 
             // While several shards have changes, one round follows another.
@@ -168,7 +174,7 @@ impl Subscriber {
                 continue;
             }
 
-            self.follow_long_polls(merger, &mut waits).await?;
+            self.follow_long_polls(merger, &mut long_polls).await?;
         }
     }
 
@@ -176,11 +182,11 @@ impl Subscriber {
     async fn follow_long_polls(
         &mut self,
         merger: &mut ChangelogMerger,
-        waits: &mut LongPolls,
+        long_polls: &mut LongPolls,
     ) -> Result<()> {
         loop {
             let before = merger.watermark();
-            match self.wait(merger, waits).await? {
+            match self.wait(merger, long_polls).await? {
                 // The long poll has returned the changes itself.
                 WaitOutcome::NewChanges(available_ts) if available_ts <= merger.watermark() => {
                     self.deliver(merger).await?;
@@ -205,32 +211,36 @@ impl Subscriber {
         }
     }
 
-    /// Reads all changes up to `target` and delivers complete transactions. Returns whether any transaction
+    /// Reads all changes up to `round_end` and delivers complete transactions. Returns whether any transaction
     /// was delivered.
-    async fn fetch_up_to(&self, merger: &mut ChangelogMerger, target: Timestamp) -> Result<bool> {
+    async fn fetch_up_to(
+        &self,
+        merger: &mut ChangelogMerger,
+        round_end: Timestamp,
+    ) -> Result<bool> {
         let mut sent_any = false;
-        let mut warned = Instant::now();
-        let mut locked = LOCKED_BACKOFF;
+        let mut last_warning_at = Instant::now();
+        let mut lock_backoff = LOCKED_BACKOFF;
         let mut deadline = super::CALL_DEADLINE;
-        while merger.watermark() < target {
+        while merger.watermark() < round_end {
             let before = merger.watermark();
             let FetchedPages {
                 has_advanced,
                 transient_error,
-            } = self.fetch_pages(merger, target, deadline).await?;
+            } = self.fetch_pages(merger, round_end, deadline).await?;
             sent_any |= self.deliver(merger).await?;
 
             if let Some(error) = transient_error {
                 // On a narrow link, a page with a large transaction needs longer.
                 deadline = (2 * deadline).min(16 * super::CALL_DEADLINE);
-                warn_occasionally(&mut warned, &error);
+                warn_occasionally(&mut last_warning_at, &error);
                 sleep(Backoff::REQUEST.steady_delay()).await;
             } else if has_advanced {
-                locked.reset();
+                lock_backoff.reset();
             } else {
                 // No shard has made progress, because running transactions hold locks. Wait for these
                 // transactions to end.
-                locked.wait().await;
+                lock_backoff.wait().await;
             }
             if merger.watermark() > before {
                 self.send_progress(merger.position()).await?;
@@ -239,23 +249,23 @@ impl Subscriber {
         Ok(sent_any)
     }
 
-    /// Reads one page from each shard that is behind `target`, and passes the pages to the merger.
+    /// Reads one page from each shard that is behind `round_end`, and passes the pages to the merger.
     async fn fetch_pages(
         &self,
         merger: &mut ChangelogMerger,
-        target: Timestamp,
+        round_end: Timestamp,
         deadline: Duration,
     ) -> Result<FetchedPages> {
         let client = self.client.with_deadline(deadline);
         let share_bytes = BUFFER_BYTES / merger.ranges().len().max(1);
         let mut requests = merger.next_requests(share_bytes);
-        requests.retain(|request| request.after < target);
+        requests.retain(|request| request.after < round_end);
         let requests = self.split_by_shard(requests.into_iter());
 
-        // `up_to` is the timestamp up to which changes are requested. It falls below `target` when arriving pages fill
+        // `up_to` is the timestamp up to which changes are requested. It falls below `round_end` when arriving pages fill
         // the buffer. So each request reads it only when it is about to be sent, and is skipped if its shard has
         // already reached it.
-        let up_to = AtomicU64::new(read_ahead_limit(merger, target).0);
+        let up_to = AtomicU64::new(read_ahead_limit(merger, round_end).0);
         let mut pages = futures::stream::iter(requests)
             .map(|request| (request, Timestamp(up_to.load(Ordering::Relaxed))))
             .filter(|(request, up_to)| std::future::ready(request.after < *up_to))
@@ -270,7 +280,7 @@ impl Subscriber {
                     let is_locked = page.after == page.through;
                     let is_new = merger.accept(page)?;
                     fetched.has_advanced |= is_new && !is_locked;
-                    up_to.store(read_ahead_limit(merger, target).0, Ordering::Relaxed);
+                    up_to.store(read_ahead_limit(merger, round_end).0, Ordering::Relaxed);
                 }
                 Err(error) if is_transient(&error) => fetched.transient_error = Some(error),
                 Err(error) => return Err(error),
@@ -339,7 +349,7 @@ impl Subscriber {
     async fn wait(
         &mut self,
         merger: &mut ChangelogMerger,
-        waits: &mut LongPolls,
+        long_polls: &mut LongPolls,
     ) -> Result<WaitOutcome> {
         // Return after this time even if nothing has happened. The caller then reports its progress or, if a
         // shard was unreachable, tries other replicas.
@@ -347,10 +357,10 @@ impl Subscriber {
         let future_target = self.future_target;
         loop {
             // This also restarts a long poll that has just ended without changes.
-            self.start_waits(merger, waits);
+            self.start_long_polls(merger, long_polls);
             tokio::select! {
-                Some((range, waited)) = waits.in_progress.next() => {
-                    waits.waiting_ranges.remove(&range);
+                Some((range, waited)) = long_polls.in_progress.next() => {
+                    long_polls.waiting_ranges.remove(&range);
                     match waited {
                         Ok((page, available_ts)) => {
                             // Changes up to the watermark have already been read by an earlier round.
@@ -381,13 +391,13 @@ impl Subscriber {
     }
 
     /// Starts a long poll for every key range that doesn't have one in progress.
-    fn start_waits(&self, merger: &ChangelogMerger, waits: &mut LongPolls) {
+    fn start_long_polls(&self, merger: &ChangelogMerger, long_polls: &mut LongPolls) {
         let requests = self.split_by_shard(merger.next_requests(usize::MAX).into_iter());
         // With a single shard, the long poll returns the changes themselves. With several, it only reports that there
         // are some, and the next round reads them.
         let new_changes = requests.len() == 1;
         for request in requests {
-            let had_no_poll = waits.waiting_ranges.insert(request.range.clone());
+            let had_no_poll = long_polls.waiting_ranges.insert(request.range.clone());
             if had_no_poll {
                 let wait = v1::ChangesPageRequest {
                     wait_ms: WAIT_MS,
@@ -423,11 +433,11 @@ impl Subscriber {
         &self,
         operation: impl Fn() -> F,
     ) -> Result<T> {
-        let mut warned = Instant::now();
+        let mut last_warning_at = Instant::now();
         loop {
             match operation().await {
                 Err(error) if is_transient(&error) => {
-                    warn_occasionally(&mut warned, &error);
+                    warn_occasionally(&mut last_warning_at, &error);
                     sleep(Backoff::REQUEST.steady_delay()).await;
                 }
                 result => return result,
@@ -489,19 +499,19 @@ impl Subscriber {
     }
 }
 
-/// Returns the timestamp up to which to request changes. This is `target` while the buffer has room.
+/// Returns the timestamp up to which to request changes. This is `round_end` while the buffer has room.
 ///
 /// Buffered changes can only be delivered once all shards have reached their timestamp, so reading must continue when
-/// the buffer is full. But if it continued up to `target`, a page of every shard would be buffered. The limit is then
+/// the buffer is full. But if it continued up to `round_end`, a page of every shard would be buffered. The limit is then
 /// the lowest position of any range with buffered changes: that is just enough to deliver the changes of that range.
-fn read_ahead_limit(merger: &ChangelogMerger, target: Timestamp) -> Timestamp {
+fn read_ahead_limit(merger: &ChangelogMerger, round_end: Timestamp) -> Timestamp {
     if merger.buffered() <= BUFFER_BYTES {
-        return target;
+        return round_end;
     }
     let buffering = merger.ranges().iter().filter(|range| range.buffered > 0);
     buffering
         .map(|range| range.position)
-        .fold(target, Timestamp::min)
+        .fold(round_end, Timestamp::min)
 }
 
 /// A long poll at one shard. Returns the range of the poll, a page of changes, and the timestamp up to which
@@ -557,10 +567,10 @@ fn stream_dropped() -> Error {
 }
 
 /// Logs a warning about a transient error, but at most once in [`WARN_EVERY`].
-fn warn_occasionally(warned: &mut Instant, error: &Error) {
-    if warned.elapsed() >= WARN_EVERY {
+fn warn_occasionally(last_warning_at: &mut Instant, error: &Error) {
+    if last_warning_at.elapsed() >= WARN_EVERY {
         tracing::warn!(%error, "changes can't be read at the moment; retrying");
-        *warned = Instant::now();
+        *last_warning_at = Instant::now();
     }
 }
 
@@ -597,7 +607,7 @@ impl Client {
             range,
             after: commit_ts.prev(),
         };
-        let mut locked = LOCKED_BACKOFF;
+        let mut lock_backoff = LOCKED_BACKOFF;
         loop {
             let mut page = client
                 .changes_up_to(part.clone(), commit_ts, before_images)
@@ -613,7 +623,7 @@ impl Client {
                 };
                 return Ok((Changes { commit_ts, changes }, rest));
             }
-            locked.wait().await;
+            lock_backoff.wait().await;
         }
     }
 

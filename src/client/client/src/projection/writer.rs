@@ -1,4 +1,11 @@
 //! A projection as the target of the driver. Each transaction applies events and replaces the checkpoint.
+//!
+//! A projection derives keys, its *read model*, from the changes of other keys. The *driver* is that of sinks: it reads
+//! the changes, and passes them to a [`Target`] in batches.
+//!
+//! The *checkpoint* is a row with the position in the changelog, and with the id of the *run* that owns the projection.
+//! Each start of a projection is a new run, which first stores its own id. Each transaction reads the checkpoint, so
+//! from then on, an earlier run can no longer commit.
 
 use std::time::Duration;
 
@@ -57,11 +64,13 @@ impl<P: Projection> Target for ProjectionWriter<P> {
             .await;
         match (applied, batch.deliveries) {
             (Ok(_), _) => Ok(()),
+            // A single event can't be divided, so the user must change the projection.
             (Err(BatchError::TooLarge(error)), [event]) => {
                 let advice = "All changes for one event must fit into one transaction: let `apply` read and write less";
                 let message = format!("{}. {advice}", error.message);
                 Err(self.error_for_event(event, Error { message, ..error }))
             }
+            // This makes the driver try again with half of the batch.
             (Err(BatchError::TooLarge(error)), _) => Err(batch.too_large(error)),
             (Err(BatchError::Other(error)), _) => Err(error),
         }
@@ -84,6 +93,9 @@ impl<P: Projection> Target for ProjectionWriter<P> {
 
 impl<P: Projection> ProjectionWriter<P> {
     /// Takes over the projection from a previous run, even if that run is still writing, or creates the projection.
+    ///
+    /// With `restart`, the new checkpoint makes the driver clear the read model first. Otherwise, an existing
+    /// projection keeps its position, and a new one starts at `since`.
     pub(super) async fn take_over(
         &self,
         sink: &SinkInfo,

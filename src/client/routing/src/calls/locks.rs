@@ -5,6 +5,9 @@
 //!
 //! A transaction may release its locks and acquire new ones. Each such period is a *round*, and requests carry its number.
 //! A node ignores requests of a round that was released, so a delayed request can't acquire a lock after the release.
+//!
+//! A lock can be granted while its previous owner is still committing. The value that this owner writes is *provisional*,
+//! because its commit can fail. A transaction that uses such a value must make it a condition of its own commit.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -30,7 +33,9 @@ const RENEWAL_INTERVAL: Duration = Duration::from_millis(limits::LOCK_TTL_MS / 3
 const CONTENTION_MEMORY: Duration = Duration::from_secs(1);
 const MAX_CONTENDED_KEYS: usize = 256;
 
-/// The keys that a client locks without waiting for conflicts first.
+/// The keys for which a transaction of this client has recently had to wait, each with the time of its commit. A
+/// transaction normally locks a key only after repeated conflicts. These keys are likely to conflict, so it locks them
+/// sooner.
 #[derive(Default)]
 pub struct ContendedKeys(Mutex<HashMap<Bytes, Instant>>);
 
@@ -116,7 +121,8 @@ impl HeldLocks {
         let keys = self.keys_of_one_call(keys);
         let mut request = {
             let mut state = self.state.lock();
-            // A node searches for deadlocks only if this is set.
+            // A transaction that holds no other lock blocks nobody, so it can't be part of a deadlock. The node therefore
+            // searches for deadlocks only if this is set.
             let holds_others = state.keys.iter().any(|held| *held != keys[0]);
             if !state.is_closed {
                 state.keys.extend(keys.iter().cloned());
@@ -228,7 +234,8 @@ impl HeldLocks {
         }
     }
 
-    /// Records that a commit has released the locks of its keys. Both lists are sorted.
+    /// Records that a commit has released the locks of its keys. Both lists are sorted. The written keys for which the
+    /// transaction had to wait become [`ContendedKeys`].
     pub fn committed(&self, reads: &[Bytes], writes: &[Bytes]) {
         let mut state = self.state.lock();
         state

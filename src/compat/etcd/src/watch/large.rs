@@ -3,6 +3,14 @@
 //! Each watcher reads its events from the changelog, in chunks. With `fragment`, each chunk is a response. Otherwise, all
 //! events must be in one response, which begins with its length. So the chunks are read twice: first to measure them, and
 //! then to send them as pieces of this message.
+//!
+//! The events are divided at three levels:
+//!
+//! - A *part* is the result of one read of the changelog: the events of the first keys that are left.
+//! - A *chunk* has those of a part's events that fit into one response. With `fragment`, clients receive it as such.
+//! - A *piece* is an encoded chunk within a single gRPC message. Clients only see the whole message.
+//!
+//! The *head* is a response without events, which supplies the header and the watcher's id.
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -176,6 +184,7 @@ pub fn send(
         while !chunks.is_done() && !allows_pieces && events.iter().map(event_bytes).sum::<usize>() <= max_bytes {
             events.extend(chunks.next().await?);
         }
+        // All events are read now, unless the loop above was skipped in favour of pieces, or has stopped at the limit.
         if chunks.is_done() {
             if has_events {
                 yield WatchOutput::Response(WatchResponse { events, ..head });
@@ -227,6 +236,8 @@ fn pieces(
                 Err(differs())?;
             }
             left_bytes -= piece.len();
+            // Reading the chunk has reserved memory for its events. Only the encoded piece is left, so charge just its
+            // size.
             let mut memory = chunks.call.take_response_memory();
             memory.shrink_to(piece.len());
             chunks.call.memory.charge_reserved(memory);

@@ -4,6 +4,10 @@
 //! engine dispatches them in `engine::serve`.
 //!
 //! Nodes of different versions exchange these types. Add variants only at the end, and don't change their fields.
+//!
+//! Each object belongs to one of 256 *partitions*, and a shard holds a range of them. Namespaces and Nexus endpoints
+//! are in partition 0. A *sticky queue* belongs to a single worker, which has runs in its cache. A *standalone*
+//! activity or Nexus operation is started by a client instead of a workflow.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -85,11 +89,13 @@ pub enum ShardCall {
     Endpoints(EndpointCall),
     Schedule(ObjectName, Box<ScheduleCall>),
     Batch(ObjectName, Box<BatchOperationCall>),
-    /// Moves the waiting tasks to their new versions. Returns whether they all follow the revision, as `bool`.
+    /// Moves the waiting tasks to the worker versions that this revision of the deployments assigns to them. Returns
+    /// whether all of them have moved, as `bool`.
     Reroute(NamespaceName, Revision),
     /// Makes the shard read the settings of a namespace again.
     RefreshNamespace(NamespaceName),
-    /// Returns the `Duration` until the permits may be used.
+    /// Takes permits to dispatch tasks from a queue's rate limit, which one shard manages for all others. Returns the
+    /// `Duration` until the permits may be used.
     ReservePermits(QueueRate),
     Heartbeats((NamespaceName, RegistrationId), HeartbeatCall),
 }
@@ -151,17 +157,18 @@ pub enum WorkflowCall {
     /// Makes a task ready again that didn't reach its worker.
     ReturnTask(WorkerToken),
     ForgetStickyQueue(RunId),
-    /// Returns the id of the run if the message starts a child.
+    /// Delivers a message from the outbox of another workflow. If the message starts a child, returns the id of its run.
     Receive(OutboxMessage),
     Nexus(NexusCall),
     /// Returns `Option<Proto<DescribeNexusOperationExecutionResponse>>`.
     DescribeOperation(RunId, OperationWait, WaitMs),
-    /// Returns an `ImportProgress`.
+    /// Stores a part of a run that is being imported. The run doesn't continue until `Release`. Returns an
+    /// `ImportProgress`.
     Import(RunImport),
     ImportProgress,
     /// Lets an imported run continue.
     Release,
-    /// Returns a `PreparedWrites`.
+    /// Computes the rows that a user's transaction must read and write for these operations. Returns a `PreparedWrites`.
     Prepare(TxnOperations),
     /// Returns `Proto<ActivityOptions>`.
     ControlActivities(ActivityControl),
@@ -349,7 +356,7 @@ pub enum NamespaceChange {
     RemoveAttributes(Vec<String>),
     Delete,
     Deployment(DeploymentRequest),
-    /// All shards follow this revision of the deployments.
+    /// Records that all shards have answered `ShardCall::Reroute` for this revision with true.
     Propagated(Revision),
     ConfigureQueue(Box<Proto<rpc::UpdateTaskQueueConfigRequest>>),
     /// Like `Deployment`, but atomically deletes this unused version if the request needs room for a new one.

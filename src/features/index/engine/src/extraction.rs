@@ -10,6 +10,9 @@
 //! ```
 //!
 //! Helpers have no state. The projector computes every delta that it doesn't receive, so a failed helper only costs time.
+//!
+//! The *projector* is the task that applies the changelog to an index. An *event* is a user transaction, or an existing
+//! row during a build. A *share* is the part of a window that one node computes.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -107,7 +110,7 @@ fn rows_of(delivery: &Delivery) -> EventRows {
 
 /// The events for one helper, and where to send the deltas of each.
 #[derive(Default)]
-struct ExtractionBatch {
+struct HelperShare {
     events: Vec<EventRows>,
     results: Vec<oneshot::Sender<EventDeltas>>,
 }
@@ -150,7 +153,11 @@ impl DistributedExtraction {
         Ok(())
     }
 
-    /// Returns the deltas that a helper has computed for `delivery`, the event that `stream` has returned last.
+    /// Returns the deltas that a helper has computed for `delivery`, the event that `stream` has returned last. The
+    /// caller must compute the delta of each row that the result lacks. So an empty result leaves the whole event to
+    /// the caller.
+    ///
+    /// If the window is used up, this also reads ahead in `stream`, and sends the shares of a new window to the helpers.
     pub(super) async fn deltas(
         &mut self,
         delivery: &Arc<Delivery>,
@@ -183,14 +190,15 @@ impl DistributedExtraction {
         EventDeltas::new()
     }
 
-    /// Starts a new window. The projector takes the first share, which already contains `offset_bytes`.
+    /// Starts a new window with `events`. Share 0 is the projector's, and share `n` goes to the `n`-th helper.
+    /// `offset_bytes` is the size of the event that the projector is computing now, which counts towards its share.
     fn divide(&mut self, mut offset_bytes: usize, events: &VecDeque<Arc<Delivery>>) {
         let total_bytes =
             offset_bytes + events.iter().map(|event| event_bytes(event)).sum::<usize>();
         let share_bytes = total_bytes
             .div_ceil(self.helpers.len() + 1)
             .max(MIN_SHARE_BYTES);
-        let mut shares: HashMap<NodeId, ExtractionBatch> = HashMap::new();
+        let mut shares: HashMap<NodeId, HelperShare> = HashMap::new();
         for event in events {
             let size_bytes = event_bytes(event);
             let share_number = offset_bytes / share_bytes;
@@ -224,12 +232,7 @@ impl DistributedExtraction {
     }
 }
 
-async fn send(
-    store: IndexStore,
-    helper: NodeId,
-    definition: IndexDefinition,
-    share: ExtractionBatch,
-) {
+async fn send(store: IndexStore, helper: NodeId, definition: IndexDefinition, share: HelperShare) {
     let request = (
         definition.encode().into(),
         text_format(&definition),

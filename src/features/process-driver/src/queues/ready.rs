@@ -1,6 +1,12 @@
-//! The first ready tasks of a queue, merged from its two stored subqueues: the tasks with a fairness key, and those
-//! without. A *window* holds the first tasks of a subqueue in memory. Within a priority, the lowest *finish tag* goes
-//! first: see `fairness`. A *position* is the key of a task within its subqueue, and encodes its priority and its tag.
+//! The first ready tasks of a queue, in the order in which they are dispatched.
+//!
+//! A *fairness key* names a group of tasks, such as those of one tenant. Within a priority, the groups take turns: a task
+//! with a fairness key gets a number, its *finish tag*, and the lowest one goes first. Each priority has a *virtual
+//! clock*, which remembers the tag that was dispatched last, and the latest tag of each key. `fairness` has an example.
+//!
+//! A queue is stored as two *subqueues*, which this file merges: the tasks with a fairness key (*keyed*), and those
+//! without. A *position* is the key of a task's row within its subqueue. A *window* holds the first tasks of a subqueue
+//! in memory, and must be refilled from the store when it runs out.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -60,6 +66,8 @@ impl ReadyQueue {
     /// Returns a key by which higher priorities come first, and then lower finish tags.
     fn dispatch_order(&self, subqueue: Subqueue, position: &[u8]) -> Option<(Reverse<u8>, u64)> {
         let task = subqueue.parse(position)?;
+        // A task without a fairness key stores no tag. All such tasks take turns like one group, whose next tag is in the
+        // clock. Without a clock, no task of this priority has had a key, so the tag doesn't matter.
         let finish_tag = match (task.finish_tag, self.virtual_clocks.get(&task.priority)) {
             (Some(own_tag), _) => own_tag.number,
             (None, Some(clock)) => clock.next_unkeyed(),

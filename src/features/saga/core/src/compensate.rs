@@ -12,6 +12,12 @@
 //! the *pivot*, the step after which a saga can only go forward, completes in the meantime, the saga continues forward.
 //! A *stage* is a step, or several steps that run in parallel.
 //!
+//! The *action* of a step is its own work. To *withdraw* a task means to end it without a further attempt, and without a
+//! failure. The pivot's *check* is a task that finds out whether the pivot took effect, if its outcome is unknown.
+//!
+//! `advance` calls `finish_halting` or `compensate` in a loop. Each call makes one transition. It returns true if the
+//! loop must continue, and false if the saga must now wait for a worker or an operator.
+//!
 //! [Sagas]: https://doi.org/10.1145/38713.38742
 
 use super::apply::SagaMachine;
@@ -22,7 +28,8 @@ use super::{
 };
 
 impl SagaMachine<'_> {
-    /// Stops the forward run of the saga. Compensation starts once no task of the current stage is running.
+    /// Stops the forward run of the saga. Compensation starts once no task of the current stage is running. `then` says
+    /// what follows the compensation: the saga closes, or a reset runs it forward again.
     pub(super) fn halt(&mut self, then: AfterCompensation, reason: String) {
         self.state.phase = SagaPhase::Halting { then };
         self.state.reason = reason;
@@ -42,8 +49,9 @@ impl SagaMachine<'_> {
         }
     }
 
-    /// Withdraws a task that no worker is running. If the task is the pivot and may have taken effect, marks
-    /// it as failed instead, so that its check runs.
+    /// Ends a task that no worker is running, usually by withdrawing it. The exception is a pivot that may have taken
+    /// effect. The saga must not be compensated until that is known, so the task is marked as failed, which makes its
+    /// check run.
     pub(super) fn give_up(&mut self, task_ref: TaskRef) {
         match self.state.task_mut(task_ref) {
             Some(task)
@@ -137,6 +145,8 @@ impl SagaMachine<'_> {
             current
         };
 
+        // A compensation is open while it is ready, running or backing off. Wait until none of these steps has an open
+        // one.
         let mut is_any_open = false;
         for step in steps {
             let task_ref = TaskRef {
@@ -194,6 +204,8 @@ impl SagaMachine<'_> {
         let first = self.definition.stage(stage).start;
         for step in self.state.steps.iter_mut().skip(first) {
             step.output_bytes = 0;
+            // The step was undone, so its next run must not look like a retry. A new generation changes its idempotency
+            // keys.
             if step.compensation.status == TaskStatus::Done {
                 step.generation = step.generation.saturating_add(1);
             }

@@ -1,7 +1,9 @@
 //! The copy of a saga that an engine keeps in memory, and the transitions that change it.
 //!
-//! A user's transaction can start a saga or complete one of its steps. It then leaves a row for the engine, an *input*.
-//! Each transition takes two calls: `prepare` applies the inputs and an event to a clone of the state, and `finish`
+//! A user's transaction can start a saga or complete one of its steps. It then leaves an *input row* for the engine.
+//! The driver calls these rows "inputs". They are unrelated to the saga's *input*, the payload with which it was started.
+//!
+//! Each transition takes two calls: `prepare` applies the input rows and an event to a clone of the state, and `finish`
 //! adopts the result and returns its writes.
 
 use std::collections::BTreeMap;
@@ -62,6 +64,7 @@ pub fn ready_tasks(state: &SagaState, definition: &Definition) -> Vec<(u64, Read
     ready.collect()
 }
 
+/// Returns when the saga must be woken. With undelivered messages, the timer makes a new leader load the saga at once.
 pub fn timer(state: &SagaState, definition: &Definition) -> Option<ProcessTimer> {
     let due_ms = state.next_due_ms(definition);
     if !state.outbox.is_empty() {
@@ -113,7 +116,8 @@ pub struct CachedSaga {
     pub definition: Arc<Definition>,
     /// Not read for a saga that has ended and delivered all its messages.
     pub payloads: Payloads,
-    /// The state before the transition that is being committed. If the commit fails, its leases still apply.
+    /// The state before the latest transition. Heartbeats extend the leases of running tasks only in memory. So if the
+    /// commit fails and the saga is read again, the leases are copied from this state.
     pub replaced: Option<SagaState>,
     /// Records of steps that workers have completed with their own transactions, each with its key. Contains
     /// only records that are not part of `state` yet.
@@ -168,8 +172,11 @@ impl CachedSaga {
         Ok(())
     }
 
-    /// Computes the transition for an event. First applies the records in `committed_steps`. If there are
-    /// any, the transition must be written even if the event is rejected.
+    /// Computes the transition for an event, after applying the input rows. Also returns the error if the event is
+    /// rejected.
+    ///
+    /// The caller must finish the transition even after an error: it may still contain the effects of the input rows, or
+    /// the failure of an attempt whose result was invalid.
     pub fn prepare(&self, event: &SagaEvent, now_ms: u64) -> (Transition, Option<TransitionError>) {
         let mut transition = Transition {
             state: self.state.clone(),
@@ -196,6 +203,7 @@ impl CachedSaga {
             }
         }
 
+        // Tests can inject bugs that add events or replace this one. Otherwise, both calls change nothing.
         for event in injected_bugs::before(&transition.state, &self.definition, now_ms, event) {
             // If the event is not valid in this state, the injected bug has no effect.
             let _ = transition.apply(&self.definition, now_ms, event);

@@ -1,4 +1,9 @@
 //! Preparing a transaction in a shard: validates the shard's part and acquires its locks.
+//!
+//! A transaction's *part* consists of its reads and writes in this shard. The result of a prepare is a *window*: the
+//! timestamps at which the part may be committed, from the prepare timestamp until the first expiry of a key that it
+//! depends on. A *rollback marker* is a row that an abort or a recovery leaves at a key, so that a delayed prepare
+//! fails.
 
 use std::collections::BTreeSet;
 
@@ -14,6 +19,9 @@ use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{CommitWindow, KeyRange, Outcome, Result, TxnId, TxnOutcome, TxnPart, TxnWrite};
 
 /// Prepares the shard's part of a transaction.
+///
+/// `primary` is the key at which the transaction record is stored. `listed` has all keys of the transaction. It is set
+/// only in a parallel commit, for the shard of the primary key, which then also writes the STAGING record.
 ///
 /// A repeated prepare never acquires locks again (rule R8 in docs/architecture/rules.md). While the locks are held,
 /// it returns the original prepare timestamp. After that, it returns the decision.
@@ -34,6 +42,7 @@ pub fn prepare(
     part: &TxnPart,
     listed: Option<&[Bytes]>,
 ) -> Result<Outcome> {
+    // This may be a retry, which the locks of the first attempt must not block.
     context.ignore_locks_of = Some(context.id);
     if !part.deletions.is_empty() {
         return deletion::prepare(context, primary, &part.deletions);
@@ -53,7 +62,9 @@ pub fn prepare(
         return Ok(Outcome::Txn(known));
     }
 
-    let (staged, expires_at) = match validate::check(context, part, false)? {
+    // A prepared transaction may hold locks in other shards.
+    let is_whole = false;
+    let (staged, expires_at) = match validate::check(context, part, is_whole)? {
         ValidationResult::Valid { staged, expires_at } => (staged, expires_at),
         ValidationResult::Refused(refusal) => return Ok(Outcome::Refused(refusal)),
         ValidationResult::Aborted(reason) => {

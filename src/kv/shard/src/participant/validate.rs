@@ -11,6 +11,12 @@
 //! it may wait. An older transaction may wait, too, but only briefly. Otherwise, a slow transaction would always find
 //! the lock of a younger one at a busy key.
 //!
+//! A transaction's *part* consists of its reads and writes in this shard. Its *start timestamp*, `context.id.seen_ts`, is
+//! the timestamp of its reads. A command's *budget* limits how much it may read and write: see `budget`.
+//!
+//! A key can also change without a write, by expiring. So validation finds `expires_at`, the first expiry among the
+//! keys that the transaction depends on. The commit timestamp must be below it.
+//!
 //! [optimistic concurrency control]: https://doi.org/10.1145/319566.319567
 //! [wait-die]: https://doi.org/10.1145/320251.320260
 
@@ -87,10 +93,13 @@ pub fn check(
     stage_writes(context, part, expires_at)
 }
 
-/// Returns why the transaction must be aborted regardless of locks: it has exceeded its budget, or a key that it has
-/// read has changed since its start timestamp. Deletions are found as well. Their tombstones have not been
-/// garbage-collected, because the safe point is not newer than the start timestamp: older transactions have already
-/// been refused (rule R7). Sets `expires_at` to the first expiry of the keys that the transaction has found.
+/// Returns why the transaction must be aborted regardless of locks: it has exceeded the largest budget, a constraint on
+/// its written keys has changed, or a key that it has read has changed since its start timestamp.
+///
+/// A deletion since the start timestamp is found by its tombstone. Garbage collection only removes tombstones up to the
+/// safe point, and a transaction that started before the safe point has already been refused as too old (rule R7).
+///
+/// Also lowers `expires_at` to the first expiry of the keys that the transaction has read.
 fn find_abort_reason(
     context: &CommandContext<'_, '_>,
     part: &TxnPart,

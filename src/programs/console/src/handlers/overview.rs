@@ -1,4 +1,9 @@
 //! The overview of the cluster: its nodes, its traffic and its problems.
+//!
+//! It combines two sources. A *sample* is a node's own answer to the console, so it shows at once if a node is
+//! unreachable. The *report* has the placement driver's view of the nodes and shards. It is cached, and may be older or
+//! missing. `placed` is a node's entry in the report, and its `down_ms` is set once the cluster considers the node
+//! down.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,8 +19,10 @@ use kvorum_member::measurements::{HISTORY_S, INTERVAL_MS, TrafficClass, TrafficI
 use kvorum_protocol::v1;
 use kvorum_types::{ErrorKind, NodeRecord, Result};
 
-/// The overview must report a failed node promptly, even if this node has led the system shard.
+/// How long to wait for a new report before using the cached one. A refresh takes seconds if the leader of the system
+/// shard has failed, and the overview must show this failure promptly.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(250);
+/// A refresh costs more with more shards, so the cached report may be this much older for each one.
 const REPORT_AGE_PER_SHARD: Duration = Duration::from_millis(30);
 
 pub async fn get(request: &ApiRequest) -> Result<Value> {
@@ -31,7 +38,8 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
     let end_unix_ms = sample.unix_ms - sample.unix_ms % INTERVAL_MS;
     let placed = |record: &NodeRecord| report.and_then(|report| report.node(record.id.0));
 
-    // The console can notice a failure before the nodes do. Until then, it must not call any of them safe to stop.
+    // A failure is new if the console can't reach a node that the report doesn't show as down. The other nodes may not
+    // have noticed it either, so their claims that they are safe to stop can't be trusted.
     let has_new_failure = sample
         .unreachable()
         .any(|node| placed(node).is_none_or(|node| node.down_ms.is_none()));

@@ -3,9 +3,13 @@
 //! A stream alternates between emptying its outbox and refilling it. New events come from the caches of the hub's feeds.
 //! Watchers that are behind these caches catch up in steps, which read the changelog in a separate task.
 //!
-//! A *feed* follows the changelog of some shards for the whole node. The stream's watchers at one feed form a *group*.
-//! Each watcher is either *attached* to its feed, or *behind* its cache. The *outbox* is a queue of responses, and of
-//! the work that produces them. A watcher's events pass through it in stages:
+//! The *hub* is the source of events for all streams of a node. Each of its *feeds* follows the changelog of some shards,
+//! and caches the newest revisions. The stream's watchers at one feed form a *group*. A watcher is *attached* if it takes
+//! its events from the feed's cache, and *behind* if it needs older ones. A *step* reads the next of these older
+//! revisions.
+//!
+//! The *outbox* is a queue of responses, and of the work that produces them. A watcher's events pass through it in
+//! stages:
 //!
 //! ```text
 //! a feed or a step ──▶ Events ── select ──▶ Unsent ── split into fragments ──▶ Response
@@ -252,12 +256,15 @@ impl WatchStream {
 
     /// Takes the next events from the hub, and handles a request or a finished step. Waits if there is nothing to do.
     async fn refill(&mut self) -> Result<(), Status> {
+        // The outbox is empty, so release the memory that is still reserved for a response.
         drop(self.call.take_response_memory());
         self.outbox.shrink_to(self.watchers.count() + 2);
         self.watchers.regroup();
         self.run_timers()?;
 
-        // While a progress request holds the events back, take only those up to its revision.
+        // The answer to a progress request is one revision for all watchers, and must not be older than any event that
+        // was sent. But a busy feed is always ahead of an idle one. So for a short time, take only the events up to the
+        // requested revision, which lets the other feeds reach it. Without such a request, take all events.
         let (through, wake_at) = match self.requested_progress {
             Some(progress) if progress.holds_events(&self.watchers) => {
                 (progress.oldest, progress.hold_until)
@@ -294,7 +301,8 @@ impl WatchStream {
         self.outbox.push_back(PendingResponse::Response(response));
     }
 
-    /// Schedules the periodic notifications. Fails if none of the stream's watchers can receive events.
+    /// Schedules the periodic notifications. Fails if all of the stream's feeds have been *silent* for too long, which
+    /// means that they have made no progress in the changelog.
     fn run_timers(&mut self) -> Result<(), Status> {
         let now = Instant::now();
         if now >= self.notify_at {

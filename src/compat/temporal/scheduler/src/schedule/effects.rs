@@ -1,4 +1,18 @@
 //! The requests that the driver sends for a schedule, and their results.
+//!
+//! A schedule does no I/O. The driver asks it for the next *effect*, sends this request, and reports the result:
+//!
+//! ```text
+//! next_effect -> Start               -> finish_start
+//! next_effect -> Cancel or Terminate -> finish_stop
+//! the tracked run closes             -> observe
+//! ```
+//!
+//! An *action* is one start of the workflow. Its *nominal* time is the one in the specification, without jitter. Its
+//! *overlap policy* says what happens if an earlier workflow is still running: for example, that workflow is cancelled.
+//!
+//! For this purpose, a schedule *tracks* at most one workflow, `running`, and follows it from run to run until it
+//! closes. If a start is not tracked, its workflow runs independently, and the schedule doesn't learn its outcome.
 
 use super::record::{PlannedStart, ScheduleRecord, TrackedWorkflow};
 use kvorum_temporal_workflow::api::common::Payloads;
@@ -112,7 +126,9 @@ impl ScheduleRecord {
         })
     }
 
-    /// Returns the policy for which the running workflow must be stopped, unless that has been done.
+    /// Returns the overlap policy of a waiting action that requires the running workflow to be stopped. Terminating takes
+    /// precedence over cancelling. `None` if there is no such action or workflow, or if the request has already been
+    /// sent.
     fn stopping_policy(&self) -> Option<ScheduleOverlapPolicy> {
         let is_wanted = |policy: ScheduleOverlapPolicy| {
             self.eligible_actions()

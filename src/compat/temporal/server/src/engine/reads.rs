@@ -1,4 +1,12 @@
 //! Finds runs, describes them, and returns their histories.
+//!
+//! A workflow id has a *latest run*, which is in the workflow's state, and *earlier runs*, which are closed and have
+//! their own rows. In a request, an empty run id selects the latest run. In the state, it means that the workflow has
+//! no run.
+//!
+//! A *cursor* is the content of a page token. With a `last_id`, the pages end at that event, followed by the
+//! *unrecorded* events: those of a current workflow task that is not in the stored history. Without one, the pages
+//! follow the history as it grows. In a reverse history, only `next_id` matters, and it counts down.
 
 use super::history::{HistoryCursor, MAX_PAGE_EVENTS, RunSnapshot};
 use super::state::{ChangeNotification, WorkflowEngine, workflow_key};

@@ -8,6 +8,9 @@
 //! A *listing row* describes one run completely, whereas a posting has only its status and its times. The *sort key* of a
 //! run is its place in the list: the open runs form the first half and the closed ones the second, each with the newest
 //! run first. The *totals* are the number of runs in each group.
+//!
+//! A plan often evaluates the filter with only some of a run's attributes. The result is then an `Option<bool>`, in which
+//! `None` means that the known attributes don't decide it.
 
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
@@ -35,7 +38,8 @@ const NS_PER_MS: i128 = 1_000_000;
 const ANY_TIME: RangeInclusive<u64> = 0..=u64::MAX;
 
 pub(super) enum TermLookup<'q> {
-    /// A term, and a comparison that is true for all of its runs.
+    /// A term, and the comparison of the query that it proves, if any. The term for `Color = 'red'` proves this
+    /// comparison for all runs in its postings. A term that several values or attributes share proves nothing.
     One(Bytes, Option<&'q AttributePredicate>),
     /// The terms from the first value up to those that begin with the second.
     Between(Vec<u8>, Vec<u8>),
@@ -60,12 +64,17 @@ struct TermChoice<'q> {
 pub struct ListPlan<'q> {
     pub(super) query: &'q ListQuery,
     pub(super) namespace: &'q str,
-    /// If not empty, each matching run has one of these terms.
+    /// Each matching run has one of these terms. Empty if the filter has no usable terms, as for `A != 1`.
     pub(super) lookups: Vec<TermLookup<'q>>,
-    /// The statuses that can match, each with true if all runs with this status match.
+    /// What the status alone says about a run:
+    ///
+    /// - no entry: the run doesn't match
+    /// - `true`: the run matches
+    /// - `false`: the run may match, depending on its other attributes
     pub(super) statuses: BTreeMap<i32, bool>,
+    /// The bounds for the close time, or `ANY_TIME` if the filter has none.
     closed_ms: RangeInclusive<u64>,
-    /// The bounds for the start time or for the execution time.
+    /// The bounds for the start time. If the filter has none, those for the execution time, or else `ANY_TIME`.
     began_ms: RangeInclusive<u64>,
     /// Whether the query is small enough to be evaluated for the runs in postings.
     is_cheap: bool,
@@ -202,13 +211,14 @@ impl<'q> ListPlan<'q> {
     }
 
     /// Returns whether a run that is listed at `at` matches, or `None` if only its listing row can tell. The comparison
-    /// `holds` is known to be true for the run.
+    /// `proven` is known to be true for the run, because of the term in whose posting it was found.
     pub(super) fn evaluate(
         &self,
         at: SortKey,
         run: &PostedRun,
-        holds: Option<&AttributePredicate>,
+        proven: Option<&AttributePredicate>,
     ) -> Option<bool> {
+        // The status may decide alone. Otherwise, evaluate the filter, unless it is too large.
         let status = match self.statuses.get(&run.status) {
             None => return Some(false),
             Some(true) => return Some(true),
@@ -217,7 +227,7 @@ impl<'q> ListPlan<'q> {
         };
         let (is_closed, time_ms) = split_sort_key(at);
         self.query.filter.evaluate(&|test| {
-            if holds.is_some_and(|holds| std::ptr::eq(holds, test)) {
+            if proven.is_some_and(|proven| std::ptr::eq(proven, test)) {
                 return Some(true);
             }
 
@@ -377,10 +387,10 @@ fn equal_values(test: &AttributePredicate) -> Option<TermChoice<'_>> {
     let lookups = test.operands.iter().flat_map(|value| {
         // Different id attributes share their terms, and so do large integers. Such a term doesn't prove a match.
         let is_exact = selectivity != Selectivity::Id && has_own_term(value);
-        let holds = if is_exact { Some(test) } else { None };
+        let proven = if is_exact { Some(test) } else { None };
         value_terms(name, test.value_type, value)
             .into_iter()
-            .map(move |term| TermLookup::One(term, holds))
+            .map(move |term| TermLookup::One(term, proven))
     });
 
     // One lookup over the limit is enough to reject the choice.

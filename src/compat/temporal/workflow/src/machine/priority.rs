@@ -2,6 +2,9 @@
 //!
 //! A task with a fairness key gets a *finish tag* from its queue if it has to wait. The tag is the task's place in the
 //! queue's fair order. The workflow stores it, because it is part of the key of the task's row.
+//!
+//! The *fairness key* is a text that names a group of tasks, such as those of one tenant. The groups in a queue take
+//! turns. In contrast, Temporal's `priority_key` is simply the priority, as a number.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -43,8 +46,9 @@ impl WorkflowRun {
     }
 }
 
-/// Returns the key of a task's finish tag, if its kind can have one.
-fn finish_tag_key(task: WorkflowTaskId) -> Option<i64> {
+/// Returns the *slot* under which `Workflow::finish_tags` stores a task's tag, or `None` if its kind can't have one. An
+/// activity uses its id, which is positive, and the workflow task uses 0.
+fn finish_tag_slot(task: WorkflowTaskId) -> Option<i64> {
     match task {
         WorkflowTaskId::Workflow => Some(0),
         WorkflowTaskId::Activity(id) => Some(id),
@@ -55,21 +59,22 @@ fn finish_tag_key(task: WorkflowTaskId) -> Option<i64> {
 impl Workflow {
     /// Returns `None` unless the task is ready and has a fairness key.
     pub fn fairness(&self, task: WorkflowTaskId) -> Option<TaskFairness> {
-        let key = finish_tag_key(task)?;
-        let activity = self.activities.get(&key);
+        let slot = finish_tag_slot(task)?;
+        // No activity has the slot of the workflow task, so that task gets the priority of the run.
+        let activity = self.activities.get(&slot);
         let own = activity.and_then(|activity| unwrapped(&activity.priority));
         let priority = self.run().inherited_priority(own)?;
         if priority.fairness_key.is_empty() {
             return None;
         }
 
-        // The task needs a new finish tag if its key, its priority, its time or its queue changes.
+        // The task needs a new finish tag if its fairness key, its priority, its ready time or its queue changes.
         let ready = self.ready(task)?;
         let queue = self.routed_queue(task, ready.queue)?;
         let key_hash = xxh3_64(priority.fairness_key.as_bytes());
         let place = format!("{} {} {queue}", ready.priority_key, ready.ready_ms);
         let placement = xxh3_64_with_seed(place.as_bytes(), key_hash);
-        let finish_tag = match self.finish_tags.get(&key) {
+        let finish_tag = match self.finish_tags.get(&slot) {
             Some(stored) if stored.placement == placement => Some(stored.number),
             _ => None,
         };
@@ -95,21 +100,21 @@ impl Workflow {
     }
 
     pub(super) fn set_finish_tag(&mut self, task: WorkflowTaskId, number: u64) {
-        if let Some(key) = finish_tag_key(task)
+        if let Some(slot) = finish_tag_slot(task)
             && let Some(TaskFairness { placement, .. }) = self.fairness(task)
         {
             self.finish_tags
-                .insert(key, StoredFinishTag { number, placement });
+                .insert(slot, StoredFinishTag { number, placement });
         }
     }
 
     /// Removes the finish tags of those `tasks` that have left their place in a queue.
     pub(super) fn remove_old_finish_tags(&mut self, tasks: &[WorkflowTaskId]) {
         for &task in tasks {
-            let Some(key) = finish_tag_key(task) else {
+            let Some(slot) = finish_tag_slot(task) else {
                 continue;
             };
-            if !self.finish_tags.contains_key(&key) {
+            if !self.finish_tags.contains_key(&slot) {
                 continue;
             }
 
@@ -117,7 +122,7 @@ impl Workflow {
                 .fairness(task)
                 .is_some_and(|fairness| fairness.finish_tag.is_some());
             if !is_valid {
-                self.finish_tags.remove(&key);
+                self.finish_tags.remove(&slot);
             }
         }
     }

@@ -8,6 +8,10 @@
 //!
 //! 1. The manifest, and the entries of the removed documents.
 //! 2. The lists of deletions to extend, and the segments to merge.
+//!
+//! A *merge* replaces a *run* of adjacent segments with one that has only their remaining documents. Documents have
+//! increasing ids. A list of deletions stores *offsets*: in a segment whose first document is 100, the document 103 has
+//! the offset 3.
 
 use std::collections::BTreeMap;
 
@@ -84,7 +88,7 @@ pub(crate) struct TextChanges<'b> {
     pub definition: &'b IndexDefinition,
     pub removed: Vec<&'b TextDocument>,
     pub added: Vec<&'b TextDocument>,
-    /// How often to halve the size limit of merges.
+    /// How often `MAX_MERGED_BYTES` is halved for this batch. Above 0 if earlier batches took too long.
     pub halvings: u32,
 }
 
@@ -150,7 +154,10 @@ impl TextChanges<'_> {
         Ok(writes)
     }
 
-    /// Subtracts the removed documents from the statistics in the manifest.
+    /// Subtracts the removed documents from the statistics in the manifest, and returns their offsets by segment.
+    ///
+    /// The statistics decide which segments are merged. So `segment_keys` and `writes` each call this on their own copy
+    /// of the manifest, and arrive at the same merges.
     fn remove_from(
         &self,
         manifest: &mut TextManifest,

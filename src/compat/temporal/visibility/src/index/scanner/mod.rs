@@ -5,7 +5,9 @@
 //! - A *term* is a value of an attribute, or a *group*: all runs, those with one status, those of a similar age, or
 //!   those with unindexed attributes. A *posting* lists the runs of one bucket that have one term.
 //! - The *totals* are the number of indexed runs in each group of a partition.
-//! - A *mark* is a row which says that a bucket has changed since it was indexed.
+//! - A *mark* is a row which says that a bucket has changed since it was indexed. Each write of a listing row also writes
+//!   the mark of its bucket. The indexer later updates the postings, and deletes the mark. Until then, the postings are
+//!   outdated, so the scanner reads the bucket's listing rows instead.
 //!
 //! A scanner has a queue of steps, sorted by the lowest sort key that each can lead to. So the first page of a list
 //! reads little more than the first posting of each partition.
@@ -39,6 +41,7 @@ const MAX_READ_ROWS: usize = 256;
 const MAX_READ_POSTINGS: usize = 32;
 /// The size of the first read of a count, which needs all rows. A list begins with one row.
 const COUNT_ROWS: usize = 32;
+/// The number of marks that one read returns at most.
 const FIRST_MARKS: usize = 16;
 /// After this number of reads for single sort keys of a partition, each read also takes some of the following rows.
 const MANY_VISITS: usize = 32;
@@ -50,10 +53,8 @@ enum ScanStep<'q> {
     /// Reads further postings of a term.
     Postings(PostingCursor<'q>),
     /// Reads the listing rows from the step's sort key up to `end` (exclusive), at most `max_rows` in one read.
-    Listing {
-        end: SortKey,
-        max_rows: usize,
-    },
+    Listing { end: SortKey, max_rows: usize },
+    /// Counts the runs that postings have listed under the step's sort key, or reads their listing rows.
     Visit(VisitedRuns),
 }
 
@@ -152,7 +153,8 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         self.added_steps.div_ceil(self.partitions.len().max(1))
     }
 
-    /// Takes the next step, which makes at most one read.
+    /// Takes the next step, which makes at most one read. An empty result doesn't mean that the scan has ended, because
+    /// many steps only queue further steps: see [`position`](Self::position).
     pub async fn step(&mut self) -> Result<ListCandidates> {
         let mut candidates = ListCandidates::default();
         let Some((key, step)) = self.steps.pop_first() else {
@@ -309,7 +311,8 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
             .spans(self.first.max(within.start)..within.end, max_age_ms)
     }
 
-    /// Adds a visit for each run of the postings that lies in `span` and may match.
+    /// Adds a visit for each run of the postings that lies in `span` and may match. `holds` is a comparison of the query
+    /// that is true for all of these runs, because they have the postings' term.
     fn add_visits(
         &mut self,
         partition: u8,
