@@ -65,7 +65,8 @@ impl ObservedTimestamp {
     }
 
     /// Records the timestamp that a reply contains. `fresh` is true if the cluster issued the timestamp for
-    /// this request, and false if the timestamp was part of the request.
+    /// this request, which it does for requests with an id and for reads of the latest data. Otherwise, the timestamp
+    /// may be old, and doesn't postpone [`is_stale`](Self::is_stale).
     pub fn observe_reply(&self, reply: &Reply, fresh: bool) {
         let observe_ts = |ts: u64| {
             if fresh {
@@ -81,6 +82,7 @@ impl ObservedTimestamp {
             Reply::Add(add) => observe_ts(self.record_write(add.commit_ts)),
             Reply::Batch(batch) => observe_ts(self.record_write(batch.commit_ts)),
             Reply::Commit(commit) => observe_ts(self.record_write(commit.commit_ts)),
+            // Both reads and writes of leases have this reply. Its timestamp counts as that of a write only if it is fresh.
             Reply::Lease(lease) if fresh => observe_ts(self.record_write(lease.ts)),
             Reply::Lease(lease) => observe_ts(lease.ts),
             Reply::GetMany(many) => observe_ts(many.at_ts),

@@ -193,11 +193,13 @@ impl AccessRules {
                 user.token_key = key;
             }
             AccessChange::AddRole(role) => {
+                // This fails if the role doesn't exist.
                 self.role(&role)?;
                 self.user(name)?.roles.insert(role);
             }
             AccessChange::RemoveRole(role) => {
-                if !self.user(name)?.roles.remove(&role) {
+                let had_role = self.user(name)?.roles.remove(&role);
+                if !had_role {
                     return Err(Error::invalid(format!(
                         "user {name} does not have the role {role:?}"
                     )));
@@ -227,11 +229,13 @@ impl AccessRules {
                 }
             }
             AccessChange::Grant(grant) => {
+                // The new grant replaces an existing one for the same objects.
                 self.revoke(name, &grant)?;
                 self.role(name)?.push(grant);
             }
             AccessChange::Revoke(grant) => {
-                if !self.revoke(name, &grant)? {
+                let had_grant = self.revoke(name, &grant)?;
+                if !had_grant {
                     return Err(Error::invalid(format!(
                         "role {name} has no grant with this scope and target; `kvorum role list` shows its grants"
                     )));
@@ -261,6 +265,9 @@ impl AccessRules {
     fn revoke(&mut self, role: &str, grant: &Grant) -> Result<bool> {
         let grants = self.role(role)?;
         let count = grants.len();
+
+        // Grants for keys are compared by the keys that they cover, because a prefix and a range can name the same keys.
+        // Other grants have no keys, and are compared by scope and target.
         let keys = grant.keys();
         grants.retain(|old| match keys {
             Some(_) => old.keys() != keys,

@@ -1,4 +1,8 @@
 //! Allocation of timestamp blocks below a ceiling.
+//!
+//! The leader allocates timestamps in memory, without a log entry for each. Only the *ceiling* is replicated: an upper bound
+//! for all timestamps that any leader has allocated. A new leader continues above it, so timestamps never repeat. To
+//! *raise* the ceiling, the leader proposes a higher one, and may use it once that log entry has been applied.
 
 use super::PhysicalMs;
 use kvorum_types::Timestamp;
@@ -95,7 +99,8 @@ impl Oracle {
     /// Sets the ceiling after a raise has been applied. A lower ceiling has no effect.
     pub fn raise_ceiling(&mut self, to: Timestamp) {
         if self.ceiling == Timestamp::ZERO {
-            // The clock may have jumped back since the ceiling was chosen.
+            // This is the cluster's first ceiling. Shards derive the start of the cluster's history from it, so all
+            // timestamps must be above that start, even if the clock has jumped back since the ceiling was chosen.
             self.last = self.last.max(cluster_start(to.min(MAX_CEILING)));
         }
         self.ceiling = self.ceiling.max(to.min(MAX_CEILING));

@@ -1,7 +1,14 @@
 //! The Tokio runtime of the process, and the values that belong to it.
 //!
-//! A child process inherits none of the runtime's threads. So it starts its own runtime, and rejects inherited values.
-//! Only clients survive a fork, because they connect again.
+//! Python programs fork, for example with `multiprocessing`. The child gets a copy of the parent's memory and sockets,
+//! but none of the runtime's threads. This file handles the three consequences:
+//!
+//! - The copied runtime can't run tasks. So [`runtime`] starts a new one in each process.
+//! - A lock that one of the runtime's threads holds during the fork would stay locked in the child forever. So Python
+//!   calls [`pause`] before each fork, which stops these threads between two tasks.
+//! - The child has copies of the parent's transactions, streams and calls. These *inherited* values depend on tasks and
+//!   connections of the parent. [`InRuntime`] keeps the child from using or dropping them. Only clients survive a fork,
+//!   because they connect again.
 
 use std::process;
 use std::sync::{Arc, Weak, mpsc};
@@ -65,11 +72,11 @@ pub fn pause() -> Option<PausedRuntime> {
     }
     let _context = runtime.enter();
     let mut current = CURRENT.lock();
-    // Share the current pause, unless it was inherited: a pause of the parent process doesn't hold this runtime's threads.
-    // Otherwise, block one thread after another. A blocked thread takes no further task, so each call blocks another one.
     let threads = match current.upgrade() {
+        // Share the current pause, unless it was inherited: a pause of the parent doesn't hold this runtime's threads.
         Some(threads) if threads.inherited().is_none() => threads,
         _ => {
+            // A blocked thread takes no further task, so each call blocks another thread.
             let paused = (0..THREADS).map_while(|_| pause_thread()).collect();
             Arc::new(InRuntime::new(paused))
         }
@@ -91,35 +98,53 @@ fn pause_thread() -> Option<mpsc::Sender<()>> {
     has_paused.recv_timeout(PAUSE_TIMEOUT).ok()
 }
 
-/// A value of the client library, which is used and dropped only in the context of its runtime.
+/// A value of the client library that a Python object owns, together with the runtime and the process that created it.
+///
+/// Python uses and drops its objects on its own threads, where Tokio has no current runtime. But the library's methods
+/// and destructors may spawn tasks or set timers, which panics on such a thread. So [`with`](Self::with) and `drop` first
+/// *enter* the runtime: they make it the thread's current one for the duration of the call.
+///
+/// After a fork, the id of the current process tells the original from the inherited copy:
+///
+/// | | In the process that created the value | In a child process |
+/// | --- | --- | --- |
+/// | `get`, `with`, `spawn` | use the value | raise `RuntimeError` |
+/// | `inherited` | returns `None` | returns the value |
+/// | `drop` | drops the value | leaks the value |
 pub struct InRuntime<T> {
     /// `None` only during `drop`.
     value: Option<T>,
     handle: tokio::runtime::Handle,
-    pid: u32,
+    /// The process that created the value.
+    creator_pid: u32,
 }
 
 impl<T> InRuntime<T> {
-    /// Call this from a task, or from the function that is passed to [`Self::with`].
+    /// Ties a value to the current runtime, and panics if there is none. So call this from a task, or from the function
+    /// that is passed to [`Self::with`].
     pub fn new(value: T) -> Self {
         Self {
             value: Some(value),
             handle: tokio::runtime::Handle::current(),
-            pid: process::id(),
+            creator_pid: process::id(),
         }
+    }
+
+    fn is_in_creator_process(&self) -> bool {
+        self.creator_pid == process::id()
     }
 
     /// Returns the value if it belongs to a parent process. Its tasks don't run, and its connections must not be used.
     pub fn inherited(&self) -> Option<&T> {
-        if self.pid == process::id() {
+        if self.is_in_creator_process() {
             return None;
         }
         self.value.as_ref()
     }
 
-    /// Returns the value, unless it belongs to a parent process.
+    /// Returns the value without entering the runtime. Fails if the value belongs to a parent process.
     pub fn get(&self) -> PyResult<&T> {
-        if self.pid == process::id()
+        if self.is_in_creator_process()
             && let Some(value) = &self.value
         {
             return Ok(value);
@@ -130,7 +155,8 @@ impl<T> InRuntime<T> {
         ))
     }
 
-    /// Runs a function that doesn't wait.
+    /// Enters the runtime, and calls `function` with the value on this thread. The function must not block. Its error
+    /// becomes a Python exception.
     pub fn with<R>(&self, function: impl FnOnce(&T) -> Result<R>) -> PyResult<R> {
         let value = self.get()?;
         let result = {
@@ -154,11 +180,11 @@ impl<T> InRuntime<T> {
 
 impl<T> Drop for InRuntime<T> {
     fn drop(&mut self) {
-        if self.pid == process::id() {
+        if self.is_in_creator_process() {
             let _context = self.handle.enter();
             self.value = None;
         } else {
-            // The parent process still uses the connections and files.
+            // The value's destructor could shut down connections or remove files that the parent process still uses.
             std::mem::forget(self.value.take());
         }
     }

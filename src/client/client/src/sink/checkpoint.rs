@@ -1,5 +1,9 @@
 //! The checkpoint of a sink or a projection: its position, and the run that may write.
 //!
+//! A sink copies keys from a *source* cluster to a *target*, such as a table. It first copies a *snapshot* of the existing
+//! rows, and then applies their changes. A *run* is one execution of the sink, from its start until it stops. The
+//! *omitted fields* are those that the user has excluded from the copy, with `--omit`.
+//!
 //! | bytes | content |
 //! | --- | --- |
 //! | 1 | the format, 3 |

@@ -12,6 +12,9 @@
 //!
 //! If a node can't be reached at its own address, another node *relays* the session (see `routes`). The link then keeps
 //! trying to replace this session with a direct one.
+//!
+//! A call has two deadlines. It normally times out at the *soft* one. But a large message can delay all replies behind it,
+//! so a call keeps waiting while the stream receives data, until the *hard* deadline at the latest.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -53,8 +56,8 @@ const MAX_REQUEST_BYTES: usize = limits::MAX_MESSAGE_BYTES - MESSAGE_BYTES - 4 *
 const RECONNECT_BACKOFF: Backoff = Backoff::from_millis(20, 400);
 /// The pauses between the attempts to replace a relayed session with a direct one.
 const DIRECT_BACKOFF: Backoff = Backoff::from_millis(1000, 60_000);
-/// A session counts as transferring data for this long after it has received some. While a node receives a large
-/// message, it sends empty ones.
+/// A session counts as transferring data for this long after it has received some. This also covers large requests: while
+/// a node receives one, it sends empty messages to the client.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A connection attempt that all waiting callers share.
@@ -95,6 +98,7 @@ enum SessionPhase {
     Idle,
     Connecting(Connecting),
     Connected(Arc<GrpcSession>),
+    /// The last connection has failed. Calls fail with `reason` until the pause ends.
     Backoff {
         until: Instant,
         reason: Error,
@@ -153,7 +157,8 @@ impl SessionCore {
                     return Err(reason.clone());
                 }
                 SessionPhase::Connecting(connecting) => connecting.clone(),
-                // A session with an old token stays open until its calls have finished.
+                // `Connected` means here that the session's token must be renewed. The old session is replaced, but stays
+                // open until its calls have finished.
                 SessionPhase::Idle | SessionPhase::Backoff { .. } | SessionPhase::Connected(_) => {
                     let connecting = self.spawn_connect();
                     state.phase = SessionPhase::Connecting(connecting.clone());
@@ -325,6 +330,7 @@ struct QueuedCall {
 struct OnceFlag(AtomicBool);
 
 impl OnceFlag {
+    /// Sets the flag. Returns true only for the first caller.
     fn acquire(&self) -> bool {
         !self.0.swap(true, Ordering::AcqRel)
     }
@@ -407,6 +413,7 @@ impl GrpcSession {
             Ok(Err(_)) => Err(LinkError::NotSent(
                 "the stream broke before the call was sent".into(),
             )),
+            // The deadline has passed. Try to cancel the call, which succeeds only if the stream hasn't taken it yet.
             Err(_) if guard.send_or_cancel.acquire() => Err(LinkError::NotSent(
                 "the call was still in the queue at the deadline".into(),
             )),

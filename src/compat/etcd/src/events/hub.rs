@@ -13,6 +13,11 @@
 //! The feeds keep their newest revisions in [caches](super::watch_cache) of a fixed total size, and never wait for a client.
 //! Streams that need older revisions read them from the changelog, a few streams at a time.
 //! One such read is a *step* of catching up.
+//!
+//! A *stream* is one `Watch` call of a client, and can have many watchers. A *revision* is a commit timestamp. A feed's
+//! *position* is the revision up to which it has read the changelog. A feed is *live* if its position has advanced
+//! recently, which it does even without writes as long as all of its shards are available. It is *wide* if it has several
+//! shards. A *stored* key is a client's key with the prefix under which kvorum keeps etcd's keys.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -158,8 +163,9 @@ impl WatchHub {
                 let Err(error) = self.subscribe(&client, &feed).await;
                 tracing::warn!(%error, "can't read the changelog for etcd's watches; retrying");
                 sleep(Backoff::REQUEST.steady_delay()).await;
-                // Skip the part that can't be read, so that it doesn't stop all watchers. Each stream reads the gap for
-                // its own keys, and reports the error if it concerns them.
+                // The error may recur at the same position, and would stop all watchers. So restart the feed at the current
+                // time. Its streams are then behind the cache, and catch up by themselves. Each reads only its own keys,
+                // and reports the error only if it concerns them.
                 if let Ok(now) = client.timestamp().await {
                     self.update(&feed, |cache| cache.restart_at(now.0.cast_signed()));
                 }
@@ -194,7 +200,8 @@ impl WatchHub {
     async fn subscribe(&self, client: &Client, feed: &ShardFeed) -> Result<Infallible> {
         let after = feed.cache().position;
         let mut changes = self.changes(client, vec![feed.shards.keys.clone()], after)?;
-        // Streams raise the target when they need a progress notification. A new subscription must request it, too.
+        // The feed's target is the revision that its streams want it to reach soon, for a progress notification. It may
+        // have been set before this subscription existed, so treat its current value as a change.
         let mut target = feed.target.subscribe();
         target.mark_changed();
         loop {
@@ -311,16 +318,16 @@ impl WatchHub {
         }
 
         let client = self.node.client().await?;
-        let target = feed.cache().position;
+        let feed_position = feed.cache().position;
         let ranges = keys
             .ranges()
             .map(|range| self.prefix.stored_range(&range))
             .collect();
         let mut changes = self.changes(&client, ranges, after)?;
-        changes.request_progress(timestamp(target));
+        changes.request_progress(timestamp(feed_position));
 
-        // Read until the batch is full, or has reached `target`, the position of the feed. Even if `after` is already
-        // at the target, wait until `through` has advanced, because a step without progress is an error.
+        // Read until the batch is full, or has reached the position of the feed. Even if `after` is already
+        // at this position, wait until `through` has advanced, because a step without progress is an error.
         let mut revisions = Vec::new();
         let mut size_bytes = 0;
         let mut through = after;
@@ -328,7 +335,7 @@ impl WatchHub {
         let mut until = began + CATCH_UP_STEP;
         loop {
             let is_full = size_bytes >= BATCH_BYTES || revisions.len() >= max_revisions;
-            let has_reached_feed = through != after && through >= target;
+            let has_reached_feed = through != after && through >= feed_position;
             if is_full || has_reached_feed {
                 break;
             }

@@ -21,6 +21,18 @@
 //!
 //! If the index rows of a user transaction don't fit into one batch, they are written in parts
 //! ([`IndexState::Partial`]).
+//!
+//! A [`Delta`] is the effect of one changed user row on the index. The index's rows are of these kinds:
+//!
+//! - An *entry* belongs to one user row, and is written without reading it first.
+//! - A *group row* aggregates many user rows, for example as a count. It must be read before it can be updated.
+//! - A `text` index also has *segments*: immutable parts of its inverted index. Each batch writes one, and may merge others.
+//! - The *expiry list* contains the indexed rows that have an expiry, sorted by this time.
+//!
+//! A batch has two pairs of size limits. [`is_full`](ProjectionBatch::is_full) is the soft one, and is checked between
+//! transactions. [`has_capacity`](ProjectionBatch::has_capacity) is the hard one, and is checked between the changes of
+//! one transaction. A batch is *coalescing* if the same rows change repeatedly: only their last state is written, so a
+//! longer batch saves writes.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -55,6 +67,7 @@ const MIN_COALESCING_ROWS: usize = 200;
 #[derive(Clone, Debug)]
 pub struct ProjectionBatch {
     definition: IndexDefinition,
+    /// The deltas that have been added, with one net change for each user row.
     combined: CombinedDeltas,
     /// The dead letters to write, by the user keys of their rows. `None` deletes a dead letter.
     dead_letters: BTreeMap<Bytes, Option<DeadLetter>>,
@@ -120,7 +133,9 @@ impl ProjectionBatch {
         if self.is_halted() {
             return;
         }
+
         self.combine_staged(at);
+        // A user's decision to skip a row applies only to the event at which the index had halted.
         self.checkpoint.skip_keys.clear();
         self.checkpoint.scanned_rows += 1;
     }
@@ -264,7 +279,8 @@ impl ProjectionBatch {
             && delta.rejected.is_none()
         {
             self.combined.add(key, delta);
-            self.set_dead_letter(key.clone(), true, None);
+            let had_letter = true;
+            self.set_dead_letter(key.clone(), had_letter, None);
         }
     }
 
@@ -280,6 +296,7 @@ impl ProjectionBatch {
 
     /// Whether the batch only writes the checkpoint.
     pub fn is_empty(&self) -> bool {
+        // `max_writes` always counts one write for the checkpoint.
         self.max_writes() == 1
     }
 
@@ -425,13 +442,15 @@ impl ProjectionBatch {
         }
     }
 
+    /// Returns the delta for a change: the [provided](Self::provide) one, which this consumes, or else a computed one.
     fn delta_of(
         &mut self,
         key: &Bytes,
         before: Option<&[u8]>,
         after: Option<&[u8]>,
     ) -> Result<Delta, RowError> {
-        // A provided delta is only valid for the first change of a row in the batch.
+        // A provided delta was computed without knowledge of this batch. So it is only valid if the batch has no earlier
+        // change of the row.
         if let Some(provided) = self.staged.provided.remove(key)
             && !self.combined.contains(key)
         {
@@ -480,6 +499,8 @@ impl ProjectionBatch {
         }
     }
 
+    /// Writes the dead letter of a row, or deletes it if `letter` is `None`, and updates their count in the checkpoint.
+    /// `had_letter` is whether the row had one before.
     fn set_dead_letter(&mut self, key: Bytes, had_letter: bool, letter: Option<DeadLetter>) {
         match (had_letter, letter.is_some()) {
             (false, false) => return,

@@ -2,6 +2,13 @@
 //!
 //! For the driver, a saga is a *process*, its state row is the *head*, and a schedule is a *record*. The *inputs* are
 //! the rows that users' transactions write when they start a saga or complete a step.
+//!
+//! The driver caches each saga as an `Option<CachedSaga>`, where `None` means that no saga has this id. A saga's *outbox*
+//! has its undelivered messages to other sagas. A saga is *settled* once it has ended and its outbox is empty.
+//!
+//! A running task has a *lease*: the time by which its worker must report. Heartbeats extend leases only in memory, which
+//! saves a commit for each of them. So the cached copy can know more than the rows, and `cache_policy`, `shrink` and
+//! `resume` keep this knowledge from getting lost.
 
 use std::slice;
 use std::sync::Arc;
@@ -50,7 +57,8 @@ impl ProcessEngine for SagaEngine {
             .and_then(|saga| cached::timer(&saga.state, &saga.definition))
     }
 
-    fn ready_tasks(saga: &Self::State, _always_all: Option<&[u64]>) -> Vec<(u64, ReadyTask)> {
+    /// Ignores `_numbers`, and always returns all ready tasks.
+    fn ready_tasks(saga: &Self::State, _numbers: Option<&[u64]>) -> Vec<(u64, ReadyTask)> {
         saga.as_ref()
             .map(|saga| cached::ready_tasks(&saga.state, &saga.definition))
             .unwrap_or_default()
@@ -91,7 +99,8 @@ impl ProcessEngine for SagaEngine {
         saga.as_ref().map_or(0, CachedSaga::size_bytes)
     }
 
-    /// Keeps only the state from before any unfinished commit, because `resume` needs its leases.
+    /// Drops the payloads and the signals, because `resume` needs only the leases. While a commit is unfinished, `replaced`
+    /// is the state before it. That state is kept, because its leases still apply if the commit fails.
     fn shrink(saga: &mut Self::State) {
         let Some(full) = saga.take() else { return };
         let state = SagaState {
@@ -106,7 +115,9 @@ impl ProcessEngine for SagaEngine {
         ));
     }
 
-    /// Heartbeats extend leases only in memory. Without a previous copy, the leases of tasks with heartbeats start again.
+    /// Restores the extended leases in a saga that was just read, from its previous cached copy `before`. Without such a
+    /// copy, for example on a new leader, the last heartbeats are unknown. The leases of tasks with heartbeats then start
+    /// again.
     fn resume(saga: &mut Self::State, before: Option<&Self::State>, now_ms: u64) {
         let Some(saga) = saga else { return };
         if let Some(Some(before)) = before {
@@ -119,6 +130,8 @@ impl ProcessEngine for SagaEngine {
         }
     }
 
+    /// Returns the keys whose change makes the commit of a transition fail. For an unsettled saga, these are its head and the
+    /// rows that its running `txn` steps would write. Otherwise, they are both keys that a head can have.
     fn guards(key: &Bytes, saga: &Self::State) -> Vec<Bytes> {
         match saga {
             Some(saga) if !saga.state.is_settled() => {
@@ -276,7 +289,8 @@ impl ProcessEngine for SagaEngine {
                     self.delete_sagas(&group).await
                 };
                 if let Err(error) = deleted.await {
-                    // The timers were removed from memory. Set them again for the next pass.
+                    // `pop_due` has removed the expiry timers of these sagas from memory. Set them again, with the time 0,
+                    // so that they are due in the next pass.
                     for closed_key in &group {
                         self.expiries.set_at_most(closed_key, 0);
                     }

@@ -3,6 +3,9 @@
 //!
 //! The driver handles the workflows in pages, and stores the record after each page. After a crash, the next
 //! driver repeats at most one page. This is harmless, because each request has the same id as before.
+//!
+//! A request either *lists* its workflows, or selects them with a query. In a list, the number of handled workflows is the
+//! position of the next page. For a query, the driver reads the pages, and `page_token` is the position.
 
 use std::ops::Range;
 
@@ -44,6 +47,7 @@ pub struct BatchOperationRecord {
     /// The next page must not begin earlier, because of the requested rate.
     resume_ms: u64,
     closed_ms: Option<u64>,
+    /// Whether the operation was stopped early. Workflows whose requests have failed only count in `failed`.
     has_failed: bool,
     /// The number of workflows at the start. It is `None` until the driver has counted them.
     pub total: Option<u64>,
@@ -164,7 +168,8 @@ impl BatchOperationRecord {
         let query = &record.request.visibility_query;
         if !query.is_empty() {
             ListQuery::for_kind(record.target_kind(), query, namespace)?;
-            // A query without a condition, such as a single space, would select all workflows. It is malformed in parentheses.
+            // A query without a condition, such as a single space, is valid and would select all workflows. To detect it,
+            // parse the query again in parentheses, which must not be empty.
             let condition = format!("({query})");
             if ListQuery::for_kind(record.target_kind(), &condition, namespace).is_err() {
                 return Err(ApiError::invalid(
@@ -402,6 +407,9 @@ impl BatchOperationRecord {
         }
         self.page_token = next_token;
         self.resume_ms = time_ms.start + self.min_page_duration_ms();
+
+        // A query has ended if it has no further token, and a list if its next page is empty. A query lists no workflows,
+        // and a list never has a token, so this condition works for both.
         if self.page_token.is_empty() && self.listed_page().is_empty() {
             self.closed_ms = Some(time_ms.end);
         }

@@ -6,8 +6,13 @@
 //! the position at which the next call continues. A *step* is one row, or one step of the index's scanner. A *slow*
 //! query is so long that even a single row may take long, so its rows are evaluated outside of the async runtime.
 //!
-//! A page *covers* a position if an entry there would still belong on it. A partition is *marked* if some of its runs
-//! have changed since they were indexed.
+//! A shard has several *partitions*, and each contains entries from all over the list. So all partitions add their entries
+//! to one page, which keeps only the first ones. A page *covers* a position if an entry there would still belong on it.
+//! Once it is full or was ended early, it covers no position after its end.
+//!
+//! The index of runs is updated in the background. A transaction that changes a run only leaves a *mark*: a row which says
+//! that this part of the index is outdated. The scanner then reads the runs' own rows, which is correct but slower. So
+//! the partitions in which it has found marks are passed to the indexer.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -34,9 +39,10 @@ use kvorum_types::{Result, Timestamp, codec};
 
 /// Most partitions contribute only a few schedules to a page.
 const SCHEDULES_PER_READ: usize = 16;
-/// A call takes at least this number of steps, so that it makes progress on a busy node. It begins with some steps in each
-/// partition.
+/// A call takes at least this number of steps, so that it makes progress on a busy node. The number is high, because a list
+/// needs some steps in each partition before it finds its first run.
 const MIN_QUICK_STEPS: usize = 4_096;
+/// The minimum number of steps for a slow query, and for each partition of a list of schedules.
 const MIN_SLOW_STEPS: usize = 16;
 /// With a longer query, even a single row may take long.
 const MAX_QUICK_QUERY_BYTES: usize = 2 * 1024;
@@ -44,14 +50,15 @@ const READ_ROWS: usize = 256;
 
 /// Rows are evaluated on a thread of the async runtime only for this time after each read.
 const MAX_INLINE_TIME: Duration = Duration::from_millis(1);
-/// After this time, a list or a count leaves the remaining rows to the next call.
-const MAX_CALL_TIME: Duration = Duration::from_secs(1);
+/// After this time, a list or a count leaves the remaining rows to the next call, if it has taken its minimum steps.
+const SOFT_CALL_TIME: Duration = Duration::from_secs(1);
 /// After this time, a call ends even if it hasn't taken the minimum number of steps. The router waits twice as long.
-const MAX_SLOW_CALL_TIME: Duration = Duration::from_secs(5);
+const HARD_CALL_TIME: Duration = Duration::from_secs(5);
 /// A list takes only the partitions whose first rows it can read in this time, and leaves the others to the next call.
 const MAX_PARTITIONS_TIME: Duration = Duration::from_millis(2_500);
 
-/// Calls `visit` for each row, until it breaks. Returns whether it has.
+/// Calls `visit` for each row. Stops and returns `Break` as soon as `visit` does. If `is_slow` is true, or after
+/// [`MAX_INLINE_TIME`], `visit` runs through `evaluations`, so that it doesn't hold up the async runtime.
 async fn visit_rows(
     evaluations: &ComputeLimiter,
     rows: ListRows,
@@ -86,7 +93,7 @@ fn run_query(scan: &ListScan) -> ApiResult<ListQuery> {
 }
 
 /// Decides when a call leaves the remaining rows to the next call.
-struct RunListBudget {
+struct CallBudget {
     /// When the call began.
     began: Instant,
     /// When the call ends, if it has taken `min_steps` by then.
@@ -95,7 +102,7 @@ struct RunListBudget {
     min_steps: usize,
 }
 
-impl RunListBudget {
+impl CallBudget {
     fn new(began: Instant, is_slow: bool) -> Self {
         let min_steps = if is_slow {
             MIN_SLOW_STEPS
@@ -104,7 +111,7 @@ impl RunListBudget {
         };
         Self {
             began,
-            until: Instant::now() + MAX_CALL_TIME,
+            until: Instant::now() + SOFT_CALL_TIME,
             steps: 0,
             min_steps,
         }
@@ -115,12 +122,12 @@ impl RunListBudget {
         self.steps += 1;
     }
 
-    /// Whether the call must end. Until it has taken `min_steps`, it has the longer limit [`MAX_SLOW_CALL_TIME`].
+    /// Whether the call must end. Until it has taken `min_steps`, it has the longer limit [`HARD_CALL_TIME`].
     fn is_spent(&self) -> bool {
         let until = if self.steps > self.min_steps {
             self.until
         } else {
-            self.began + MAX_SLOW_CALL_TIME
+            self.began + HARD_CALL_TIME
         };
         Instant::now() > until
     }
@@ -139,7 +146,8 @@ async fn add_runs(
     let began = Instant::now();
     let query = run_query(scan)?;
     let plan = ListPlan::new(&query, &scan.namespace.name);
-    let mut scanner = ListScanner::new(&plan, snapshot, false);
+    let is_count = false;
+    let mut scanner = ListScanner::new(&plan, snapshot, is_count);
     for partition in partitions.by_ref() {
         scanner.open(partition, &scan.after).await?;
 
@@ -156,7 +164,7 @@ async fn add_runs(
 
     // Take steps until the page is full, or the time is up. Only a page that has advanced beyond `scan.after` may end
     // early, because the next call would otherwise start at the same position, and the list would never finish.
-    let mut budget = RunListBudget::new(began, is_slow(scan));
+    let mut budget = CallBudget::new(began, is_slow(scan));
     while let Some(position) = scanner.position()
         && page.covers(&position)
     {
@@ -248,7 +256,10 @@ impl WorkflowEngine {
         let query = ListQuery::for_schedules(&scan.query, &scan.namespace)?;
         let namespace = &scan.namespace.name;
         let prefix_bytes = namespace_prefix(0, 0, namespace).len();
-        let mut budget = RunListBudget::new(Instant::now(), true);
+
+        // Schedules are treated like a slow query, whatever the length of their query.
+        let is_slow = true;
+        let mut budget = CallBudget::new(Instant::now(), is_slow);
         for partition in partitions.by_ref() {
             let keys = listed_range(partition, WORKFLOW_SCHEDULE, namespace, &scan.after);
             let mut rest = Some(keys);
@@ -268,12 +279,13 @@ impl WorkflowEngine {
                         page.insert(position.clone(), entry.encode_to_vec().into());
                     }
                     budget.count_step();
+                    // The page then doesn't cover the next row, which ends this partition.
                     if budget.is_spent() {
                         page.end_at(position);
                     }
                     Ok(ControlFlow::Continue(()))
                 };
-                let flow = visit_rows(&self.limits.evaluations, rows, true, visit).await?;
+                let flow = visit_rows(&self.limits.evaluations, rows, is_slow, visit).await?;
                 if flow.is_break() {
                     break;
                 }
@@ -330,7 +342,8 @@ impl WorkflowEngine {
         Ok(())
     }
 
-    /// Counts matching runs. `scan.after` only applies to the first partition.
+    /// Counts matching runs, one partition after another. `scan.after` only applies to the first partition. The result's
+    /// `next` is the partition and the position after which the next call continues, or `None` after the last partition.
     pub(super) async fn count_runs(
         &self,
         first_partition: u8,
@@ -341,9 +354,10 @@ impl WorkflowEngine {
         let query = run_query(scan)?;
         let snapshot = self.list_snapshot("count", at);
         let plan = ListPlan::new(&query, &scan.namespace.name);
-        let mut scanner = ListScanner::new(&plan, &snapshot, true);
+        let is_count = true;
+        let mut scanner = ListScanner::new(&plan, &snapshot, is_count);
         let mut counts = RunCounts::default();
-        let mut budget = RunListBudget::new(Instant::now(), is_slow(scan));
+        let mut budget = CallBudget::new(Instant::now(), is_slow(scan));
         for partition in self.partitions_from(first_partition) {
             if partition != first_partition && Instant::now() > budget.until {
                 let next = Some((partition, Bytes::new()));
@@ -356,6 +370,7 @@ impl WorkflowEngine {
             } else {
                 Bytes::new()
             };
+            // `open` returns the whole count of the partition if the index has it ready. No steps are then left.
             counts.merge(scanner.open(partition, &last).await?);
             self.index_soon(std::mem::take(&mut scanner.marked));
             while let Some(position) = scanner.position() {

@@ -121,13 +121,16 @@ async fn convert(
     Ok((name, operation))
 }
 
+/// Converts the error of an operation on a workflow to the error of the commit.
 fn to_error(error: ApiError) -> Error {
     let message = format!(
         "{}; nothing was committed",
         error.message.trim_end_matches('.')
     );
     match error.code {
-        // The operations are invalid at the start timestamp, so no attempt with this id can have been committed.
+        // The operations were invalid at the transaction's start timestamp, but the workflow has changed since, so a new
+        // transaction may succeed. All attempts to commit this one have the same start timestamp. None of them can have
+        // succeeded, so the conflict is final.
         ApiCode::Aborted => Error::conflict(
             message,
             Conflict {
@@ -137,7 +140,7 @@ fn to_error(error: ApiError) -> Error {
                 is_final: true,
             },
         ),
-        // An earlier attempt with the same id may have committed the transaction.
+        // An earlier attempt with the same id may have committed the transaction, so don't claim that nothing was committed.
         _ if error.is_temporary() => Error::unavailable(error.message),
         ApiCode::NotFound => Error::denied(message),
         _ => Error::invalid(message),

@@ -12,6 +12,11 @@
 //! pinned      where the run must stay: the version of the override, or else the reported one if the worker pins it
 //! effective   the pinned version, or else the reported one
 //! ```
+//!
+//! If the routing selects another version than the one to which its worker has pinned a run, each workflow task *offers*
+//! an upgrade: its event says that the target version has changed. The workflow's code may then continue as new. If it
+//! does so without asking for the upgrade, it has *declined* the offer. The successor remembers the declined version, so
+//! that the same offer doesn't make it continue as new again and again.
 
 use serde::{Deserialize, Serialize};
 
@@ -35,27 +40,32 @@ use crate::proto::{Proto, unwrapped};
 pub struct RunVersions {
     /// The version that has completed the last workflow task, or that the run has inherited.
     pub(crate) reported: Option<WorkerVersion>,
+    /// Whether the run is pinned to `reported`, unless an override says otherwise.
     pub(crate) is_reported_as_pinned: bool,
+    /// A client's override: it pins the run, lets it follow the routing, or moves it to a version for one task.
     pub(crate) overridden: Option<Box<Proto<VersioningOverride>>>,
     /// The version to which the latest workflow task was sent. The sticky queue belongs to this version.
     pub route: Option<WorkerVersion>,
-    /// The version to which the last completed workflow task was sent.
+    /// The version to which the last completed workflow task was sent. It differs from `reported` only if the worker
+    /// reports another version than the one with which it polls.
     pub(crate) completed_route: Option<WorkerVersion>,
     /// The deployment's revision number when the run last moved.
     pub(crate) revision_number: i64,
     /// The `ContinueAsNewVersioningBehavior` that the previous run has chosen.
     pub(crate) upgrade: i32,
-    /// The newer version about which the latest workflow task tells a pinned run.
+    /// The upgrade that the latest workflow task offers. It has the type of `declined`, because it becomes the
+    /// successor's `declined` if the run doesn't take it.
     pub(crate) offered: Option<Box<Proto<DeclinedTargetVersionUpgrade>>>,
     /// A version that was `offered` to a previous run, which didn't upgrade to it. It is not offered again.
     pub(crate) declined: Option<Box<Proto<DeclinedTargetVersionUpgrade>>>,
 }
 
-/// Where a waiting activity goes, unless it goes to workers without versioning.
+/// Where a waiting activity goes. An activity for workers without versioning has no `TaskRoute`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum TaskRoute {
     To(WorkerVersion),
-    /// The activity waits until its run has moved to the activity's version.
+    /// The activity is in no queue. It waits until its run has completed a workflow task on the activity's version, so
+    /// that older workflow code doesn't receive the result of a newer activity. This is unrelated to the hold of an import.
     Held,
 }
 
@@ -64,7 +74,9 @@ kvorum_types::stored!(TaskRoute);
 /// The versioning fields of the first event of a child or a successor.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct InheritedVersions {
+    /// The version to which the new run is pinned from its start.
     pinned: Option<WorkerVersion>,
+    /// For a new run that follows the routing: the version and the revision of the run from which it inherits.
     upgrading: Option<Proto<InheritedAutoUpgradeInfo>>,
     overridden: Option<Proto<VersioningOverride>>,
 }

@@ -19,9 +19,12 @@ struct ExpiredDeadline {
 }
 
 enum RunDeadline {
+    /// The timeout of the workflow task.
     Task,
+    /// The workflow's timer with this id.
     Timer(String),
     Activity,
+    /// A deadline of a Nexus operation.
     Operation,
 }
 
@@ -50,6 +53,7 @@ impl WorkflowTransition<'_> {
             return self.time_out_run();
         }
 
+        // A run with a start delay gets its first workflow task when the delay ends, at `execution_ms`.
         if self.run().is_delayed && self.run().execution_ms <= now_ms {
             self.schedule_task_of_kind(WorkflowTaskKind::Recorded);
         }

@@ -4,6 +4,13 @@
 //! admitted --- worker accepts ---> accepted --- handler returns ---> completed
 //!     +------- worker rejects ---> forgotten, without an event
 //! ```
+//!
+//! An admitted update normally has no event yet. Its request is stored in the workflow's state, and the next workflow
+//! task carries it to the worker. The exception is an update that a reset has carried over: its request is in the history,
+//! so the state has `request: None`.
+//!
+//! The task that is scheduled for an update is *speculative*: its events are dropped if the worker rejects all updates.
+//! A request can have *callbacks*, to which the outcome of the update is sent.
 
 use prost::Message;
 
@@ -51,7 +58,8 @@ pub fn abandoned_update() -> Failure {
 }
 
 impl WorkflowTransition<'_> {
-    /// Stores an update until a worker accepts or rejects it. A known update only gets the callbacks.
+    /// Stores an update until a worker accepts or rejects it. If an update with this id exists, only adds the
+    /// request's callbacks to it.
     pub fn admit_update(&mut self, request: &UpdateWorkflowExecutionRequest) -> ApiResult<()> {
         let id = update_id(request);
         let run_id = run_id_in(&request.workflow_execution);

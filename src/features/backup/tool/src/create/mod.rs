@@ -9,10 +9,13 @@
 //!
 //! - A *protection* (protected timestamp) keeps the cluster from discarding the history that a backup reads.
 //! - The *series* is a random number that all backups of a location share. It identifies their protections.
+//! - The *manifest* describes a backup and lists its files. An incomplete backup has a *partial manifest*, which also says
+//!   where to resume.
 //! - A *mark* is a number that a backup stores both in the cluster and in its manifest.
 //!
-//! A cluster that was put back to an earlier state lacks the later marks. So it can't continue a backup that contains
-//! writes which it has lost.
+//! Marks detect a cluster that was put back to an earlier state, for example from disk snapshots. Such a cluster has lost
+//! writes that later backups contain, so adding to these backups would mix two different histories. It has also lost the
+//! marks of these backups, so the manifest's mark is missing in the cluster, and the backup is refused.
 
 mod attempt;
 
@@ -128,7 +131,7 @@ pub(crate) async fn create_protected(
     })
 }
 
-/// Returns the progress of the interrupted backup that a command with these options continues.
+/// Returns the partial manifest of the interrupted backup that a command with these options continues.
 fn interrupted_backup(entries: &[BackupEntry], options: BackupOptions) -> Option<&Manifest> {
     let requested_ts = options.at.unwrap_or(Timestamp::MAX);
 
@@ -141,7 +144,7 @@ fn interrupted_backup(entries: &[BackupEntry], options: BackupOptions) -> Option
 
         if entry.kind == options.kind {
             return match &entry.state {
-                BackupState::Incomplete(progress) => progress.as_ref(),
+                BackupState::Incomplete(partial) => partial.as_ref(),
                 BackupState::Complete(_) | BackupState::Unreadable(_) => None,
             };
         }
@@ -153,7 +156,7 @@ fn interrupted_backup(entries: &[BackupEntry], options: BackupOptions) -> Option
     None
 }
 
-/// Chooses the timestamp of a new backup, and returns its first progress.
+/// Chooses the timestamp of a new backup, and returns its partial manifest, which has no files yet.
 async fn new_manifest(
     source: BackupSource<'_>,
     entries: &[BackupEntry],
@@ -253,7 +256,7 @@ pub(crate) fn check_location(entries: &[BackupEntry], cluster_id: &str) -> Resul
         {
             return Err(error.clone());
         }
-        if let Some(manifest) = manifest_or_progress(entry)
+        if let Some(manifest) = any_manifest(entry)
             && manifest.cluster_id != cluster_id
         {
             return Err(Error::invalid(format!(
@@ -268,15 +271,15 @@ pub(crate) fn check_location(entries: &[BackupEntry], cluster_id: &str) -> Resul
 
 /// Returns the series of the newest readable backup, or `None` if there is none.
 fn series_of(entries: &[BackupEntry]) -> Option<u64> {
-    let newest = entries.iter().rev().find_map(manifest_or_progress)?;
+    let newest = entries.iter().rev().find_map(any_manifest)?;
     Some(newest.series)
 }
 
-/// Returns the manifest of a complete backup, or the stored progress of an incomplete one.
-fn manifest_or_progress(entry: &BackupEntry) -> Option<&Manifest> {
+/// Returns the manifest of a complete backup, or the partial manifest of an incomplete one if it has stored one.
+fn any_manifest(entry: &BackupEntry) -> Option<&Manifest> {
     match &entry.state {
         BackupState::Complete(manifest) => Some(manifest),
-        BackupState::Incomplete(progress) => progress.as_ref(),
+        BackupState::Incomplete(partial) => partial.as_ref(),
         BackupState::Unreadable(_) => None,
     }
 }

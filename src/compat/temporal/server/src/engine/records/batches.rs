@@ -54,7 +54,8 @@ impl WorkflowEngine {
 
     /// Takes the next step of a batch operation: handles a page, or deletes the record at the end of its retention.
     pub(in crate::engine) async fn tick_batch(&self, name: &ObjectName) -> ApiResult<()> {
-        // Waiting here would take a place from the timers of workflows.
+        // Only a few batch operations may work on a page at a time. The driver also limits its concurrent ticks, which
+        // include the timers of workflows. Waiting for a permit would occupy one of these, so try again later instead.
         let Ok(_permit) = self.limits.batch_pages.try_acquire() else {
             self.driver.wake_record(
                 &name.key(WORKFLOW_BATCH),
@@ -129,7 +130,8 @@ impl WorkflowEngine {
         let requests = stream::iter(runs).map(|run| self.perform_for_batch(batch, run));
         let results: Vec<_> = requests.buffer_unordered(concurrent).collect().await;
 
-        // A damaged workflow counts as a failure. After other temporary errors, the page is repeated.
+        // After a temporary error, return without finishing the page, so that it is repeated. The exception is `Internal`:
+        // it means that a workflow's rows are damaged, which a repetition can't fix. That workflow counts as failed.
         for result in &results {
             if let Err(error) = result
                 && error.is_temporary()

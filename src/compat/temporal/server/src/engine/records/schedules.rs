@@ -2,6 +2,9 @@
 //! [`kvorum_temporal_scheduler::schedule`] makes all decisions, and describes the steps.
 //!
 //! A *held* schedule is being imported. It takes no actions, and rejects updates and patches.
+//!
+//! A schedule *tracks* the run that it has started, until that run closes. Its *overlap policy* says what happens if another
+//! start is due before then: for example, the start is skipped, or the tracked run is cancelled.
 
 use std::time::Duration;
 
@@ -93,7 +96,8 @@ impl WorkflowEngine {
         limit: &WaitDeadline,
         deadline: Instant,
     ) -> ApiResult<Bytes> {
-        // If abandoned calls stayed in the queues, the retries behind them would time out, too.
+        // A call waits twice: for the schedule's lock, and for its turn to search the schedule's times. It stops waiting
+        // when its caller has given up. Otherwise, the caller's retries would wait behind it, and time out too.
         let key = name.key(WORKFLOW_SCHEDULE);
         let _lock = until_abandoned(limit, deadline, self.driver.lock_record(&key)).await?;
         let mut loaded: LoadedSchedule =
@@ -143,8 +147,9 @@ impl WorkflowEngine {
             return Ok(());
         }
 
-        // The overlap policy needs the current state of the workflow, even if it has continued as new.
-        while let Some(progress) = self.progress_of_run(schedule).await? {
+        // The overlap policy must know whether the workflow is still running. If the tracked run has continued as new,
+        // `observe` tracks its successor. So repeat until the tracked run is open, or the workflow has ended.
+        while let Some(progress) = self.end_of_tracked_run(schedule).await? {
             schedule.observe(progress);
             if schedule.tracked_run().is_some() && began.elapsed() > TIME_SLICE {
                 return Ok(self.driver.save_record(loaded).await?);
@@ -184,8 +189,8 @@ impl WorkflowEngine {
         Ok(())
     }
 
-    /// Returns `None` if the schedule has no running workflow, or if its run is still open.
-    async fn progress_of_run(
+    /// Returns how the tracked run has closed. Returns `None` if it is still open, or if no run is tracked.
+    async fn end_of_tracked_run(
         &self,
         schedule: &ScheduleRecord,
     ) -> ApiResult<Option<ScheduledRunProgress>> {

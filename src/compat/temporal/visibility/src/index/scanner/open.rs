@@ -3,6 +3,13 @@
 //! A *listing row* describes one run, and the rows of about 16 seconds form a *bucket*. A *posting* lists the runs of a
 //! bucket that have one *term*: the value of an attribute, or a *group* such as the runs with one status. The *totals*
 //! count the runs in each group. A bucket with a *mark* has changed since it was indexed, so its listing rows are read.
+//!
+//! Runs are ordered by their *sort keys*: open runs come first, and newer runs before older ones. A *span* is a range of
+//! sort keys. A *step* is a read that the scanner queues now and makes later. A *lookup* is a term, or a range of terms,
+//! that the plan has derived from the query. Each matching run whose attributes are indexed has a term of some lookup.
+//!
+//! A query can limit the start or execution time of runs, but a run may be sorted by another time, such as its close time.
+//! Its *age* is the distance between these times. So the spans to read are widened by the largest age of their runs.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -42,7 +49,8 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
             return Ok(RunCounts::default());
         }
 
-        // One read returns the totals of the partition, and its first marks.
+        // The key of the totals is `part.head()`, which is also the prefix of all marks. So one read returns the totals, if
+        // they exist, followed by the first marks. `further_marks` is the key range of the marks that didn't fit.
         let (mut marks, further_marks) = self
             .snapshot
             .page(KeyRange::prefix(part.head()), FIRST_MARKS)
@@ -139,16 +147,19 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
     /// 3. Like 1, but the statuses needn't be as rare.
     /// 4. Through the groups that the plan chooses, or through the listing rows if that is cheaper.
     async fn add_index(&mut self, part: ListPartition<'_>, totals: &ListTotals) -> Result<()> {
+        // The totals have a group for each class of ages, which gives an upper bound for the age of any run.
         let ages_ms = totals.0.keys().filter_map(|group| max_age_ms(*group));
         let oldest_ms = ages_ms.max().unwrap_or(0);
 
         // Way 1. `rest` is the part of the list that the rare statuses don't cover. A count prefers the terms of
         // attributes, because it then needs no listing rows. So for a count, a status is never rare enough: only a half
         // without any possible run is left out of `rest`.
+        // A rarity of N means that at most one in N runs of a half has a status that can match.
         let rarity = if self.is_count { i64::MAX } else { VERY_RARE };
-        let (mut statuses, mut rest) = self.plan.rare_statuses(totals, rarity);
+        let (mut rare_status_groups, mut rest) = self.plan.rare_statuses(totals, rarity);
 
-        // Way 2. It is given up if a range of values has too many postings.
+        // Way 2. It is given up if a range of values has too many postings. Partitions resemble each other, so
+        // `uses_lookups` then stays false for the remaining ones.
         if self.uses_lookups && !rest.is_empty() {
             let spans = self.spans(&rest, oldest_ms);
             self.uses_lookups = self.add_lookups(part, &spans).await?;
@@ -157,7 +168,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         // Choose the groups to read in `rest`, or `None` for its listing rows.
         let groups = if !self.uses_lookups {
             // Ways 3 and 4.
-            (statuses, rest) = self.plan.rare_statuses(totals, self.plan.useful_rarity());
+            (rare_status_groups, rest) = self.plan.rare_statuses(totals, self.plan.useful_rarity());
             self.plan.groups(totals)
         } else if totals.of(UNINDEXED_RUNS) > 0 {
             // The lookups miss the runs whose attributes are not indexed, so read those too.
@@ -168,7 +179,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         };
 
         // A status occurs in only one half, so its postings need no bounds.
-        self.add_groups(part, &statuses, &ALL_SORT_KEYS, oldest_ms);
+        self.add_groups(part, &rare_status_groups, &ALL_SORT_KEYS, oldest_ms);
         match groups {
             Some(groups) => self.add_groups(part, &groups, &rest, oldest_ms),
             None => self.add_listing(part.partition, rest),
@@ -229,7 +240,8 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         Ok(true)
     }
 
-    /// Adds the steps that read the postings of a term. The comparison `holds` is true for all runs with the term.
+    /// Adds the steps that read the postings of a term. `holds` is a comparison of the query that is true for all runs
+    /// with the term, if there is one. With it, a posting can prove that a run matches, without its listing row.
     fn add_term(
         &mut self,
         part: ListPartition<'_>,

@@ -2,6 +2,10 @@
 //!
 //! A *reset point* is the first workflow task that a build of the workers has completed. Also applies changes of the
 //! run's priority, because they share an event with changes of its versioning override.
+//!
+//! With each completed workflow task, a worker *reports* its version, and whether the run is *pinned* to it, which means
+//! that the run must stay on this version. A client's *override* takes precedence over the report. A *one-time* override
+//! pins the run only until its version has completed a task. [`RunVersions`] stores all of this.
 
 use serde_json::Value;
 
@@ -45,7 +49,8 @@ impl Workflow {
     pub(crate) fn track_versions(&mut self, event: &HistoryEvent, attributes: &Event) {
         let run = &mut self.head.run;
         let versions = &mut run.versions;
-        let mut used = None;
+        // Set only if the event is the completion of a workflow task by a worker with versioning.
+        let mut completed_by = None;
         let was_versioned = versions.reported.is_some() || versions.overridden.is_some();
         match attributes {
             Event::WorkflowExecutionStartedEventAttributes(started) => {
@@ -54,15 +59,16 @@ impl Workflow {
                 self.routes.clear();
             }
             Event::WorkflowTaskCompletedEventAttributes(task) => {
+                // The behavior 0 is `Unspecified`: the worker doesn't use versioning.
                 if task.versioning_behavior != 0 {
-                    used = task.deployment_version.as_ref().map(WorkerVersion::from);
+                    completed_by = task.deployment_version.as_ref().map(WorkerVersion::from);
                 }
-                versions.reported = used.clone();
-                versions.completed_route = used.clone();
+                versions.reported = completed_by.clone();
+                versions.completed_route = completed_by.clone();
                 versions.is_reported_as_pinned = task.versioning_behavior() == Behavior::Pinned;
                 // A one-time override ends as soon as its version has completed a task.
                 let is_one_time = matches!(versions.override_kind(), Some(Override::OneTime(_)));
-                if is_one_time && versions.pinned() == used {
+                if is_one_time && versions.pinned() == completed_by {
                     versions.overridden = None;
                 }
                 self.add_reset_point(event, task);
@@ -82,8 +88,9 @@ impl Workflow {
             _ => return,
         }
 
+        // A run that has just lost its versioning needs an update too, which removes its attributes.
         if was_versioned || self.run().versions.behavior() != Behavior::Unspecified {
-            self.set_version_attributes(used);
+            self.set_version_attributes(completed_by);
         }
     }
 
@@ -114,7 +121,11 @@ impl Workflow {
             return;
         }
 
-        let has_unsent_messages = self.outbox.keys().any(|(run, _)| *run == self.head.runs);
+        // The outbox can also contain messages of earlier runs. Runs are numbered, and `head.runs` is the current number.
+        let has_unsent_messages = self
+            .outbox
+            .keys()
+            .any(|(run_number, _)| *run_number == self.head.runs);
         points.push(ResetPointInfo {
             build_id: build_id.to_owned(),
             binary_checksum: task.binary_checksum.clone(),
@@ -126,13 +137,14 @@ impl Workflow {
         keep_latest(points);
     }
 
-    /// Sets the search attributes for the run's versions. `used` has just completed a workflow task.
-    fn set_version_attributes(&mut self, used: Option<WorkerVersion>) {
+    /// Sets the search attributes for the run's versions. `completed_by` is the version that has just completed a
+    /// workflow task, if any. It is added to the list of used versions.
+    fn set_version_attributes(&mut self, completed_by: Option<WorkerVersion>) {
         let mut all_used: Vec<String> = match self.attribute(USED_VERSIONS) {
             Some(stored) => serde_json::from_slice(&stored.data).unwrap_or_default(),
             None => Vec::new(),
         };
-        if let Some(used) = used.map(|version| version.to_string())
+        if let Some(used) = completed_by.map(|version| version.to_string())
             && !all_used.contains(&used)
         {
             all_used.push(used);
