@@ -2,6 +2,14 @@
 //!
 //! Before a call builds a large response, it reserves the *response memory*, for the response and its encodings. After
 //! encoding, only the size of the encoded bytes stays reserved.
+//!
+//! Each caller may use only a *share* of the node's memory. There are three ways to reserve the response memory, which
+//! differ in what happens if that share is used up:
+//!
+//! - [`EtcdCall::reserve_response`] fails at once.
+//! - [`EtcdCall::wait_for_response_memory`] waits for up to [`MEMORY_TIMEOUT`].
+//! - [`EtcdCall::overdraw_response`] exceeds the share, and fails only far above it, or if the node has almost no memory
+//!   left. It is for writes that have taken effect, whose callers need the result.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -245,6 +253,7 @@ impl EtcdCall {
         self.response_memory.lock().merge(memory);
     }
 
+    /// Moves all of the response memory to the caller. The call then has none.
     pub fn take_response_memory(&self) -> Reservation {
         self.response_memory.lock().split_off(usize::MAX)
     }
@@ -284,6 +293,7 @@ impl EtcdCall {
 /// Returns the start of a gRPC frame whose message consists of `head` and `rest_bytes` further bytes. Together, they must
 /// not exceed [`MAX_FRAME_BYTES`].
 pub fn first_piece(head: &impl Message, rest_bytes: usize) -> Bytes {
+    // A frame begins with the byte 0, for "not compressed", and the length of its message.
     let length = ((head.encoded_len() + rest_bytes) as u32).to_be_bytes();
     [&[0][..], &length, &head.encode_to_vec()].concat().into()
 }

@@ -1,4 +1,11 @@
 //! Conditional batches, which execute all steps of one branch or nothing.
+//!
+//! If all conditions are met, the batch has *succeeded*, and executes the branch `then`. Otherwise, it executes the branch
+//! `otherwise`. A *refusal*, for example because a key is locked, means that neither branch was executed.
+//!
+//! A retry must not write again. So a batch that may write *records* its outcome in a row under its request id. That row
+//! has the timestamp and the chosen branch, but not the results of the steps, which can be large. A retry computes
+//! them again from the old versions of the keys.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -62,7 +69,7 @@ pub(super) fn run(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> 
             commit_ts,
             succeeded,
             ..
-        }) => return repeat(context, commit_ts, body, succeeded),
+        }) => return recompute_results(context, commit_ts, body, succeeded),
         Some(first) => return Ok(first),
         None => {}
     }
@@ -77,12 +84,14 @@ pub(super) fn run(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> 
 }
 
 /// Computes the results of an earlier attempt again, from the versions before its timestamp.
-fn repeat(
+fn recompute_results(
     context: &CommandContext<'_, '_>,
     commit_ts: Timestamp,
     body: BatchBody<'_>,
     succeeded: bool,
 ) -> Result<Outcome> {
+    // `excess` is set if this function has already run, and has exceeded the largest budget. The batch was executed, so it
+    // can't be reported as refused.
     if context.excess.is_some() {
         return Err(outcome_too_costly());
     }
@@ -107,6 +116,7 @@ fn repeat(
 /// Chooses a branch, and executes it. The keys of the conditions are checked for locks before they are read. The
 /// keys of the chosen branch are checked before its first step.
 fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<Outcome> {
+    // An earlier evaluation of this command has exceeded the largest budget, and was undone.
     if let Some(excess) = context.excess {
         return Ok(Outcome::Refused(Refusal::OverBudget(excess)));
     }
@@ -130,7 +140,8 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
             return Ok(Outcome::Refused(Refusal::Locked(lock)));
         }
         let row = read_once(&mut stored, step.key(), |key| context.current(key))?;
-        // This fails if the key has expired only because the timestamp is ahead of the clock.
+        // Called only for its error. After the oracle has moved, timestamps can be ahead of the clock. A key that expires
+        // between the two can't be used, because treating it as absent would make it expire early.
         context.existing(row)?;
     }
 
@@ -139,6 +150,7 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
         Ok(executed) => executed,
         Err(refusal) => return Ok(Outcome::Refused(refusal)),
     };
+    // A write constraint, such as a unique index, must check the new value first, which needs a transaction.
     if executor.writes_value(|key| context.state.constraints.covers(key)) {
         return Ok(Outcome::Refused(Refusal::Constrained {
             at: context.timestamp,

@@ -15,7 +15,12 @@
 //! add a 5          reads a=2, writes a=7    state @11 → @12
 //! ```
 //!
-//! A pending entry may never be committed. So the driver must follow two rules:
+//! The number after `@` is the state's *closed* timestamp: that of the last command of its last entry. It grows with each
+//! entry, so it also shows which entries a replica has applied. Each entry names the state on which it was evaluated, and
+//! a replica with another state *ignores* the entry.
+//!
+//! A pending entry may never be committed. So the *driver*, which calls the evaluator and proposes its entries to Raft,
+//! must follow two rules:
 //!
 //! - It releases an outcome only when the batch's entry and all earlier ones have been applied, and were not ignored.
 //!   If a batch has no entry, it also confirms that it still leads.
@@ -369,6 +374,9 @@ impl BatchEvaluation<'_> {
         }
     }
 
+    /// Executes a *cleanup* list: commands of several transactions that only carry out decisions, such as releasing locks.
+    /// Returns one element for each item, which is `None` if the item was not executed.
+    ///
     /// Executes each item like a command of its transaction, with the timestamp and the budget of the list (rule R15).
     fn run_cleanup(
         &mut self,
@@ -378,7 +386,7 @@ impl BatchEvaluation<'_> {
     ) -> Vec<Option<TxnOutcome>> {
         let mut outcomes = Vec::with_capacity(items.len());
         for item in items {
-            // Other commands store their timestamp, so they can't share it.
+            // All items get the same timestamp. That is safe only for cleanup commands, because they don't store it.
             if !item.command.is_cleanup() {
                 outcomes.push(None);
                 continue;
@@ -404,7 +412,10 @@ impl BatchEvaluation<'_> {
         outcomes
     }
 
-    /// Executes a command, or refuses it because of `excess`. After an error, nothing has changed.
+    /// Executes a command. After an error, nothing has changed.
+    ///
+    /// `excess` is `None` in the first attempt. If that attempt has exceeded the largest budget, a second one gets the
+    /// exceeded limit in `excess`. The command then doesn't repeat its work, but only records its refusal for retries.
     fn attempt(
         &mut self,
         command: &ShardCommand,

@@ -7,6 +7,12 @@
 //!              stream C: ^ 37                        37 has left the cache, so C must catch up from the changelog
 //! ```
 //!
+//! A *revision* is the events of one commit timestamp. A *stream* is one `Watch` call, which can have many *watchers*, each
+//! for a key or a range. A watcher is *attached* while it gets its events from this cache instead of the changelog.
+//!
+//! The *feed* reads the changelog, and calls [`WatchCache::publish`] for each revision. That only wakes the affected
+//! streams. Each of them then fetches its revisions with [`WatchCache::take`], at its own pace.
+//!
 //! The cache knows only which keys a stream may need, in a few ranges, and not its watchers. So neither the memory for
 //! a stream nor the work for a revision depends on the number of watchers, or on how far a stream lags.
 //!
@@ -27,7 +33,8 @@ use crate::range_set::RangeSet;
 pub const BATCH_BYTES: usize = 1024 * 1024;
 /// The maximum number of ranges for a stream.
 pub const MAX_STREAM_RANGES: usize = 128;
-/// A stream that has ignored this many revisions is removed from the index until it is up to date again.
+/// If more revisions than this match a stream before it calls `take`, it is removed from the index until it is up to date
+/// again. It has already been woken and knows where to continue, so finding it for each further revision is wasted work.
 const MAX_IGNORED_REVISIONS: usize = 64;
 /// The maximum number of announced lists that wait for a stream.
 const MAX_LISTS: usize = 16;
@@ -116,7 +123,7 @@ impl WatchCache {
     }
 
     /// Replaces the keys of a stream, and lets it examine the revisions after `after`. Returns false, and does nothing,
-    /// if some of these revisions have left the cache.
+    /// if some of these revisions have left the cache, or if the stream is unknown.
     pub fn attach(&mut self, stream: StreamId, keys: &RangeSet, after: i64) -> bool {
         if after < self.start {
             return false;
@@ -129,6 +136,7 @@ impl WatchCache {
             cursor.set_indexed(stream, &mut self.index, false);
             cursor.keys = keys.clone();
         }
+        // Only move the cursor back: the watchers that were attached before may still need earlier revisions.
         let next = after.min(self.position) + 1;
         cursor.next = Some(cursor.next.map_or(next, |earlier| earlier.min(next)));
         cursor.wake.notify_one();
@@ -180,6 +188,7 @@ impl WatchCache {
         let Some(cursor) = self.streams.get_mut(&stream) else {
             return WatchCacheRead::UpToDate(0);
         };
+        // This marks the stream as up to date. The loop below sets `next` again if it leaves revisions for later.
         let Some(next) = cursor.next.take() else {
             return up_to_date;
         };
@@ -220,7 +229,8 @@ impl WatchCache {
         }
     }
 
-    /// Continues after `revision`. The streams have missed the revisions in between, and must catch up.
+    /// Empties the cache, because the feed skips ahead to `revision`. Streams that have missed revisions get `Behind` from
+    /// their next `take`, and must catch up from the changelog.
     pub fn restart_at(&mut self, revision: i64) {
         for cursor in self.streams.values_mut() {
             cursor.next.get_or_insert(self.position + 1);
@@ -239,7 +249,7 @@ impl WatchCache {
             .index
             .search(&new.events, event_key, |stream| affected.push(stream));
 
-        // The keys of an omitted revision are unknown, so it may concern any stream.
+        // A revision with too many events is cached without them. Its keys are unknown, so it may concern any stream.
         if new.is_omitted {
             for (stream, cursor) in &self.streams {
                 if cursor.is_indexed {

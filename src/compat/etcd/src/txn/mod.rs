@@ -7,7 +7,11 @@
 //! | simple conditions and writes of single keys in one shard | a batch |
 //! | everything else | a transaction: see `attempts` |
 //!
-//! If the response to a compare-and-swap or a batch needs keys, they are read just before its commit timestamp.
+//! A put is *plain* if it has no lease, and doesn't keep the key's old value or lease. A *stored* key is the client's key
+//! with the prefix under which this API keeps its keys. An etcd *revision* is a commit timestamp.
+//!
+//! A compare-and-swap or a batch only decides the branch and writes. But etcd's response can also contain keys, such as
+//! previous values. These are read afterwards, as of the timestamp just before the commit.
 
 mod snapshot;
 
@@ -47,7 +51,9 @@ impl From<Request> for RequestOp {
 
 pub async fn put(call: &EtcdCall, put: pb::PutRequest) -> Result<pb::PutResponse, Status> {
     // For a caller with write-only grants, the checks return a call with the node's permissions.
-    let elevated = guard::check_write(call, true, || Request::RequestPut(put.clone())).await?;
+    let needs_space = true;
+    let elevated =
+        guard::check_write(call, needs_space, || Request::RequestPut(put.clone())).await?;
     let call = elevated.as_ref().unwrap_or(call);
     semantics::check_put(&put)?;
     if is_plain(&put) && !put.prev_kv {
@@ -74,8 +80,11 @@ pub async fn delete_range(
     call: &EtcdCall,
     delete: pb::DeleteRangeRequest,
 ) -> Result<pb::DeleteRangeResponse, Status> {
-    let elevated =
-        guard::check_write(call, false, || Request::RequestDeleteRange(delete.clone())).await?;
+    let needs_space = false;
+    let elevated = guard::check_write(call, needs_space, || {
+        Request::RequestDeleteRange(delete.clone())
+    })
+    .await?;
     let call = elevated.as_ref().unwrap_or(call);
     semantics::check_key(&delete.key)?;
     if delete.range_end.is_empty() && !delete.prev_kv {
@@ -157,7 +166,8 @@ async fn execute(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, St
     })
 }
 
-/// Whether a transaction has operations, and all of them are serializable reads of the newest revision.
+/// Whether a transaction has operations, and all of them are serializable reads of the newest revision. In etcd,
+/// *serializable* means that a read may return stale data.
 fn is_serializable(txn: &TxnRequest) -> bool {
     let is_stale_read = |operation: &Request| match operation {
         Request::RequestRange(read) => read.serializable && read.revision <= 0,
@@ -318,7 +328,8 @@ async fn run_swap(
         .await
         .or_status()?;
 
-    // The response to the deletion only says that the key existed. So a placeholder for the key saves its read.
+    // The response to a deletion contains the number of deleted keys, for which `respond` would read the key. But if the
+    // condition required the key to exist, that number is 1. So pass a placeholder for the key, which saves the read.
     let mut known = KeyValues::new();
     if must_exist && matches!(result, CasResult::Deleted { .. }) {
         let placeholder = pb::KeyValue {
@@ -379,7 +390,7 @@ async fn read_before_commit(
         .await
         .or_status()?;
     for (key, record) in keys.iter().zip(reply.records) {
-        // The command has not found a key that expires exactly at its timestamp.
+        // A key that expires exactly at `commit_ts` is visible to this earlier read, but was absent for the command.
         if let Some(record) = record
             && !record.expiry.has_passed(commit_ts)
         {

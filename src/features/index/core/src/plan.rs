@@ -11,6 +11,11 @@
 //!
 //! A key field is *fixed* if the filter restricts it to a single value. A *column* is the position of a field, counting
 //! first the key fields and then the covering fields.
+//!
+//! An index row stores its *key fields* in its key, which determines the order, and its *covering fields* in its value. It
+//! is either an *entry*, which stands for one user row, or holds the count or sum of many. A query returns either user
+//! rows, or *groups* that combine the index rows with the same leading key fields. A *partial* index has a filter of its
+//! own, and contains only the user rows that match it.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -171,7 +176,12 @@ impl QueryPlan {
             .is_some_and(|datum| condition.matches(&datum))
     }
 
-    /// Returns the comparable value of a field. A group belongs to one element of a list, and a row has all of them.
+    /// Returns the value of the field `name` in the form in which filters compare it. `key` and `stored` are the fields in
+    /// the key and in the value of an index row.
+    ///
+    /// A key field is normally taken from `key`. The exception is a list, such as the tags `["a", "b"]`. The index has one
+    /// row for each element, whose key contains only this element. A query for groups tests just that element. But a query
+    /// for user rows must test the whole list, which is in `stored`.
     pub(super) fn comparable<'d>(
         &self,
         name: &str,
@@ -378,7 +388,12 @@ fn plan_groups(
     })
 }
 
-/// Rejects groups that would count a row once for each element, or that need to know several elements of a row.
+/// Checks a query for groups on an index with a list field. Such an index counts a user row once for each element of its
+/// list, and doesn't know which elements belong to the same row. So two kinds of queries are rejected:
+///
+/// - Those whose groups span several elements, and would count a row repeatedly. `has_one_element` is true if the query
+///   avoids this, because it groups by the list or fixes it.
+/// - Those that require certain elements and have another condition on the list, such as `tags = "a" and tags = "b"`.
 fn check_list_groups(
     index: &str,
     list: &Field,

@@ -5,6 +5,9 @@
 //!
 //! A task with a fairness key is *keyed*. Its *finish tag* determines its place in the queue, and comes from a *virtual
 //! clock* that exists only in memory (see `fairness`). So a new leader rebuilds the clocks from the stored tags.
+//!
+//! The keyed and the unkeyed tasks of a queue are stored as two *subqueues*. Memory holds only a *window* of each: its
+//! first tasks, and the position from which further rows must be read.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -54,6 +57,7 @@ impl<M> TaskQueues<M> {
                 let at = store.now().await?;
                 let mut keys = Vec::new();
                 while keys.len() < PAGE_ROWS && !ranges.is_empty() {
+                    // `next_page` replaces `rest` with the unread part of the range, or with `None` at its end.
                     let mut rest = ranges.pop();
                     if let Some(rows) = store.next_page(&mut rest, at, PAGE_ROWS).await? {
                         keys.extend(rows.into_iter().map(|(key, _)| key));
@@ -80,6 +84,7 @@ impl<M> TaskQueues<M> {
 
         let may_have_keyed_tasks = self.change(name, |queue| {
             let window = queue.ready.subqueue(Subqueue::Keyed);
+            // Only a subqueue that is known to be empty has no lower bound.
             window.lower_bound().is_some()
         });
         if may_have_keyed_tasks {
@@ -108,6 +113,7 @@ impl<M> TaskQueues<M> {
                 }
             }
         }
+        // No queue has keyed rows, so the queues needn't look for them when they enter memory.
         if is_empty {
             self.skip_initial_read(Subqueue::Keyed);
         }
@@ -117,6 +123,7 @@ impl<M> TaskQueues<M> {
 
     /// Returns the backlog of a queue, without its rates.
     pub async fn backlog(&self, name: &str) -> Result<QueueStats> {
+        // Memory has the answer only if it holds the whole queue.
         if let Some(stats) = self.change(name, |queue| queue.ready.backlog()) {
             return Ok(stats);
         }
@@ -165,7 +172,8 @@ impl<M: Send + 'static> TaskQueues<M> {
     ) -> HashMap<String, QueueStats> {
         let inner = &mut *self.inner.lock();
         let backlog_scan = &mut inner.backlog_scan;
-        // `initial` is complete if all stored tasks of all queues are in memory. No scan is needed then.
+        // `initial` is the state with which a queue enters memory. If it is complete, a queue outside of memory has no rows
+        // to read, because all stored tasks of all queues are in memory. No scan is needed then.
         let is_needed =
             !backlog_scan.is_current && !backlog_scan.is_running && !inner.initial.is_complete();
         if is_needed && backlog_scan.next_at.is_none_or(|at| at <= Instant::now()) {

@@ -1,5 +1,14 @@
 //! The commands at a transaction's primary key: commit the transaction, abort it, and delete its record.
 //!
+//! The *primary key* is one of the transaction's written keys. The *record* stored there says how the transaction stands:
+//!
+//! | Record | Meaning |
+//! | --- | --- |
+//! | STAGING | The transaction is committed if it holds locks on all keys that the record lists. |
+//! | COMMITTED | It is committed. Locks may remain, and releasing them turns their values into versions. |
+//! | ABORTED | It is aborted. Locks may remain, and releasing them drops their values. |
+//! | none | It is undecided, or it has ended and its record was deleted. A version that it has written proves a commit. |
+//!
 //! In each command, `spans` are the ranges in which the transaction may hold locks. The rules R5 to R7 are in
 //! docs/architecture/rules.md.
 
@@ -121,6 +130,7 @@ fn release_own(
         if matches!(decision, Decision::Committed { .. }) {
             resolve::record_decision(context, &span, released, decision)?;
         } else {
+            // An abort also releases the locks on the ranges that the transaction would have deleted.
             deletion::release(context, &span, decision)?;
         }
     }

@@ -3,6 +3,10 @@
 //!
 //! An *action* is one start of the schedule's workflow. Its *nominal* time comes from the specification, and its *due* time
 //! adds the jitter. Temporal calls an action *buffered* while it waits for the running workflow.
+//!
+//! The *overlap policy* says what happens to an action that is due while that workflow runs: `Skip` drops it, `AllowAll`
+//! starts it anyway, `BufferOne` buffers one action and drops further ones, and the other policies buffer it. The
+//! *original* is the schedule on the other server.
 
 use super::effects::{MAX_RECENT_ACTIONS, ScheduledRunProgress};
 use super::record::{
@@ -69,7 +73,8 @@ impl ScheduleRecord {
         let buffered = usize::try_from(info.buffer_size).unwrap_or(0);
         record.restore_buffer(buffered, previous_closed_ms)?;
 
-        // The original has already asked its running workflow to make way for the buffered starts.
+        // If the overlap policy cancels or terminates the running workflow, the original has already requested that.
+        // Record this, so that the request is not sent again.
         record.finish_stop();
         Ok(record)
     }
@@ -86,8 +91,14 @@ impl ScheduleRecord {
             .unwrap_or(due_ms)
     }
 
-    /// A description has only the number of buffered starts. They get the times that follow the running workflow. If there
-    /// are too few of these, the other starts come from triggers or backfills, and get the time of that workflow.
+    /// Recreates the `count` buffered actions. A description has only their number, so their times must be inferred.
+    ///
+    /// They get the nominal times after that of the running workflow, as far as the original has handled them. If there are
+    /// too few such times, the other actions must be *manual* ones, from triggers or backfills. They get the time that
+    /// [`last_unbuffered_ms`](Self::last_unbuffered_ms) returns.
+    ///
+    /// For example, an hourly schedule with `BufferAll` still runs its workflow of 9:00 at 11:30, and `count` is 3. The
+    /// result is the actions of 10:00 and 11:00, and a manual one with the time 9:00.
     fn restore_buffer(&mut self, count: usize, previous_closed_ms: Option<u64>) -> ApiResult<()> {
         require!(
             count <= MAX_WAITING_ACTIONS,
@@ -104,18 +115,19 @@ impl ScheduleRecord {
         };
         let compiled_spec = self.compiled_spec();
         let handled_ms = self.handled_until_ms;
-        let mut due = compiled_spec
+        let mut buffered_times = compiled_spec
             .after(last_ms)
             .take_while(|time| time.nominal_ms <= handled_ms)
             .take(capacity);
         for index in 0..count {
-            // A start that the schedule's policy can't have buffered has a policy of its own.
+            // An action beyond the capacity can't have been buffered under the schedule's policy, so it gets `BufferAll`
+            // to stay in the buffer. For the others, `Unspecified` means that the schedule's policy applies.
             let own_policy = if index < capacity {
                 Unspecified
             } else {
                 BufferAll
             };
-            let time = due.next();
+            let time = buffered_times.next();
             let ActionTime { nominal_ms, due_ms } = time.unwrap_or(ActionTime {
                 nominal_ms: last_ms,
                 due_ms: last_ms,

@@ -1,8 +1,18 @@
 //! Computes the transaction that indexes marked buckets.
 //!
-//! A *bucket* holds the runs of about 16 seconds of a list, and has a *mark* if it has changed since it was indexed.
-//! A *term* is a value of an attribute, or a *group* such as all runs with one status. A *posting* lists the runs of a
-//! bucket that have one term. The *totals* count the runs in each group.
+//! A *list* is all runs of one kind in a namespace, and has a *listing row* for each run. Its rows are spread over
+//! *partitions* of the keyspace, which are indexed separately. Within a partition, they are sorted by time, and those of
+//! about 16 seconds form a *bucket*. The index has these rows (`rows` shows their keys):
+//!
+//! | Row | One for each | Content |
+//! | --- | --- | --- |
+//! | *posting* | bucket and *term*, such as `WorkflowType = 'order'` | the bucket's runs that have this term |
+//! | *totals*, at the key `head()` | partition | the number of runs in each *group*, such as the runs with one status |
+//! | *summary* | bucket | what the bucket has added to the totals, and a hash of each of its postings |
+//! | *mark* | changed bucket | nothing: it only says that the bucket's postings and summary are outdated |
+//!
+//! Whoever changes a listing row also writes the mark. While it exists, queries read the bucket's listing rows instead of
+//! its postings. So it is always safe to leave a bucket marked.
 //!
 //! The transaction rebuilds a bucket's postings from its listing rows, writes those that differ, corrects the totals of
 //! the partition, and deletes the mark.
@@ -35,7 +45,7 @@ pub struct ListUpdate {
     /// The transaction must fail if one of these keys has changed since the snapshot.
     pub reads: Vec<Bytes>,
     pub writes: Vec<TxnWrite>,
-    /// The first mark that is left to the next transaction.
+    /// The mark at which the next transaction continues, or `None` if this one has examined all of the given marks.
     pub next_mark: Option<Bytes>,
 }
 
@@ -48,7 +58,7 @@ pub async fn update_index(snapshot: &impl ListSnapshot, marks: &[Bytes]) -> Resu
 
     let stored: ListTotals = read_or_default(snapshot, part.head()).await?;
     let mut totals = stored.clone();
-    let mut runs = 0;
+    let mut read_runs = 0;
 
     // A bucket can have several marks, because transactions across shards write their own.
     let buckets: Vec<&[Bytes]> = marks
@@ -56,7 +66,7 @@ pub async fn update_index(snapshot: &impl ListSnapshot, marks: &[Bytes]) -> Resu
         .collect();
     for marks in buckets {
         // A transaction stays within one partition, and has a limited size.
-        let has_capacity = update.writes.len().max(runs) < ENOUGH_ROWS;
+        let has_capacity = update.writes.len().max(read_runs) < ENOUGH_ROWS;
         let bucket = match ListPartition::of_mark(&marks[0]) {
             Some((own, bucket)) if own == part && has_capacity => bucket,
             _ => {
@@ -66,13 +76,14 @@ pub async fn update_index(snapshot: &impl ListSnapshot, marks: &[Bytes]) -> Resu
         };
 
         // Index the bucket's current runs, in place of those that its summary describes.
+        // A bucket that is too large or damaged is skipped, and keeps its marks.
         let Some(new) = BucketPostings::read(snapshot, part, bucket).await? else {
             continue;
         };
         let old: BucketSummary = read_or_default(snapshot, part.summary(bucket)).await?;
         totals.add(&old.totals, -1);
         totals.add(&new.totals, 1);
-        runs += new.totals.of(ALL_RUNS) as usize;
+        read_runs += new.totals.of(ALL_RUNS) as usize;
         new.replace(&old, part, bucket, &mut update.writes);
 
         // If a run changes meanwhile, it writes its mark again, and the transaction fails.
@@ -105,6 +116,7 @@ struct BucketPostings {
     postings: BTreeMap<Bytes, ListPosting>,
     /// The sum of the lengths of all postings.
     entries: usize,
+    /// The run that was added last. Runs are added in the order of their keys.
     previous: Option<PostedRun>,
 }
 
@@ -152,6 +164,7 @@ impl BucketPostings {
 
         let has_capacity =
             self.postings.len() < MAX_BUCKET_TERMS && self.entries < MAX_BUCKET_ENTRIES;
+        // Without terms, the run is posted only under its groups, which then include `UNINDEXED_RUNS`.
         let terms = if has_capacity { run_terms(run) } else { None };
         let mut groups = vec![
             ALL_RUNS,
@@ -174,7 +187,7 @@ impl BucketPostings {
         self.previous = Some(posted);
     }
 
-    /// Adds the writes for the rows that differ.
+    /// Adds the writes that replace the stored postings and the summary `old` with these. Omits unchanged rows.
     fn replace(
         self,
         old: &BucketSummary,

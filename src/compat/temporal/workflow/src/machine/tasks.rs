@@ -9,6 +9,10 @@
 //! The events of a *recorded* task are in the history. Those of a *transient* task (a retry) and of a *speculative*
 //! task (which only delivers updates) are only shown to the worker, until the task turns out to have an effect.
 //!
+//! While a worker has the task, the history must not grow behind its back. So events from outside, such as signals, are
+//! *buffered* until the task ends. `deliver` buffers an event if necessary, while `append` and `record` always add it to
+//! the history at once.
+//!
 //! A *sticky* queue belongs to the worker that has completed the previous task, and has the workflow in its cache.
 
 use super::state::{
@@ -45,7 +49,8 @@ impl WorkflowTransition<'_> {
     /// Schedules a workflow task, unless there is one already. `kind` is `Recorded` or `Speculative`. After a failed task,
     /// it is ignored, and the new task is transient.
     ///
-    /// This ends the start delay. The delay only returns if the task is speculative, and is dropped without an effect.
+    /// A run with a *start delay* normally gets its first task only when that delay has passed. This method ends the delay
+    /// early. The delay is restored only if the task is speculative, and is later dropped without an effect.
     pub(super) fn schedule_task_of_kind(&mut self, kind: WorkflowTaskKind) {
         let now_ms = self.now_ms;
         // A standalone activity or Nexus operation has no workflow tasks.
@@ -92,7 +97,8 @@ impl WorkflowTransition<'_> {
         if task.kind == WorkflowTaskKind::Transient
             && task.scheduled_id != self.run().last_event_id + 1
         {
-            // New events have arrived, so this is no longer a repetition of the failed task.
+            // A transient task expects the next event id for its scheduled event. That id is taken, so new events have
+            // arrived, and this is no longer a repetition of the failed task. Replace it with a recorded task.
             self.run_mut().task = None;
             self.run_mut().failed_tasks = 0;
             self.schedule_task();
@@ -104,7 +110,8 @@ impl WorkflowTransition<'_> {
         }
         self.observe_start(WorkflowTaskId::Workflow);
 
-        // The event that starts an unrecorded task follows the one that would schedule it.
+        // `event_id` is the id of the task's started event. An unrecorded task has no scheduled event in the history yet, so
+        // one id is left free for it.
         let mut task = self.run_mut().task.take()?;
         let is_recorded = task.kind == WorkflowTaskKind::Recorded;
         let event_id = self.run().last_event_id + if is_recorded { 1 } else { 2 };
@@ -271,6 +278,7 @@ impl WorkflowTransition<'_> {
     }
 
     /// Counts a failure of the running workflow task. After several in a row, a search attribute shows their cause.
+    /// As in `abort_task`, a failure on a sticky queue doesn't count.
     pub(super) fn report_problem(&mut self, category: &str, cause: impl std::fmt::Debug) {
         const MIN_REPORTED_FAILURES: u32 = 5;
         let run = self.run_mut();
@@ -293,7 +301,7 @@ impl WorkflowTransition<'_> {
     }
 
     /// Removes the pending task. `event` creates the event for this, from the ids of the events that have scheduled and
-    /// started the task.
+    /// started the task. The failure of a transient task gets no event, and a speculative task is recorded first.
     fn abort_task(&mut self, event: impl FnOnce(i64, i64) -> Event) {
         if let Some(task) = &self.run().task
             && task.kind == WorkflowTaskKind::Speculative

@@ -6,6 +6,10 @@
 //!    changes. Between steps, update the progress record.
 //! 4. Discard the cluster's history, and write the leases and the definitions (`system`).
 //! 5. Add the users, and delete the progress record. Sagas and the timers of leases start to run now.
+//!
+//! A *command* is one invocation of [`restore`]. If it is interrupted, a later one continues at the progress record. The
+//! cluster's *history* is the old versions of its keys, and its changelog. A restore takes many transactions, so reads
+//! at the timestamps in between would see only a part of the data. Discarding the history prevents such reads.
 
 mod files;
 mod plan;
@@ -27,8 +31,11 @@ use kvorum_protocol::v1::BackupRow;
 use kvorum_types::{ErrorKind, Result, Timestamp};
 use plan::RestorePlan;
 
-/// How often the progress is stored while a snapshot is written. Its record sorts before all restored keys, so a table
-/// file that contains it overlaps all earlier files, and can't be moved to the next level without a rewrite.
+/// How many times at most the progress is stored while the files of a snapshot are written.
+///
+/// Storing it is costly for RocksDB. The restored keys arrive in order, so their SST files normally don't overlap, and
+/// move to the next level without a rewrite. But the progress record sorts before all restored keys. So an SST file that
+/// contains it overlaps all earlier ones, and must be rewritten.
 const MAX_SNAPSHOT_CHECKPOINTS: usize = 64;
 
 /// The result of a restore.
@@ -100,6 +107,7 @@ pub async fn restore(
             ErrorKind::Corrupt | ErrorKind::Invalid | ErrorKind::Denied
         );
         if is_permanent && running.state.is_target_untouched {
+            // This deletes the record. `None` means that no users are added.
             running.writer.finish(None).await?;
         }
         return Err(error);
@@ -173,10 +181,12 @@ impl RunningRestore<'_> {
         self.write_data(data_files, &mut report_file).await?;
         self.report.may_lack_keys |= self.state.may_end_within_import;
 
-        // The snapshots during the restore are incomplete. This precedes the indexes, which read the changelog.
+        // Discard the history again, because it now contains the partly restored states. This must precede the system
+        // files, because these create the indexes, which read the changelog.
         self.writer.discard_history(&self.state).await?;
 
-        // These files don't count as done, because a command that continues needs the users from them.
+        // The system files don't count towards `files_done`. They contain the users, which are only written by `finish`. So
+        // a command that continues after a crash must read these files again.
         let mut users = None;
         for needed in system_files {
             if let Some(record) = self.write_system_file(*needed).await? {

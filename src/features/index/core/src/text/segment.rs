@@ -3,6 +3,13 @@
 //! The key of each row consists of the manifest's key, the segment's number, a [`SegmentRow`] and a page. A document is
 //! identified by its *offset* from the segment's first id.
 //!
+//! ```text
+//! MANIFEST-KEY  00 00 00 00 00 00 00 07  03  00 00 00 02      segment 7, `Terms`, page 2
+//! ```
+//!
+//! A *document* is the indexed text of one user row. The *manifest* is the row that lists the segments. A *page* is one row
+//! of about 4 KiB, so that a search reads only the parts of a segment that it needs.
+//!
 //! A *term* is a word, a zero byte, and the position of a field in the definition. Its *postings* say where it occurs:
 //!
 //! ```text
@@ -88,6 +95,7 @@ impl TextSegment {
         key.freeze()
     }
 
+    /// Returns the row of deletions if it exists. Deleting a document lowers `live_bytes`, but not `total_bytes`.
     pub(super) fn deletions_row(&self) -> Option<SegmentRow> {
         let has_deletions = self.live_bytes < self.total_bytes;
         has_deletions.then_some(SegmentRow::Deletions)
@@ -356,7 +364,8 @@ fn encode_terms(field_count: usize, documents: &[(u32, &TextDocument)]) -> (Vec<
         encode_postings(&occurrences, &mut postings);
         item.bytes(&term);
         item.bytes(&postings.0);
-        if move_to_page(&mut item, &mut pages) {
+        let starts_page = move_to_page(&mut item, &mut pages);
+        if starts_page {
             // The page's bound is the shortest prefix of its first term that sorts after the previous term.
             let common_len = term
                 .iter()
@@ -379,7 +388,8 @@ fn encode_documents(documents: &[(u32, &TextDocument)]) -> (Vec<u8>, Vec<Vec<u8>
         item.number(*offset);
         item.bytes(&document.key);
         item.bytes(&document.covering);
-        if move_to_page(&mut item, &mut pages) {
+        let starts_page = move_to_page(&mut item, &mut pages);
+        if starts_page {
             page_starts.push(*offset);
         }
     }

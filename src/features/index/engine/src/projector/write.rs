@@ -1,6 +1,10 @@
 //! Writes a batch and the next checkpoint in one transaction.
 //!
-//! The transaction reads the stored checkpoint, so it fails if another projector has written one since.
+//! A *batch* combines several changes of the indexed rows. The *checkpoint* is the row of the index that says up to which
+//! position in the changelog the index is complete.
+//!
+//! The transaction has the checkpoint's key in its read set, so it fails if another projector writes that key after the
+//! start timestamp. `start_timestamp` ensures that none has written it before.
 
 use std::time::Duration;
 
@@ -64,7 +68,8 @@ impl Projector {
 
     /// Checks that all shards of the index have disk space for new rows.
     async fn check_space(&self) -> Result<()> {
-        // The first shard may begin with the keys of another index.
+        // `check_space` finds the shard by a key. The first shard may begin with the keys of another index, so use the
+        // checkpoint's key for it, and the start keys for the others.
         self.store.check_space(&self.checkpoint_key()).await?;
         let shards = self.store.shards(self.definition.version_id()).await?;
         for (shard, _) in shards.iter().skip(1) {
@@ -80,6 +85,8 @@ impl Projector {
         current: &CurrentCheckpoint,
         deadline: Instant,
     ) -> Result<Timestamp, StopReason> {
+        // If this node has recently written the checkpoint, start at that commit. The checkpoint is certainly `current` at
+        // this timestamp, so no read is needed.
         if current.is_own && current.known_since.elapsed() < MAX_START_AGE {
             return Ok(current.commit_ts);
         }
@@ -117,7 +124,8 @@ impl Projector {
             .await
     }
 
-    /// If the batch removes the first expiry of the index, finds the next one for its checkpoint.
+    /// The index has a list of the expiry times of its rows, and the checkpoint contains the earliest one. If the batch
+    /// removes that one, searches the list for the earliest that remains, and puts it into the batch's checkpoint.
     async fn find_next_expiry(
         &self,
         batch: &mut ProjectionBatch,
@@ -140,7 +148,8 @@ impl Projector {
                 )
                 .await?;
             for (row, _) in &page.rows {
-                if batch.offer_expiry(row)? {
+                let has_found_next = batch.offer_expiry(row)?;
+                if has_found_next {
                     return Ok(());
                 }
             }

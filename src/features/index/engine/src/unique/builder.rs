@@ -11,6 +11,10 @@
 //! which names the key that has it. The *scan* writes these for the existing rows. A *sweep* deletes those whose key no
 //! longer has the value.
 //!
+//! The shards learn of the constraint in two stages. Once it is *announced*, writers look for the stored state, and are
+//! checked if it exists. Once it is *enforced*, the shards also abort transactions that have started earlier, and may have
+//! missed the state. Only then can the scan be sure that no unchecked write follows it.
+//!
 //! Each transaction reads the state, so it fails if another builder has advanced it, or if the version has ended.
 
 use std::time::Duration;
@@ -110,6 +114,7 @@ impl UniqueIndexBuilder {
         let store = self.store.clone();
         let definition = self.definition.clone();
         let snapshot = &latest(&store, &definition).await?;
+        // The projector creates the checkpoint when it starts this version.
         let Some(checkpoint) = snapshot.get(&checkpoint_key(self.id)).await? else {
             return Ok(PROJECTOR_WAIT);
         };
@@ -144,6 +149,8 @@ impl UniqueIndexBuilder {
     }
 
     /// Does a step in the state `Complete`. Returns the pause before the next one.
+    ///
+    /// The projector counts the changed user rows in its checkpoint. A sweep is due when they reach `sweep_at_changes`.
     async fn maintain(
         &mut self,
         snapshot: &UniqueSnapshot<'_>,
@@ -227,6 +234,7 @@ impl UniqueIndexBuilder {
             values.insert(key, owner_rows);
         }
 
+        // `part` writes the owner rows. A value that already belongs to another key is returned as a duplicate instead.
         let (part, duplicates) = snapshot.assign(values, &[]).await?;
         if let Some(write) = part.writes.first() {
             self.store.check_space(write.key()).await?;
@@ -282,7 +290,8 @@ impl UniqueIndexBuilder {
             }),
         };
         match self.commit(snapshot, deletions, state).await {
-            // Leave the row to the next sweep, because its key changes constantly.
+            // Each conflict shrinks the step. If even a single row conflicts, its key changes constantly, and retrying could
+            // stall the sweep. So leave this row to the next sweep.
             Err(error) if error.kind == ErrorKind::Conflict && self.step_rows == 1 => {}
             Err(error) => return Err(error),
             Ok(()) => metrics::counter!("kvorum_index_swept_values_total").increment(outdated_rows),
@@ -361,7 +370,7 @@ fn put_state(id: IndexVersionId, state: &UniqueState) -> TxnWrite {
     TxnWrite::put(UniqueState::key(id), codec::encode(state).into())
 }
 
-/// Describes the named duplicates that still exist.
+/// Describes the duplicates that still exist. Checks only `found.named`, the first few that the scan has found.
 async fn remaining_duplicates(
     snapshot: &UniqueSnapshot<'_>,
     found: &FoundDuplicates,
@@ -438,7 +447,8 @@ pub async fn end(store: &IndexStore, id: IndexVersionId) -> Result<()> {
     let Some(definition) = unique_definition(store, id, deadline).await? else {
         return Ok(());
     };
-    // Transactions that depend on an absent value have read the definition, and must now conflict.
+    // A transaction that relies on the absence of a value in this index has the definition's key in its read set. Writing
+    // the definition again, unchanged, makes such a transaction conflict.
     let fence = TxnWrite::put(definition_key(id), definition.encode().into());
     let now = store.now().await?;
     let writes = vec![fence, put_state(id, &UniqueState::Ended)];

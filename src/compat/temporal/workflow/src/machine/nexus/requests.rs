@@ -11,6 +11,11 @@
 //!
 //! An `Idle` operation has started, and waits for the callback with its outcome. Here, `id` is the id of the event that
 //! has scheduled the operation.
+//!
+//! An *endpoint* is the name under which a workflow calls a *handler*: the workers of a task queue, possibly in another
+//! namespace. This crate does no I/O, so it can't look an endpoint up itself. It puts a *message* into the workflow's
+//! *outbox*. The engine executes the message, and passes the result to one of the `confirm_` methods. The key of such a
+//! message is the number of the run and the operation's `id`.
 
 use std::collections::HashMap;
 
@@ -42,7 +47,8 @@ use crate::token::{TokenTask, WorkerToken};
 const ANSWER_MARGIN_MS: u64 = 1_000;
 
 impl WorkflowTransition<'_> {
-    /// Removes an operation's message from the outbox. Returns whether the operation belongs to the latest run.
+    /// Removes an operation's message from the outbox. Returns whether its result must be applied. That is false if the
+    /// message has already been confirmed, or if it comes from an earlier run, whose `id` means nothing in the latest one.
     fn take_message(&mut self, key: MessageKey) -> bool {
         let (run_number, _) = key;
         self.workflow.outbox.remove(&key).is_some() && run_number == self.workflow.head.runs
@@ -50,7 +56,8 @@ impl WorkflowTransition<'_> {
 
     /// Applies the result of the message `FindEndpoint`. It is a failure if the endpoint is missing or refuses the caller.
     pub fn confirm_endpoint(&mut self, key: MessageKey, target: Result<&NexusTarget, &Failure>) {
-        if !self.take_message(key) {
+        let is_awaited = self.take_message(key);
+        if !is_awaited {
             return;
         }
         let (_, id) = key;
@@ -78,7 +85,8 @@ impl WorkflowTransition<'_> {
     /// Applies the result of the message `SignalWithStart`.
     pub fn confirm_system_operation(&mut self, key: MessageKey, answer: NexusAnswer) {
         let (_, id) = key;
-        if self.take_message(key) {
+        let is_awaited = self.take_message(key);
+        if is_awaited {
             self.apply_answer(id, answer);
         }
     }
@@ -227,6 +235,7 @@ impl WorkflowTransition<'_> {
 
     /// Applies a handler's answer. It must fit the request, which either starts the operation or cancels it.
     fn apply_answer(&mut self, id: i64, answer: NexusAnswer) {
+        // The second element is `None` if the request starts the operation, and `Some` if it cancels it.
         match (answer, self.cancel_event_id(id)) {
             (NexusAnswer::HandlerFailed(failure), _) => self.fail_request(id, *failure),
             (NexusAnswer::Started(token, links), None) => {
@@ -328,7 +337,8 @@ impl WorkflowTransition<'_> {
         // Only a namespace in which the operation may be handled can complete it.
         let handlers = &operation.handler_namespaces;
         if !handlers.iter().any(|allowed| allowed == namespace) {
-            // Directly after a reset, the namespace of the handler may still be unknown.
+            // Directly after a reset, the namespace of the handler may still be unknown, because the new run's message
+            // `FindEndpoint` is still in the outbox. The callback may then be valid, so it must not be rejected for good.
             let lookup_key = (self.workflow.head.runs, id);
             if self.workflow.outbox.contains_key(&lookup_key) {
                 let message = "the operation is looking up its endpoint: retry";
