@@ -1,4 +1,15 @@
 //! The memory of the call that the current task is handling.
+//!
+//! A *call* is one request of a client. Its memory counts towards the caller's *account*, in one of three ways, which
+//! differ in when the memory is returned:
+//!
+//! | Method | For example | Returned |
+//! | --- | --- | --- |
+//! | `keep` | the request | when the call ends |
+//! | `charge` | rows for the response | when the response, or the next message of a stream, has been encoded |
+//! | `reserve` | a temporary buffer | when the returned `Reservation` is dropped |
+//!
+//! A call can begin before its caller is known. It is *opened* once it has an account, and nothing is counted until then.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

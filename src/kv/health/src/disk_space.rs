@@ -51,7 +51,8 @@ pub struct DiskUsage {
     pub reserve_bytes: u64,
     /// The size of the log entries that have yet to be written to the store.
     pub unapplied_bytes: u64,
-    /// The space that is missing for entries that the node refuses. The disk is full unless this is 0.
+    /// If the node is refusing log entries for lack of space: how much more space they need. Otherwise 0. Any other value
+    /// makes the disk count as full.
     pub missing_bytes: u64,
     /// The operator's choice for [`limit_bytes`](Self::limit_bytes).
     pub min_free_bytes: Option<u64>,
@@ -72,7 +73,8 @@ impl DiskUsage {
 
     /// The space that entries and snapshots from other nodes may use. The rest is for a flush.
     pub fn replication_bytes(self, log_bytes: u64) -> u64 {
-        // All rows in the write buffers are still in the log.
+        // A flush writes the rows in the store's write buffers to table files. Their size is estimated as that of four
+        // table files. But all of these rows are still in the log, so they can't exceed its size, `log_bytes`.
         let unflushed_bytes = log_bytes.min(4 * self.table_file_bytes());
         self.available_bytes().saturating_sub(unflushed_bytes)
     }
@@ -95,6 +97,7 @@ impl DiskUsage {
 
     /// A full disk accepts writes again from this spare space.
     pub fn resume_bytes(self) -> u64 {
+        // The disk must exceed the limit by an eighth. If the node is refusing entries, they must fit as well.
         let needed_bytes = if self.missing_bytes > 0 {
             self.spare_bytes().saturating_add(self.missing_bytes)
         } else {
@@ -164,11 +167,11 @@ impl DiskUsage {
     pub fn is_worth_discarding(self, old_bytes: u64) -> bool {
         // The deletion must either free half of the space that a full disk lacks to accept writes again, or add a quarter
         // to the spare space. If the disk lacks no space, `u64::MAX` disables the first condition.
-        let missing_bytes = self
+        let shortfall_bytes = self
             .resume_bytes()
             .checked_sub(self.spare_bytes())
             .unwrap_or(u64::MAX);
-        let useful_bytes = (missing_bytes / 2).min(self.spare_bytes() / 4);
+        let useful_bytes = (shortfall_bytes / 2).min(self.spare_bytes() / 4);
         old_bytes > useful_bytes.max(MIB)
     }
 }

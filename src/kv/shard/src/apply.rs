@@ -1,8 +1,16 @@
 //! Log entries, and how every replica applies them.
 //!
-//! An entry contains the rows that its leader has computed, and not the commands. Applying it executes no commands, and
-//! reads only the locks whose values it turns into versions. The head of the entry states the size of these values. So
-//! the work is known in advance, and no request can make it fail.
+//! An entry contains the rows that its leader has computed, and not the commands. It consists of three parts:
+//!
+//! ```text
+//! head           the change of the shard's state, and the sizes of the packed rows
+//! packed rows    the compressed rows of two-phase commit, if there are any
+//! plain rows     all other rows, as they are stored
+//! ```
+//!
+//! A prepared transaction *stages* its new values in its locks. The entry that commits it doesn't repeat these values:
+//! each replica copies them from its own locks. These are the only rows that a replica reads to apply an entry, and the
+//! head states the size of their values. So the work is known in advance, and no request can make it fail.
 
 use std::borrow::Cow;
 
@@ -123,7 +131,8 @@ pub fn apply(
     payload: &Bytes,
 ) -> Result<AppliedEntry> {
     let (head, used): (EntryHead<'_>, usize) = codec::decode_prefix(payload, "the entry")?;
-    // This loads the payload into the CPU's cache faster than checking its rows would.
+    // The checksum is stored only at the end, but is computed first: hashing loads the payload into the CPU's cache
+    // faster than checking its rows would.
     let checksum = xxh3_64_with_seed(payload, state.checksum);
     let applied = match head {
         EntryHead::Writes(change, packed) => {
@@ -196,6 +205,7 @@ fn raise_ceiling(state: &mut ShardState, batch: &mut WriteBatch, ceiling: Timest
     if ceiling <= state.ceiling || !state.descriptor.range.contains(keyspace::TIMESTAMP_CEILING) {
         return;
     }
+    // The first ceiling belongs to a new cluster, and determines when its history starts.
     if state.ceiling == Timestamp::ZERO {
         state.history_start = state
             .history_start

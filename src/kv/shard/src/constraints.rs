@@ -4,7 +4,10 @@
 //! only the key of this row, which also identifies the constraint.
 //!
 //! The coordinator of a transaction learns the constraints from a shard. The feature then reads its rule at the start
-//! timestamp, and adds reads and writes. So all attempts of a commit have the same content (rule R8).
+//! timestamp, and adds reads and writes to the transaction. A retried commit has the same start timestamp, and so sees
+//! the same rule. This matters because all attempts of a commit must have the same content (rule R8).
+//!
+//! A constraint passes through three stages. Each is installed in all shards before the next step begins:
 //!
 //! ```text
 //! Announced   in all shards   each coordinator now looks for the rule; puts become transactions
@@ -77,11 +80,11 @@ impl WriteConstraints {
     /// Returns the rules that may apply to a transaction.
     pub fn rules_for(&self, start_ts: Timestamp, writes: &[TxnWrite]) -> Vec<Bytes> {
         let mut rules = Vec::new();
-        for held in &self.0 {
+        for installed in &self.0 {
             let ended_before_start =
-                held.constraint.stage == ConstraintStage::Ended && held.since <= start_ts;
-            if !ended_before_start && held.affects(writes) {
-                rules.push(held.constraint.rule.clone());
+                installed.constraint.stage == ConstraintStage::Ended && installed.since <= start_ts;
+            if !ended_before_start && installed.affects(writes) {
+                rules.push(installed.constraint.rule.clone());
             }
         }
         rules
@@ -89,10 +92,10 @@ impl WriteConstraints {
 
     /// Returns whether a rule for these writes may have begun or ended after `start_ts`.
     pub(super) fn changed_after(&self, start_ts: Timestamp, writes: &[TxnWrite]) -> bool {
-        self.0.iter().any(|held| {
-            held.constraint.stage != ConstraintStage::Announced
-                && start_ts < held.since
-                && held.affects(writes)
+        self.0.iter().any(|installed| {
+            installed.constraint.stage != ConstraintStage::Announced
+                && start_ts < installed.since
+                && installed.affects(writes)
         })
     }
 
@@ -101,7 +104,7 @@ impl WriteConstraints {
             || self
                 .0
                 .iter()
-                .any(|held| held.constraint.rule == constraint.rule)
+                .any(|installed| installed.constraint.rule == constraint.rule)
     }
 
     /// Adds a constraint, or advances its stage. Returns since when the constraint has had its stage.
@@ -113,10 +116,12 @@ impl WriteConstraints {
         match self
             .0
             .iter_mut()
-            .find(|held| held.constraint.rule == constraint.rule)
+            .find(|installed| installed.constraint.rule == constraint.rule)
         {
-            Some(held) if held.constraint.stage >= constraint.stage => return held.since,
-            Some(held) => *held = new,
+            Some(installed) if installed.constraint.stage >= constraint.stage => {
+                return installed.since;
+            }
+            Some(installed) => *installed = new,
             None => self.0.push(new),
         }
         now
@@ -124,16 +129,17 @@ impl WriteConstraints {
 
     /// Removes the constraints that ended before the oldest request id that is still accepted.
     pub(super) fn expire(&mut self, now: Timestamp) {
-        self.0.retain(|held| {
-            held.constraint.stage != ConstraintStage::Ended
-                || now.ms() <= held.since.ms() + limits::MAX_COMMAND_AGE_MS
+        self.0.retain(|installed| {
+            installed.constraint.stage != ConstraintStage::Ended
+                || now.ms() <= installed.since.ms() + limits::MAX_COMMAND_AGE_MS
         });
     }
 
     /// Returns the constraints for a new shard that begins at `start`.
     pub(super) fn starting_at(&self, start: &Bytes) -> Self {
-        let needed = self.0.iter().filter(|held| {
-            held.constraint
+        let needed = self.0.iter().filter(|installed| {
+            installed
+                .constraint
                 .range
                 .end
                 .as_ref()

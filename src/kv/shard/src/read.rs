@@ -359,6 +359,7 @@ pub fn scan_short_page(
     Ok(Some(attempt))
 }
 
+/// Like [`scan_page`], but ends the page after `max_examined` keys, whether or not they are returned.
 pub(super) fn scan_page_examining(
     view: &dyn View,
     counts: TxnCounts,
@@ -376,18 +377,22 @@ pub(super) fn scan_page_examining(
     let max_bytes = request.max_bytes.min(limits::MAX_PAGE_BYTES);
     let mut page = ScanPage::default();
     let mut locks: Vec<Lock> = Vec::new();
+    // `rows` and `bytes` count towards the page's limits. They include locked keys, which are not in `page.rows`.
     let mut rows = 0;
     let mut bytes = 0;
-    // The last key that was examined, unless it is in the page.
+    // A reverse scan continues below the last examined key. If that key was added to the page, this is `None`, and the
+    // key is taken from the page, which saves a clone for each row.
     let mut skipped = None;
+    // An expired key stays stored until it is deleted. It is left out of the page, but reading its value is work, so
+    // `expired_bytes` has a limit too.
     let hides_expired = !request.with_expired && request.at != Timestamp::MAX;
-    let mut hidden_bytes = 0;
+    let mut expired_bytes = 0;
     for (examined, next) in examine(view, counts, request, resolved).enumerate() {
         let (key, raw, effect) = next?;
 
         // End the page at one of its limits.
         let is_full = rows > 0 && (rows >= max_rows || bytes >= max_bytes);
-        let has_worked_enough = examined >= max_examined || hidden_bytes > limits::MAX_PAGE_BYTES;
+        let has_worked_enough = examined >= max_examined || expired_bytes > limits::MAX_PAGE_BYTES;
         if is_full || has_worked_enough || locks.len() >= MAX_PAGE_LOCKS {
             // A forward scan continues at `key`, the first key that was not examined. A reverse scan
             // continues below the last key that was examined.
@@ -417,7 +422,7 @@ pub(super) fn scan_page_examining(
             {
                 page.last_expiry = page.last_expiry.max(record.expiry.timestamp());
                 // Its value has been read, although it is not returned.
-                hidden_bytes += record.value.len();
+                expired_bytes += record.value.len();
             }
             KeyRead::Known(Some(mut record)) => {
                 if request.keys_only {

@@ -5,6 +5,17 @@
 //! STAGING record is resolved as in CockroachDB's [parallel commits]: the transaction is committed if all its
 //! keys are locked. Otherwise, a stored marker prevents a missing lock, and the transaction is aborted.
 //!
+//! A transaction's *record* is a row at its primary key that stores its status. STAGING means that the coordinator has
+//! listed the keys to lock, but has not stored the outcome. Recovery asks for the status, and continues as follows:
+//!
+//! | Status | Next step |
+//! | --- | --- |
+//! | committed or aborted | release the locks accordingly |
+//! | staging | check the listed keys, and write a marker where a lock is missing |
+//! | no record | query the lock again: abort the transaction if the lock still exists, and otherwise finish |
+//!
+//! `Completion`, which the coordinator uses too, performs the steps that store the outcome and release the locks.
+//!
 //! [Percolator]: https://www.usenix.org/legacy/event/osdi10/tech/full_papers/Peng.pdf
 //! [parallel commits]: https://www.cockroachlabs.com/blog/parallel-commits/
 
@@ -94,12 +105,14 @@ impl Recovery {
         }
         match self.completion.calls.intercept(event, actions) {
             Some(TxnEvent::Status { status, .. }) => self.on_status(status, actions),
-            // The lock still exists. The transaction may have been committed since its status was
-            // queried. In that case, the record or the version at the primary key proves the commit,
-            // and the shard refuses the abort.
+            // The reply has the lock's commit window, so the lock still exists. Abort, but with `certain`
+            // set to false: the transaction may have been committed since its status was queried. In that
+            // case, the record or the version at the primary key proves the commit, and the shard refuses
+            // the abort.
             Some(TxnEvent::LockStatus {
                 window: Some(_), ..
             }) => self.completion.abort(false, actions),
+            // The lock has been released in the meantime, so there is nothing to recover.
             Some(TxnEvent::LockStatus { window: None, .. }) => self.completion.finish(actions),
             Some(moved @ TxnEvent::Moved { .. }) => self.completion.handle(moved, actions),
             _ => {}

@@ -1,5 +1,8 @@
 //! The named consumer of a sink. It selects the active process with a lease, and stores the status for operators.
 //!
+//! A sink copies changes from the *source*, a kvorum cluster, to a *target*, such as a database. Its *checkpoint* says how
+//! far it has come. A *named consumer* is a record in the source. A *rebuild* starts the copy again from the beginning.
+//!
 //! The other processes that run the same sink are *standbys*. The active one renews its lease by sending *reports*.
 //!
 //! For a target with transactions, the lease only keeps processes from interrupting each other: the checkpoint
@@ -42,11 +45,16 @@ pub(super) struct Registration {
 /// The parts of the next report that are not in the status.
 #[derive(Default)]
 struct OwnRecord {
-    /// Zero while this process is a standby.
+    /// The consumer's epoch, which increases each time it is opened, as of when this process obtained the lease. Zero
+    /// while this process is a standby.
     epoch: u64,
+    /// The number of the last report in this epoch. The cluster ignores a report that arrives after a later one.
     sequence: u64,
+    /// The sink's position in the changelog, from which the nodes compute its lag.
     cursor: Bytes,
+    /// The checkpoint of an untracked target. Empty if there is none yet, or if the target stores its own.
     checkpoint: Bytes,
+    /// The state that an untracked target had at `checkpoint`.
     receipt: Bytes,
     /// The end of the lease that a rebuild has taken away from another process. That process may not have noticed, and
     /// may send events until this time. `None` if there is no such lease, or if it had ended when this one began.
@@ -211,6 +219,8 @@ impl Registration {
         self.record.lock().epoch = 0;
     }
 
+    /// Sends the status and the progress to the consumer. Without `final_state`, this renews the lease. With it, this is
+    /// the last report of the process, and releases the lease.
     async fn report(&self, final_state: Option<SinkState>) -> Result<()> {
         let acknowledge = self.next_report(final_state);
         self.client
@@ -250,6 +260,7 @@ impl Registration {
         }
     }
 
+    /// Returns a report with only the fields that never change: the target, the process and the length of the lease.
     fn identity(&self) -> v1::SinkReport {
         let lease_ms = u32::try_from(self.lease.as_millis()).unwrap_or(u32::MAX);
         v1::SinkReport {

@@ -1,12 +1,20 @@
 //! Executes a request as a transaction of kvorum. After a conflict, it locks its keys, so that other writers wait for
 //! its next attempt.
 //!
-//! The commit validates the comparisons, single keys, and small deleted ranges. All other ranges affect only the
-//! response, and are read again just before the commit timestamp. So the contenders for a lock, which each put a key
-//! and read all the others, don't conflict. These ranges are also read before the commit, so that a response over the
-//! budget is refused before anything is written.
+//! An attempt reads at its start timestamp, and then commits its writes. The commit *validates* some of the reads: it
+//! fails with a conflict if they have changed. A *scan* is the read of a range that an operation returns or deletes.
 //!
-//! A *scan* is the read of such a range, or of a range that the transaction deletes.
+//! | Read | How it stays correct |
+//! | --- | --- |
+//! | a comparison, or a single key | validated |
+//! | the scan of a small deleted range, whose keys are deleted one by one | validated |
+//! | the scan of a large deleted range, which the commit deletes as a whole | repeated |
+//! | the scan of a range that is only returned | repeated |
+//!
+//! The last two affect only the response, so they need no validation. After the commit, they are *repeated* at the
+//! timestamp just before the commit timestamp. This matters for etcd's distributed locks: each contender puts its own key
+//! and reads those of all others, so with validation, they would all conflict. These scans also run before the commit,
+//! so that a response over the budget is refused before anything is written.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -49,6 +57,7 @@ pub async fn run(
     operations: usize,
     accessed: Vec<KeyRange>,
 ) -> Result<(TxnResponse, Timestamp), Status> {
+    // The request ids of all attempts share this number. It ties their commits to the locks that are acquired below.
     let unique = rand::random();
     let until = Instant::now() + RETRY_TIME;
     let mut backoff = Backoff::URGENT;

@@ -1,4 +1,9 @@
 //! The state of a saga, and methods that query it.
+//!
+//! A saga is a sequence of *steps*. If one fails, the earlier ones are undone by their *compensations*. The *pivot* is the
+//! point of no return: once this step is done, nothing is compensated, and the remaining steps must succeed. A *task* is a
+//! step's action, its compensation, or the pivot's check. A worker that runs a task has a *lease* on it, which ends at the
+//! task's `due_ms`. Each attempt has its own *fencing token*, or `fence`, which tells it apart from earlier attempts.
 
 use std::collections::BTreeMap;
 

@@ -208,6 +208,7 @@ pub fn range_locks_from<'v>(
     rows(view, &KeyRange::new(first, Some(end)), Direction::Forward)
 }
 
+/// Returns the write lock or the read lock that transaction `id` holds on a key.
 pub fn own_lock(view: &dyn View, key: &[u8], id: TxnId) -> Result<Option<StoredLock>> {
     match write_lock(view, key)? {
         Some(held) if held.txn == id => Ok(Some(held)),
@@ -224,9 +225,10 @@ pub fn own_range_lock(view: &dyn View, range: &KeyRange, id: TxnId) -> Result<Op
 
 /// Returns the locks that transaction `id` holds in a range, sorted by key, without its deletion locks.
 ///
-/// If the first key has a lock with a list of other locks, these are read directly, and only the keys after them are
-/// searched. Usually, there are no such keys. A search can be slow because of deleted rows and the locks of other
-/// transactions.
+/// A scan of the range can be slow because of deleted rows and the locks of other transactions. To avoid it,
+/// [`acquire_all`] stores a list in the first lock that a command acquires: `others`, the row keys of its other locks.
+/// If the lock at the start of `span` has such a list, the listed locks are read directly. Only the part of `span` after
+/// them is scanned, and that is usually empty. Without a list, all of `span` is scanned.
 pub fn own_locks_in(view: &dyn View, span: &KeyRange, id: TxnId) -> Result<Vec<StoredLock>> {
     let mut held = Vec::new();
     let mut rest = Some(span.clone());
@@ -377,7 +379,7 @@ pub fn find(
     locks.filter_ok(matches).next().transpose()
 }
 
-/// Acquires the locks of a transaction's part in this shard. If the transaction already holds one of the
+/// Acquires `part`, the locks that a transaction needs in this shard. If the transaction already holds one of the
 /// locks, that lock is replaced and not counted again.
 pub fn acquire_all(context: &mut CommandContext<'_, '_>, mut part: Vec<StoredLock>) -> Result<()> {
     // The first lock lists the others, so that they can be released without a search: see `own_locks_in`.
@@ -401,6 +403,7 @@ pub fn acquire_all(context: &mut CommandContext<'_, '_>, mut part: Vec<StoredLoc
                 .filter(|other| other.txn != held.txn)
                 .for_each(|other| remove(context, other));
         }
+        // The shard counts its locks by kind, so that commands and reads can skip the search if there are none.
         if context.overlay.get(Family::Lock, &row_of(&held))?.is_none() {
             held.count(&mut context.state.counts, |count| *count += 1);
         }

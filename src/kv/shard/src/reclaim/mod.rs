@@ -27,15 +27,19 @@ use kvorum_types::{KeyRange, Timestamp};
 pub const MIN_GARBAGE_BYTES: u64 = 1 << 20;
 const MAX_SAMPLES: usize = 32;
 
-/// Returns the next safe point of a shard whose writes no longer advance it, or `None` if it is too early. Each advance
-/// wakes the shard, so there are only a few. The last one ends at the last write, or where the inherited histories end.
+/// Returns the next safe point of an idle shard, or `None` if it should not move yet.
+///
+/// Normally, writes advance the safe point, so the garbage of a shard without writes would never expire. A separate
+/// advance wakes the shard, so this function asks for only a few. The safe point stays `retention_ms` behind `now`, and
+/// moves in steps of more than a quarter of that time, until a last step of any size reaches the shard's last write.
+/// It moves beyond that write only to reach the end of the inherited histories, so that these expire too.
 pub fn idle_safe_point(state: &ShardState, now: Timestamp, retention_ms: u64) -> Option<Timestamp> {
     let last_write = state.garbage.last_write;
-    let expired = Timestamp::from_ms(now.ms().saturating_sub(retention_ms));
-    let mut next = expired.min(last_write);
+    let retention_start = Timestamp::from_ms(now.ms().saturating_sub(retention_ms));
+    let mut next = retention_start.min(last_write);
     let inherited_end = state.inherited.iter().map(|history| history.through).max();
     if let Some(end) = inherited_end
-        && end <= expired
+        && end <= retention_start
     {
         next = next.max(end);
     }
@@ -120,6 +124,15 @@ impl CompactionBackoff {
 
 /// Tracks how much of a replica's garbage has expired since its last compaction. A node stores it after each
 /// compaction. Losing it costs at most one additional compaction.
+///
+/// A shard only keeps running totals of the garbage that its writes have caused, which don't say how much of it has
+/// expired. So the tracker takes *samples*: copies of these totals, each with the timestamp of the last write. Once the
+/// safe point has passed that timestamp, all garbage in the sample has expired:
+///
+/// ```text
+/// 0 ──────────── compacted ─────────────────── expired ─────────────────── the shard's totals
+///       freed               a compaction frees            still retained
+/// ```
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct GarbageTracker {
     /// Totals from before a split or merge can't be compared with later ones.

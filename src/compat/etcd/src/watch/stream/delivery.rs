@@ -8,6 +8,14 @@
 //! ```
 //!
 //! A *feed* is the node's subscription to some shards, and a *group* consists of the stream's watchers at one feed.
+//! The feed keeps its latest revisions in a cache. A watcher that reads from this cache is *attached*. One that needs
+//! older revisions is *behind*, and catches up in *steps*, each of which reads some revisions from the changelog.
+//!
+//! An `Events` entry has only weak references to its revisions, so that a slow client doesn't keep them in memory. They
+//! may therefore be gone when the entry reaches the front, and its watcher is then behind.
+//!
+//! A revision with too many events for the cache is *omitted*: the cache has its number, but no events. Such a revision,
+//! or one that exceeds the budget for a response, is sent as a *large* one, whose events are read from the changelog.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -79,7 +87,7 @@ impl WatchStream {
     }
 
     /// Selects the events for the next response of a watcher, and puts them at the front of the outbox. If they have left
-    /// the hub's cache, the watcher falls behind.
+    /// the feed's cache, the watcher falls behind.
     pub(super) async fn select_events(
         &mut self,
         id: i64,
@@ -105,8 +113,9 @@ impl WatchStream {
             tokio::task::yield_now().await;
         }
 
-        // Get the memory for the response. If the revisions come from a step of catching up, the step's `EndOfStep` is
-        // the last entry of the outbox, and holds its reservation. First take the part that the revisions don't occupy.
+        // Get the memory for the response. A step has a reservation for the revisions that it reads, which may be larger
+        // than they are. If these revisions come from a step, its `EndOfStep` is the last entry of the outbox, and has
+        // the reservation. Use its spare part for the response, before waiting for more memory.
         if let Some(PendingResponse::EndOfStep { reserved, .. }) = self.outbox.back_mut() {
             let reserved_bytes = reserved.memory.size_bytes();
             let spare_bytes = reserved_bytes.saturating_sub(reserved.caught_up.size_bytes);
@@ -206,6 +215,7 @@ impl WatchStream {
         Ok(())
     }
 
+    /// Puts an entry at the front of the outbox that reads a watcher's events of one revision from the changelog.
     fn send_large(&mut self, id: i64, revision: i64) {
         let Some(watcher) = self.watchers.get(id) else {
             return;
@@ -222,7 +232,10 @@ impl WatchStream {
     }
 }
 
-/// Distributes revisions to the attached watchers of a group, or to the watchers of a step.
+/// Returns an `Events` entry for each watcher that needs some of the revisions.
+///
+/// If a step has read the revisions, `of_step` has the ids of the step's watchers, and only they are considered. If it is
+/// `None`, the revisions come from the feed's cache, and are for the group's attached watchers.
 pub(super) fn distribute(
     group: &mut WatcherGroup,
     revisions: &RevisionBatch,

@@ -1,9 +1,16 @@
 //! Keeps the index of the listing rows up to date. [`kvorum_temporal_visibility::index`] describes it.
 //!
-//! A *mark* is a row which says that a part of a list has changed since it was indexed.
+//! Each run has a *listing row*. In each partition, these rows are sorted by time, and grouped into *buckets* of about 16
+//! seconds. A transition that changes a listing row also writes the *mark* of its bucket: a row which says that the index
+//! of this bucket is outdated. The indexer reads the marked buckets, updates their index rows, and deletes their marks.
 //!
-//! Lists are exact without this work, so it waits until it can cover many changes with one commit. A partition is indexed
-//! by the next sweep if it has had many changes or a reader has found a mark, and otherwise after the retention pass.
+//! For a marked bucket, readers use the listing rows instead of the index. So a late indexer makes lists slower, but never
+//! wrong, and it can wait until one commit covers many changes. Each *sweep*, the engine's periodic housekeeping, indexes
+//! the partitions that are *due*. A partition becomes due:
+//!
+//! - after `MANY_CHANGES` changes of its listing rows;
+//! - when a reader has found a mark in it;
+//! - after each pass that deletes the workflows whose retention period has ended.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -22,7 +29,7 @@ const MANY_CHANGES: u32 = 64;
 const MIN_MARK_AGE_MS: u64 = 3_000;
 const MARKS_PER_READ: usize = 64;
 
-/// Counts the rows that it reads in a metric.
+/// A snapshot of the shard's rows. A metric counts the rows that are read from it.
 pub struct CountedSnapshot<'s> {
     store: &'s (dyn ShardStore + 'static),
     pub at: Timestamp,
@@ -61,7 +68,7 @@ impl WorkflowEngine {
         }
     }
 
-    /// Lets the next sweep index some partitions.
+    /// Makes partitions due, by setting their counts of changes to the threshold.
     pub(super) fn index_soon(&self, partitions: impl IntoIterator<Item = u8>) {
         for partition in partitions {
             self.unindexed_changes[usize::from(partition)].store(MANY_CHANGES, Relaxed);
@@ -114,6 +121,7 @@ impl WorkflowEngine {
             });
             let marks: Vec<Bytes> = rows.into_iter().map(|(key, _)| key).collect();
             let update = update_index(&snapshot, &marks).await?;
+            // If not all of these buckets fit into one transaction, continue with the first one that was left out.
             if let Some(mark) = update.next_mark {
                 rest = Some(KeyRange::new(mark, marks_range(partition).end));
             }

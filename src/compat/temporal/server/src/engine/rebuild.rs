@@ -40,7 +40,8 @@ impl WorkflowEngine {
                 }
             });
 
-            // Without a run id, `source` is outdated: another run has begun, or a signal or an update has arrived.
+            // The transition returns the id of the new run, or `None` if it has done nothing because `source` is
+            // outdated: another run has begun, or a signal or an update has arrived. In that case, start over.
             if let (Some(run_id), _) = reset.await? {
                 return Ok(run_id);
             }
@@ -76,8 +77,9 @@ impl WorkflowEngine {
 
     /// Applies a message from another workflow, or answers a parent that asks for the result of its child.
     ///
-    /// The receipt of such a question contains no result. If the child has closed, its result goes to the parent as a
-    /// separate message.
+    /// `name` is the receiver. The return value, the *receipt*, tells the sender that its message was handled. It contains
+    /// a run id if the message has started a child. The receipt of a parent's question never contains the child's result:
+    /// if the child has closed, this function sends the result to the parent as a separate message.
     pub(super) async fn receive(
         &self,
         name: &ObjectName,
@@ -120,6 +122,7 @@ impl WorkflowEngine {
         first_run_id: &str,
     ) -> ApiResult<Option<(String, HistoryEvent)>> {
         let mut run = self.latest_run(name).await?;
+        // If the latest run belongs to another chain with the same workflow id, follow this chain from its first run.
         if run.run.first_id != first_run_id {
             run = self.find_run(name, first_run_id).await?;
         }

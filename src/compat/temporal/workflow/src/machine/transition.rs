@@ -1,5 +1,9 @@
 //! A change of a workflow in progress: how events enter the history, and how the change ends.
 //!
+//! A workflow's state consists of its *head*, one row with its latest run, and of *maps*, such as its pending activities,
+//! with a row for each entry. A transition changes both in place. To undo this, it keeps a copy of the head, and each map
+//! remembers its own changes. `finish` turns the changes into the writes of one transaction.
+//!
 //! To *track* an event is to apply it to the workflow's state. These methods add events:
 //!
 //! ```text
@@ -306,12 +310,14 @@ impl WorkflowTransition<'_> {
         tasks
     }
 
-    /// Stores the finish tag that its queue has assigned to one of the [`changed_tasks`](Self::changed_tasks).
+    /// Stores the *finish tag* of one of the [`changed_tasks`](Self::changed_tasks). With fair queueing, a queue assigns
+    /// this number when a task becomes ready, and dispatches its tasks in the order of their numbers.
     pub fn set_finish_tag(&mut self, task: WorkflowTaskId, number: u64) {
         self.workflow.set_finish_tag(task, number);
     }
 
-    /// Reports something about a task. Observations about the run itself have the labels of its workflow tasks.
+    /// Adds an event for the metrics to the result, with the labels of `task`. For an event about the run itself, pass
+    /// `WorkflowTaskId::Workflow`.
     pub(super) fn observe(&mut self, task: WorkflowTaskId, observation: MetricEvent) {
         // A standalone activity or operation has no workflow tasks.
         if task == WorkflowTaskId::Workflow && self.workflow.name.kind() != ExecutionKind::Workflow
@@ -341,13 +347,13 @@ impl WorkflowTransition<'_> {
         self.finish_and_store(true)
     }
 
-    fn finish_and_store(mut self, must_store: bool) -> WorkflowChange {
+    fn finish_and_store(mut self, always_writes_head: bool) -> WorkflowChange {
         // The listing row of an open run is only rewritten if a listed field has changed.
         let run = self.run();
         let old = &self.stored_head.run;
-        let is_new = (&run.id, run.status, &run.queue, run.execution_ms)
+        let has_new_listing = (&run.id, run.status, &run.queue, run.execution_ms)
             != (&old.id, old.status, &old.queue, old.execution_ms);
-        if self.run().is_running() && (is_new || self.workflow.details.has_changed(&())) {
+        if self.run().is_running() && (has_new_listing || self.workflow.details.has_changed(&())) {
             self.store_listing();
         }
 
@@ -362,7 +368,7 @@ impl WorkflowTransition<'_> {
             .collect();
         self.workflow.remove_old_finish_tags(&tasks);
         self.workflow.flush_parts(&mut writes);
-        if must_store || !writes.is_empty() || self.workflow.head != self.stored_head {
+        if always_writes_head || !writes.is_empty() || self.workflow.head != self.stored_head {
             self.store_head(&mut writes);
         }
 
@@ -374,6 +380,7 @@ impl WorkflowTransition<'_> {
         }
     }
 
+    /// Adds the writes for the head, and makes it the new `stored_head`, so that dropping the transition doesn't undo it.
     fn store_head(&mut self, writes: &mut Vec<TxnWrite>) {
         let workflow = &mut *self.workflow;
         if workflow.run().is_running() || self.change.has_closed_run {

@@ -1,5 +1,17 @@
 //! Decides what a command restores: it begins a new restore in an empty target, or continues an interrupted one.
 //! Nothing here writes to the cluster.
+//!
+//! A restore can take several *commands*, which are runs of `kvorum backup restore`. The *target* is the part of the cluster
+//! that it fills: everything, or the keys with a prefix. Its *progress* is stored in a record in the cluster. A restore
+//! first verifies the backup's files, and only then writes rows. Until then, the record says that the target is *untouched*.
+//!
+//! | Data in the target | Record | Result |
+//! | --- | --- | --- |
+//! | no | none, or not abandoned | a new restore, which skips the files that the same restore has already verified |
+//! | yes | touched, with the same options | the interrupted restore continues |
+//! | yes | touched, with other options | an error |
+//! | yes | none, or untouched | an error, because other clients have written the data |
+//! | any | touched and abandoned | an error, until its data has been deleted |
 
 use super::RestoreReport;
 use crate::catalogue::{self, BackupEntry};
@@ -154,10 +166,12 @@ async fn first_progress(
         return Ok(state);
     };
 
-    // An earlier command can still write until this one has replaced its record.
+    // The target was empty when it was checked. But an earlier command may still be running, and can write rows until
+    // this one has replaced its record. So if that command has begun to write, the target doesn't count as untouched.
     state.is_target_untouched = earlier.is_target_untouched;
 
-    // Keep its verified files. Their order depends on the number of ranges.
+    // Don't verify the earlier command's files again. `files_verified` counts files in an order that depends on the
+    // number of ranges, so that number must be kept too.
     let is_same_restore = earlier.cluster_id == state.cluster_id
         && earlier.backup == state.backup
         && earlier.options == state.options;

@@ -1,4 +1,8 @@
 //! The main loop of a projector: wait for a change, collect a batch, and write it.
+//!
+//! A batch that changes no index rows needn't be written at once. So [`CurrentCheckpoint`] has two checkpoints: `stored`
+//! is the last one that was written, and `checkpoint` also includes the batches that were skipped since. The *watermark*
+//! of a checkpoint is the timestamp up to which the index contains all changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +28,8 @@ const MAX_BATCH_WAIT: Duration = Duration::from_millis(100);
 /// How often the checkpoint is written while no indexed row changes. An old checkpoint is useless once the
 /// changelog has been truncated past it: the next projector would have to rebuild the index.
 const IDLE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
-/// The same interval while rows change without changing the index. Queries return the rows as of the checkpoint.
+/// How often the checkpoint is written while indexed rows change, but not in a way that affects the index. This is much
+/// shorter, because queries return the rows as of the checkpoint, and would otherwise return old values.
 const UNAFFECTED_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(400);
 /// How long the batches stay smaller after one of them was rolled back.
 const SMALL_BATCHES_TIME: Duration = Duration::from_secs(60);
@@ -98,6 +103,7 @@ impl Projector {
         }
     }
 
+    /// Forgets the rollbacks that are older than [`SMALL_BATCHES_TIME`], and returns the number of the others.
     fn count_recent_rollbacks(&mut self) -> u32 {
         self.rollbacks
             .retain(|at| at.elapsed() < SMALL_BATCHES_TIME);
@@ -121,7 +127,7 @@ impl Projector {
         self.update_protection(&current.stored).await?;
 
         match current.checkpoint.state {
-            // The next run waits for an operator.
+            // Make `run` start over. It then loads the halted checkpoint, and waits for an operator.
             IndexState::Halted { .. } => Err(StopReason::CheckpointChanged),
             IndexState::Ready if !was_ready => Ok(self.report_built().await?),
             IndexState::Ready | IndexState::Building | IndexState::Partial { .. } => Ok(()),

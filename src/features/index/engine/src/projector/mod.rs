@@ -17,6 +17,10 @@
 //! checkpoint. A batch is never written a second time: if the outcome of a transaction is unknown, the
 //! projector reads the checkpoint again and continues from there. So each change takes effect once.
 //!
+//! A new version is built by an *initial scan* of the existing rows, and then *streams* the later changes. Its *watermark*
+//! is the timestamp up to which it contains all changes. It *halts* before a row that it can't process, until an operator
+//! resumes it.
+//!
 //! | Module | Subject |
 //! | --- | --- |
 //! | this one | starting, retrying and rebuilding |
@@ -240,6 +244,16 @@ impl Projector {
     }
 
     /// Keeps the history that is needed to continue at the stored checkpoint.
+    ///
+    /// The *protection* is a timestamp, stored in the cluster, that holds back the garbage collection of old versions and
+    /// changes. It expires unless it is renewed.
+    ///
+    /// | The index | The protection |
+    /// | --- | --- |
+    /// | is scanning | is created or renewed at the timestamp of the scan |
+    /// | has halted while scanning | is left alone, so that a timely `resume` can continue the scan |
+    /// | is streaming | follows the index's position, and is deleted once the index has caught up |
+    /// | has halted while streaming | is deleted |
     async fn update_protection(&mut self, stored: &IndexCheckpoint) -> Result<()> {
         match *Cursor::decode(&stored.cursor)?.state() {
             // The protection expires if nobody resumes the scan.

@@ -1,5 +1,12 @@
 //! Operators' changes of pending activities. A *standalone* activity has no workflow.
 //!
+//! An activity runs in *attempts*, with a *backoff* between them. A *pause* keeps the next attempt from starting. A *reset*
+//! makes the attempts count from 1 again. Neither can stop a worker, so a running attempt only gets the flag `is_paused`
+//! or `is_reset`, which the worker learns from its next heartbeat. The changes that must wait for the end of this attempt
+//! are stored in the activity's *extras*, a separate row for its rarely used state.
+//!
+//! A parameter `id` is the id of the event that has scheduled the activity. Operators use its own id, which is a string.
+//!
 //! Temporal has two implementations of activities, and kvorum follows their differences:
 //!
 //! | | In a workflow | Standalone |
@@ -56,10 +63,13 @@ pub enum ActivityAction {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ActivityRestart {
-    /// A reset implies this.
+    /// Whether the attempts count from 1 again. [`ActivityAction::Reset`] does so even if this is false.
     pub resets_attempts: bool,
+    /// Whether the details of the last heartbeat are discarded.
     pub resets_heartbeat: bool,
+    /// Whether the activity gets back the options with which it was scheduled.
     pub restores_options: bool,
+    /// Whether a paused activity stays paused.
     pub keeps_paused: bool,
     /// The maximum random delay of the next attempt.
     pub jitter_ms: u64,
@@ -157,7 +167,8 @@ impl WorkflowTransition<'_> {
                 ));
             }
             match self.record_request(&unique_id) {
-                // The limit of request ids must not keep an activity alive.
+                // A workflow remembers only a limited number of request ids. A termination must be possible even if
+                // this limit has been reached, so it continues without being remembered.
                 Err(_) if control.action == ActivityAction::Terminate => {}
                 recorded => recorded?,
             }
@@ -219,7 +230,7 @@ impl WorkflowTransition<'_> {
         });
     }
 
-    /// Unpauses or resets an activity.
+    /// Resets an activity if `is_reset` is true, and otherwise unpauses it.
     fn restart_activity(
         &mut self,
         id: i64,
@@ -247,7 +258,7 @@ impl WorkflowTransition<'_> {
             extras.restores_options |= restart.restores_options && is_deferred;
         });
 
-        // The remainder is `None` if the request has no jitter.
+        // Choose a random delay below `restart.jitter_ms`. If that is 0, `checked_rem` fails, and there is no delay.
         let jitter_ms = (self.random() as u64)
             .checked_rem(restart.jitter_ms)
             .unwrap_or(0);
@@ -271,6 +282,8 @@ impl WorkflowTransition<'_> {
             if !is_standalone && !activity.is_paused {
                 activity.last_failure = None;
             }
+            // `ready_ms` is the end of the current backoff. `scheduled_ms` is when the first attempt could start, so using
+            // it skips the backoff.
             let keeps_backoff = is_standalone && !is_reset;
             let earliest_ms = if keeps_backoff {
                 activity.ready_ms

@@ -101,7 +101,17 @@ fn copy_field(to: &mut ActivityOptions, from: &ActivityOptions, path: &str) -> A
     Ok(())
 }
 
-/// Checks options, and fills in their defaults. Each timeout is capped by its enclosing timeout.
+/// Checks options, and fills in their defaults. Each timeout is capped by its enclosing timeout:
+///
+/// ```text
+/// the run's timeout
+///   schedule to close       `total_ms`: all attempts together
+///     schedule to start     `waiting_ms`: the wait for a worker
+///     start to close        `running_ms`: one attempt
+///       heartbeat           `heartbeat_ms`: the time between two heartbeats
+/// ```
+///
+/// 0 means that a timeout is not set. It then gets the value of the enclosing one, except for the heartbeat timeout.
 fn checked(
     mut options: ActivityOptions,
     id: &str,
@@ -220,6 +230,7 @@ impl Workflow {
         for path in paths {
             copy_field(&mut options, values, path)?;
         }
+        // The run's timeout doesn't cap updated options, so it is passed as not set.
         checked(options, &activity.id, &activity.type_name, 0)
     }
 }
