@@ -1,4 +1,8 @@
 //! An amount of memory that counts towards an account.
+//!
+//! The *pool* is the memory for all calls of a node. An *account* stands for one user or connection, and has two limits.
+//! Its *share* is half of the pool's memory that the other accounts leave. Its *quota* is an optional limit that an
+//! administrator sets. The module `account` enforces both.
 
 use std::time::Duration;
 
@@ -149,6 +153,7 @@ impl Reservation {
                 }
                 self.size_bytes += std::mem::take(&mut other.size_bytes);
             }
+            // The accounts differ. Count the memory in this one; dropping `other` returns it to the other account.
             _ => self.force_size(self.size_bytes + other.size_bytes),
         }
     }
@@ -183,6 +188,8 @@ impl Reservation {
         }
     }
 
+    /// Adds `more_bytes` if the account's limits allow it. `call_bytes` is the size of the same call's other reservations,
+    /// or 0 if it is unknown. The quota ignores them, so that a single call is never too large for it.
     pub(crate) fn acquire(
         &mut self,
         mode: ReservationMode,
@@ -201,6 +208,7 @@ impl Reservation {
         Ok(())
     }
 
+    /// Like [`acquire`](Self::acquire), but waits for the memory for up to `timeout`.
     pub(crate) async fn acquire_within(
         &mut self,
         mode: ReservationMode,

@@ -5,6 +5,10 @@
 //! lease. It is outdated once the key has been deleted, or written without this lease.
 //!
 //! A *term* is the time for which one node is the lessor, and holds the timers in its memory. Its *epoch* identifies it.
+//!
+//! Three loops run side by side. `search` starts the timers that are missing, `expire` deletes the leases whose timers
+//! have run out, and `sweep` removes outdated attachments. `search` and `sweep` skip their work while nothing is written
+//! to the system shard. They recognize this by its *version*, which is the timestamp of its last applied log entry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,7 +61,7 @@ impl LeaseFeature {
         }
     }
 
-    /// Returns a value that changes with each write to the system shard, or `None` if this node doesn't lead it.
+    /// Returns the version of the system shard, which changes with each write, or `None` if this node doesn't lead it.
     fn led_version(&self) -> Option<Timestamp> {
         let system = self.system().ok()?;
         let _leadership = system.group().leadership().token()?;
@@ -235,13 +239,14 @@ impl LeaseFeature {
                 .rows(&client)
                 .attachments(&range, at, &mut None)
                 .await?;
-            // A restore may write the keys before their leases.
+            // A restore may write the keys before their leases. These keys would look as if their lease had ended.
             if self.is_restoring().await? {
                 return Ok(());
             }
             self.rows(&client).prune(&attachments, at).await?;
             for of_lease in attachments.chunk_by(|a, b| a.lease == b.lease) {
-                // This does nothing if the lease has a record.
+                // If the lease has no record any more, its remaining keys are orphans, and are deleted. Otherwise, this
+                // call does nothing.
                 self.rows(&client)
                     .end(of_lease[0].lease, DeletionReason::Orphaned)
                     .await?;

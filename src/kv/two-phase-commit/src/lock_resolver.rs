@@ -45,7 +45,8 @@ enum ResolverStage {
         again: bool,
     },
     CheckingListedKeys {
-        /// The window of the keys checked so far.
+        /// The timestamps at which the locks that were found so far allow a commit. Each lock has such a *window*: from
+        /// its prepare timestamp until a key expires that the transaction depends on. `None` before the first reply.
         so_far: Option<CommitWindow>,
     },
     Done,
@@ -111,6 +112,8 @@ impl LockResolver {
                     return None;
                 };
                 let Some(window) = window else {
+                    // The key is not locked. Either its prepare has not arrived yet, or the transaction has been decided
+                    // and the lock released. A second query of the status tells the two apart.
                     self.query_status(true, actions);
                     return None;
                 };
@@ -121,7 +124,8 @@ impl LockResolver {
                     return None;
                 }
 
-                // All listed keys are locked, so the transaction is committed, unless a key has expired first.
+                // All listed keys are locked, so the transaction is committed at the first timestamp that is in all
+                // their windows. If an expiry leaves no such timestamp, it can never be committed.
                 if window.missed_expiry().is_some() {
                     return self.finish(TxnVisibility::NotVisible, false);
                 }
@@ -166,6 +170,8 @@ impl LockResolver {
             // The reader must read the key again: its replica may lag behind, and the transaction may have
             // been committed long ago (rule R6).
             TxnStatus::Missing | TxnStatus::Aborted => self.finish(TxnVisibility::NotVisible, true),
+            // A listed key was not locked, and the transaction is still undecided. So that key can only be locked later,
+            // above the read timestamp, and the transaction can only be committed there.
             TxnStatus::Staging { .. } if again || bugs::on(Bug::StagingIsUndecided) => {
                 self.finish(TxnVisibility::NotVisible, false)
             }

@@ -7,6 +7,10 @@
 //! page 2: f..m in shard 1 at 70; complete
 //! page 3: m..z in shard 2 at 70; complete
 //! ```
+//!
+//! A scan ends for one of two reasons: its range is exhausted, or it has reached the caller's `limit_rows` or
+//! `limit_bytes`. The limits apply to the whole scan, so each request carries the part of them that is still unused. A
+//! page that is merely full, like page 1, has not reached a limit.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -167,8 +171,8 @@ pub struct Scan {
     stage: ScanStage,
     at_ts: Option<Timestamp>,
     read_info: Option<ReadInfo>,
-    /// Whether a limit has ended the scan.
-    more: bool,
+    /// Whether a limit has ended the scan. [`more`](Self::more) returns it, because the range may then have more rows.
+    ended_at_limit: bool,
 }
 
 enum ScanStage {
@@ -206,8 +210,8 @@ struct FetchedPage {
     read_info: Option<ReadInfo>,
     /// The remaining part of the range; `None` if this page has reached its end.
     left: Option<Box<ScanCursor>>,
-    /// Whether the scan ends after this page because it has reached a limit.
-    limited: bool,
+    /// Whether the scan ends after this page because it has reached a limit, even if `left` is set.
+    ends_at_limit: bool,
 }
 
 impl Client {
@@ -311,7 +315,7 @@ impl Scan {
             stage,
             at_ts: None,
             read_info: None,
-            more: false,
+            ended_at_limit: false,
         }
     }
 
@@ -343,16 +347,16 @@ impl Scan {
     /// Returns whether the scan ended because it reached a limit. If so, the range may contain more rows.
     /// Call this after the stream has ended.
     pub fn more(&self) -> bool {
-        self.more
+        self.ended_at_limit
     }
 
     fn accept(&mut self, page: FetchedPage) {
         self.at_ts = Some(page.at_ts);
         self.read_info = page.read_info;
         self.rows.extend(page.rows);
-        self.more = page.limited;
+        self.ended_at_limit = page.ends_at_limit;
         self.stage = match page.left {
-            Some(left) if !page.limited => ScanStage::Fetching(left.fetch()),
+            Some(left) if !page.ends_at_limit => ScanStage::Fetching(left.fetch()),
             _ => ScanStage::Done(None),
         };
     }
@@ -452,44 +456,48 @@ impl ScanCursor {
         if at_ts > Timestamp::ZERO {
             self.at = snapshot_level(at_ts)?;
         }
-        let (rows, is_full) = self.apply_limits(reply.rows)?;
-        let has_more = self.advance(clip, reply.next)?;
+        let received_rows = reply.rows.len();
+        let rows = self.admit_rows(reply.rows)?;
+        let is_range_left = self.advance(clip, reply.next)?;
 
-        // A limit ends the scan in three cases: this client has dropped rows or used up the size limit (`is_full`), the
-        // page has used up the row limit before the end of the range, or the node has stopped at a limit.
-        let is_at_row_limit = has_more && self.limits.rows_left == Some(0);
-        let limited = is_full || is_at_row_limit || reply.limited;
-        let left = if has_more { Some(self) } else { None };
+        // The node reports in `reply.limited` that it has stopped at a limit. But a limit also ends the scan if:
+        //
+        // - The node has sent rows that exceed it. A node always sends its first row, however large it is.
+        // - No bytes are left. The scan can't continue, because nodes reject a request with a limit of 0 bytes.
+        // - No rows are left, but a part of the range is. If the range is exhausted too, the scan is simply complete.
+        let has_dropped_rows = rows.len() < received_rows;
+        let is_at_byte_limit = self.limits.bytes_left == Some(0);
+        let is_at_row_limit = is_range_left && self.limits.rows_left == Some(0);
+        let ends_at_limit =
+            reply.limited || has_dropped_rows || is_at_byte_limit || is_at_row_limit;
+
+        let left = if is_range_left { Some(self) } else { None };
         Ok(FetchedPage {
             rows,
             count: reply.count,
             at_ts,
             read_info,
             left,
-            limited,
+            ends_at_limit,
         })
     }
 
-    /// Applies the scan's limits to the rows of a page. Returns the rows to keep, and whether a limit has
-    /// been reached.
-    fn apply_limits(&mut self, rows: Vec<v1::Row>) -> Result<(Vec<Row>, bool)> {
+    /// Counts the rows of a page against the scan's limits. Returns the rows before the first one that exceeds them.
+    fn admit_rows(&mut self, rows: Vec<v1::Row>) -> Result<Vec<Row>> {
         let mut kept = Vec::with_capacity(rows.len());
         for row in rows {
             let (key, record) = convert::row_from_proto(row)?;
             let row = Row { key, record };
             if !self.limits.admit(&row) {
-                return Ok((kept, true));
+                break;
             }
             kept.push(row);
         }
-
-        // End the scan if the size limit is used up, because nodes reject requests with a limit of 0 bytes.
-        let full = self.limits.bytes_left == Some(0);
-        Ok((kept, full))
+        Ok(kept)
     }
 
-    /// Shortens the remaining range by the part that a page has covered. Returns whether there is more to
-    /// read.
+    /// Shortens the remaining range by the part that a page has covered. Returns whether any part of the range
+    /// is left, regardless of the limits.
     ///
     /// `clip` is the range that the page was requested for: the part of the remaining range in one shard. `next` is where
     /// the node says to continue. It is the new start of a forward scan, or the new, exclusive end of a reverse scan.

@@ -3,6 +3,16 @@
 //! The *source* is the Temporal server, and the *target* is kvorum. Runs are copied from the oldest to the latest, each
 //! in *parts* of its history. The target *holds* an open run, which does nothing until it is released. A *trial*
 //! rebuilds the run in memory instead. A workflow is *unsettled* while the source is in the middle of changing it.
+//!
+//! Two values describe a workflow id during the copy:
+//!
+//! - `known` is what this command has learned about its runs in the source. A run is *finished* once it has closed and
+//!   the target has its whole history. An open run is never finished, because it can still change in the source.
+//! - `progress` is the state of its latest run in the target. Its run id is empty if the target has no run.
+//!
+//! When a run closes, its *close policy* may terminate or cancel its children. These are its *orphans*. Temporal does so
+//! with a delay, during which a child still looks unaffected. So the copy waits until Temporal has applied the policy,
+//! and notes the orphans in `known`, so that they are visited again.
 
 use std::time::Duration;
 
@@ -133,6 +143,7 @@ impl RunCopier {
         let is_known = |known: &KnownWorkflow| {
             progress.run_id.is_empty() || known.runs.contains_key(&progress.run_id)
         };
+        // The target's run may be one that no list of the source has shown, so ask the source for it.
         if !is_known(known)
             && let Some(run) = self.source.describe(id, &progress.run_id).await?
         {
@@ -226,7 +237,8 @@ impl RunCopier {
         Ok(())
     }
 
-    /// Sends the events that the target lacks, and the description of an open run.
+    /// Sends the events that the target lacks, and the description of an open run. `before` is the target's state before
+    /// the copy, and the result is its state afterwards.
     async fn copy_run(
         &self,
         run: &SourceRun,
@@ -237,11 +249,14 @@ impl RunCopier {
         if is_open {
             check_description(run)?;
         } else if unix_ms(&run.info.close_time) + CLOSE_MARGIN_MS >= self.began_ms {
+            // The run has closed during this command or shortly before it, so its children may still be changing.
             self.add_orphans(run, known).await?;
         }
 
         let mut trial = Workflow::new(ObjectName::new(&self.settings.name, &run.workflow_id));
         trial.limits = self.settings.limits();
+
+        // If the target already has the beginning of this run, continue after its last event.
         let copied_id = if before.run_id == run.run_id {
             before.last_event_id
         } else {
@@ -309,11 +324,14 @@ impl RunCopier {
                 continue;
             };
 
-            // A later run of the child isn't affected, and neither is a child that a reset has passed on.
+            // The policy doesn't apply if the parent has closed because of a reset: its new run takes the children over.
+            // Nor does it apply to another workflow with the child's id, or to a run that began after the parent closed.
             let is_affected = !was_reset
                 && child.info.parent_execution == closed.info.execution
                 && child.info.first_run_id == pending.run_id
                 && unix_ms(&child.info.start_time) <= unix_ms(&closed.info.close_time);
+
+            // A cancellation is only a request, so a child that has received it may stay open.
             let child_extended = child.description.workflow_extended_info.as_ref();
             let is_canceled = pending.parent_close_policy() == RequestCancel
                 && child_extended.is_none_or(|extended| extended.cancel_requested);

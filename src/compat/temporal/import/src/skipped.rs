@@ -1,4 +1,8 @@
 //! Lists the objects that an import never copies.
+//!
+//! The methods search the Temporal server for such objects, and add them to the report about the namespace. `refuse`
+//! adds an *obstacle*, such as running work that would be lost. `warn` adds a warning, such as a setting that the operator
+//! has to repeat in kvorum.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +36,8 @@ macro_rules! for_each_listed {
 }
 
 impl ImportedNamespace {
-    /// Returns `None` if the server lacks a call or refuses it. A refusal also adds a warning.
+    /// Handles the response to a call without which the import can continue. Returns `None` if the server doesn't
+    /// implement the call. Also returns `None` after any other permanent error, but then adds a warning to the report.
     pub(crate) fn optional<T>(&mut self, response: ApiResult<T>) -> ApiResult<Option<T>> {
         match response {
             Err(error) if error.code == ApiCode::Unimplemented => Ok(None),

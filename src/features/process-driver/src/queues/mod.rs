@@ -13,8 +13,11 @@
 //! ```
 //!
 //! The stored tasks of a queue form two *subqueues*: those with a fairness key, and those without. A *window* holds the
-//! first tasks of a subqueue in memory. `fairness` explains finish tags and virtual clocks, and `rate_limits` explains
-//! permits. A *watcher* waits until a task is available, but doesn't take it.
+//! first tasks of a subqueue in memory. A *watcher* waits until a task is available, but doesn't take it.
+//!
+//! A task with a fairness key gets a *finish tag*, which is its place in the fair order of its queue. A *virtual clock*
+//! assigns the tags for one priority, and remembers the last tag of each key: see `fairness`. In a queue with a rate
+//! limit, each dispatched task uses up a *permit*: see `rate_limits`.
 //!
 //! This file holds the queues, fills them, and limits their memory. `matching` takes the tasks out.
 
@@ -82,7 +85,7 @@ impl<M> TaskQueue<M> {
         self.ready.unread_subqueue().is_some() || self.missing_permits().is_some()
     }
 
-    /// Whether a task holds `reading`, or is about to lock it.
+    /// Whether a read is running or about to start. Each reader keeps a clone of `reading` until it has finished.
     fn is_being_read(&self) -> bool {
         Arc::strong_count(&self.reading) > 1
     }
@@ -101,9 +104,13 @@ impl<M> TaskQueue<M> {
         !self.pollers.is_empty() || !self.watchers.is_empty()
     }
 
-    fn is_used(&mut self) -> bool {
+    fn remove_disconnected_waiters(&mut self) {
         self.pollers.remove_closed();
         self.watchers.retain(|watcher| !watcher.is_closed());
+    }
+
+    /// Whether the queue must stay in memory.
+    fn is_used(&self) -> bool {
         self.ready.is_used()
             || self.has_waiters()
             || self.permits.rate().is_some()
@@ -123,8 +130,10 @@ pub struct TaskQueues<M> {
 
 struct QueuesState<M> {
     queues: HashMap<String, TaskQueue<M>>,
-    /// The windows with which a queue begins when it enters memory. Normally they are unread, so that the queue reads
-    /// its rows. If a subqueue had no rows at the start, and no task was dropped from memory since, this read is skipped.
+    /// The windows with which a queue begins when it enters memory. Normally they are *unread*: the queue may have stored
+    /// tasks, and must read its rows to find out. But suppose that a subqueue had no rows in any queue when the driver
+    /// started, and that none of its tasks was dropped from memory since. Then all its tasks are in memory, so a new queue
+    /// has none, and skips this read.
     initial: ReadyQueue,
     /// For each subqueue, whether tasks have ever been dropped from memory. Its rows must then be read again.
     has_dropped_tasks: [bool; 2],
@@ -201,7 +210,10 @@ impl<M> TaskQueues<M> {
             Self::forget_fairness_keys(inner);
         }
         if inner.queues.len() >= inner.sweep_count {
-            inner.queues.retain(|_, queue| queue.is_used());
+            inner.queues.retain(|_, queue| {
+                queue.remove_disconnected_waiters();
+                queue.is_used()
+            });
             inner.sweep_count = SWEEP_QUEUES.max(2 * inner.queues.len());
             inner.backlog_scan.is_current = false;
         }

@@ -1,4 +1,14 @@
 //! Resolves the locks of a transaction in a shard: releases them, and writes the staged values if it was committed.
+//!
+//! A `Prepare` command locks keys, and *stages* the new values in their locks. A delayed copy of it can arrive after the
+//! locks have been released, and must not lock the keys again. So the resolution leaves a proof of the decision on the
+//! keys of each prepare:
+//!
+//! | The transaction | The proof |
+//! | --- | --- |
+//! | was committed, and has written keys | the new versions, which contain the transaction's id |
+//! | was committed, but the prepare has only read keys, or has written index entries | a row that records the commit |
+//! | was aborted | a row that records the abort |
 
 use bytes::Bytes;
 
@@ -29,7 +39,8 @@ pub fn resolve_locks(
         return Ok(Outcome::Txn(TxnOutcome::LocksResolved { covered: nothing }));
     };
 
-    // Both kinds of locks may need more than one command. The outcome covers only the finished keys.
+    // First release the ordinary locks, and then those on ranges that are being deleted. Each step may stop early because
+    // the log entry is full. `covered` then shrinks to the finished keys, and another command resolves the rest.
     let released = release(context, &covered, decision)?;
     if let Some(rest) = &released.rest {
         covered.end = Some(rest.clone());
@@ -116,8 +127,11 @@ pub fn release(
     Ok(released)
 }
 
-/// If a version with the staged `value` was written after the first `writes_before` rows, lets the log entry omit this
-/// value (rule R16).
+/// Lets the log entry omit the `value` of the version that was just written. Each replica already has this value in the
+/// lock `held`, and copies it from there (rule R16).
+///
+/// `writes_before` is the number of rows in the batch before [`write_version`]. If it is unchanged, the version existed
+/// already. Otherwise, the version is the last row of the batch.
 fn refer_to_lock(
     context: &mut CommandContext<'_, '_>,
     held: &StoredLock,

@@ -7,6 +7,12 @@
 //! node 1   shard 7, a to z, applied until 100; its log ends with a split at m, in term 3
 //! node 2   shard 7, a to z, applied until 90;  its log ends with a write to x, in term 4    newest for a to z
 //! ```
+//!
+//! Both replicas belong to the shard that has owned the keys last, so their logs decide. Node 2 has applied less, but its
+//! log ends in a later term, so its copy is used for the whole range. The split on node 1 was never applied, and is ignored.
+//!
+//! [`newest_copies`] makes this choice for each key. The chosen copies can be of different ages, so a transaction may be
+//! committed in one and still hold locks in another. [`end_open_txns`] then completes or rolls back such transactions.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -21,6 +27,9 @@ use kvorum_rows::shard_history;
 use kvorum_types::{Direction, KeyRange, NodeId, Result, ShardId, Timestamp, TxnId};
 
 /// What shows that a shard owns a range. For the same timestamp, a later variant overrules an earlier one.
+///
+/// A merge first *freezes* the right shard. Then the left shard *absorbs* its range, or the merge fails, and the right
+/// shard is *unfrozen*.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum OwnershipProof {
     /// The applied state of the shard contains the range.
@@ -56,6 +65,7 @@ pub fn newest_copies(copies: &[RangeCopy]) -> Vec<(KeyRange, Option<usize>)> {
     }
 
     let mut ranges: Vec<(KeyRange, Option<usize>)> = Vec::new();
+    // The last range in `ranges` has no end yet. It ends at the first bound where another copy is the newest.
     for start in starts {
         let newest = newest_copy(copies, &start);
         match ranges.last_mut() {
@@ -93,6 +103,7 @@ pub struct SalvagedTxns {
     pub rolled_back: usize,
 }
 
+/// The salvaged ranges, each with the rows of its chosen copy.
 type RangeViews<'r, 'v> = [(&'r KeyRange, &'v dyn View)];
 
 /// Ends the transactions that hold write locks in the given ranges. A transaction is completed if any range proves its
@@ -190,6 +201,8 @@ fn commit_ts_at_primary(
 
     match record::get(view, primary, txn, Timestamp::ZERO)? {
         Some(TxnRow::Committed { commit_ts, .. }) => Ok(Some(commit_ts)),
+        // A STAGING record lists keys of the transaction. It is committed if all of them are locked, at the largest of
+        // their prepare timestamps. If a lock or its range is missing, the record proves nothing.
         Some(TxnRow::Staging { listed }) => {
             let mut commit_ts = None;
             for key in &listed {

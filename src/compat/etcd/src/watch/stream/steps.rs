@@ -5,6 +5,12 @@
 //! start_step ──▶ a task reads the changelog ──▶ finish_step ──▶ the events are sent ──▶ end_step
 //!                                                    └── the changelog is truncated ──▶ skip_truncated
 //! ```
+//!
+//! A *group* consists of the stream's watchers at one feed. A watcher is either *attached*, and gets its events from the
+//! feed's cache, or it is *behind*, and needs steps. Its field `after` is the revision up to which it needs no more events.
+//!
+//! The *outbox* is the stream's queue of responses and pending work. `finish_step` adds the events of a step to it,
+//! followed by an `EndOfStep`. So `end_step` runs only after the stream has worked through these events.
 
 use std::collections::BTreeSet;
 

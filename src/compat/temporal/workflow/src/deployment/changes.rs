@@ -2,6 +2,12 @@
 //!
 //! New tasks go to the *current* version, or in part to the *ramping* one. A version that has lost its role *drains*
 //! until a count finds no open run that is pinned to it.
+//!
+//! - A version is *routed* while it is current or ramping. It is *in use* while it is routed or draining.
+//! - The *revision* of a namespace's deployments increases with each change that can affect the routing. The shards then
+//!   move their waiting tasks to the right versions. The *propagated* revision is the last one that all have applied.
+//! - The *conflict token* is a counter for optimistic concurrency: a request with an outdated token fails.
+//! - If a deployment has a *manager*, only the client with this identity may change the routing or delete versions.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -49,7 +55,8 @@ pub enum DeploymentChange {
         upserts: Vec<(String, Bytes)>,
         removals: Vec<String>,
     },
-    /// The result of a count of the pinned runs that has begun at `at_ms`, or the notice of a newly pinned run.
+    /// Says whether open runs are pinned to the version. It is either the result of a count that has begun at `at_ms`, or
+    /// the notice that a run is about to be pinned, in which `has_runs` is true.
     RecordRuns {
         has_runs: bool,
         at_ms: u64,
@@ -202,8 +209,9 @@ impl Deployments {
             return Ok(self);
         }
 
-        // The shards only look for misplaced tasks in the queues of versions that are in use. So a version must stay in use
-        // until all shards have applied the last routing.
+        // After a change of the routing, tasks may still wait in the queue of their old version, until their shard moves
+        // them. Shards only search the queues of versions that are in use. So a version must stay in use until all shards
+        // have applied the deployment's last revision.
         if request.change.ends_use() && deployment.revision > self.propagated_revision {
             let message =
                 "waiting tasks are still moving between versions. Nothing was changed: retry";
@@ -381,7 +389,8 @@ impl Deployment {
             return;
         };
 
-        // A count that has begun too early may have missed a run, so it can't drain the version.
+        // A count sees only the runs that were committed when it began. A run that was being pinned at the last check has
+        // until `due_ms` to commit. So a count that has begun earlier may have missed it, and can't drain the version.
         let was_due = version
             .drainage
             .is_some_and(|drainage| drainage.due_ms() <= at_ms);
@@ -435,6 +444,8 @@ impl Deployment {
         )
     }
 
+    /// Removes a version, if it exists. Fails if it is still needed. It is removed even then, but
+    /// [`Deployments::changed`] works on a copy of the deployment, which it drops after an error.
     fn delete_version(
         &mut self,
         build_id: &str,

@@ -84,7 +84,9 @@ impl Deployment {
         }
 
         let drainage = info.drainage_info.unwrap_or_default();
-        // Temporal updates the status of a version after the routing.
+        // A version that is neither current nor ramping drains, or has drained, if it has had such a role before. Temporal
+        // sets the status only some time after it has changed the routing, so the status may still be unspecified (0). An
+        // activation time then shows that the version has had a role.
         if !is_routed && (drainage.status != 0 || state.activated_ms.is_some()) {
             state.drainage = Some(Drainage {
                 is_drained: drainage.status() == VersionDrainageStatus::Drained,
@@ -115,7 +117,8 @@ impl Deployment {
         Ok(())
     }
 
-    /// Takes over an imported deployment. Keeps the versions and the queues that are already in use here.
+    /// Replaces this deployment with an imported one. Workers may already poll kvorum, so the versions and queues that
+    /// exist here are kept. Fails if this deployment already has a routing, and the imported one differs from it.
     pub(super) fn adopt(&mut self, imported: &Self) -> ApiResult<()> {
         let routes_like = |other: &Self| {
             self.current == other.current
@@ -137,6 +140,7 @@ impl Deployment {
                 .versions
                 .entry(build_id)
                 .or_insert_with(|| state.clone());
+            // The other server may consider a version unused, although runs in kvorum are still pinned to it.
             if state.is_in_use() && !merged.is_in_use() {
                 merged.drainage = state.drainage;
             }

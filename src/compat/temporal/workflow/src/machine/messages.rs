@@ -9,6 +9,13 @@
 //! sender     `confirm`: removes the message, and records the outcome
 //! ```
 //!
+//! Every message names its sender in `from`. Despite its type `ParentRun`, this can be any run, including a child.
+//! `from.initiated_id` is the sender's event that has caused the message. In a child's message to its parent, it is the
+//! parent's event that has initiated the child.
+//!
+//! Both sides add events to their own history with `deliver`. `notify` does the same, and also schedules a workflow task,
+//! so that the workflow's code sees the event.
+//!
 //! [transactional outbox]: https://microservices.io/patterns/data/transactional-outbox.html
 
 use super::requests::ChildOrigin;
@@ -214,15 +221,17 @@ impl WorkflowTransition<'_> {
             return;
         };
 
-        // After a reset, the child still names the previous run as its parent. So the parent's run id only counts while the
-        // child's is unknown.
+        // Check that the message comes from the pending child. If the parent knows the child's first run, that id decides.
+        // `parent_run_id` can't be used then: after a reset of the parent, the child still names the parent's old run.
+        // If the child's start is not confirmed yet, its run id is unknown, and it must name the parent's current run.
         let is_same_child = pending.run_id == first_run_id;
         let is_unconfirmed_child = pending.run_id.is_empty() && self.run().id == parent_run_id;
         if !is_same_child && !is_unconfirmed_child {
             return;
         }
 
-        // This message can arrive before the reply to the message that started the child.
+        // This message can arrive before the reply to the message that started the child. The history needs the child's
+        // start before its end, so record the start now. Its header is in that message, which is still in the outbox.
         let start = self
             .workflow
             .outbox

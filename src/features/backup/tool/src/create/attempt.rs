@@ -1,5 +1,19 @@
 //! One attempt to finish a new or interrupted backup: it copies the remaining rows, and then stores the manifest or
 //! discards the backup.
+//!
+//! A *mark* is a random number that an attempt stores both in the cluster and in the manifest. A cluster that is put back
+//! to an earlier state loses its latest writes, and the marks that were stored after them. So if the cluster still has a
+//! backup's mark, it also has the writes before that mark, and it is safe to add further data to the backup.
+//!
+//! | The copy ends with | Cause | The backup |
+//! | --- | --- | --- |
+//! | success | | is completed |
+//! | `TooOld` | the cluster has deleted the history that the backup needs, or has lost its mark | is discarded |
+//! | `Conflict` | `check_files_exist` has found that a data file or the previous backup is gone | is discarded |
+//! | another error | for example, the cluster is unavailable | stays unfinished, for a later attempt |
+//!
+//! Several commands may work on the same backup at once. The first one that creates the manifest file decides for all of
+//! them: the file contains either the manifest, or a note that the backup is discarded.
 
 use super::BackupOptions;
 use crate::copy::RowCopier;
@@ -17,6 +31,13 @@ pub(super) struct BackupWriter<'a> {
     pub progress: ReportProgress<'a>,
 }
 
+/// How a command wants to end a backup. Another command may already have decided otherwise.
+#[derive(Clone, Copy)]
+enum Proposal {
+    Complete,
+    Discard,
+}
+
 impl BackupWriter<'_> {
     /// Copies the remaining rows, and completes or discards the backup. After a temporary error, it stays unfinished.
     pub async fn run(mut self) -> Result<Manifest> {
@@ -32,7 +53,8 @@ impl BackupWriter<'_> {
 
     /// Copies the remaining rows, and checks that the result can be restored.
     async fn copy_all(&mut self) -> Result<()> {
-        // Fails if the cluster has lost the mark of the previous backup, or of the interrupted attempt.
+        // The manifest has the mark of the previous backup or of the interrupted attempt, if there is one. `mark` fails
+        // with `TooOld` if the cluster has lost it. Otherwise, it stores a new mark, and returns that.
         self.manifest.mark = self.source.mark(self.manifest.mark).await?;
 
         let copier = RowCopier {
@@ -44,14 +66,15 @@ impl BackupWriter<'_> {
         };
         copier.run(&mut self.manifest).await?;
 
-        // Unlike the first mark, this one follows all writes that the backup contains.
+        // Check that the cluster was not put back during the copy. Unlike the first mark, the new one is stored after all
+        // writes that the backup contains. So the next backup notices if the cluster has lost any of them.
         self.manifest.mark = self.source.mark(self.manifest.mark).await?;
         self.check_files_exist().await
     }
 
     /// Completes the backup, unless another command has discarded it.
     async fn complete(&self) -> Result<Manifest> {
-        self.conclude(Some(&self.manifest))
+        self.conclude(Proposal::Complete)
             .await?
             .ok_or_else(|| self.discarded())
     }
@@ -59,18 +82,26 @@ impl BackupWriter<'_> {
     /// Discards a backup that this command can never finish, and fails with `reason`. Succeeds if another command has
     /// completed the backup.
     async fn discard(&self, reason: Error) -> Result<Manifest> {
-        self.conclude(None).await?.ok_or(reason)
+        self.conclude(Proposal::Discard).await?.ok_or(reason)
     }
 
-    /// Proposes a manifest, or with `None`, to discard the backup. Returns what the first command to do so has decided.
-    async fn conclude(&self, proposed: Option<&Manifest>) -> Result<Option<Manifest>> {
+    /// Ends the backup as proposed, unless another command has ended it first. In both cases, returns the stored manifest
+    /// if the backup is complete, and `None` if it is discarded.
+    async fn conclude(&self, proposal: Proposal) -> Result<Option<Manifest>> {
+        let proposed = match proposal {
+            Proposal::Complete => Some(&self.manifest),
+            Proposal::Discard => None,
+        };
         let id = self.manifest.id();
         let Some(manifest) = self.location.conclude(&id, proposed).await? else {
+            // The cluster has kept its history for this backup with a protected timestamp, which is no longer needed.
+            // For a complete backup, the caller releases it.
             self.source.release(&self.manifest).await?;
             return Ok(None);
         };
 
-        // The cluster shows the age of its last backup. One that lacks keys doesn't count.
+        // Report the backup to the cluster, which shows the age of its last backup. A backup doesn't count if it was taken
+        // while an import or the restore of a prefix was unfinished, because it lacks some of their keys.
         if !manifest.lacks_keys {
             self.source.record(&manifest).await?;
         }
@@ -100,7 +131,8 @@ impl BackupWriter<'_> {
         Error::new(ErrorKind::Conflict, message)
     }
 
-    /// Checks that nothing was pruned while this backup was stalled or interrupted.
+    /// Fails with `Conflict` if a file that this backup needs is gone. While this command was stalled or interrupted,
+    /// another one may have pruned or discarded backups.
     async fn check_files_exist(&self) -> Result<()> {
         let names = self.location.file_names(&self.manifest.id()).await?;
         for file in &self.manifest.files {

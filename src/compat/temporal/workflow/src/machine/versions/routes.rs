@@ -1,9 +1,16 @@
 //! Chooses the version for each waiting task, and decides which tasks may bypass their queues.
 //!
-//! A task's *route* is the version to whose queue it was sent. A *pinned* run stays on one version, and other runs
-//! follow the routing of their deployment. An *eager* task goes directly to a worker, in the response to its call.
-//! The *routing* of a queue names its *current* version, and a *ramping* version that gets a percentage of the workflows.
-//! A run's *target* is the version that its pin or this routing selects now, so it can differ from its last route.
+//! A *version* is one build of the workers' code. Each version that polls a task queue has its own internal queue.
+//!
+//! - The *routing* of a task queue names its *current* version, and a *ramping* version that gets a percentage of the
+//!   workflows. `routing.target(workflow_id)` chooses between the two, and knows nothing about pins.
+//! - A *pinned* run stays on one version. Other runs follow the routing.
+//! - A run's *target* is the version that should get its next workflow task: its pinned version if it has one, and
+//!   otherwise the choice of the routing.
+//! - A task's *route* is the version to whose queue it was sent. When the target changes, a waiting task is sent again.
+//! - An activity with the route [`TaskRoute::Held`] is in no queue. It waits until its run has moved to a new version.
+//!   This is unrelated to [`Workflow::is_held`], which says that the run is still being imported.
+//! - An *eager* task goes directly to a worker, in the response to its call.
 //!
 //! The version `None` stands for workers without versioning.
 
@@ -35,7 +42,8 @@ impl WorkflowRun {
 }
 
 impl Workflow {
-    /// Returns the version that must not be drained while the latest run is open.
+    /// Returns the version to which the latest run is pinned, and which must therefore keep its workers. Returns `None`
+    /// if the run is not pinned, has closed, or is still being imported.
     pub fn pinned_version(&self) -> Option<WorkerVersion> {
         if !self.run().is_running() || self.is_held() {
             return None;
@@ -45,6 +53,11 @@ impl Workflow {
 
     /// Returns the version to which a transition has pinned the workflow, if its deployment must learn of this before the
     /// commit. `before` is the [`pinned_version`](Self::pinned_version) before the transition.
+    ///
+    /// A deployment keeps no list of its pinned runs. Instead, it regularly counts the open runs of each version that is
+    /// no longer current or ramping. If it finds none, it reports the version as *drained*, and operators may stop its
+    /// workers. So it would miss a new pin if the version is already unused, or if the next count begins before this
+    /// transition is visible. Telling the deployment first marks the version as in use, and postpones the count.
     pub fn unrecorded_pin(
         &self,
         before: Option<&WorkerVersion>,
@@ -88,28 +101,34 @@ impl Workflow {
     fn activity_route(&self, queue: &str) -> Option<TaskRoute> {
         let all = &self.settings.deployments;
         let run = self.run();
-        let target = all
+        let queue_version = all
             .routing(queue, TaskQueueType::Activity)
             .target(&self.name.id);
         if let Some(pinned) = run.versions.pinned() {
-            let follows = match all.version(&pinned) {
+            let pinned_polls_queue = match all.version(&pinned) {
                 Some(state) => state.has_queue(queue, TaskQueueType::Activity),
+                // The queues of this version are unknown, so assume that it polls only the run's own queue.
                 None => queue == run.queue,
             };
-            let version = if follows { Some(pinned) } else { target };
+            let version = if pinned_polls_queue {
+                Some(pinned)
+            } else {
+                queue_version
+            };
             return version.map(TaskRoute::To);
         }
 
         // If the run will move to the activity's version, it must move first. Otherwise, older code of the workflow could
         // receive the result of a newer activity.
         let has_completed_task = run.previous_started_id > 0;
-        let last_ran_on_other_version = target != run.versions.completed_route;
-        let must_move =
-            has_completed_task && last_ran_on_other_version && target == self.target_version();
+        let last_ran_on_other_version = queue_version != run.versions.completed_route;
+        let must_move = has_completed_task
+            && last_ran_on_other_version
+            && queue_version == self.target_version();
         if must_move {
             Some(TaskRoute::Held)
         } else {
-            target.map(TaskRoute::To)
+            queue_version.map(TaskRoute::To)
         }
     }
 
@@ -246,6 +265,16 @@ impl WorkflowTransition<'_> {
     }
 
     /// Decides whether the workflow task that is starting tells a pinned run about another version.
+    ///
+    /// A pinned run doesn't follow the routing, but its code can upgrade when it continues as new. For example:
+    ///
+    /// 1. A run is pinned to v1, and the routing now chooses v2. This function stores v2 in `offered`, and the task's
+    ///    started event tells the workflow's code that there is another version.
+    /// 2. The code continues as new, but stays on v1. It has *declined* the offer, so the successor gets v2 in `declined`.
+    /// 3. The successor is not offered v2. Otherwise, code that continues as new after each offer would do so forever.
+    /// 4. The routing changes to v3. This function clears `declined`, and offers v3.
+    ///
+    /// An offer has the type `DeclinedTargetVersionUpgrade`, because step 2 copies it into the successor's first event.
     pub(crate) fn offer_upgrade(&mut self) {
         let Workflow {
             name,
@@ -255,6 +284,8 @@ impl WorkflowTransition<'_> {
         } = &mut *self.workflow;
         let versions = &mut head.run.versions;
         versions.offered = None;
+
+        // Only a run that its own worker has pinned gets offers, and only if no override decides its version.
         if !versions.is_reported_as_pinned || versions.overridden.is_some() {
             return;
         }
@@ -263,14 +294,16 @@ impl WorkflowTransition<'_> {
             .deployments
             .routing(&head.run.queue, TaskQueueType::Workflow);
         let revision_number = routing.revision_number;
-        let target = routing.target(&name.id);
-        let deployment_version = target.as_ref().map(WorkerVersion::message);
+        let queue_version = routing.target(&name.id);
+        let deployment_version = queue_version.as_ref().map(WorkerVersion::message);
 
         // An offer that was declined is made again only for another version.
         versions
             .declined
             .take_if(|declined| declined.deployment_version != deployment_version);
-        if target != versions.reported && versions.declined.is_none() {
+
+        // `reported` is the version that the run is on: it has completed the last workflow task, or was inherited.
+        if queue_version != versions.reported && versions.declined.is_none() {
             versions.offered = Some(Box::new(Proto(DeclinedTargetVersionUpgrade {
                 deployment_version,
                 revision_number,
