@@ -6,6 +6,16 @@
 //! A replica has two layers: its Raft `Group`, and the `Replica` that serves requests with it. The manager keeps both
 //! in step, and tells garbage collection which shards' rows must be kept. The lock `replica_changes` serializes all of
 //! this.
+//!
+//! Garbage collection learns about a shard through three calls of `gc_watermarks`:
+//!
+//! ```text
+//! protect_new   a new replica: keep all rows that it receives, until `publish` is called
+//! publish       the shard's *retention*: its range, and the timestamps up to which its old rows may be deleted
+//! forget        the replica was removed from this node
+//! ```
+//!
+//! In a merge, one shard *absorbs* its neighbour. It takes over the neighbour's rows where they are, without a copy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -150,6 +160,8 @@ impl ReplicaManager {
     pub async fn create(self: &Arc<Self>, shard: ShardId, range: KeyRange) -> Result<()> {
         let _guard = self.member.replica_changes.lock().await;
         if let Some(existing) = self.find_group(shard) {
+            // A diverged replica has wrong rows. A crowded one needs a snapshot that fits on the disk only without its rows.
+            // Neither can serve as the new replica.
             if existing.replica().has_diverged() || existing.is_crowded() {
                 return Err(Error::unavailable(format!(
                     "this node still has a replica of shard {shard} with wrong or outdated data: wait until it has been removed"

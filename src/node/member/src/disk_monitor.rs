@@ -2,7 +2,14 @@
 //! so that a write is [refused](DiskSpace::admit) before any shard has stored a part of it.
 //!
 //! The *reserve* is a file that only occupies space, so that the node can release it when the disk is full. *Spare* space
-//! is what the node can use, including the reserve.
+//! is what the node can use, including the reserve. The rules are in `kvorum_health::disk_space`:
+//!
+//! ```text
+//! full        the spare space has fallen below `DiskUsage::limit_bytes`, and has not recovered yet
+//! exhausted   it is below half of that limit, so the node leaves writes to the other replicas where possible
+//! ```
+//!
+//! A *report* is the call with which a node tells another one whether its disk is full.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};

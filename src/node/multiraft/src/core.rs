@@ -63,7 +63,10 @@ pub(super) struct Env {
 }
 
 impl Env {
-    /// Compares the clocks, and returns the time since the machine was last suspended.
+    /// Returns the time since the machine was last suspended, or else since the node was started.
+    ///
+    /// The monotonic clock stops during a suspension, but the wall clock doesn't. Each call detects this by comparing how
+    /// far both have advanced since the previous call, and records their readings for the next one.
     pub fn awake_for(&self) -> Duration {
         self.suspend_detector
             .observe(tokio::time::Instant::now(), kvorum_platform::wall_time())

@@ -3,6 +3,12 @@
 //! [`Group`] is the handle through which the node proposes entries, reads the applied state, and follows the leadership.
 //! The work is done by its *core*, a running openraft instance. Other modules add methods for their own topics:
 //! `confirmation` for reads, `membership`, `leader_transfer`, `hibernation`, `failover` and `health`.
+//!
+//! A group that nobody uses *hibernates*: it sends no heartbeats and runs no timers, until a request or a message *wakes* it.
+//! A node with damaged data is *quarantined*: all its replicas are stopped, so that they neither vote nor serve reads.
+//!
+//! The leadership that a `Group` *publishes* to the rest of the node is usually the one that Raft reports. They differ only
+//! while a leader gives way; see `LeadershipSources`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -99,7 +105,8 @@ impl Group {
             ended: CancellationToken::new(),
         });
 
-        // A delayed replica hibernates without a role, so a use or a message can wake it early.
+        // The delay is implemented as hibernation, although the replica has agreed on it with no leader. So a request or a
+        // message ends the delay early, just as it wakes any hibernating group.
         if !may_campaign {
             group.activity.set_hibernating();
             Arc::clone(&group).wake_after(delay);

@@ -2,6 +2,10 @@
 //!
 //! Every node asks all others once per second, so a new leader of the system shard already knows the majority's time.
 //! These calls also measure the [`RoundTrips`].
+//!
+//! A *sample* is one reading of a node's clock. The *majority's time* is the latest time that the clocks of a majority have
+//! reached, so a minority of clocks that run ahead can't move it. The *cluster's time* is the time in the timestamps of the
+//! *oracle*, which runs on the leader of the system shard.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -128,7 +132,10 @@ impl PeerClocks {
     /// `Unavailable` if too few clocks are known. They have been requested, so a retry will soon succeed.
     pub fn time_for_new_leader(self: &Arc<Self>, voters: usize) -> Result<PhysicalMs> {
         let comparison = self.compare();
-        // The system shard can work while most other nodes are down.
+
+        // The comparison is *conclusive* if the missing clocks can hardly change the majority's time. But the system shard
+        // can work while most other nodes are down. So after the startup period, it is enough to know as many clocks as a
+        // majority of its voters. Without a majority of all clocks, `cautious_time` returns the earliest known time.
         let has_voter_majority = comparison.clocks() > voters / 2;
         let is_past_startup = self.started.elapsed() > STARTUP_PERIOD;
         if comparison.is_conclusive() || (has_voter_majority && is_past_startup) {

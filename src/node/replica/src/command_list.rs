@@ -12,6 +12,13 @@
 //! The numbers are transactions. The items that only carry out a commit or an abort are combined into one *cleanup* command.
 //! Each other item becomes a separate command. A `ListPlan` remembers their positions in the list, so that the outcomes can
 //! be put back in order.
+//!
+//! Three things can make an item wait:
+//!
+//! - The lock of a prepared transaction, or an earlier command that already waits for such a lock on the same keys.
+//! - An *unreplicated lock*, which exists only in the leader's memory. A command that has passed these locks holds a
+//!   *permit* until its outcome is known.
+//! - Memory. A command's *budget* limits the rows that it may write, and a large budget must first be reserved.
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -88,10 +95,10 @@ impl Replica {
         // If the leader failed while the shard was hibernating, this starts the election of a new leader.
         self.group.mark_used();
         self.check_leads()?;
-        let has_waiters = self.has_unreplicated_locks();
+        let has_unreplicated_locks = self.has_unreplicated_locks();
         let mut replies = vec![ItemReply::SendAlone { blocked_by: None }; items.len()];
 
-        let plan = self.plan_list(items, has_waiters).await;
+        let plan = self.plan_list(items, has_unreplicated_locks).await;
         let outcomes = self.sequencer.execute_list(plan.commands, deadline).await?;
         let mut outcomes = outcomes.into_iter();
 
@@ -116,13 +123,16 @@ impl Replica {
         }
         Ok(ListReply {
             items: replies,
-            has_waiters,
+            has_waiters: has_unreplicated_locks,
         })
     }
 
-    /// Sorts the items into the cleanup command and separate commands. `has_waiters` tells whether the shard has unreplicated
-    /// locks.
-    async fn plan_list(&self, items: Vec<TxnListItem>, has_waiters: bool) -> ListPlan<'_> {
+    /// Sorts the items into the cleanup command and separate commands.
+    async fn plan_list(
+        &self,
+        items: Vec<TxnListItem>,
+        has_unreplicated_locks: bool,
+    ) -> ListPlan<'_> {
         let has_range_deletions = self.group.state().counts.deletion_locks > 0;
         let mut plan = ListPlan::default();
         let mut cleanup = Vec::new();
@@ -143,7 +153,8 @@ impl Replica {
                 cleanup.push(item);
             } else {
                 let command = command_of(item.txn, Operation::Txn(item.command));
-                if let Some(separate) = self.admit(&command, position, has_waiters).await {
+                if let Some(separate) = self.admit(&command, position, has_unreplicated_locks).await
+                {
                     plan.commands.push(command);
                     plan.separate_items.push(separate);
                 }
@@ -163,7 +174,7 @@ impl Replica {
         &self,
         command: &ShardCommand,
         position: usize,
-        has_waiters: bool,
+        has_unreplicated_locks: bool,
     ) -> Option<SeparateItem<'_>> {
         let operation = &command.operation;
 
@@ -187,7 +198,7 @@ impl Replica {
         // It must also pass the unreplicated locks, which exist only in the memory of the leader. With the current time
         // as its deadline, `admit` returns `None` instead of waiting.
         let mut admission = None;
-        if has_waiters {
+        if has_unreplicated_locks {
             let admit = self
                 .unreplicated_locks
                 .admit(command.id, operation, Instant::now());

@@ -18,6 +18,12 @@
 //! lane 0 .. FAMILIES       all segments of a family; those of `current` serve only the write-back
 //! lane FAMILIES .. LANES   the segments of `current` with keys of one keyspace
 //! ```
+//!
+//! The *write-back* later moves the buffered rows into RocksDB; see the module `write_back`.
+//!
+//! Segments are only appended, so a count for each lane describes the buffer at one moment. This is a `BufferPosition`. A
+//! view remembers the position at which it was created, and passes it to each read as `end`. Within one lane, `end` is
+//! just the number of segments that the read may see. The indexes can already contain later segments, which the read skips.
 
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
@@ -63,7 +69,7 @@ struct BufferIndex {
     /// The last write of each key. The keys themselves stay in the segments, so that a get causes few cache misses.
     latest: HashTable<LatestWrite>,
     hasher: RandomState,
-    /// The earlier writes.
+    /// The writes that a later write of the same key has replaced. `IndexedRow::previous` links them, newest first.
     replaced: Vec<IndexedRow>,
     /// Copies of the keys, for scans. They are close to each other in memory, so comparing them causes fewer cache
     /// misses.
@@ -86,12 +92,13 @@ impl LatestWrite {
     }
 }
 
-/// The position of a write. A buffer is much smaller than 4 GiB, so its positions have 32 bits.
+/// Where a write is: the number of its segment in the lane, and its offset in that segment. A buffer is much smaller than
+/// 4 GiB, so 32 bits are enough.
 #[derive(Clone, Copy)]
 struct IndexedRow {
     segment: u32,
     offset: u32,
-    /// The position in `replaced` of the key's previous write, or [`NO_PREVIOUS`].
+    /// The element of `replaced` with the key's previous write, or [`NO_PREVIOUS`].
     previous: u32,
 }
 
@@ -234,7 +241,8 @@ impl WriteBuffer {
             .map(|(key, value)| (key, value.as_deref().map(Bytes::copy_from_slice)))
     }
 
-    /// Returns an index of at least `end` segments. For a scan, all of its keys are sorted.
+    /// Returns the index of a lane. First adds the missing segments if it has fewer than `end`, and for a scan, sorts its
+    /// new keys.
     fn index(
         &self,
         lane: usize,
@@ -338,7 +346,7 @@ impl BufferIndex {
 
         // Skip the writes that are newer than the view.
         while row.segment as usize >= end {
-            // `NO_PREVIOUS` is not a valid position, so it ends the search.
+            // `NO_PREVIOUS` is beyond the end of `replaced`, so it ends the search.
             row = *self.replaced.get(row.previous as usize)?;
         }
 
@@ -388,7 +396,8 @@ impl BufferIndex {
 pub(super) fn last_writes(family: Family, segments: &[Bytes]) -> Vec<RowWrite<'_>> {
     let all_writes = segments.iter().flat_map(|segment| EncodedRows(segment));
 
-    // Only the families of shard histories are packed into blocks.
+    // A *shard history* holds a shard's past, such as old versions and the changelog. Exactly these families have a table
+    // for blocks, so that table identifies them.
     let is_shard_history = options::blocks_name(family).is_some();
     if is_shard_history {
         sort_appended(all_writes)

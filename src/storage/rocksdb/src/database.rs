@@ -1,5 +1,17 @@
-//! The calls to RocksDB. A *table* is a column family. Each [`Family`] has one. Some have a second one,
-//! in which many rows are packed into one block; see the module `blocks`.
+//! The calls to RocksDB. This is the lowest layer of the engine.
+//!
+//! A *table* is a column family, and a *file* is one of its SST files. Each [`Family`] has a table with one RocksDB row for
+//! each of its rows. Some families have a second table, in which one RocksDB row holds a *block* of many rows; see the
+//! module `blocks`. These blocks are unrelated to the pages of SST files, which RocksDB keeps in its *block cache*.
+//!
+//! A write passes two stages in memory. This module handles only the second one:
+//!
+//! ```text
+//! kvorum's write buffers ──`write`──▶ RocksDB's memtables ──`flush`──▶ files
+//! (module `write_back`)               └────────── `TableReader` sees these ┘
+//! ```
+//!
+//! RocksDB's write-ahead log is turned off, so a write is durable only after a flush.
 //!
 //! `Database` opens, writes, flushes and compacts the tables, and `TableReader` reads them. The functions at the end
 //! convert RocksDB's errors, and decide which of them mean damage.
@@ -40,10 +52,10 @@ pub(super) struct Database {
     /// The error of the first write or sync that failed. After a failure, the state of the disk is unknown,
     /// and all writes are rejected.
     failed: OnceLock<Error>,
-    /// Held during a flush. Syncs that wait for it together then need only one more flush.
+    /// Held during a flush, so that only one runs at a time. If several callers wait for the lock, the first one flushes
+    /// the writes of all of them, and the others find little or nothing left to flush.
     flushing: Mutex<()>,
-    /// The end of RocksDB's list of files, as this process has last recorded it. A later start must find at least as
-    /// much.
+    /// The mark that [`update_mark`](Self::update_mark) has last written.
     mark: Mutex<SyncMark>,
 }
 
@@ -60,7 +72,11 @@ impl Database {
         Ok(database)
     }
 
-    /// Records how much of the manifest the next start must find.
+    /// Records the current length and checksum of the *manifest*, RocksDB's list of its files, in a small file next to the
+    /// database: the *mark*.
+    ///
+    /// RocksDB would accept a manifest that has lost its end, and would delete the files that it no longer lists. So the
+    /// next start first compares the manifest with the mark, and refuses one that is shorter.
     pub fn update_mark(&self) -> Result<()> {
         let path = self.db.path();
         let updated = manifest::update_mark(path, &mut self.mark.lock());
@@ -72,6 +88,7 @@ impl Database {
         self.failed.get_or_init(|| error).clone()
     }
 
+    /// Opens an existing database. It counts as failed from the start, so that every write is rejected.
     pub fn open_read_only(path: &Path, options: &RocksOptions) -> Result<Self> {
         super::writer_version::check(path)?;
         let database = Self::open_with(path, options, |mut db_options, tables| {
@@ -129,7 +146,8 @@ impl Database {
             .collect()
     }
 
-    /// Passes the error of a read to the corruption handler if it shows damage.
+    /// Returns the error with which a read fails. A `Corrupt` error is first passed to the corruption handler, which may
+    /// replace it.
     pub fn report(&self, error: Error) -> Error {
         match self.on_corruption.get() {
             Some(handler) if error.kind == ErrorKind::Corrupt => handler(error),
@@ -137,7 +155,8 @@ impl Database {
         }
     }
 
-    /// Registers an operation, so that the node notices if it hangs.
+    /// Registers an operation until the result is dropped, so that the node notices if it hangs. Returns `None` if
+    /// operations are not tracked.
     pub fn begin(&self, kind: DiskOperation, size_bytes: usize) -> Option<PendingOperation<'_>> {
         let pending = self.pending.get()?;
         Some(pending.begin_large(kind, size_bytes as u64))
@@ -156,6 +175,7 @@ impl Database {
         run().map_err(|error| self.fail(engine_error(doing, &error)))
     }
 
+    /// Adds a batch to the memtables. It is not durable until the next flush.
     pub fn write(&self, batch: rocksdb::WriteBatch) -> Result<()> {
         disable_perf_counters();
         let mut options = WriteOptions::default();
@@ -164,7 +184,8 @@ impl Database {
         self.change("write", || self.empty_ranges.while_adding(write))
     }
 
-    /// Calls [`BlockCache::choose_layout`] for the table of `current`.
+    /// Chooses whether the next files of the family `current` get whole or partitioned indexes and filters; see
+    /// [`BlockCache::choose_layout`].
     pub fn choose_layout(&self, added_bytes: usize) -> Result<()> {
         let table = self.table(Family::Current.name())?;
         self.block_cache.choose_layout(&self.db, table, added_bytes);
@@ -214,7 +235,7 @@ impl Database {
         })
     }
 
-    /// Returns a reader of the latest rows.
+    /// Returns a reader without a snapshot: each get or scan sees the rows that RocksDB has when it begins.
     pub fn reader(&self) -> TableReader<'_> {
         TableReader {
             db: &self.db,
@@ -258,7 +279,10 @@ impl Database {
         self.compact_part(table, &last_part, &options)
     }
 
-    /// Compacts a range in one call. RocksDB's C interface discards the result, so this compares its count of failures.
+    /// Compacts a range in one call.
+    ///
+    /// RocksDB's C interface doesn't return whether the compaction has failed. So this reads RocksDB's count of background
+    /// errors before and after it, and fails if the count has changed.
     pub fn compact_part(
         &self,
         table: &ColumnFamily,
@@ -339,20 +363,24 @@ const MAX_SKIPPED_ROWS: u64 = 1024;
 /// A bulk scan reads this much of a file at a time.
 const BULK_READ_BYTES: usize = 64 * 1024;
 
-/// Registers the reads that can wait for the disk.
+/// Registers the reads that can wait for the disk, so that the node notices if one hangs. Contains `None`, and does
+/// nothing, if the reader uses only the memory, or if operations are not tracked.
 #[derive(Clone, Copy)]
 struct PendingReads<'a>(Option<&'a PendingOperations>);
 
 impl<'a> PendingReads<'a> {
-    /// Registers a read of this number of keys. It may take as long as reading one block for each key.
+    /// Registers a read of this number of keys. It may take as long as reading one page of a file for each key.
     fn begin(self, keys: usize) -> Option<PendingOperation<'a>> {
-        const BLOCK_BYTES: u64 = 16 * 1024;
+        const PAGE_BYTES: u64 = 16 * 1024;
         let pending = self.0?;
-        Some(pending.begin_large(DiskOperation::StoreRead, keys as u64 * BLOCK_BYTES))
+        Some(pending.begin_large(DiskOperation::StoreRead, keys as u64 * PAGE_BYTES))
     }
 }
 
-/// Reads the tables of RocksDB, without the write buffers.
+/// Reads the rows that RocksDB has, in its memtables and its files.
+///
+/// The newest writes may still be in kvorum's own write buffers, which this reader doesn't see. The views in the module
+/// `write_back` combine both.
 pub(super) struct TableReader<'a> {
     db: &'a DB,
     snapshot: Option<SnapshotWithThreadMode<'a, DB>>,

@@ -2,6 +2,15 @@
 //!
 //! `node.json` is written last, and a node refuses a store without it. So an interrupted recovery is never served, and
 //! can be repeated. The cluster gets a new ID, so the nodes of the old cluster can't connect to it.
+//!
+//! ```text
+//! 1. create and lock the file `recovery.unfinished`
+//! 2. copy the newest version of each key; old versions and the changelog are left behind
+//! 3. create one shard for each range of the old cluster, with this node as its only replica
+//! 4. write `node.json`, and delete `recovery.unfinished`
+//! ```
+//!
+//! A range's *source* is the surviving replica from which its rows are read; see the module `survivors`.
 
 use std::fs::{self, File};
 use std::ops::ControlFlow;
@@ -31,7 +40,7 @@ use kvorum_types::{
 };
 
 const NODE: NodeId = NodeId(1);
-/// Marks a directory whose contents another recovery may replace.
+/// This file exists while a recovery is incomplete. It shows that another recovery may replace the directory's contents.
 const UNFINISHED: &str = "recovery.unfinished";
 const BATCH_BYTES: usize = 1 << 20;
 
@@ -78,7 +87,7 @@ impl SurvivingData {
         let failed =
             |error| Error::unavailable(format!("can't write to {}: {error}", target.display()));
         Self::check_target(target)?;
-        let _marker = prepare(target).map_err(failed)?;
+        let _locked_file = prepare(target).map_err(failed)?;
 
         // Copy the rows, and create the shards and an empty log.
         let cluster_id = ClusterId(rand::random());
@@ -116,7 +125,8 @@ impl SurvivingData {
         let empty = nothing.view();
         let mut rows = Overlay::new(&*empty);
 
-        // Indexes are built again, because their shards may be newer or older than the data.
+        // The rows of indexes are not copied. Their shards may have survived in a newer or older state than the shards with
+        // the indexed keys, so the new cluster builds each index again.
         let copied_ranges = [
             keyspace::system_range(),
             keyspace::user_range(&KeyRange::all()),
@@ -124,7 +134,9 @@ impl SurvivingData {
         ];
         for range in copied_ranges {
             self.visit_rows(&range, |key, version| {
-                // A unique index that is built again gets a marker row, and its constraint.
+                // Applications already rely on a unique index, so no write may add a duplicate while it is built again.
+                // The constraint makes writers check the index. The marker, an empty row, tells this check to refuse
+                // keys that the new build has not scanned yet.
                 if let Some(index) = recovered_unique_index(&key, &version)? {
                     let marker = recovery_marker_key(index.version_id());
                     write_version(&mut rows, &marker, &version, Bytes::new())?;
@@ -210,26 +222,29 @@ fn write_version(
     mvcc::write(rows, ShardId::SYSTEM, key, None, &version)
 }
 
-/// Marks the directory as unfinished, and deletes the store of an earlier attempt. Returns the locked marker.
+/// Creates the file [`UNFINISHED`], and deletes the store of an earlier attempt. Returns that file with a lock, which
+/// excludes other recoveries until the file is closed.
 fn prepare(target: &Path) -> std::io::Result<File> {
     identity::create_dir_durably(target)?;
-    let marker = File::create(target.join(UNFINISHED))?;
-    marker.try_lock().map_err(|error| {
+    let unfinished = File::create(target.join(UNFINISHED))?;
+    unfinished.try_lock().map_err(|error| {
         std::io::Error::other(format!("another recovery is using it ({error})"))
     })?;
     File::open(target)?.sync_all()?;
 
-    // Leave an empty store, with an empty sync mark.
+    // Leave an empty store. Also empty its *sync mark*, the file that records what an earlier attempt has synced. Otherwise,
+    // the empty store would be refused as one that has lost its data.
     let store = identity::store_dir(target);
     File::create(kvorum_platform::sync_mark::SyncMark::path(&store))?;
     fs::create_dir_all(&store)?;
     for entry in fs::read_dir(store)? {
         fs::remove_file(entry?.path())?;
     }
-    Ok(marker)
+    Ok(unfinished)
 }
 
-/// If a row is the record of a unique index that is in use, returns the version that the new cluster builds.
+/// If a row is the record of a unique index that is in use, returns the definition with which the new cluster builds it
+/// again. An index is *in use* if it was active, or was already being rebuilt.
 fn recovered_unique_index(key: &[u8], version: &Version) -> Result<Option<IndexDefinition>> {
     if !keyspace::index_records().contains(key) {
         return Ok(None);

@@ -7,6 +7,14 @@
 //! the rows in the replica's log
 //! the rows in its store
 //! ```
+//!
+//! An upper layer hides the same key in the layers below it.
+//!
+//! A transaction is *open* if it still holds write locks. If any surviving range proves its commit, its writes are added as
+//! the top layer. Otherwise, it is rolled back.
+//!
+//! A *copy* (`RangeCopy`) is a range of keys for which one replica has all rows. Replicas have stopped at different points
+//! of their splits and merges, so the copies of different shards can overlap.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -108,8 +116,8 @@ pub struct RangeSource {
     /// Whether the copied range begins at a boundary that an operator has chosen. A recovered shard inherits this.
     pub(super) is_start_fixed: bool,
     position: ReplicaPosition,
-    /// The versions of the open transactions that were committed.
-    finished: WrittenRows,
+    /// The top layer: the versions of the open transactions that were committed.
+    committed_writes: WrittenRows,
 }
 
 /// The data of a cluster, as far as the directories of stopped nodes contain it. Its methods block.
@@ -196,7 +204,7 @@ impl SurvivingData {
             .iter_mut()
             .filter_map(|(_, source)| source.as_mut());
         for (source, rows) in sources.zip(ended.rows) {
-            source.finished = rows;
+            source.committed_writes = rows;
         }
         Ok(())
     }
@@ -293,7 +301,7 @@ impl SurvivingData {
             let replica = source.position.replica_in(&self.nodes);
             let rows = LayeredView {
                 base: &*stores[source.position.node],
-                layers: vec![&replica.rows, &source.finished],
+                layers: vec![&replica.rows, &source.committed_writes],
             };
             let view = ReadableView {
                 rows,
@@ -454,7 +462,7 @@ impl RangeSource {
             has_diverged: copy.has_diverged,
             is_start_fixed: state.is_start_fixed && begins_with_shard,
             position,
-            finished: WrittenRows::default(),
+            committed_writes: WrittenRows::default(),
         }
     }
 }

@@ -6,6 +6,13 @@
 //! ```text
 //! header -> reserve for the message -> receive -> reserve for decoding -> decode -> reserve for executing
 //! ```
+//!
+//! An account has two limits. Its *share* is half of the node's memory that the other accounts leave. A message that
+//! doesn't fit into the share waits. Its *quota* is an optional limit that an administrator sets for a user. A request
+//! that arrives while the quota is used up fails, but the session continues.
+//!
+//! A *call* (`CallMemory`) is the scope to which running code charges its memory. The whole session is one call, and each
+//! of its requests gets another one, so that the request's memory is returned when it ends.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -120,7 +127,9 @@ impl SessionMemory {
             Err(_) => {}
         }
 
-        // Give the unused part back while waiting. Otherwise, sessions could wait for each other's unused memory.
+        // The memory is short, so wait for it. A part of the reservation is for copies that don't exist yet. Give that
+        // part back, and request it again together with `more_bytes`. Otherwise, two sessions could each wait for the
+        // memory that the other one has reserved but doesn't use.
         let missing_bytes = memory.size_bytes() + more_bytes - allocated_bytes;
         memory.shrink_to(allocated_bytes);
         let _window = self.reserve_window()?;
@@ -137,10 +146,14 @@ impl SessionMemory {
             return Ok(memory);
         };
 
-        // The account is far above its share, or the node's memory is nearly used up. In the second case, an account that
-        // uses little memory still gets the kind of reservation that is meant for a running read. So try that once.
-        let brief = self.call.reserve_for_read(size_bytes, Duration::ZERO);
-        brief.now_or_never().unwrap_or(Err(error)).map_err(status)
+        // `overdraw` fails if the account is far above its share, or if the node's memory is nearly used up. In the second
+        // case, other accounts may be the cause. `reserve_for_read` still serves an account that uses little memory, so try
+        // it once, without waiting.
+        let fallback = self.call.reserve_for_read(size_bytes, Duration::ZERO);
+        fallback
+            .now_or_never()
+            .unwrap_or(Err(error))
+            .map_err(status)
     }
 
     /// Returns the call in which a request runs, unless there is no memory for it, and the memory for its response.
@@ -171,7 +184,10 @@ impl SessionMemory {
 }
 
 impl MessageMemory {
-    /// Takes the part of one request. One copy of its data stays with the message.
+    /// Takes the part of one request.
+    ///
+    /// The message has reserved for `REQUEST_COPIES` copies of its data. One of them is the received buffer, which all
+    /// requests share, so its memory stays with the message. The request takes the other copies of its own data.
     pub fn split_off(&mut self, request: &SessionRequest) -> RequestMemory {
         let size_bytes = (REQUEST_COPIES - 1) * request.encoded_len() + REQUEST_OVERHEAD_BYTES;
         let quota = self.0.check_quota().map_err(Box::new);
@@ -221,7 +237,8 @@ fn open_call(mut reserved: Reservation, user_account: Option<MemoryAccount>) -> 
     Ok(call)
 }
 
-/// Returns how long a request may wait for memory. The client must get the refusal before its deadline.
+/// Returns how long a request may wait for memory: four fifths of its time, so that the client gets the refusal before its
+/// deadline.
 fn memory_timeout(request: Option<&Request>) -> Duration {
     let deadline_ms = match request.and_then(convert::raw_header) {
         Some(header) if header.deadline_ms > 0 => {

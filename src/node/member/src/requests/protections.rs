@@ -3,6 +3,15 @@
 //!
 //! All protections are one record in the system shard, whose leader runs this code. Their owners use [`handle`], and the
 //! garbage collection of each node uses [`CALL`].
+//!
+//! A protection belongs to an *owner*, such as `sink/orders`, and expires unless it is renewed:
+//!
+//! ```text
+//! protect   the owner creates it at a timestamp, or renews it
+//! advance   the owner renews it, and moves it forward, because it no longer needs the earlier history
+//! release   the owner deletes it
+//! revoke    a node lacks the space for the history: the protection is still listed, but no longer keeps anything
+//! ```
 
 use std::sync::Arc;
 
@@ -116,7 +125,10 @@ pub async fn handle(
     Ok(reply)
 }
 
-/// Carries out the action of a request, and records its *gap* if it has one: a time that a schedule's backups omit.
+/// Carries out the action of a request, and records its *gap* if it has one.
+///
+/// A *schedule* takes backups continuously. If its protection has expired or was revoked, shards may have deleted changes
+/// that it had not copied yet. The gap is the period that its backups therefore omit.
 fn apply(
     protections: &mut ProtectedTimestamps,
     request: &v1::ProtectionRequest,

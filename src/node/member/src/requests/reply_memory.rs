@@ -8,6 +8,11 @@
 //! ```text
 //! ReplyEstimate::of -> ReplyMemory::reserve -> the request runs -> ReplyMemory::settle
 //! ```
+//!
+//! The memory counts towards the caller's *account*, whose *share* is half of the memory that the other accounts leave.
+//! `CallMemory::current` is the scope of the running request. Background work has no account, and so no limit here.
+//!
+//! An *item* is a key or a value in a reply.
 
 use std::time::Duration;
 
@@ -28,7 +33,8 @@ const SMALL_REPLY_BYTES: usize = 1024;
 const REPLY_COPIES: usize = 2;
 /// The memory for a key or a value in addition to its bytes.
 const ITEM_OVERHEAD_BYTES: usize = 128;
-/// A page ends with the value that reaches its limit.
+/// The memory for the largest page. A page includes the value with which it reaches `MAX_PAGE_BYTES`, so it can exceed this
+/// limit by one value.
 const PAGE_BYTES: usize =
     REPLY_COPIES * (limits::MAX_PAGE_BYTES + limits::MAX_VALUE_BYTES) + 64 * 1024;
 
@@ -205,8 +211,10 @@ impl ReplyMemory {
         }
     }
 
-    /// Passes the memory on to the code that has called the node's internal client. Each key and value keeps its part
-    /// until it is dropped. The memory for replies without keys is charged to the current call.
+    /// Keeps the memory reserved for a reply that is not sent over the network, but returned to code on this node.
+    ///
+    /// That code may keep some items and drop the others. So each item gets its part of the reservation, which is returned
+    /// when the item is dropped. If the reply has no items, the current call keeps the whole reservation instead.
     pub fn hand_over(mut self, reply: &mut Reply) {
         if self.reserved.size_bytes() == 0 {
             return;

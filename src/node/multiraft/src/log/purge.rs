@@ -8,6 +8,12 @@
 //! before   A A B q A B B A | A B A B      A, B: busy groups; q: a quiet group
 //! after                    | A B A B q
 //! ```
+//!
+//! The limits for the count and the age apply to each group. Each exceeded limit yields a *target*: the index up to which it
+//! wants the log purged. The highest target wins, but is lowered if other replicas still need the entries.
+//!
+//! The age of single entries is not tracked. Instead, each group has a *mark*: its applied index at some earlier time. For
+//! example, if `log_keep_age` is one hour and index 500 was marked at 9:00, the target at 10:00 is 500, and a new mark is set.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,7 +31,8 @@ use kvorum_types::ShardId;
 
 /// If the logs are still too large after a purge and little is written, the next purge waits for this number of checks.
 const RETRY_CHECKS: u32 = 10;
-/// A leader keeps entries for connected followers within this multiple of `log_keep_bytes`.
+/// A leader keeps the entries that a connected follower lacks, but only those in the newest
+/// `CEILING_FACTOR * log_keep_bytes` of the files.
 const CEILING_FACTOR: u64 = 4;
 
 /// Checks the logs of all groups periodically until the node shuts down.
@@ -39,8 +46,9 @@ pub(crate) async fn purge_logs(registry: Arc<GroupRegistry>) {
         .await
         .is_some()
     {
-        // Compare the monotonic clock with the wall clock regularly. Otherwise, their normal drift could add
-        // up, and look as if the machine had been suspended.
+        // This call is unrelated to purging, and only shares the timer. It makes the detector of suspensions compare the
+        // monotonic clock with the wall clock. If that happened rarely, their normal drift could add up, and look as if
+        // the machine had been suspended.
         env.awake_for();
 
         let due = planner.due_purges(&registry);

@@ -38,7 +38,8 @@ pub struct Pipeline {
     pub batches: usize,
     /// The size of their entries.
     pub size_bytes: usize,
-    /// Whether the evaluator has a pending entry that was not applied.
+    /// Whether a batch has ended without becoming valid. The evaluator may still have its rows, so no new batch starts until
+    /// the others have ended, and the sequencer has reset the evaluator.
     pub is_broken: bool,
     /// The time between proposing and applying the last entry.
     pub last_duration: Duration,
@@ -152,7 +153,7 @@ pub fn leader_token(
     }
 }
 
-/// A transaction that a batch ends in its shard.
+/// A transaction that a batch commits or aborts in its shard. The commands that wait for its locks can then continue.
 pub struct EndedTxn {
     pub txn: TxnId,
     pub is_aborted: bool,
@@ -175,12 +176,16 @@ pub struct InFlightBatch {
     pub locks: Arc<LockQueue>,
     pub results: Vec<(CommandCaller, CommandResult)>,
     pub ended_txns: Vec<EndedTxn>,
-    /// The timestamps of the batch, if they become valid only together with its results.
+    /// Set if nothing may rely on the batch's timestamps until their leader has been confirmed. A valid batch is such a
+    /// confirmation, so `release` confirms them.
     pub unconfirmed: Option<UnconfirmedTimestamps>,
 }
 
 impl InFlightBatch {
     /// Waits until the batch's entry has been applied, and sends the results to the callers.
+    ///
+    /// `guard` keeps the batch in the *read barrier*, where reads that must see its writes wait for it. The outcome is
+    /// `Known` once it is certain whether the entry took effect.
     pub async fn complete_write(mut self, mut proposal: Proposal, guard: BarrierGuard) {
         let proposed = Instant::now();
         let response = tokio::select! {
@@ -219,7 +224,8 @@ impl InFlightBatch {
         }
     }
 
-    /// Sends the results of a batch without an entry to the callers. `previous` belongs to the batch before it.
+    /// Sends the results of a batch without an entry to the callers. `previous` is the validity of the batch
+    /// before it, whose rows this batch may have read. It is `None` if no batch was in flight.
     pub async fn complete_read(mut self, previous: Option<BatchValidity>) {
         let check = tokio::select! {
             check = self.check_read(previous) => check,

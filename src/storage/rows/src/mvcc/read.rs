@@ -4,6 +4,18 @@
 //! The latest version is in the family `current`, and is a *tombstone* if the key was deleted. Older versions are in
 //! `history`, under the timestamp at which they were *superseded*. Garbage collection may have removed the versions that
 //! were superseded, and the tombstones that were written, at or before the *safe point*. The parent module has examples.
+//!
+//! The rows of `history` and `request` are stored under the id of the shard that wrote them, and form its *shard history*.
+//! A split or a merge copies none of them. Instead, the shard that takes over the keys *inherits* the other one's history,
+//! and must search it too.
+//!
+//! ```text
+//! function       returns                                    a tombstone
+//! current        the latest version                         is returned, unless it is at or before the safe point
+//! latest         the latest version                         becomes `None`
+//! at             the version in a snapshot                  becomes `None`
+//! committed_at   the version with exactly this timestamp    is returned
+//! ```
 
 use bytes::Bytes;
 

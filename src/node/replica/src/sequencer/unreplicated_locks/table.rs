@@ -9,12 +9,19 @@
 //! write   Write, until its `WritePermit` is dropped
 //! ```
 //!
-//! The *owner* of an entry is its transaction. Once a lock is *handed on*, the next owner may read the new value, although it
-//! is not replicated yet. That value is *provisional*.
+//! The *owner* of an entry is its transaction. A lock is *granted* when no earlier entry blocks it any more.
+//!
+//! Usually, the next owner waits until the commit of the previous one has been replicated. To save this time, an owner
+//! *hands on* its lock when it begins to commit: the next owner may then read the new value at once. That value is
+//! *provisional*, because the commit can still fail. If it does, all locks on the key become `Unconfirmed` again.
+//!
+//! The entry of a write is its *place* in the queue. It locks nothing, but locks that arrive later must wait behind it, so
+//! that they can't starve the write.
 //!
 //! The request for a lock can be delayed, and arrive after its owner's release. The lock would then block others until it
 //! expires. So an owner numbers its locks between two releases with a *round*, and the table remembers recent releases. For
 //! example, after the release of round 2, it refuses the owner's requests of rounds 1 and 2, but accepts round 3.
+//! Rounds begin with 1. An owner that sends round 0 turns this check off.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -35,7 +42,7 @@ const TTL: Duration = Duration::from_millis(limits::LOCK_TTL_MS);
 
 #[derive(Default)]
 pub(super) struct LockTable {
-    /// In the order of their tickets.
+    /// All entries, including the places of writes, in the order of their tickets.
     pub locks: Vec<UnreplicatedLock>,
     next_ticket: u64,
     /// Recent releases, oldest first. A release can overtake the request for its lock.
@@ -47,7 +54,7 @@ pub(super) enum LockState {
     /// The owner waits, or has a provisional value from a commit that may have failed.
     Unconfirmed,
     Granted,
-    /// The owner is committing this value.
+    /// The owner is committing this value, or with `None`, the deletion of the key.
     HandedOn(Option<Bytes>),
     /// The place of a waiting write. It delays later locks, but no other writes.
     Write,
@@ -65,7 +72,7 @@ pub(super) struct UnreplicatedLock {
     pub state: LockState,
     /// Whether this is the granted lock of a locking read, which a client can hold for minutes.
     pub is_locking_read: bool,
-    /// Wakes the locks and commands that wait directly behind this one.
+    /// Cancelled when this entry is removed or handed on. That wakes the locks and commands directly behind it.
     changed: CancellationToken,
 }
 
@@ -156,7 +163,7 @@ pub(super) struct QueuedWrite {
     pub ranges: Vec<KeyRange>,
     /// The write waits for the entries with smaller tickets.
     pub ticket: u64,
-    /// The ticket of the write's own entry, if it has one.
+    /// The ticket of the write's own entry. `None` if it has none; `enter_write` lists these cases.
     pub place: Option<u64>,
     /// Whether the write's transaction has locks in this table.
     pub holds_locks: bool,
@@ -177,8 +184,9 @@ impl LockTable {
             return Ok(known.ticket);
         }
 
-        // The table doesn't have this lock. If the same request has queued before, its lock has been removed since. If its
-        // round was released, the release has overtaken it. In both cases, the request must not take the lock again.
+        // The table doesn't have this lock. A locking read must not take it in two cases:
+        // - The same request has entered the queue before (`has_queued`), so its lock was released or has expired since.
+        // - The owner has already released the request's round, so the release has overtaken the request.
         if let WaiterKind::LockingRead(options) = kind
             && (options.has_queued || self.was_released(owner, options.round))
         {
@@ -297,7 +305,8 @@ impl LockTable {
         KeyRange::merge(locks.flat_map(|lock| lock.ranges.iter().cloned()).collect())
     }
 
-    /// Grants a lock on a key that has none. Returns false if there is no room.
+    /// Grants the lock of a locking scan at once. The caller must have checked that nobody has locked `key`. Returns
+    /// `false` if there is no room.
     pub(super) fn grant_for_scan(&mut self, owner: u128, key: KeyRange) -> bool {
         if self.push(owner, vec![key], LockState::Granted).is_none() {
             return false;
@@ -364,7 +373,8 @@ impl LockTable {
             .find(|lock| lock.owner == owner && lock.ranges == ranges)
     }
 
-    /// Offers `value` to the next owner of `key`, in place of any earlier value. Returns whether `owner` may do so.
+    /// Offers `value` to the next owner of `key`, in place of any earlier value. `key` is a list of ranges with a single
+    /// key. Returns `false`, and changes nothing, unless `owner` has a granted lock on exactly this key.
     pub(super) fn hand_on(&mut self, owner: u128, key: &[KeyRange], value: Option<Bytes>) -> bool {
         let Some(own) = self.find(owner, key) else {
             return false;
