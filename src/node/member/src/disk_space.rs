@@ -2,11 +2,19 @@
 //! [`kvorum_health::disk_space`] has the rules.
 //!
 //! The *reserve* is a file that only occupies space. The node shrinks it when it needs that space, for example to start
-//! on a full disk. *Spare* space is what the node can use, including the reserve.
+//! on a full disk. There are three measures of space:
+//!
+//! ```text
+//! free        what the file system reports
+//! available   free, less the space for the log entries that have yet to be applied
+//! spare       available, plus the reserve: all that the node can use
+//! ```
+//!
+//! A disk counts as *full* when its spare space is below a limit, so a full disk usually still has some.
 //!
 //! A write has a *lasting* need for space, and is refused unless a majority of its shard's replicas have space. A deletion
-//! has only a *temporary* need, so deletions continue on a full disk. They pause if they have used a quarter of its spare
-//! space, or if almost none is left.
+//! has only a *temporary* need, so deletions continue on a full disk. A deletion first writes tombstones, and frees
+//! space only later. So deletions pause if they have used a quarter of the spare space, or if almost none is available.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -123,6 +131,7 @@ pub fn free_space_for_start(data_dir: &Path) {
     let Some(usage) = measure(data_dir, None) else {
         return;
     };
+    // The disk counts as too full for a start if it has less free space than the reserve occupies.
     if usage.free_bytes >= usage.reserve_bytes {
         return;
     }

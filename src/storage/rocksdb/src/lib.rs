@@ -7,6 +7,11 @@
 //! A *family* is a separate key space of the engine, such as `current` for the newest versions. The rows of *shard
 //! histories*, such as old versions and the changelog, are sorted by shard and time.
 //!
+//! A *table* is a column family of RocksDB. Each family has one for its *loose* rows, which are stored one by one. Most
+//! families of shard histories have a second table for *blocks*, each of which packs many rows into one value.
+//!
+//! A full write buffer is *frozen*: it takes no more writes, and a background thread *writes it back* to RocksDB.
+//!
 //! Without a log, a sync is a flush: it creates a file for each family that has changed, and takes milliseconds or more.
 //!
 //! ```text
@@ -164,6 +169,7 @@ impl RocksEngine {
 
     /// Moves all rows from the write buffers to RocksDB.
     fn empty_buffers(&self) -> Result<()> {
+        // A batch that bypasses the buffers must not overtake their rows, so even an empty one writes them back first.
         self.buffered.write_through(WriteBatch::new())
     }
 
@@ -203,8 +209,8 @@ impl Engine for RocksEngine {
     }
 
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {
-        let has_frozen = self.buffered.write(batch)?;
-        if has_frozen && let Some(writer) = &self.writer {
+        let has_frozen_a_buffer = self.buffered.write(batch)?;
+        if has_frozen_a_buffer && let Some(writer) = &self.writer {
             writer.wake();
         }
 
@@ -243,7 +249,10 @@ impl Engine for RocksEngine {
         for name in staged {
             staging::ingest(self.database(), &self.staging_dir, name)?;
         }
-        self.database().choose_layout(usize::MAX)
+
+        // The new rows may call for another layout of the indexes and filters of future files. Their size is unknown here.
+        let unknown_bytes = usize::MAX;
+        self.database().choose_layout(unknown_bytes)
     }
 
     fn discard_staged(&self, staged: &str) -> Result<()> {
@@ -264,18 +273,19 @@ impl Engine for RocksEngine {
 
     fn delete_files_in_range(&self, family: Family, range: &KeyRange) -> Result<()> {
         let database = self.database();
-        let (loose, blocks) = database.tables(family)?;
+        let (loose_table, block_table) = database.tables(family)?;
         if range.is_empty() {
             return Ok(());
         }
 
-        if let Some(blocks) = blocks {
-            let within = blocks::within(&database.reader(), blocks, range);
+        // A block at the edge of `range` can also contain rows outside of it, and must then be kept.
+        if let Some(block_table) = block_table {
+            let within = blocks::within(&database.reader(), block_table, range);
             if let Some(within) = within.map_err(|error| database.report(error))? {
-                self.delete_files(blocks, &within)?;
+                self.delete_files(block_table, &within)?;
             }
         }
-        self.delete_files(loose, range)
+        self.delete_files(loose_table, range)
     }
 
     fn compact_all(&self) -> Result<()> {

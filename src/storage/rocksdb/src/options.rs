@@ -1,9 +1,22 @@
 //! RocksDB options for each family, with bounded memory.
 //!
-//! Each family is a *table*, which is a column family of RocksDB. The *shard history* consists of the families with old
-//! versions, requests and changes, whose keys begin with a shard's id and a timestamp. Three of its families have a
-//! second table, in which many rows are packed into one *block* (see `blocks.rs`). `has_blocks` is true for this second
-//! table. These are not the blocks of RocksDB's files and its block cache.
+//! A *table* is a column family of RocksDB. Each family has a table in which its rows are stored one by one. The *shard
+//! history* consists of the families with old versions, requests and changes, whose keys begin with a shard's id and a
+//! timestamp. Three of its families have a second, *packed* table, in which one value holds many rows. `blocks.rs` calls
+//! these values blocks, and so do `blocks_name` and `has_blocks`. Everywhere else in this file, a *block* is RocksDB's
+//! unit for reading and caching a file.
+//!
+//! A written row first enters one of the engine's own *buffers* (see `write_back.rs`). A full buffer is written back to
+//! RocksDB's *memtables*, which are later flushed to files. RocksDB's options call a memtable a "write buffer", too.
+//! [`RocksOptions::write_buffer_bytes`] is the *write budget*, which all of these share:
+//!
+//! ```text
+//! memory for                              share of the budget   set by
+//! the buffer that receives writes         1/6                   buffer_bytes()
+//! the previous, full buffer               1/6                   buffer_bytes()
+//! its copy, while it is written back      1/6
+//! the memtables of all tables together    1/2                   memtables_bytes()
+//! ```
 
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
@@ -25,9 +38,18 @@ const MAX_MANIFEST_BYTES: usize = 8 * MIB;
 /// bundled RocksDB and an older RocksDB from the system.
 const TABLE_FORMAT: i32 = 5;
 
-/// The size of a write buffer's Bloom filter, as a fraction of the buffer's size. If rows have 100 bytes or
+/// The size of a memtable's Bloom filter, as a fraction of the memtable's size. If rows have 100 bytes or
 /// more, the filter has at least 10 bits for each row.
 const MEMTABLE_FILTER_SHARE: f64 = 0.015;
+
+/// How a table stores the rows of its family.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TableKind {
+    /// Each row of the family is one row of RocksDB.
+    Plain,
+    /// Many rows of the family are packed into one row of RocksDB.
+    Packed,
+}
 
 /// Returns the default options for a family, with those that the bindings can set only from text.
 fn base_options(family: Family) -> Options {
@@ -58,7 +80,7 @@ fn with_optional_setting(mut options: Options, setting: &str) -> Options {
     options.get_options_from_string(setting).unwrap_or(options)
 }
 
-/// Returns the name of the column family for the blocks of a shard history.
+/// Returns the name of a family's packed table, or `None` if it has only a plain one.
 pub(super) fn blocks_name(family: Family) -> Option<&'static str> {
     match family {
         Family::History => Some("history_blocks"),
@@ -68,7 +90,7 @@ pub(super) fn blocks_name(family: Family) -> Option<&'static str> {
     }
 }
 
-/// Returns the names of the column families that store a family.
+/// Returns the names of the tables that store a family.
 pub(super) fn table_names(family: Family) -> impl Iterator<Item = &'static str> {
     [family.name()].into_iter().chain(blocks_name(family))
 }
@@ -82,7 +104,8 @@ pub(super) fn all_table_names() -> impl Iterator<Item = &'static str> {
 pub struct RocksOptions {
     /// The size of the block cache for all families together.
     pub block_cache_bytes: usize,
-    /// The size of the write buffers for all families together.
+    /// The memory for rows that are not in files yet, for all families together. The engine's own buffers use one half,
+    /// and RocksDB's memtables use the other half.
     pub write_buffer_bytes: usize,
     /// The number of background threads for flushes and compactions.
     pub background_jobs: u16,
@@ -113,7 +136,7 @@ impl RocksOptions {
         // Without a write-ahead log, only this keeps the families consistent with each other after a crash.
         options.set_atomic_flush(true);
         options.set_paranoid_checks(true);
-        options.set_db_write_buffer_size(self.write_buffer_bytes / 2);
+        options.set_db_write_buffer_size(self.memtables_bytes());
         options.set_max_background_jobs(i32::from(self.background_jobs));
         options.set_max_open_files(i32::try_from(self.max_open_files).unwrap_or(i32::MAX));
         options.set_bytes_per_sync(MIB as u64);
@@ -131,10 +154,15 @@ impl RocksOptions {
         options
     }
 
-    /// The size at which a write buffer is full. Two buffers and the copy that is written back use one half of the
-    /// memory for writes, and RocksDB's memtables use the other half.
+    /// The size at which one of the engine's own buffers is full. Two buffers and the copy that is written back use one
+    /// half of the write budget.
     pub(super) fn buffer_bytes(&self) -> usize {
         self.write_buffer_bytes / 6
+    }
+
+    /// The limit for all of RocksDB's memtables together, which is the other half of the write budget.
+    fn memtables_bytes(&self) -> usize {
+        self.write_buffer_bytes / 2
     }
 
     /// Returns the options of all column families, which share `cache`. `gc` provides the compaction filters.
@@ -142,25 +170,22 @@ impl RocksOptions {
         let mut tables = Vec::new();
         for family in Family::ALL {
             for name in table_names(family) {
-                let has_blocks = name != family.name();
-                let mut options = self.family(family, has_blocks, cache);
+                let kind = if name == family.name() {
+                    TableKind::Plain
+                } else {
+                    TableKind::Packed
+                };
+                let mut options = self.table(family, kind, cache);
                 if family == Family::Current {
                     options = self.cache_flushed_rows(options);
                 }
                 if Family::SHARD_DATA.contains(&family) {
                     let filters = GcFilterFactory {
                         family,
-                        has_blocks,
+                        has_blocks: kind == TableKind::Packed,
                         gc: gc.clone(),
                     };
                     options.set_compaction_filter_factory(filters);
-                }
-                // Most blocks of requests and changes expire without ever being read, so they are not compressed. The
-                // blocks of old versions are: a value may have been compressed to a hundredth of its size in `current`.
-                // Without compression, deleting such values would fill the disk with their old versions.
-                if has_blocks && family != Family::History {
-                    options.set_compression_type(DBCompressionType::None);
-                    options.set_bottommost_compression_type(DBCompressionType::None);
                 }
                 tables.push(ColumnFamilyDescriptor::new(name, options));
             }
@@ -188,10 +213,11 @@ impl RocksOptions {
     /// A flush contains keys from all over a table: random keys, or the ends of several shard histories. So
     /// each compaction of level 0 rewrites the whole next level, which must not be much larger than the flushed
     /// files.
-    fn size_levels(&self, options: &mut Options, family: Family, has_blocks: bool) {
-        let buffer_bytes = self.write_buffer_bytes as u64;
+    fn size_levels(&self, options: &mut Options, family: Family, kind: TableKind) {
+        // The write budget determines how much one flush writes.
+        let write_budget_bytes = self.write_buffer_bytes as u64;
         // In lower levels, new rows of a shard history overlap only the file with its end. Small files keep this cheap.
-        let history_file_bytes = self.file_bytes.min(buffer_bytes / 4);
+        let history_file_bytes = self.file_bytes.min(write_budget_bytes / 4);
         let is_history = shard_history::FAMILIES.contains(&family);
         let file_bytes = if is_history {
             history_file_bytes
@@ -199,11 +225,11 @@ impl RocksOptions {
             self.file_bytes
         };
         let first_level_bytes = if !is_history {
-            file_bytes.max(buffer_bytes)
-        } else if has_blocks {
+            file_bytes.max(write_budget_bytes)
+        } else if kind == TableKind::Packed {
             4 * file_bytes
         } else {
-            // Single rows of shard histories are usually small, and only a small part of each flush.
+            // The rows of shard histories that are not packed are usually small, and only a small part of each flush.
             file_bytes
         };
 
@@ -215,14 +241,14 @@ impl RocksOptions {
         options.set_max_compaction_bytes(12 * self.file_bytes);
     }
 
-    /// Returns the options of one table of a family. With `has_blocks`, this is its table for blocks.
-    fn family(&self, family: Family, has_blocks: bool, cache: &Cache) -> Options {
-        let mut blocks = table_format(family);
-        blocks.set_block_cache(cache);
+    /// Returns the options of one table of a family.
+    fn table(&self, family: Family, kind: TableKind, cache: &Cache) -> Options {
+        let mut format = table_format(family);
+        format.set_block_cache(cache);
         // Keep indexes and filters in the block cache, so that their memory is bounded regardless of the
         // amount of data.
-        blocks.set_cache_index_and_filter_blocks(true);
-        blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
+        format.set_cache_index_and_filter_blocks(true);
+        format.set_pin_l0_filter_and_index_blocks_in_cache(true);
 
         let mut options = base_options(family);
         if matches!(family, Family::Current | Family::Lock | Family::Txn) {
@@ -232,11 +258,13 @@ impl RocksOptions {
             options.set_memtable_whole_key_filtering(true);
             options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_SHARE);
         }
-        options.set_block_based_table_factory(&blocks);
-        self.size_levels(&mut options, family, has_blocks);
+        options.set_block_based_table_factory(&format);
+        self.size_levels(&mut options, family, kind);
+        set_compression(&mut options, family, kind);
 
-        // All families are flushed when one buffer is full. Larger files need fewer compactions.
-        options.set_write_buffer_size(self.write_buffer_bytes / 2);
+        // All tables are flushed as soon as one memtable is full. So let a single memtable grow to the limit for all of
+        // them: this gives larger files, which need fewer compactions.
+        options.set_write_buffer_size(self.memtables_bytes());
         options.set_max_write_buffer_number(3);
         // With RocksDB's limits of 20 and 36 files, one long compaction would stop all writes and syncs.
         options.set_level_zero_slowdown_writes_trigger(SLOWDOWN_FILES.into());
@@ -245,53 +273,67 @@ impl RocksOptions {
         match family {
             Family::Group => {
                 // This family has only a few keys, which are overwritten with every applied batch. So it
-                // needs no compression, and only a small write buffer.
-                options.set_compression_type(DBCompressionType::None);
+                // needs only a small memtable.
                 options.set_write_buffer_size(8 * MIB);
                 options.set_level_zero_file_num_compaction_trigger(4);
             }
             Family::Lock => {
-                // Locks are usually deleted after a few milliseconds. With a small buffer that is flushed
+                // Locks are usually deleted after a few milliseconds. With a small memtable that is flushed
                 // early, scans have to skip fewer deleted rows.
-                options.set_compression_type(DBCompressionType::None);
                 options.set_write_buffer_size(4 * MIB);
                 options.set_level_zero_file_num_compaction_trigger(2);
             }
-            // These rows consist mostly of random numbers.
-            Family::Request => options.set_compression_type(DBCompressionType::None),
-            _ => {
-                options.set_compression_type(DBCompressionType::Lz4);
-                options.set_bottommost_compression_type(DBCompressionType::Lz4);
-            }
+            _ => {}
         }
         options
     }
 }
 
+/// Chooses whether the files of a table are compressed.
+fn set_compression(options: &mut Options, family: Family, kind: TableKind) {
+    match (family, kind) {
+        // The rows of groups and locks are soon overwritten or deleted. Those of requests consist mostly of random numbers.
+        (Family::Group | Family::Lock, _) | (Family::Request, TableKind::Plain) => {
+            options.set_compression_type(DBCompressionType::None);
+        }
+        // Most packed requests and changes expire without ever being read.
+        (Family::Request | Family::Changelog, TableKind::Packed) => {
+            options.set_compression_type(DBCompressionType::None);
+            options.set_bottommost_compression_type(DBCompressionType::None);
+        }
+        // This includes the packed old versions. A value may have been compressed to a hundredth of its size in `current`.
+        // If its old version were not compressed, deleting such values would fill the disk.
+        _ => {
+            options.set_compression_type(DBCompressionType::Lz4);
+            options.set_bottommost_compression_type(DBCompressionType::Lz4);
+        }
+    }
+}
+
 /// Returns the layout of a family's files.
 fn table_format(family: Family) -> BlockBasedOptions {
-    let mut blocks = BlockBasedOptions::default();
-    blocks.set_format_version(TABLE_FORMAT);
-    blocks.set_block_size(16 * 1024);
+    let mut format = BlockBasedOptions::default();
+    format.set_format_version(TABLE_FORMAT);
+    format.set_block_size(16 * 1024);
     if matches!(
         family,
         Family::Current | Family::Lock | Family::Txn | Family::Value
     ) {
         // Without a filter, a get would read a block in each level.
-        blocks.set_bloom_filter(10.0, false);
+        format.set_bloom_filter(10.0, false);
     }
     if family == Family::Current {
         // A get that misses the cache reads a small block, and only a part of the file's index and filter.
         // `BlockCache` disables the partitions while the cache is large enough.
-        blocks.set_block_size(4 * 1024);
+        format.set_block_size(4 * 1024);
         if crate::block_cache::supports_partitions() {
-            blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
-            blocks.set_partition_filters(true);
+            format.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+            format.set_partition_filters(true);
         }
         // By default, the index stores complete keys, and is then too large for a small cache.
-        blocks.set_index_block_restart_interval(16);
+        format.set_index_block_restart_interval(16);
     }
-    blocks
+    format
 }
 
 pub(super) fn staged_files(family: Family) -> Options {

@@ -1,4 +1,14 @@
 //! The state of the cluster, as the placement driver assembles it from the reports of all nodes.
+//!
+//! ```text
+//! ShardReport     what the leader of a shard knows about it
+//! NodeReport      the reply of one node: the state of its replicas, and a ShardReport for each shard that it leads
+//! ClusterReport   all NodeReports, and the ClusterView that is derived from them
+//! ClusterView     the nodes and shards, in the form in which `kvorum_placement` needs them for its decisions
+//! ```
+//!
+//! The *catalogue* is the stored list of the shards' descriptors. It can lag behind a split, a merge or a move, but also
+//! has the shards whose leaders have not replied.
 
 use std::collections::BTreeMap;
 
@@ -163,8 +173,11 @@ fn merge_targets(
             continue;
         };
         let are_adjacent = left.range.end.as_ref() == Some(&right.range.start);
+
+        // The boundary between the shards must not be recent, and must not have been chosen by an operator.
         let is_boundary_free =
             left_report.shard.end_age_ms >= MERGE_AFTER_MS && !right_report.shard.is_start_fixed;
+        // A load is indivisible if it is high, but no split would divide it. Such a shard must not get even more load.
         let has_hot_key =
             left_report.shard.load.is_indivisible || right_report.shard.load.is_indivisible;
         if are_adjacent && is_boundary_free && !has_hot_key {
@@ -175,6 +188,9 @@ fn merge_targets(
 }
 
 /// Describes a shard with the report of its leader, and with what the nodes say about their replicas of it.
+///
+/// A replica has *diverged* if its rows differ from those of the majority. It is *crowded* if it needs a snapshot that
+/// fits on its disk only after the replica's outdated rows have been deleted.
 fn reported_shard(
     report: &LeaderReport<'_>,
     reports: &BTreeMap<NodeId, NodeReport>,
@@ -207,6 +223,7 @@ fn reported_shard(
         requests_per_s: shard.load.requests_per_s,
         diverged,
         crowded,
+        // Unless an operator has chosen the start of the shard, an automatic split has created it.
         is_automatic: !shard.is_start_fixed,
         ..PlacementShard::new(id, shard.voters.clone())
     }

@@ -6,8 +6,9 @@
 //! and a log index for each shard; see [`closed_timestamps`](kvorum_replica::closed_timestamps). The messages
 //! also contain reports about nodes that stall; see [`stall_detector`](crate::stall_detector).
 //!
-//! Shards that no client uses receive no updates, so that they can hibernate. The leader doesn't notice reads
-//! that other nodes serve, so these nodes tell it which of their replicas clients use.
+//! A replica is *in use* if a client has used it recently. A shard whose leader is not in use receives no updates, so that
+//! it can *hibernate*: it then stops sending Raft heartbeats. The leader doesn't notice the reads that its followers serve.
+//! So each request lists the sender's replicas that are in use, and the leader then counts its own as used, too.
 //!
 //! ```text
 //! node 2 -> node 1: shards 4, 7?
@@ -61,7 +62,7 @@ const NETWORK_TIMEOUT: Duration = Duration::from_millis(300);
 pub struct ClosedTimestampRequest {
     from: NodeId,
     shards: Vec<ShardId>,
-    /// The shards whose replicas on the sender have recently served reads. Some of them may hibernate.
+    /// Those of `shards` whose replicas on the sender are in use. The leader wakes them if they hibernate.
     used: Vec<ShardId>,
     /// Reports about stalls: the sender's own measurement, and the measurements that it has received directly
     /// from other nodes.
@@ -121,7 +122,8 @@ pub async fn run(updater: Weak<ClosedTimestampUpdater>, stopping: CancellationTo
     }
 }
 
-/// Whether the shard is awake, or must be woken because this replica has served reads. Nothing is read from frozen shards.
+/// Whether the shard is awake, or must be woken because this replica is in use. A shard that is *frozen* for a merge
+/// serves no reads, and so needs no updates.
 fn needs_updates(replica: &Replica) -> bool {
     let group = replica.group();
     let is_active = !group.is_hibernating() || group.is_in_use();
@@ -255,6 +257,7 @@ impl ClosedTimestampUpdater {
 
         // A shard is omitted if this node doesn't lead it, or if its writes take too long.
         let deadline = Instant::now() + BARRIER_TIMEOUT;
+        // This is the log index that a read at `closed` would need. A replica that has applied it has all changes up to there.
         let need = ReadRequirement::Snapshot(closed);
         let index_of = async |replica: Arc<Replica>| {
             let index = replica

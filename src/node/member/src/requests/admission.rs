@@ -5,6 +5,12 @@
 //! ```
 //!
 //! A request is *delegated* if another node has received it from a user, and has forwarded it with the user's name.
+//!
+//! A request is a *wait* (`is_wait`) if it is expected to block until an event, such as a long poll for changes or a
+//! request for a lock. Its duration says nothing about the node's speed, so it is never logged as slow. In contrast,
+//! `WaitTimes` records where any request has spent its time.
+//!
+//! A *feature* is a layer on top of transactions, such as indexes or sagas, which checks the permissions for its own requests.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -5,6 +5,9 @@
 //! Instead of sending heartbeats, the leader asks for the stored votes. This needs neither the disk nor the Raft core of
 //! any node, and one message serves all groups (`vote_queries`).
 //!
+//! A replica's *vote* is the newest leader or candidate that it has accepted, as a term and a node (a `LeaderId`). A *token*
+//! is the same pair, and identifies one leadership. So a replica supports a leader while its vote equals the leader's token.
+//!
 //! If another replica has sent the request, it is a *witness*. The leader counts it without asking, and the witness checks
 //! its own vote when the reply arrives. With three voters, these two are the majority:
 //!
@@ -281,13 +284,14 @@ impl Group {
         self.env.check_quarantine().ok()?;
         let core = self.core();
         let vote = core.log.state.lock().vote?;
-        // After this core, another one may have stored a newer vote.
+        // A group replaces its Raft core when it restarts. If this core has ended, its successor may have stored a newer vote.
         if core.has_ended() {
             return None;
         }
         Some(vote.leader_id)
     }
 
+    /// Whether a test has injected a bug, to check that the resulting stale reads are detected.
     fn has_bug_that_skips_majority(&self) -> bool {
         bugs::on(Bug::LeaderReadWithoutMajority)
             || (bugs::on(Bug::LeaderTrustsClock) && self.has_recent_replies())

@@ -2,6 +2,11 @@
 //!
 //! A leader needs a majority that could store its next entry. A follower needs messages from its leader, and a node
 //! heartbeat which doesn't report that leader as stuck. Both must keep up with applying the log.
+//!
+//! There are two kinds of heartbeats. A *Raft heartbeat* goes from the leader of a group to its followers. An idle group
+//! *hibernates*, and sends none. A *node heartbeat* is a report that each node requests from every other one, even while
+//! all groups hibernate. It says whether the node can store log entries, and which of its leaders are *stuck*: unable to
+//! commit and apply writes. `node_heartbeats` has only recent ones, so a node that is missing there counts as silent.
 
 use std::sync::atomic::Ordering;
 
@@ -81,8 +86,8 @@ impl Group {
         }
     }
 
-    /// Whether the replica has been frozen for much longer than a merge usually takes. The first call that sees a
-    /// freeze starts the clock.
+    /// Whether the replica has been frozen for much longer than a merge usually takes. A merge *freezes* the right shard,
+    /// which then serves no keys until the merge ends. The first call that sees a freeze starts the clock.
     pub(super) fn has_stalled_merge(&self) -> bool {
         let Some(frozen_at) = self.state().frozen.as_ref().map(|frozen| frozen.at) else {
             return false;
@@ -187,7 +192,8 @@ impl Group {
         metrics: &RaftMetrics<TypeConfig>,
         node_heartbeats: &RecentHeartbeats,
     ) -> bool {
-        // A follower that needs a snapshot answers heartbeats, but can't store entries.
+        // `matched` is the last entry that the follower is known to have. If the leader has purged the following ones, the
+        // follower needs a snapshot. It then answers heartbeats, but can't store entries.
         let Some(replication) = &metrics.replication else {
             return false;
         };

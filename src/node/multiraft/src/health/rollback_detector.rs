@@ -1,7 +1,8 @@
 //! Detects that a node was started with an old copy of its data.
 //!
 //! A node can't notice this by itself, so each node remembers how long the logs of the others were. A log never
-//! becomes shorter than it was at a sync, and each start of a node makes it longer. Such a length is called a *mark*.
+//! becomes shorter than it was at a sync, and each start of a node makes it longer. Such a length is called a *mark*
+//! ([`LogWatermark`]). Each start of a node begins a new *run*.
 //!
 //! ```text
 //! node 2 runs, and its log reaches byte 9000      nodes 1 and 3 remember this
@@ -14,6 +15,16 @@
 //! If the longer log was seen at another address, it may belong to a copy that runs beside the original. The connection
 //! is then refused. Only the node that has opened the connection takes such a refusal as proof of its own loss, so a
 //! copy can't stop the nodes that it calls.
+//!
+//! A node that has lost a part of its log may have forgotten votes and entries that it has acknowledged. It records this
+//! as *damage*, and is usually *quarantined*, which means that it stops its replicas.
+//!
+//! ```text
+//! marks_for   on the sender of a Hello: encodes its own mark, and the one that it remembers of the receiver
+//! check       on the receiver: refuses a copy, and finds out whether the receiver itself has lost records
+//! accept      on the receiver, after all checks of the Hello: remembers the sender's mark
+//! remember    stores a mark from `accept` or from a heartbeat in memory; `save_marks` later writes it to the store
+//! ```
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -106,7 +117,8 @@ impl RollbackDetector {
         // This record only makes the log longer, because no group has this id.
         segments.write(&[LogChange::Forget { group: NODE_GROUP }], true)?;
 
-        // A restart doesn't hide earlier damage. If that didn't quarantine the node, its replicas had caught up.
+        // Raise the stored damage again, so that a restart doesn't hide it. `report_loss` omits the quarantine only if the
+        // replicas have caught up. So stored damage without a quarantine shows that they had caught up before the restart.
         let mut has_caught_up = false;
         if let Some(stored) = stored_damage(&*engine, cluster)? {
             damage.raise(&stored);

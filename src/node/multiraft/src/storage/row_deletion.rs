@@ -1,11 +1,28 @@
 //! Deletes the rows of a replica that was removed, or that a snapshot replaces.
 //!
-//! Most rows are deleted as whole ranges. In the *mixed* families, which are the expiry queue and the shard histories, rows
-//! of different replicas can alternate. The parts of them that another replica may share are therefore read, and deleted
-//! row by row. Views that are already open still contain the rows.
+//! All replicas of a node share one store, so a deletion must leave the rows of the others alone. The *spans* of a replica
+//! say where it may have rows: its range of keys, and its parts of the shard histories. There are two kinds of families:
 //!
-//! Each shard has a *history* with its old versions and its changelog. After a split or merge, it also contains rows of
-//! other shards. The *spans* of a replica say where it may have rows: its range of keys, and its parts of the histories.
+//! - Most are sorted by key. The replica's rows are contiguous, and are deleted as one range.
+//! - In the *mixed* families, which are the expiry queue and the shard histories, rows are sorted by time. The rows of
+//!   different replicas can alternate there, so they must be read, and deleted one by one.
+//!
+//! A *history* has the old versions and the changelog that one shard has written, under keys of the form
+//! `shard | timestamp | key`. A replica's *own* history is that of its shard. A split or merge copies none of these rows,
+//! so a replica can also have rows in the history of another shard, and other replicas can have rows in its own. A part of
+//! a history is *unshared* if no other replica on this node can have rows in it. It can then be deleted as one range, too.
+//!
+//! A complete deletion therefore has three steps. For a removed replica, [`delete_rows`] runs all of them. The
+//! installation of a snapshot calls them separately, and keeps the ranges of keys that the snapshot doesn't change:
+//!
+//! ```text
+//! step                        deletes                               order: removal   snapshot
+//! ranges_by_key               (returns the ranges to delete)               1         3
+//! delete_unshared_histories   unshared parts of own histories              2         1
+//! delete_mixed_rows           what remains in the mixed families           3         2
+//! ```
+//!
+//! Views that are already open still contain the deleted rows.
 
 use super::records::{AppliedRecord, InstallingRecord};
 use super::row_write_lock::RowWriteLock;
@@ -57,7 +74,8 @@ pub(crate) fn ranges_by_key(spans: &ReplicaSpans) -> Vec<(Family, KeyRange)> {
     ranges
 }
 
-/// Deletes the parts of a replica's own histories in which no other replica on this node can have rows. For example:
+/// Deletes the unshared parts of the own histories in `spans`. There is usually one own history. There are several if
+/// `spans` is the union of several replicas' spans. For example, when the replica of shard 1 is deleted:
 ///
 /// ```text
 /// shard 2 was split off shard 1 at timestamp 60, and this node has replicas of both
@@ -68,9 +86,12 @@ pub(crate) fn ranges_by_key(spans: &ReplicaSpans) -> Vec<(Family, KeyRange)> {
 /// The other replicas are found through their records. If a snapshot replaces the replica, its own records still exist,
 /// so `replaced` names its group, which must not count as another replica. For a removed replica, it is `None`.
 ///
-/// A snapshot can add rows to the history of any shard, and a concurrent call for another replica must not delete them.
-/// Each installation therefore first writes its "installing" record, then calls this function, and only then adds rows.
-/// The lock orders the two calls: the other one either sees the record, or has finished before any row is added.
+/// This call can race with the installation of a snapshot for another replica, which can add rows to the history of any
+/// shard. Those rows must not be deleted. Each installation therefore first writes its "installing" record, then calls
+/// this function itself, and only then adds rows. `deleting_histories` lets only one of the two calls run at a time:
+///
+/// - If the installation's call is first, this call sees its record, and treats the snapshot's spans as shared.
+/// - If this call is first, it has finished before the installation adds any row.
 pub(crate) fn delete_unshared_histories(
     engine: &dyn Engine,
     lock: &RowWriteLock,
@@ -107,7 +128,8 @@ pub(crate) fn delete_unshared_histories(
     engine.write(batch, Durability::Buffered)
 }
 
-/// Returns the spans of the replicas on this node, and of the snapshots that they are installing.
+/// Returns the spans of the replicas on this node, and of the snapshots that they are installing. Omits those of
+/// the group `skipped`, if one is given.
 fn spans_except(view: &dyn View, skipped: Option<ShardId>) -> Result<Vec<ReplicaSpans>> {
     let mut all_spans = Vec::new();
     for row in view.scan(Family::Group, &KeyRange::all(), Direction::Forward) {

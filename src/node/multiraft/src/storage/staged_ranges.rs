@@ -1,8 +1,9 @@
 //! The ranges of snapshots that this node has received, but not installed. These *staged* ranges are files
 //! next to the store, and survive a restart. The *label* of each names its group, its bounds and its digest.
 //!
-//! A new range replaces the earlier ones that end within it. A longer one remains, because the following ranges can
-//! reuse its rows:
+//! If a transfer starts again with a newer snapshot, its ranges can have other bounds than the *earlier* ones, which are
+//! still staged. A new range replaces the earlier ones that end within it. An earlier range that extends beyond its end
+//! remains, because the following new ranges can reuse its rows:
 //!
 //! ```text
 //! earlier   [ 1      )[ 2           )
@@ -56,7 +57,8 @@ pub(crate) fn of_group(engine: &dyn Engine, group: ShardId) -> Result<StagedRang
     Ok(by_group(engine)?.remove(&group).unwrap_or_default())
 }
 
-/// Returns the range with the first end after `position`.
+/// Returns the range that ends first among those that end after `position`. It either contains `position`, or begins
+/// after it.
 pub(crate) fn next_after<'s>(
     staged: &'s StagedRanges,
     position: &RowPosition,
@@ -67,7 +69,7 @@ pub(crate) fn next_after<'s>(
         .min_by_key(|range| &range.end)
 }
 
-/// Returns the staged rows at a position, if there are any.
+/// Returns a view of the staged range that [`next_after`] selects, or `None` unless that range contains `position`.
 pub(crate) fn view_at<'e>(
     engine: &'e dyn Engine,
     group: ShardId,

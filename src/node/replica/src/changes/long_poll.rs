@@ -6,7 +6,9 @@
 //!        └──────────────────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! A [`ChangeDetector`] decides whether the changelog must be read.
+//! The *counters* are the numbers of the replica's changelog rows and of its locks. They are cheap to read, and a
+//! [`ChangeDetector`] uses them to decide whether the changelog must be read. The *closed timestamp* is that of the last
+//! applied command. A page's `through` is the timestamp up to which it is complete, where the next read continues.
 
 use std::time::Duration;
 

@@ -18,6 +18,10 @@
 //!                         → rows that were superseded at or before 70 may be deleted
 //! ```
 //!
+//! A shard's *history* has the old versions, the requests and the changelog that it has written, under keys that begin
+//! with `shard | timestamp`. These families *mix* the rows of shards: a row belongs to the shard that now contains the key
+//! in its suffix, which need not be the shard that wrote it. One of them, `garbage`, lists the superseded large values.
+//!
 //! Rows are deleted in two ways: one by one by the compaction filter (`filter_for`), and as whole files of old shard
 //! histories (`deletable`). After a split or merge, a shard *inherits* the history of another one, and is its *heir*.
 //! The parts that an heir needs are kept. An inherited history is *orphaned* if its own shard has no replica on this node.
@@ -277,7 +281,8 @@ impl ShardWatermarks {
 
 /// The rows of one shard in one family, and the timestamp up to which they may be deleted.
 struct CollectableRange {
-    /// Internal keys if the family mixes the rows of shards, and otherwise the keys of rows.
+    /// If the family mixes the rows of shards, this is the shard's range, which is compared with the key inside of a
+    /// row's key (see `mixed_key`). Otherwise, it is compared with the whole key of a row.
     keys: KeyRange,
     watermark: Timestamp,
 }
@@ -304,6 +309,7 @@ impl GcPolicy for GcWatermarks {
     /// The filter remains valid until the compaction ends: watermarks never decrease, and
     /// [`protect`](GcWatermarks::protect) rejects new reads below the watermark of their shard.
     fn filter_for(&self, family: Family) -> Option<GcFilter> {
+        // The compaction filter never deletes rows of these families.
         if matches!(
             family,
             Family::Group | Family::Lock | Family::Value | Family::Garbage | Family::Expiry

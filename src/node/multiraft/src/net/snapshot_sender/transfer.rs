@@ -9,6 +9,9 @@
 //! ```
 //!
 //! An *offer* asks the receiver which rows it already has at the start of the next range.
+//! The receiver needn't be sent a range that its outdated replica already has: it *keeps* these rows, which also confirms
+//! the range. A *position* is a place in the order of all rows of the snapshot. Each range begins where the previous one
+//! ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,8 +49,10 @@ pub(super) struct Transfer<'a> {
     pub head: v1::SnapshotHead,
     engine: SharedEngine,
     spans: SnapshotSpans,
-    /// `None` when the receiver has all ranges.
+    /// Holds the view of the store. It is dropped when the receiver has all ranges, so `None` means that only the
+    /// installation remains; see `is_installing`.
     reader: Option<SnapshotReader>,
+    /// Uses the log to show that a range is unchanged since an earlier snapshot, without reading its rows.
     pub changed_keys: ChangedKeys,
     /// The first ranges of the snapshot, which the receiver has synced or kept.
     confirmed: Vec<SnapshotRange>,
@@ -176,7 +181,9 @@ impl<'a> Transfer<'a> {
     ) -> TransferResult<()> {
         let mut offer = self.offer(client).await?;
         if offer.earlier_digest != list_digest(&self.confirmed) {
-            // The receiver has lost a range. Comparing finds it, and the others are not sent again.
+            // The digest covers the ranges that the receiver has before this position. It differs from that of the confirmed
+            // ranges, so the receiver has lost one of them. Start from the beginning to find it. The ranges that the receiver
+            // still has are only compared, and are not sent again.
             self.confirmed.clear();
             self.sending_time = Duration::ZERO;
             offer = self.offer(client).await?;

@@ -110,8 +110,8 @@ impl ReplicaStateMachine {
         task::run_blocking("applying entries", apply).await
     }
 
-    /// Applies entries in one batch, then completes their proposals. If an entry needs a row that is not in `tier`, fails
-    /// without any effect, and leaves the entries in `chunk`.
+    /// Applies entries in one batch, then completes their proposals. With `ReadTier::Memory`, an entry may need a row that
+    /// is only on disk. The call then fails without any effect, and leaves the entries in `chunk` for another attempt.
     fn apply_chunk(
         &self,
         chunk: &mut Vec<EntryResponder<TypeConfig>>,
@@ -135,8 +135,9 @@ impl ReplicaStateMachine {
         }
         applied.put(&mut batch);
 
-        // Add the records of the replicas that a split or a merge affects. Until the smaller range is published, no
-        // replica may take over the range that is split off.
+        // Add the records of the replicas that a split or a merge affects. After a split, readers still see this replica's
+        // old, larger range until the new state is published. If another replica took over the split-off keys before that,
+        // these readers could see its writes. Such a replica therefore first waits for the lock `splitting`.
         let splitting = if new_shards.is_empty() {
             None
         } else {
@@ -219,8 +220,10 @@ impl ReplicaStateMachine {
         let descriptor = &applied.state.descriptor;
         let has_system_keys = writes_system_keys(descriptor.id, &batch);
 
-        // Three guards are held until the state is published. They keep the left neighbour from absorbing this replica,
-        // garbage collection from running exclusively, and scans from skipping the keys that are being written.
+        // Three guards are held until the state is published:
+        // - `_permission` keeps the left neighbour from absorbing this replica.
+        // - `_applying` holds off the steps of garbage collection during which no rows may change.
+        // - `_writing` keeps scans from skipping the written keys as a part of a range that had only tombstones.
         let Some(_permission) = self.fence.enter() else {
             return Ok(false);
         };

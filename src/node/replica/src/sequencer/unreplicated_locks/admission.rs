@@ -8,6 +8,12 @@
 //! T1   read 7   commit "if 7, put 8" ────────────── replicated
 //! T2   wait ... get 8   commit "if 8, put 9" ────── replicated
 //! ```
+//!
+//! If T1's commit fails, T2's condition is false, so T2 fails too, and no wrong value is written.
+//!
+//! The *owner* of a lock is the unique part of its transaction's id. A lock is *granted* once its owner may read the keys.
+//! It is *unconfirmed* while its owner still waits, or has a provisional value from a commit that may have failed. The
+//! locks and the waiting commands form one queue, in which a *ticket* is the sequence number of an entry.
 
 use std::time::Duration;
 
@@ -37,8 +43,8 @@ impl UnreplicatedLocks {
         operation: &Operation,
         mut deadline: Instant,
     ) -> Option<WritePermit<'_>> {
-        // Find the keys that only other transactions have locked. If that leaves exactly one key or range, the command
-        // also gets a place in the queue, which keeps later locks behind it.
+        // `write.ranges` has the keys to wait for: those that only other transactions have locked. If this is exactly one
+        // key or range, the command also gets a place in the queue, which keeps later locks behind it.
         let owner = id.unique;
         let ranges = blocked_ranges(operation);
         let write = self.update(|table| table.enter_write(owner, ranges));
