@@ -8,6 +8,9 @@
 //! timer due    0 ms   10 ms   20 ms   30 ms
 //! timer fires  0 ms   10 ms   20 ms             85 ms: a stall of 55 ms
 //! ```
+//!
+//! A *report* is the share of the last two seconds for which one node was stalled. A node sends its own report, and
+//! forwards the *direct* ones: those that it has received from the nodes that they describe.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -111,9 +114,10 @@ pub struct NodeHealth {
     own: NodeId,
     stalls: Mutex<StallDetector>,
     others: Mutex<BTreeMap<NodeId, StallReport>>,
+    /// The ids of the slow nodes, as of the last `refresh`.
     slow: Mutex<Arc<[u64]>>,
     /// When the last reports were sent.
-    reported: Mutex<Option<Instant>>,
+    reports_sent_at: Mutex<Option<Instant>>,
 }
 
 impl NodeHealth {
@@ -125,16 +129,16 @@ impl NodeHealth {
     }
 
     /// Returns the reports to send to peers: the measurement of this node, and the reports that peers have
-    /// sent about themselves.
+    /// sent about themselves. Also records that reports are in use, which keeps the timer from slowing to `IDLE_TICK`.
     pub fn reports(&self) -> StallReports {
-        *self.reported.lock() = Some(Instant::now());
+        *self.reports_sent_at.lock() = Some(Instant::now());
         self.valid_reports(|report| report.is_direct)
     }
 
     /// Returns the interval of the timer if there are no recent stalls.
     fn quiet_tick(&self) -> Duration {
-        match *self.reported.lock() {
-            Some(reported) if reported.elapsed() <= REPORT_TTL => {
+        match *self.reports_sent_at.lock() {
+            Some(sent_at) if sent_at.elapsed() <= REPORT_TTL => {
                 Duration::from_millis(rand::random_range(QUIET_TICK_MS))
             }
             _ => IDLE_TICK,

@@ -11,6 +11,13 @@
 //!   entries and snapshots are the *backlog*: no commit waits for them, so they must leave the margin.
 //! - The *floor* matters on an [exhausted](DiskPressure::Exhausted) disk, where the node stores only entries that add no
 //!   data, such as deletions. Even these must leave the floor.
+//!
+//! Space is claimed in two ways. Entries and the chunks of snapshots *take* it: it is subtracted from the budget, until the
+//! next measurement replaces the budget. The installation of a snapshot *holds* it: it is counted separately, so it stays
+//! claimed across measurements, until its `SnapshotReservation` is dropped.
+//!
+//! For example, with a budget of 100 MB, a margin of 30 MB and 10 MB held, an append may take 90 MB if its entries are
+//! uncommitted, but only 60 MB if they are committed.
 
 use openraft::EntryPayload;
 use parking_lot::Mutex;

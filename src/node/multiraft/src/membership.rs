@@ -62,6 +62,7 @@ pub struct RemovalVote {
     pub(crate) vote: Vote,
     /// With `lineage`, this shows the removed node whether the group has all of its writes.
     pub(crate) last_applied: Option<crate::LogId>,
+    /// The first entry of each recent leader in the group's log, which shows who wrote each index.
     pub(crate) lineage: crate::Lineage,
 }
 

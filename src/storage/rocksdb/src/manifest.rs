@@ -3,6 +3,17 @@
 //! RocksDB deletes each table file that the manifest doesn't list. It also accepts a shortened manifest, and creates an
 //! empty one if the file `CURRENT` is missing. So a [`SyncMark`] records the end of the manifest after each flush,
 //! unless RocksDB is changing the file at that moment.
+//!
+//! This *mark* is stored in a file of its own. It contains the number of the manifest, its length, and a checksum of its
+//! last bytes. With a mark for 900 bytes of `MANIFEST-000007`, the next start decides as follows:
+//!
+//! ```text
+//! CURRENT names
+//! MANIFEST-000007, with 900 bytes or more   intact, if the checksum of the bytes before offset 900 matches
+//! MANIFEST-000007, with fewer bytes         damaged: it has lost its end
+//! MANIFEST-000009                           intact: RocksDB has replaced the marked manifest
+//! MANIFEST-000005                           outdated
+//! ```
 
 use std::fs::{self, File};
 use std::io;

@@ -12,6 +12,13 @@
 //! A view reads the active buffer, then the frozen one, and then a snapshot of RocksDB. There, the rows of shard
 //! histories are either *packed* into blocks, or *loose*, which means stored one by one. Batches that are large, or
 //! that delete ranges or possibly packed rows, bypass the buffers.
+//!
+//! A buffer stores a batch as *segments*: runs of encoded writes to one family. It appends them to *lanes*: there is one
+//! for each family, and one for each keyspace of the family `current`. A *position* in a buffer is the number of segments
+//! in each lane, so it separates the earlier batches from the later ones.
+//!
+//! To *write back* means to pass rows to RocksDB, which keeps them in memory at first. A *sync* is a call of
+//! `BufferedDatabase::flush`: it writes all rows back, and then has RocksDB write them to files.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -222,10 +229,10 @@ impl BufferedDatabase {
     /// Writes all earlier batches and then this one to RocksDB. Afterwards, no buffer has rows of these batches.
     pub fn write_through(&self, batch: WriteBatch) -> Result<()> {
         let writing = self.writing.lock();
-        self.write_both(&writing)?;
+        self.freeze_and_write(&writing)?;
 
         // Gets look in the frozen buffer before RocksDB, so its old rows would hide those of `batch`. Discard it: RocksDB
-        // has its rows now. The exception is a pending buffer, which a concurrent write has frozen after `write_both`.
+        // has its rows now. The exception is a pending buffer, which a concurrent write has frozen after `freeze_and_write`.
         // RocksDB lacks its rows, so it stays, and its rows count as later than `batch`.
         let mut recent = self.recent.lock();
         let outdated = if recent.is_pending {
@@ -260,7 +267,7 @@ impl BufferedDatabase {
     /// Returns when all batches so far are on disk.
     pub fn flush(&self) -> Result<()> {
         let _pending = self.database.begin(DiskOperation::StoreSync, 0);
-        self.write_all(&self.writing.lock())?;
+        self.write_for_sync(&self.writing.lock())?;
         reached("buffers_written");
 
         // RocksDB's flush can return too early: when an earlier flush has ended, and this one is still queued. In that
@@ -284,8 +291,8 @@ impl BufferedDatabase {
         self.write_pending(&self.writing.lock())
     }
 
-    /// Writes both buffers back. Unlike [`write_all`](Self::write_all), always freezes the active one if it has rows.
-    fn write_both(&self, writing: &MutexGuard<'_, ()>) -> Result<()> {
+    /// Writes both buffers back. Unlike [`write_for_sync`](Self::write_for_sync), always freezes the active one if it has rows.
+    fn freeze_and_write(&self, writing: &MutexGuard<'_, ()>) -> Result<()> {
         self.write_pending(writing)?;
 
         let mut recent = self.recent.lock();
@@ -306,9 +313,9 @@ impl BufferedDatabase {
         Ok(())
     }
 
-    /// Writes all batches so far to RocksDB, for a sync. Unlike with [`write_both`](Self::write_both), the active buffer
+    /// Writes all batches so far to RocksDB, for a sync. Unlike with [`freeze_and_write`](Self::freeze_and_write), the active buffer
     /// usually stays active, and keeps its rows.
-    fn write_all(&self, writing: &MutexGuard<'_, ()>) -> Result<()> {
+    fn write_for_sync(&self, writing: &MutexGuard<'_, ()>) -> Result<()> {
         self.write_pending(writing)?;
 
         // A concurrent write may have frozen the buffer with the remaining batches.
@@ -324,7 +331,7 @@ impl BufferedDatabase {
 
         // Freezing takes the deleted rows out of the scans; see `MAX_KEPT_DELETIONS`.
         if deletions > MAX_KEPT_DELETIONS {
-            return self.write_both(writing);
+            return self.freeze_and_write(writing);
         }
 
         self.write_back(&active, writing)?;
@@ -611,7 +618,7 @@ mod tests {
         crash_after("RocksDB's own flush", buffered.database.flush(), 2);
         crash_after(
             "writing the active buffer",
-            buffered.write_all(&buffered.writing.lock()),
+            buffered.write_for_sync(&buffered.writing.lock()),
             2,
         );
         crash_after("appending during a sync", write(3), 2);

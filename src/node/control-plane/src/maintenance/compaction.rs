@@ -68,7 +68,7 @@ impl Compactor {
         });
         let mut timer = AlignedTimer::new(interval);
         // For each family, the result of the last compaction of the ranges that no replica needs.
-        let mut spaces = HashMap::new();
+        let mut reclaimable_by_family = HashMap::new();
         loop {
             timer.tick().await;
             let Some(member) = member.upgrade() else {
@@ -76,7 +76,9 @@ impl Compactor {
             };
             // On a full disk, `disk_reclaim` decides what the remaining space is used for.
             if member.disk.own().level != DiskLevel::Full
-                && let Err(error) = self.round(&member, &mut trackers, &mut spaces).await
+                && let Err(error) = self
+                    .round(&member, &mut trackers, &mut reclaimable_by_family)
+                    .await
             {
                 tracing::warn!(%error, "can't free the space of expired data; retrying");
             }
@@ -88,7 +90,7 @@ impl Compactor {
         &self,
         member: &Member,
         trackers: &mut GarbageTrackers,
-        spaces: &mut HashMap<Family, ReclaimableSpace>,
+        reclaimable_by_family: &mut HashMap<Family, ReclaimableSpace>,
     ) -> Result<()> {
         let has_compacted = self.compact_due_shards(member, trackers).await?;
         let multiraft = member.multiraft();
@@ -99,8 +101,8 @@ impl Compactor {
                 && multiraft.all_groups().iter().all(|group| group.has_data());
             if all_are_running {
                 // If shards were just compacted, also free their history without waiting.
-                let space = spaces.entry(family).or_default();
-                self.compact_unneeded(member, family, space, has_compacted)
+                let reclaimable = reclaimable_by_family.entry(family).or_default();
+                self.compact_unneeded(member, family, reclaimable, has_compacted)
                     .await?;
             }
         }
@@ -169,7 +171,7 @@ impl Compactor {
         &self,
         member: &Member,
         family: Family,
-        space: &mut ReclaimableSpace,
+        reclaimable: &mut ReclaimableSpace,
         is_eager: bool,
     ) -> Result<()> {
         let family_bytes = self.size_bytes(family, vec![KeyRange::all()]).await?;
@@ -185,13 +187,13 @@ impl Compactor {
             0
         };
 
-        // `is_due` also updates `space`: it counts the rounds until a compaction that has freed little is tried again.
-        let is_due = space.is_due(before_bytes, min_bytes);
+        // `is_due` also updates `reclaimable`: it counts the rounds until a compaction that has freed little is tried again.
+        let is_due = reclaimable.is_due(before_bytes, min_bytes);
         if is_due {
             self.publish(member).await?;
             self.compact_ranges(member, family, &ranges).await?;
             let after_bytes = self.size_bytes(family, ranges).await?;
-            space.record(before_bytes, after_bytes);
+            reclaimable.record(before_bytes, after_bytes);
         }
         Ok(())
     }

@@ -6,6 +6,10 @@
 //! Snapshots and removals of replicas are checked for forks, too. A violation *quarantines* the node: it stops all its
 //! replicas. Appends must also fit into the disk budget, and leaders record their commit index for the checks after a
 //! crash.
+//!
+//! An append request names entries of the leader's log, which can be compared with this replica's. A snapshot or a removal
+//! has a *lineage* instead: the first entry of each recent leader in the sender's log. It shows which leader wrote each
+//! index. `lineage.excludes(own, last)` is true if this proves that the log, known up to `last`, can't contain `own`.
 
 use std::sync::atomic::Ordering;
 

@@ -8,7 +8,14 @@
 //! logs of the other replicas don't begin with the first entry.
 //!
 //! When a replica is removed, its records, log and rows are deleted. Until this is complete, a record marks
-//! the replica as removed, so that the deletion continues after a crash.
+//! the replica as removed, so that the deletion continues after a crash. This *mark* is a `RemovingRecord`. It lists the
+//! replica's *spans*: the parts of the store in which the replica may have rows. A removal has three steps:
+//!
+//! ```text
+//! begin_removal    replaces the replica's records with the mark
+//! forget           returns the changes that delete the log, and keep only a vote
+//! delete_removed   deletes the rows in the spans, and then the mark
+//! ```
 //!
 //! In a merge, the right shard is first *frozen*, and its left neighbour then *absorbs* it: it takes over the rows.
 //!

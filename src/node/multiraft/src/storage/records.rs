@@ -1,4 +1,14 @@
 //! Records that a group stores in addition to its log and rows.
+//!
+//! Each record is one row of the family `Group`, under the id of its group and its `RecordKind`:
+//!
+//! ```text
+//! record             exists
+//! ReplicaRecord      from the creation of a replica until its removal begins
+//! AppliedRecord      once the replica has data, until its removal begins
+//! InstallingRecord   while a snapshot replaces the replica's rows
+//! RemovingRecord     from the beginning of the removal until all rows are deleted
+//! ```
 
 use std::sync::Arc;
 
@@ -30,6 +40,7 @@ pub struct AppliedRecord {
     pub last_log_id: Option<LogId>,
     pub membership: StoredMembership,
     pub state: Arc<ShardState>,
+    /// The first applied entry of each recent leader. It shows which leader wrote an index, even after the log is purged.
     pub lineage: Lineage,
 }
 

@@ -8,6 +8,11 @@
 //! The receiver *stages* the [ranges](super::snapshot_ranges) of a snapshot next to its store. It *keeps* those in which its
 //! outdated replica [already has the same rows](super::kept_ranges). Together, they form a `ReceivedSnapshot`, which is then
 //! [installed](super::installation).
+//!
+//! A *range* of a snapshot is thus a part of its rows. The *key range* is something else: all keys of the snapshot's shard.
+//! The receiver *reserves* the key range before the installation, so that it accepts no snapshot of an overlapping shard.
+//! *Spans* are parts of a store: `SnapshotSpans` are those that the sender reads, and `ReplicaSpans` are those in which a
+//! replica may have rows.
 
 use std::sync::Arc;
 

@@ -15,7 +15,12 @@
 //! - A range is first *claimed*, at a moment when no write is in progress. It is then checked in a new view. Each
 //!   write is either in this view, or cancels the claim.
 //!
-//! A view uses only the spans that were inserted before it was created, so these are true of the view.
+//! A view uses only the spans that were inserted before it was created, so these are true of the view. To tell
+//! which these are, the spans are numbered in the order of their insertion. This number is a span's *generation*, and a view
+//! remembers the newest generation at its creation.
+//!
+//! A writer *announces* its rows by calling `begin_write`, which cuts the spans at the keys that it puts, or
+//! `begin_replacement`, which discards all spans. The returned guard prevents new claims until the rows are written.
 
 mod scan;
 mod set;
