@@ -169,6 +169,15 @@ fn pick(mut nodes: impl Iterator<Item = NodeId> + Clone, random: usize) -> Optio
     nodes.nth(index)
 }
 
+/// The *peers* of a node: the other candidates that are not ejected.
+struct PeerSummary {
+    /// The statistics of the peer with the median latency. If two are in the middle, the faster one is the median. `None`
+    /// if no peer has statistics.
+    median: Option<PeerStats>,
+    /// The time of the last reply from any peer, or 0 if there are no peers.
+    last_reply_us: u64,
+}
+
 /// The load balancer of one client: statistics about the nodes, and the choice of a replica based on them.
 #[derive(Clone, Debug, Default)]
 pub struct Balancer {
@@ -293,32 +302,23 @@ impl Balancer {
             self.nodes.entry(candidate.node).or_default();
         }
         for candidate in candidates {
-            let (peers, peers_answered_us) = self.peers(candidates, candidate.node, now_us);
+            let peers = self.peers(candidates, candidate.node, now_us);
             let ejected = self.ejected_for_latency(candidates);
             let Some(node) = self.nodes.get_mut(&candidate.node) else {
                 continue;
             };
             // If no other replica has statistics at the moment, keep comparing the node with the last known ones.
-            node.peers = peers.or(node.peers);
-            if is_frequent
-                && node.ejected.is_none()
-                && ejected < candidates.len() / 2
-                && let Some(cause) = node.outlier(now_us, peers_answered_us)
-            {
+            node.peers = peers.median.or(node.peers);
+
+            let is_below_limit = ejected < candidates.len() / 2;
+            let may_eject = is_frequent && is_below_limit && node.ejected.is_none();
+            if may_eject && let Some(cause) = node.outlier(now_us, peers.last_reply_us) {
                 node.eject(now_us, cause);
             }
         }
     }
 
-    /// Compares all candidates except `node` and the ejected ones. Returns the statistics of the candidate
-    /// with the median latency, and the time of the last reply from any of them. If two candidates are in the
-    /// middle, the faster one is the median.
-    fn peers(
-        &self,
-        candidates: &[Candidate],
-        node: NodeId,
-        now_us: u64,
-    ) -> (Option<PeerStats>, u64) {
+    fn peers(&self, candidates: &[Candidate], node: NodeId, now_us: u64) -> PeerSummary {
         let others = || {
             let others = candidates.iter().filter(move |other| other.node != node);
             others
@@ -329,10 +329,10 @@ impl Balancer {
             others().filter_map(|other| other.as_peer(now_us)).collect();
         known.sort_by(|a, b| a.mean_latency_us.total_cmp(&b.mean_latency_us));
         let middle = known.len().saturating_sub(1) / 2;
-        (
-            known.get(middle).copied(),
-            others().map(|other| other.last_reply_us).max().unwrap_or(0),
-        )
+        PeerSummary {
+            median: known.get(middle).copied(),
+            last_reply_us: others().map(|other| other.last_reply_us).max().unwrap_or(0),
+        }
     }
 
     fn ejected_for_latency(&self, candidates: &[Candidate]) -> usize {

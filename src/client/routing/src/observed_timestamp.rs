@@ -22,14 +22,46 @@ pub struct ObservedTimestamp {
     newest: AtomicU64,
     /// The highest commit timestamp of the client's acknowledged writes.
     last_write: AtomicU64,
-    /// The time when the client last received a new timestamp: the number of milliseconds since `started`,
-    /// plus 1. 0 if the client has not received any timestamp.
-    fresh_ms: AtomicU64,
-    started: Instant,
+    last_fresh: LastFresh,
     /// The number of ids created so far.
     created: AtomicU32,
     /// Held while a new timestamp is requested, so that concurrent writes share the request.
     pub refreshing: Mutex<()>,
+}
+
+/// When the client last received a *fresh* timestamp: one that the cluster had just issued. It works like an atomic
+/// `Option<Instant>`.
+struct LastFresh {
+    origin: Instant,
+    /// The milliseconds since `origin`, plus 1 to tell them apart from [`Self::NEVER`].
+    offset_ms: AtomicU64,
+}
+
+impl LastFresh {
+    const NEVER: u64 = 0;
+
+    fn never() -> Self {
+        Self {
+            origin: Instant::now(),
+            offset_ms: AtomicU64::new(Self::NEVER),
+        }
+    }
+
+    fn set_to_now(&self) {
+        let now_ms = u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX - 1);
+        self.offset_ms.fetch_max(now_ms + 1, Ordering::Relaxed);
+    }
+
+    fn clear(&self) {
+        self.offset_ms.store(Self::NEVER, Ordering::Relaxed);
+    }
+
+    fn is_within(&self, max_age: Duration) -> bool {
+        match self.offset_ms.load(Ordering::Relaxed) {
+            Self::NEVER => false,
+            offset_ms => self.origin.elapsed() <= Duration::from_millis(offset_ms) + max_age,
+        }
+    }
 }
 
 impl Default for ObservedTimestamp {
@@ -37,8 +69,7 @@ impl Default for ObservedTimestamp {
         Self {
             newest: AtomicU64::new(0),
             last_write: AtomicU64::new(0),
-            fresh_ms: AtomicU64::new(0),
-            started: Instant::now(),
+            last_fresh: LastFresh::never(),
             created: AtomicU32::new(0),
             refreshing: Mutex::new(()),
         }
@@ -60,8 +91,7 @@ impl ObservedTimestamp {
             return;
         }
         self.observe(ts);
-        let now = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX - 1);
-        self.fresh_ms.fetch_max(now + 1, Ordering::Relaxed);
+        self.last_fresh.set_to_now();
     }
 
     /// Records the timestamp that a reply contains. `fresh` is true if the cluster issued the timestamp for
@@ -75,15 +105,19 @@ impl ObservedTimestamp {
                 self.observe(ts)
             }
         };
+        let observe_write = |commit_ts: u64| {
+            self.record_write(commit_ts);
+            observe_ts(commit_ts);
+        };
         match reply {
-            Reply::Put(put) => observe_ts(self.record_write(put.commit_ts)),
-            Reply::Delete(delete) => observe_ts(self.record_write(delete.commit_ts)),
-            Reply::CompareAndSwap(swap) => observe_ts(self.record_write(swap.commit_ts)),
-            Reply::Add(add) => observe_ts(self.record_write(add.commit_ts)),
-            Reply::Batch(batch) => observe_ts(self.record_write(batch.commit_ts)),
-            Reply::Commit(commit) => observe_ts(self.record_write(commit.commit_ts)),
+            Reply::Put(put) => observe_write(put.commit_ts),
+            Reply::Delete(delete) => observe_write(delete.commit_ts),
+            Reply::CompareAndSwap(swap) => observe_write(swap.commit_ts),
+            Reply::Add(add) => observe_write(add.commit_ts),
+            Reply::Batch(batch) => observe_write(batch.commit_ts),
+            Reply::Commit(commit) => observe_write(commit.commit_ts),
             // Both reads and writes of leases have this reply. Its timestamp counts as that of a write only if it is fresh.
-            Reply::Lease(lease) if fresh => observe_ts(self.record_write(lease.ts)),
+            Reply::Lease(lease) if fresh => observe_write(lease.ts),
             Reply::Lease(lease) => observe_ts(lease.ts),
             Reply::GetMany(many) => observe_ts(many.at_ts),
             Reply::ScanPage(page) => observe_ts(page.at_ts),
@@ -127,10 +161,9 @@ impl ObservedTimestamp {
         }
     }
 
-    /// Records the commit timestamp of an acknowledged write, and returns it.
-    pub fn record_write(&self, commit_ts: u64) -> u64 {
+    /// Records the commit timestamp of an acknowledged write.
+    pub fn record_write(&self, commit_ts: u64) {
         self.last_write.fetch_max(commit_ts, Ordering::Relaxed);
-        commit_ts
     }
 
     /// Returns the highest commit timestamp of the client's acknowledged writes, or 0 if there are none.
@@ -140,13 +173,12 @@ impl ObservedTimestamp {
 
     /// Returns whether a new timestamp is needed before the next write.
     pub fn is_stale(&self) -> bool {
-        let fresh_ms = self.fresh_ms.load(Ordering::Relaxed);
-        fresh_ms == 0 || self.started.elapsed() > Duration::from_millis(fresh_ms) + STALE_AFTER
+        !self.last_fresh.is_within(STALE_AFTER)
     }
 
     /// Makes [`is_stale`](Self::is_stale) return true. Called after a node rejected an id as too old.
     pub fn invalidate(&self) {
-        self.fresh_ms.store(0, Ordering::Relaxed);
+        self.last_fresh.clear();
     }
 
     /// Creates the id of a new write.

@@ -45,6 +45,24 @@ pub struct Options {
     pub before_images: bool,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TargetKind {
+    Postgres,
+    Nats,
+    Webhook,
+}
+
+impl TargetKind {
+    fn of_scheme(scheme: &str) -> Option<Self> {
+        match scheme {
+            "postgres" | "postgresql" => Some(Self::Postgres),
+            "nats" | "tls" => Some(Self::Nats),
+            "http" | "https" => Some(Self::Webhook),
+            _ => None,
+        }
+    }
+}
+
 impl Options {
     /// Checks that the settings apply to URLs with this scheme.
     ///
@@ -52,9 +70,12 @@ impl Options {
     ///
     /// `Invalid`, with the first setting that doesn't apply.
     pub fn check(&self, scheme: &str) -> Result<()> {
-        let is_postgres = matches!(scheme, "postgres" | "postgresql");
-        let is_nats = matches!(scheme, "nats" | "tls");
-        let has_messages = is_nats || matches!(scheme, "http" | "https");
+        let kind = TargetKind::of_scheme(scheme);
+        let is_postgres = kind == Some(TargetKind::Postgres);
+        let is_nats = kind == Some(TargetKind::Nats);
+        let has_messages = is_nats || kind == Some(TargetKind::Webhook);
+
+        // Each setting's flag, whether it is set, and whether it applies to this kind of target.
         let settings = [
             ("--table", !self.tables.is_empty(), is_postgres),
             ("--column", !self.columns.is_empty(), is_postgres),
@@ -106,15 +127,17 @@ impl Options {
 /// `Invalid` if the URL is malformed or contains a password, or if the options don't suit the target.
 pub fn open(url: &str, options: Options) -> Result<Box<dyn Target>> {
     let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme);
-    let checked = options.check(scheme).map(|()| options);
-    match scheme {
-        "postgres" | "postgresql" => Ok(Box::new(postgres::Postgres::new(url, checked?)?)),
-        "nats" | "tls" => Ok(Box::new(nats::Nats::new(url, checked?)?)),
-        "http" | "https" => Ok(Box::new(webhook::Webhook::new(url, checked?)?)),
-        _ => Err(Error::invalid(
+    let Some(kind) = TargetKind::of_scheme(scheme) else {
+        return Err(Error::invalid(
             "unknown kind of target: the URL must begin with postgres://, nats://, tls://, https:// or http://. \
              The command also accepts kvorum://",
-        )),
+        ));
+    };
+    options.check(scheme)?;
+    match kind {
+        TargetKind::Postgres => Ok(Box::new(postgres::Postgres::new(url, options)?)),
+        TargetKind::Nats => Ok(Box::new(nats::Nats::new(url, options)?)),
+        TargetKind::Webhook => Ok(Box::new(webhook::Webhook::new(url, options)?)),
     }
 }
 

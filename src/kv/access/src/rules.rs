@@ -180,7 +180,7 @@ impl AccessRules {
                 self.create_user(name, user)?;
                 check_new("role", name, &self.roles)?;
                 self.roles.insert(name.to_owned(), grants);
-                self.user(name)?.roles.insert(name.to_owned());
+                self.user_mut(name)?.roles.insert(name.to_owned());
             }
             AccessChange::DropUser => {
                 self.users
@@ -188,17 +188,16 @@ impl AccessRules {
                     .ok_or_else(|| missing("user", name))?;
             }
             AccessChange::SetPassword(hash, key) => {
-                let user = self.user(name)?;
+                let user = self.user_mut(name)?;
                 user.password_hash = hash;
                 user.token_key = key;
             }
             AccessChange::AddRole(role) => {
-                // This fails if the role doesn't exist.
-                self.role(&role)?;
-                self.user(name)?.roles.insert(role);
+                self.check_role_exists(&role)?;
+                self.user_mut(name)?.roles.insert(role);
             }
             AccessChange::RemoveRole(role) => {
-                let had_role = self.user(name)?.roles.remove(&role);
+                let had_role = self.user_mut(name)?.roles.remove(&role);
                 if !had_role {
                     return Err(Error::invalid(format!(
                         "user {name} does not have the role {role:?}"
@@ -210,7 +209,7 @@ impl AccessRules {
                 requests_per_s,
                 memory_mib,
             } => {
-                let quota = &mut self.user(name)?.quota;
+                let quota = &mut self.user_mut(name)?.quota;
                 quota.connections = connections.unwrap_or(quota.connections);
                 quota.requests_per_s = requests_per_s.unwrap_or(quota.requests_per_s);
                 quota.memory_mib = memory_mib.unwrap_or(quota.memory_mib);
@@ -231,7 +230,7 @@ impl AccessRules {
             AccessChange::Grant(grant) => {
                 // The new grant replaces an existing one for the same objects.
                 self.revoke(name, &grant)?;
-                self.role(name)?.push(grant);
+                self.grants_mut(name)?.push(grant);
             }
             AccessChange::Revoke(grant) => {
                 let had_grant = self.revoke(name, &grant)?;
@@ -254,8 +253,7 @@ impl AccessRules {
         }
         check_new("user", name, &self.users)?;
         for role in &user.roles {
-            // This fails if the role doesn't exist.
-            self.role(role)?;
+            self.check_role_exists(role)?;
         }
         self.users.insert(name.to_owned(), user);
         Ok(())
@@ -263,7 +261,7 @@ impl AccessRules {
 
     /// Removes the grants for the same objects as `grant`. Returns whether there were any.
     fn revoke(&mut self, role: &str, grant: &Grant) -> Result<bool> {
-        let grants = self.role(role)?;
+        let grants = self.grants_mut(role)?;
         let count = grants.len();
 
         // Grants for keys are compared by the keys that they cover, because a prefix and a range can name the same keys.
@@ -276,13 +274,20 @@ impl AccessRules {
         Ok(grants.len() < count)
     }
 
-    fn user(&mut self, name: &str) -> Result<&mut UserRecord> {
+    fn check_role_exists(&self, name: &str) -> Result<()> {
+        if !self.roles.contains_key(name) {
+            return Err(missing("role", name));
+        }
+        Ok(())
+    }
+
+    fn user_mut(&mut self, name: &str) -> Result<&mut UserRecord> {
         self.users
             .get_mut(name)
             .ok_or_else(|| missing("user", name))
     }
 
-    fn role(&mut self, name: &str) -> Result<&mut Vec<Grant>> {
+    fn grants_mut(&mut self, name: &str) -> Result<&mut Vec<Grant>> {
         self.roles
             .get_mut(name)
             .ok_or_else(|| missing("role", name))

@@ -174,6 +174,17 @@ pub struct ChangesPagePlan {
     pub rest: Option<Bytes>,
 }
 
+/// The transaction whose rows are being added to a page. It records what is needed to end the page without it.
+struct CurrentTxn {
+    commit_ts: Timestamp,
+    /// The position of the transaction's first row among the scanned rows.
+    first_row: usize,
+    /// The timestamp of the previous transaction, or the request's `after` if there is none.
+    previous_ts: Timestamp,
+    /// The size of the page without this transaction.
+    page_bytes_before: usize,
+}
+
 impl ChangesPagePlan {
     /// Reads the changed keys. `state` must have been read before `view` was created. Otherwise, the lock counts
     /// in `state` might be 0 although `view` still contains locks, and these locks would be ignored.
@@ -203,65 +214,75 @@ impl ChangesPagePlan {
             blocked_by,
         };
 
-        // The timestamp of the current transaction, and the position of its first row.
-        let mut current_ts = request.after;
-        let mut first_row = 0;
-
-        // The end and the size of the page without the current transaction.
-        let mut complete_ts = request.after;
-        let mut complete_bytes = 0;
-
+        // All rows are later than `after`, so the first row replaces this placeholder.
+        let mut txn = CurrentTxn {
+            commit_ts: request.after,
+            first_row: 0,
+            previous_ts: request.after,
+            page_bytes_before: 0,
+        };
         let logs = changelogs(state, through).filter(|log| log.through > request.after);
         let scans = logs.map(|log| rows_of(view, log, request.after, through));
         for (position, row) in merge_scans(scans).enumerate() {
             let (row, value) = row?;
             let (shard, commit_ts, key) = shard_history::parse_key(&row)?;
 
-            // A full page ends between two transactions.
-            if commit_ts != current_ts {
-                if position >= request.max_rows || plan.size_bytes >= request.max_bytes {
-                    plan.through = current_ts;
+            // If the row begins another transaction, a full page ends here.
+            if commit_ts != txn.commit_ts {
+                let is_full = position >= request.max_rows || plan.size_bytes >= request.max_bytes;
+                if is_full {
+                    plan.through = txn.commit_ts;
                     break;
                 }
-                complete_ts = current_ts;
-                complete_bytes = plan.size_bytes;
-                current_ts = commit_ts;
-                first_row = position;
+                txn = CurrentTxn {
+                    commit_ts,
+                    first_row: position,
+                    previous_ts: txn.commit_ts,
+                    page_bytes_before: plan.size_bytes,
+                };
             }
 
             // A transaction that is too large for a page is read in parts. If the request begins directly before it, return
             // its first part. Otherwise, end this page directly before it, so that the next request does.
             let change_bytes = change_bytes(&key, &value)?;
-            let txn_rows = position - first_row + 1;
-            let txn_bytes = plan.size_bytes - complete_bytes + change_bytes;
-            if txn_rows > limits::MAX_TXN_KEYS || txn_bytes > MAX_PART_BYTES {
+            let txn_rows = position - txn.first_row + 1;
+            let txn_bytes = plan.size_bytes - txn.page_bytes_before + change_bytes;
+            let needs_parts = txn_rows > limits::MAX_TXN_KEYS || txn_bytes > MAX_PART_BYTES;
+            if needs_parts {
                 if request.after == commit_ts.prev() {
                     return Self::of_large_txn(view, state, &request.range, commit_ts);
                 }
-                plan.transactions.retain(|(ts, _)| *ts < commit_ts);
-                plan.through = commit_ts.prev();
-                plan.size_bytes = complete_bytes;
+                plan.end_without(&txn, commit_ts.prev());
                 break;
             }
 
             if !request.range.contains(&key) {
                 continue;
             }
-            plan.size_bytes += change_bytes;
-            match plan.transactions.last_mut() {
-                Some((ts, keys)) if *ts == commit_ts => keys.push((key, shard)),
-                _ => plan.transactions.push((commit_ts, vec![(key, shard)])),
-            }
+            plan.add_change(commit_ts, (key, shard), change_bytes);
 
             // Only the first transaction may exceed the size of the page.
             if plan.size_bytes > request.max_bytes && plan.transactions.len() > 1 {
-                plan.transactions.pop();
-                plan.through = complete_ts;
-                plan.size_bytes = complete_bytes;
+                plan.end_without(&txn, txn.previous_ts);
                 break;
             }
         }
         Ok(plan)
+    }
+
+    fn add_change(&mut self, commit_ts: Timestamp, key: LoggedKey, size_bytes: usize) {
+        self.size_bytes += size_bytes;
+        match self.transactions.last_mut() {
+            Some((ts, keys)) if *ts == commit_ts => keys.push(key),
+            _ => self.transactions.push((commit_ts, vec![key])),
+        }
+    }
+
+    /// Removes the changes of `txn` that were already added, and ends the page at the earlier timestamp `through`.
+    fn end_without(&mut self, txn: &CurrentTxn, through: Timestamp) {
+        self.transactions.retain(|(ts, _)| *ts < txn.commit_ts);
+        self.size_bytes = txn.page_bytes_before;
+        self.through = through;
     }
 
     /// Reads as many keys of one transaction as a page can have.
@@ -434,6 +455,7 @@ fn change_bytes(key: &[u8], row_value: &[u8]) -> Result<usize> {
         + limits::CHANGE_OVERHEAD_BYTES)
 }
 
+/// Returns a change with only its key. [`set_value`] and [`add_before_images`] fill in the other fields.
 fn change_without_values((key, _): &LoggedKey) -> Change {
     Change {
         key: key.clone(),

@@ -37,13 +37,41 @@ pub struct LockResolution {
     pub confirm: bool,
 }
 
+impl LockResolution {
+    fn committed(commit_ts: Timestamp) -> Self {
+        Self {
+            visibility: TxnVisibility::Committed { commit_ts },
+            confirm: false,
+        }
+    }
+
+    fn not_visible() -> Self {
+        Self {
+            visibility: TxnVisibility::NotVisible,
+            confirm: false,
+        }
+    }
+
+    /// The transaction is not visible, but the reader must [confirm](Self::confirm) that the lock still exists.
+    fn not_visible_if_confirmed() -> Self {
+        Self {
+            visibility: TxnVisibility::NotVisible,
+            confirm: true,
+        }
+    }
+}
+
+/// Which of the two queries for the transaction's status is running.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum StatusQuery {
+    First,
+    /// The first query has found a STAGING record, but one of its keys was not locked.
+    AfterUnlockedKey,
+}
+
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum ResolverStage {
-    QueryingStatus {
-        /// Whether the status is queried for the second time, because one of the keys in the STAGING record
-        /// was not locked.
-        again: bool,
-    },
+    QueryingStatus(StatusQuery),
     CheckingListedKeys {
         /// The timestamps at which the locks that were found so far allow a commit. Each lock has such a *window*: from
         /// its prepare timestamp until a key expires that the transaction depends on. `None` before the first reply.
@@ -72,7 +100,7 @@ impl LockResolver {
     /// `at`: reads ignore later locks without resolving them (rule R3).
     pub fn start(lock: &Lock, at: Timestamp) -> (Self, Vec<TxnAction>) {
         assert!(lock.prepare_ts <= at, "rule R3: a read ignores later locks");
-        let stage = ResolverStage::QueryingStatus { again: false };
+        let stage = ResolverStage::QueryingStatus(StatusQuery::First);
         let calls = PendingCalls::default();
         let mut resolver = Self {
             txn: lock.txn,
@@ -82,7 +110,7 @@ impl LockResolver {
             calls,
         };
         let mut actions = Vec::new();
-        resolver.query_status(false, &mut actions);
+        resolver.query_status(StatusQuery::First, &mut actions);
         (resolver, actions)
     }
 
@@ -114,7 +142,7 @@ impl LockResolver {
                 let Some(window) = window else {
                     // The key is not locked. Either its prepare has not arrived yet, or the transaction has been decided
                     // and the lock released. A second query of the status tells the two apart.
-                    self.query_status(true, actions);
+                    self.query_status(StatusQuery::AfterUnlockedKey, actions);
                     return None;
                 };
                 let window = completion::narrow(*so_far, window);
@@ -127,10 +155,10 @@ impl LockResolver {
                 // All listed keys are locked, so the transaction is committed at the first timestamp that is in all
                 // their windows. If an expiry leaves no such timestamp, it can never be committed.
                 if window.missed_expiry().is_some() {
-                    return self.finish(TxnVisibility::NotVisible, false);
+                    return self.finish(LockResolution::not_visible());
                 }
                 let commit_ts = window.prepare_ts;
-                self.finish(TxnVisibility::Committed { commit_ts }, false)
+                self.finish(LockResolution::committed(commit_ts))
             }
             TxnEvent::Moved { call, .. } => {
                 self.calls.mark_failed(call);
@@ -140,9 +168,9 @@ impl LockResolver {
         }
     }
 
-    fn query_status(&mut self, again: bool, actions: &mut Vec<TxnAction>) {
+    fn query_status(&mut self, which: StatusQuery, actions: &mut Vec<TxnAction>) {
         self.calls.clear();
-        self.stage = ResolverStage::QueryingStatus { again };
+        self.stage = ResolverStage::QueryingStatus(which);
         let query = |call| TxnAction::QueryStatus {
             call,
             primary: self.primary.clone(),
@@ -156,24 +184,28 @@ impl LockResolver {
         status: TxnStatus,
         actions: &mut Vec<TxnAction>,
     ) -> Option<LockResolution> {
-        let ResolverStage::QueryingStatus { again } = self.stage else {
+        let ResolverStage::QueryingStatus(which) = self.stage else {
             return None;
         };
 
         match status {
             TxnStatus::Committed { commit_ts, .. } => {
-                self.finish(TxnVisibility::Committed { commit_ts }, false)
+                self.finish(LockResolution::committed(commit_ts))
             }
             TxnStatus::Missing if bugs::on(Bug::MissingIsAborted) => {
-                self.finish(TxnVisibility::NotVisible, false)
+                self.finish(LockResolution::not_visible())
             }
             // The reader must read the key again: its replica may lag behind, and the transaction may have
             // been committed long ago (rule R6).
-            TxnStatus::Missing | TxnStatus::Aborted => self.finish(TxnVisibility::NotVisible, true),
+            TxnStatus::Missing | TxnStatus::Aborted => {
+                self.finish(LockResolution::not_visible_if_confirmed())
+            }
             // A listed key was not locked, and the transaction is still undecided. So that key can only be locked later,
             // above the read timestamp, and the transaction can only be committed there.
-            TxnStatus::Staging { .. } if again || bugs::on(Bug::StagingIsUndecided) => {
-                self.finish(TxnVisibility::NotVisible, false)
+            TxnStatus::Staging { .. }
+                if which == StatusQuery::AfterUnlockedKey || bugs::on(Bug::StagingIsUndecided) =>
+            {
+                self.finish(LockResolution::not_visible())
             }
             // If all listed keys are locked, the transaction is committed, and its client may already have
             // received the reply. So check each of these keys.
@@ -195,13 +227,9 @@ impl LockResolver {
         }
     }
 
-    /// Ends the resolution. For `confirm`, see [`LockResolution::confirm`].
-    fn finish(&mut self, visibility: TxnVisibility, confirm: bool) -> Option<LockResolution> {
+    fn finish(&mut self, resolution: LockResolution) -> Option<LockResolution> {
         self.calls.clear();
         self.stage = ResolverStage::Done;
-        Some(LockResolution {
-            visibility,
-            confirm,
-        })
+        Some(resolution)
     }
 }

@@ -107,6 +107,18 @@ impl From<BatchError> for Error {
     }
 }
 
+/// Where a run begins.
+enum RunStart {
+    /// The stored checkpoint is that of an interrupted rebuild: continue to clear the target.
+    InterruptedRebuild(Position),
+    /// The user has requested a rebuild: begin to clear the target.
+    RequestedRebuild,
+    /// Continue at the stored checkpoint.
+    Stored(Checkpoint),
+    /// The target is new: begin at [`DriverOptions::since`].
+    NewTarget,
+}
+
 impl Driver {
     pub(crate) fn new(
         client: Client,
@@ -127,6 +139,7 @@ impl Driver {
             protection: None,
             target,
             limits,
+            // Only the owner has a meaning yet. `open` sets the other fields.
             checkpoint: Checkpoint {
                 owner,
                 rows: 0,
@@ -226,45 +239,64 @@ impl Driver {
         Ok(self.sink.is_first_run || checkpoint.position.is_clearing())
     }
 
-    /// Returns the checkpoint at which this run begins. The first case that applies decides:
-    ///
-    /// 1. The stored checkpoint is that of an interrupted rebuild: continue to clear the target.
-    /// 2. The user has requested a rebuild: begin to clear the target.
-    /// 3. A checkpoint is stored: continue there. Fails if it is damaged, or doesn't match the sink's settings.
-    /// 4. The target has rows, but no checkpoint: fails.
-    /// 5. The target is new: begin at [`DriverOptions::since`].
-    async fn first_checkpoint(&mut self, state: &TargetState) -> Result<Checkpoint> {
+    /// Decides where this run begins. Fails if it can't continue at the stored checkpoint, or if the target has rows but
+    /// no checkpoint.
+    fn choose_start(&self, state: &TargetState) -> Result<RunStart> {
         let stored = self.expected.as_deref().map(Checkpoint::decode);
+        if let Some(Ok(stored)) = &stored
+            && stored.position.is_clearing()
+        {
+            return Ok(RunStart::InterruptedRebuild(stored.position.clone()));
+        }
+        // A rebuild also replaces a damaged checkpoint, so this precedes the error of decoding.
+        if self.sink.rebuild {
+            return Ok(RunStart::RequestedRebuild);
+        }
+
+        if let Some(stored) = stored.transpose()? {
+            self.check_settings(&stored)?;
+            return Ok(RunStart::Stored(stored));
+        }
+        if *state == TargetState::Occupied {
+            return Err(Error::new(
+                ErrorKind::TooOld,
+                "the target has rows, but no checkpoint of this sink",
+            ));
+        }
+        Ok(RunStart::NewTarget)
+    }
+
+    /// Fails if a stored checkpoint doesn't match the sink's settings.
+    fn check_settings(&self, stored: &Checkpoint) -> Result<()> {
+        // An untracked target may have received rows that its checkpoint doesn't show.
+        let has_no_rows = stored.is_blank() && !self.is_untracked;
+        if has_no_rows {
+            // The fields that the sink omits from rows may still change, so check only the cluster and the keys.
+            stored.position.check(&self.sink)
+        } else {
+            stored.check(&self.sink)
+        }
+    }
+
+    /// Returns the checkpoint at which this run begins.
+    async fn first_checkpoint(&mut self, state: &TargetState) -> Result<Checkpoint> {
+        let start = self.choose_start(state)?;
         let mut rows = 0;
-        let position = match stored {
-            Some(Ok(stored)) if stored.position.is_clearing() => {
+        let position = match start {
+            RunStart::InterruptedRebuild(position) => {
                 // The run that began the rebuild may have had another source cluster. So check that this source has
                 // the rows, before more of them are deleted from the target.
                 if self.registration.is_some() && !self.sink.rebuild {
                     self.check_source_can_replace_target().await?;
                 }
-                stored.position
+                position
             }
-            // A rebuild also replaces a damaged checkpoint.
-            _ if self.sink.rebuild => Position::Clearing(self.client.timestamp().await?),
-            Some(stored) => {
-                let stored = stored?;
-                if stored.is_blank() && !self.is_untracked {
-                    // The target has no rows yet, so the omitted fields may still change.
-                    stored.position.check(&self.sink)?;
-                } else {
-                    stored.check(&self.sink)?;
-                }
+            RunStart::RequestedRebuild => Position::Clearing(self.client.timestamp().await?),
+            RunStart::Stored(stored) => {
                 rows = stored.rows;
                 stored.position
             }
-            None if *state == TargetState::Occupied => {
-                return Err(Error::new(
-                    ErrorKind::TooOld,
-                    "the target has rows, but no checkpoint of this sink",
-                ));
-            }
-            None => self.start_position().await?,
+            RunStart::NewTarget => self.start_position().await?,
         };
         Ok(Checkpoint {
             owner: self.checkpoint.owner,

@@ -150,13 +150,39 @@ fn cancellation(head: WatchResponse, revision: i64, max_bytes: usize) -> WatchOu
     })
 }
 
-/// Returns the events of a watcher in a revision, or a response that cancels the watcher.
-///
-/// Events that fit into one chunk are sent as one response. For more events, the first of these cases applies:
-///
-/// 1. The watcher has requested `fragment`: each chunk is a response.
-/// 2. The stream `allows_pieces`: one response is sent in several pieces, so that it is never in memory as a whole.
-/// 3. Otherwise, the response is built in memory. If it exceeds the budget for a response, the watcher is cancelled.
+/// How the events of a revision are sent.
+enum SendMode {
+    /// The first chunk has all events, so it is the only response.
+    SingleChunk,
+    /// Each chunk is a response.
+    Fragments,
+    /// One response is sent in several pieces, so that it is never in memory as a whole.
+    Pieces,
+    /// One response is built in memory. If it exceeds the budget for a response, the watcher is cancelled.
+    Buffered,
+}
+
+impl SendMode {
+    /// Chooses the mode after the first of `chunks` has been read.
+    fn choose(chunks: &EventChunks<'_>, allows_pieces: bool) -> Self {
+        if chunks.is_done() {
+            Self::SingleChunk
+        } else if chunks.watcher.request.fragment {
+            Self::Fragments
+        } else if allows_pieces {
+            Self::Pieces
+        } else {
+            Self::Buffered
+        }
+    }
+}
+
+fn total_bytes(events: &[Event]) -> usize {
+    events.iter().map(event_bytes).sum()
+}
+
+/// Returns the events of a watcher in a revision, or a response that cancels the watcher. `allows_pieces` is whether the
+/// stream can send [`WatchOutput::Piece`].
 pub fn send(
     call: EtcdCall,
     watch_id: i64,
@@ -172,34 +198,42 @@ pub fn send(
     let outputs = async_stream::try_stream! {
         let mut chunks = EventChunks::new(&call, &watcher, revision);
         let mut events = chunks.next().await?;
-        let has_events = !events.is_empty();
-
-        // With `fragment`, each chunk is a response of its own.
-        while !chunks.is_done() && watcher.request.fragment {
-            yield WatchOutput::Response(WatchResponse { events, fragment: true, ..head.clone() });
-            events = chunks.next().await?;
-        }
-        // Without pieces, the whole response must be in memory.
-        let max_bytes = call.api.max_response_bytes;
-        while !chunks.is_done() && !allows_pieces && events.iter().map(event_bytes).sum::<usize>() <= max_bytes {
-            events.extend(chunks.next().await?);
-        }
-        // All events are read now, unless the loop above was skipped in favour of pieces, or has stopped at the limit.
-        if chunks.is_done() {
-            if has_events {
+        let mode = SendMode::choose(&chunks, allows_pieces);
+        match mode {
+            SendMode::SingleChunk => {
+                if !events.is_empty() {
+                    yield WatchOutput::Response(WatchResponse { events, ..head });
+                }
+            }
+            SendMode::Fragments => {
+                // All responses but the last one are marked as fragments.
+                while !chunks.is_done() {
+                    yield WatchOutput::Response(WatchResponse { events, fragment: true, ..head.clone() });
+                    events = chunks.next().await?;
+                }
                 yield WatchOutput::Response(WatchResponse { events, ..head });
             }
-        } else if allows_pieces {
-            // The message begins with its length. So measure the events, and then read them again.
-            let first_bytes = only_events(events).encoded_len();
-            drop(call.take_response_memory());
-            let events_bytes = first_bytes + chunks.measure().await?;
-            let mut pieces = pieces(EventChunks::new(&call, &watcher, revision), head, events_bytes);
-            while let Some(piece) = pieces.next().await {
-                yield piece?;
+            SendMode::Pieces => {
+                // The message begins with its length. So measure the events, and then read them again.
+                let first_bytes = only_events(events).encoded_len();
+                drop(call.take_response_memory());
+                let events_bytes = first_bytes + chunks.measure().await?;
+                let mut pieces = pieces(EventChunks::new(&call, &watcher, revision), head, events_bytes);
+                while let Some(piece) = pieces.next().await {
+                    yield piece?;
+                }
             }
-        } else {
-            yield cancellation(head, revision, max_bytes);
+            SendMode::Buffered => {
+                let max_bytes = call.api.max_response_bytes;
+                while !chunks.is_done() && total_bytes(&events) <= max_bytes {
+                    events.extend(chunks.next().await?);
+                }
+                if chunks.is_done() {
+                    yield WatchOutput::Response(WatchResponse { events, ..head });
+                } else {
+                    yield cancellation(head, revision, max_bytes);
+                }
+            }
         }
     };
     Box::pin(outputs)

@@ -21,6 +21,8 @@ pub(crate) const IMPORT: &str = "etcd-import";
 const BATCH_ROWS: usize = 1000;
 const BATCH_BYTES: usize = 1024 * 1024;
 const BATCHES_AT_A_TIME: usize = 4;
+/// A read at this timestamp returns the latest value.
+const LATEST: Timestamp = Timestamp::ZERO;
 
 /// What to restore.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -146,7 +148,7 @@ impl<'a> RestoreWriter<'a> {
             format!("/{}", checksum(&prefix.bytes))
         });
         let key = Bytes::from([keyspace::RESTORE_PROGRESS, suffix.as_bytes()].concat());
-        let value = read_value(client, &key, Timestamp::ZERO).await?;
+        let value = read_value(client, &key, LATEST).await?;
         Ok(Self {
             client,
             record: plain_row(key, value),

@@ -161,17 +161,7 @@ pub(super) fn contribution(
     if spec.kind.has_entries() {
         return row.entries(keys);
     }
-    let group = |fields: Vec<Datum>| {
-        row.index_key(INDEX_GROUP, &fields, b"")
-            .map(|key| RowContribution::Group { key, summand: sum })
-    };
-    match keys.map(group).exactly_one() {
-        Ok(only_group) => only_group,
-        Err(groups) => {
-            let groups = groups.collect::<Result<Vec<_>, RowError>>()?;
-            Ok(RowContribution::Several(groups))
-        }
-    }
+    row.groups(keys, sum)
 }
 
 /// Returns the distinct, comparable values of the fields in `on`, except those with a missing or null field.
@@ -203,7 +193,8 @@ pub(super) fn unique_fields(
 
     let mut values = Vec::new();
     for key_fields in lists::key_fields(definition, fields) {
-        // The other fields are repeated for each element of a list, so their size needs a limit.
+        // The other fields are repeated for each element of a list, so their size needs a limit. The key is
+        // encoded only to fail if it is too long.
         if definition.list_column().is_some() {
             row.index_key(INDEX_ENTRY, &key_fields, key)?;
         }
@@ -269,6 +260,27 @@ impl UserRow<'_> {
             });
         }
         Ok(RowContribution::Several(entries))
+    }
+
+    /// Returns the row's shares of groups. Each item of `keys` has the fields of one group.
+    fn groups(
+        &self,
+        keys: impl Iterator<Item = Vec<Datum>>,
+        summand: Option<FixedDecimal>,
+    ) -> Result<RowContribution, RowError> {
+        // Many rows share a group, so its key contains no user key.
+        let no_user_key = b"";
+        let groups = keys.map(|fields| {
+            self.index_key(INDEX_GROUP, &fields, no_user_key)
+                .map(|key| RowContribution::Group { key, summand })
+        });
+        match groups.exactly_one() {
+            Ok(only_group) => only_group,
+            Err(groups) => {
+                let groups = groups.collect::<Result<Vec<_>, RowError>>()?;
+                Ok(RowContribution::Several(groups))
+            }
+        }
     }
 
     fn error(&self, field: &Field, found: String, expected: String) -> RowError {
@@ -374,9 +386,9 @@ impl UserRow<'_> {
         if key.len() <= MAX_INDEX_KEY_BYTES {
             return Ok(key);
         }
-        let Some((field, length)) = longest(self.definition.entry_columns(), fields) else {
-            return Ok(key);
-        };
+
+        let (field, length) = longest(self.definition.entry_columns(), fields)
+            .expect("an index is on at least one field");
         let found = format!(
             "{length} bytes long, which makes an index key of {} bytes",
             key.len()
@@ -403,9 +415,9 @@ impl UserRow<'_> {
         if value.len() <= MAX_INDEX_COVERING_BYTES {
             return Ok(value);
         }
-        let Some((field, length)) = longest(fields(), &covering) else {
-            return Ok(value);
-        };
+
+        let (field, length) = longest(fields(), &covering)
+            .expect("a value without fields has one byte, which is within the limit");
         let found = format!(
             "{length} bytes long, which makes {} bytes of covering fields",
             value.len()
@@ -415,7 +427,7 @@ impl UserRow<'_> {
     }
 }
 
-/// Returns the field with the longest encoded value, and this length.
+/// Returns the field with the longest encoded value, and this length. `None` if there are no fields.
 fn longest<'f>(
     fields: impl Iterator<Item = &'f Field>,
     data: &[Datum],

@@ -5,10 +5,20 @@
 //! reads and writes the checkpoint. Each change therefore takes effect exactly once: if two projectors run at
 //! the same time, the transaction of one of them fails.
 //!
+//! A [`ProjectionBatch`] collects the writes of one such transaction. The projector calls its methods in this order:
+//!
 //! ```text
-//! checkpoint ──> new ──> add_row, add_staged, advance_watermark ──> needed_keys ──> into_writes
-//!     ^                                                                                 │
-//!     └────────────── one transaction: index rows and the next checkpoint ──────────────┘
+//! new(checkpoint)
+//! for each event, until is_full:
+//!     a row of the initial scan    add_row
+//!     a transaction that fits      stage_until_full ─> add_staged
+//!     a transaction to be split
+//!         first batch              stage_until_full ─> check_later_change for each other change ─> add_staged_part
+//!         middle batches           stage_until_full ─> add_staged_part
+//!         last batch               stage_until_full ─> add_staged
+//!     progress without changes     advance_watermark
+//! begin_expiry_search ─> offer_expiry
+//! needed_keys ─> segment_keys ─> into_writes, which returns the index rows and the next checkpoint
 //! ```
 //!
 //! If a row can't be indexed, the index's [`RowErrorPolicy`] applies. The index either halts before the row's
@@ -29,10 +39,12 @@
 //! - A `text` index also has *segments*: immutable parts of its inverted index. Each batch writes one, and may merge others.
 //! - The *expiry list* contains the indexed rows that have an expiry, sorted by this time.
 //!
-//! A batch has two pairs of size limits. [`is_full`](ProjectionBatch::is_full) is the soft one, and is checked between
-//! transactions. [`has_capacity`](ProjectionBatch::has_capacity) is the hard one, and is checked between the changes of
-//! one transaction. A batch is *coalescing* if the same rows change repeatedly: only their last state is written, so a
-//! longer batch saves writes.
+//! A batch has two kinds of size limits:
+//!
+//! - The *soft* limits end a batch between two transactions ([`is_full`](ProjectionBatch::is_full)). They are higher for
+//!   a `text` index, and for a *coalescing* batch: one in which the same rows change repeatedly. Only the last state of
+//!   each row is written, so a longer batch saves writes.
+//! - The *hard* limits end it within a transaction ([`has_capacity`](ProjectionBatch::has_capacity)).
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -46,14 +58,43 @@ use super::{CombinedDeltas, Delta, IndexDefinition, IndexKind, RowError, RowErro
 use kvorum_types::codec;
 use kvorum_types::{BeforeImage, Change, Error, Expiry, KeyRange, Result, Timestamp, TxnWrite};
 
-/// A batch is full when it has this size, or changes this number of index rows. Larger transactions would not be faster.
-const MAX_BATCH_BYTES: usize = 1024 * 1024;
-const MAX_BATCH_WRITES: usize = 4_000;
-/// The limit for a batch that [is coalescing](ProjectionBatch::is_coalescing).
-const MAX_COALESCING_WRITES: usize = 20_000;
+/// The number of index rows that a batch writes, and their size.
+#[derive(Clone, Copy)]
+struct BatchSize {
+    writes: usize,
+    bytes: usize,
+}
+
+impl BatchSize {
+    fn exceeds(self, limits: Self) -> bool {
+        self.writes > limits.writes || self.bytes > limits.bytes
+    }
+
+    fn halved(self, times: u32) -> Self {
+        Self {
+            writes: self.writes >> times,
+            bytes: self.bytes >> times,
+        }
+    }
+}
+
+/// The usual soft limits. Larger transactions would not be faster.
+const SOFT_LIMITS: BatchSize = BatchSize {
+    writes: 4_000,
+    bytes: 1024 * 1024,
+};
+/// The soft limits of a batch that [is coalescing](ProjectionBatch::is_coalescing).
+const COALESCING_SOFT_LIMITS: BatchSize = BatchSize {
+    writes: 20_000,
+    ..SOFT_LIMITS
+};
 /// No further change is staged beyond these limits. They leave room for the largest row in an internal transaction.
-const MAX_PART_WRITES: usize = 20_000;
-const MAX_PART_BYTES: usize = 4 * 1024 * 1024;
+const HARD_LIMITS: BatchSize = BatchSize {
+    writes: 20_000,
+    bytes: 4 * 1024 * 1024,
+};
+/// The commit timestamp in [`IndexState::Halted`] for a row of the initial scan, which belongs to no transaction.
+const NO_TRANSACTION: Timestamp = Timestamp::ZERO;
 /// The size limits are halved after a batch has taken too long, but at most this many times.
 const MAX_HALVINGS: u32 = 6;
 /// A batch is *coalescing* if it saves writes, because at least one in this number of its rows has changed repeatedly.
@@ -126,10 +167,10 @@ impl ProjectionBatch {
 
     /// Adds a row of the initial scan, read at the timestamp `at`.
     pub fn add_row(&mut self, key: &Bytes, value: &Bytes, expiry: Expiry, at: Timestamp) {
+        // The row is new to the index, so it has no previous value or expiry.
         self.stage_values(key, None, Some(value));
         self.staged.expiries.replace(key, Expiry::Never, expiry);
-        // A row of the initial scan belongs to no transaction, so a halt has no commit timestamp.
-        self.halt_if_staged_row_fails(Timestamp::ZERO);
+        self.halt_if_staged_row_fails(NO_TRANSACTION);
         if self.is_halted() {
             return;
         }
@@ -180,13 +221,11 @@ impl ProjectionBatch {
         }
         let staged_writes = self.staged.max_writes + self.staged.expiries.write_count();
         let staged_bytes = self.staged.size_bytes + self.staged.expiries.size_bytes;
-        self.max_writes() + staged_writes <= self.reduced(MAX_PART_WRITES)
-            && self.size_bytes() + staged_bytes <= self.reduced(MAX_PART_BYTES)
-    }
-
-    /// Applies the halvings to a limit.
-    fn reduced(&self, limit: usize) -> usize {
-        limit >> self.halvings
+        let size = BatchSize {
+            writes: self.max_writes() + staged_writes,
+            bytes: self.size_bytes() + staged_bytes,
+        };
+        !size.exceeds(HARD_LIMITS.halved(self.halvings))
     }
 
     /// Returns the position of the current transaction's first change that is neither written nor staged.
@@ -218,15 +257,28 @@ impl ProjectionBatch {
     /// Checks whether a change that didn't fit into the first part of its transaction halts the index. An index must not
     /// halt between two parts, so call this for all such changes before [`add_staged_part`](Self::add_staged_part).
     pub fn check_later_change(&mut self, change: &Change) {
-        let may_halt = self.definition.spec().on_error == RowErrorPolicy::Halt
-            && !self.checkpoint.skip_keys.contains(&change.key);
-        if may_halt && !self.is_partial() && self.staged.halted_by.is_none() {
-            let value = change.value.as_deref();
-            let delta = self
-                .combined
-                .delta(&self.definition, &change.key, None, value);
-            self.staged.halted_by = delta.err();
+        // If a part has been written, the batch that wrote the first one has already checked all changes.
+        if self.is_partial() {
+            return;
         }
+        // Only the first row that halts the index is reported.
+        if self.staged.halted_by.is_some() {
+            return;
+        }
+        let halts_on_errors = self.definition.spec().on_error == RowErrorPolicy::Halt;
+        if !halts_on_errors || self.checkpoint.skip_keys.contains(&change.key) {
+            return;
+        }
+
+        // Only a row's new value can halt the index, so its previous value isn't needed.
+        let delta = self.delta_of_insertion(&change.key, change.value.as_deref());
+        self.staged.halted_by = delta.err();
+    }
+
+    /// Returns the delta that gives a row the value `value`, as if the row had not been in the index before.
+    fn delta_of_insertion(&self, key: &[u8], value: Option<&[u8]>) -> Result<Delta, RowError> {
+        let before = None;
+        self.combined.delta(&self.definition, key, before, value)
     }
 
     /// Adds the staged changes to an [empty](Self::is_empty) batch, as a part of the transaction at `commit_ts`. The next
@@ -275,7 +327,8 @@ impl ProjectionBatch {
     /// row can be indexed or no longer exists, the dead letter is deleted.
     pub fn retry_dead_letter(&mut self, key: &Bytes, value: Option<&Bytes>) {
         let value = value.map(|value| &value[..]);
-        if let Ok(delta) = self.combined.delta(&self.definition, key, None, value)
+        // A row with a dead letter is not in the index, so there is nothing to replace.
+        if let Ok(delta) = self.delta_of_insertion(key, value)
             && delta.rejected.is_none()
         {
             self.combined.add(key, delta);
@@ -302,16 +355,23 @@ impl ProjectionBatch {
 
     /// Whether the batch should be written before more is added.
     pub fn is_full(&self) -> bool {
-        let (max_writes, max_bytes) = match self.definition.spec().kind {
-            // Each batch becomes a segment, and large segments needn't be merged.
-            IndexKind::Text => (MAX_PART_WRITES, MAX_PART_BYTES),
-            _ if self.is_coalescing() => (MAX_COALESCING_WRITES, MAX_BATCH_BYTES),
-            _ => (MAX_BATCH_WRITES, MAX_BATCH_BYTES),
+        let size = BatchSize {
+            writes: self.max_writes(),
+            bytes: self.size_bytes() + self.combined.user_key_bytes,
         };
-        let size_bytes = self.size_bytes() + self.combined.user_key_bytes;
-        self.max_writes() > self.reduced(max_writes)
+        size.exceeds(self.soft_limits().halved(self.halvings))
             || self.added_changes > MAX_BATCH_CHANGES
-            || size_bytes > self.reduced(max_bytes)
+    }
+
+    fn soft_limits(&self) -> BatchSize {
+        if self.definition.spec().kind == IndexKind::Text {
+            // Each batch becomes a segment, and large segments needn't be merged. So make it as large as possible.
+            HARD_LIMITS
+        } else if self.is_coalescing() {
+            COALESCING_SOFT_LIMITS
+        } else {
+            SOFT_LIMITS
+        }
     }
 
     /// Whether many rows have changed, with at least one repeated change per 100 rows. A longer batch then writes less

@@ -15,6 +15,37 @@ use kvorum_platform::task::spawn;
 /// An older task that enters the memory is only being read again, and doesn't count as added.
 const MAX_NEW_TASK_AGE_MS: u64 = 5_000;
 
+/// A due time that has always passed.
+const AT_ONCE_MS: u64 = 0;
+
+/// The timers that wake a process. At most one of them is set.
+///
+/// The time in the timer's row can be earlier than the time at which the process is due: a timeout is rounded down, and a
+/// process with undelivered messages stores 0. While the row's time is in the future, the row wakes the process. After
+/// that, the row would fire again and again, so a timer in memory with the exact time takes its place.
+struct WakeUp {
+    by_row_ms: Option<u64>,
+    in_memory_ms: Option<u64>,
+}
+
+impl WakeUp {
+    /// `row_ms` is the time in the timer's row, if the process has one.
+    fn of<E: ProcessEngine>(state: &E::State, row_ms: Option<u64>, now_ms: u64) -> Self {
+        let row_has_passed = row_ms.is_some_and(|row_ms| row_ms <= now_ms);
+        if row_has_passed {
+            Self {
+                by_row_ms: None,
+                in_memory_ms: E::timer(state).map(|timer| timer.due_ms),
+            }
+        } else {
+            Self {
+                by_row_ms: row_ms,
+                in_memory_ms: None,
+            }
+        }
+    }
+}
+
 impl<E: ProcessEngine> Driver<E> {
     /// Returns the queue in which a task waits now.
     pub fn queue_of<'t>(&self, task: &'t ReadyTask) -> &'t str {
@@ -66,19 +97,14 @@ impl<E: ProcessEngine> Driver<E> {
             }
         }
 
-        // The time in the timer's row can be earlier than the time at which the process is due: a timeout is rounded
-        // down, and a process with undelivered messages stores 0. While the row's time is in the future, the row wakes
-        // the process. After that, the row would fire again and again, so a timer in memory with the exact time takes
-        // its place.
-        let stored_ms = index_entries.timer_ms;
-        let has_passed = stored_ms.is_some_and(|stored_ms| stored_ms <= now_ms);
-        if !was_published || old_timer_ms != stored_ms {
-            let future_ms = if has_passed { None } else { stored_ms };
-            self.timers.move_stored(key, old_timer_ms, future_ms);
+        // Likewise, the timers must learn of the row if the process was just read, or if the row has changed.
+        let row_ms = index_entries.timer_ms;
+        let wake_up = WakeUp::of::<E>(state, row_ms, now_ms);
+        if !was_published || old_timer_ms != row_ms {
+            self.timers
+                .move_stored(key, old_timer_ms, wake_up.by_row_ms);
         }
-        let timer_in_memory = if has_passed { E::timer(state) } else { None };
-        let due_ms = timer_in_memory.map(|timer| timer.due_ms);
-        self.timers.set(key, due_ms);
+        self.timers.set(key, wake_up.in_memory_ms);
 
         // In tests, the clock jumps to the next timer, but only while no process has work to do.
         if self.clock.skips() {
@@ -121,7 +147,7 @@ impl<E: ProcessEngine> Driver<E> {
             driver.delivering.lock().remove(&key);
             match delivered {
                 // More messages may be waiting.
-                Ok(()) => driver.timers.set_at_most(&key, 0),
+                Ok(()) => driver.timers.set_at_most(&key, AT_ONCE_MS),
                 Err(error) => driver.retry_later(&driver.timers, &key, &error),
             }
         });

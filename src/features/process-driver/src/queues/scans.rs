@@ -46,6 +46,40 @@ pub struct BacklogScan {
     next_at: Option<Instant>,
 }
 
+impl BacklogScan {
+    /// Whether the last result is outdated, no scan is running, and the pause after the last one is over.
+    fn is_due(&self) -> bool {
+        if self.is_current || self.is_running {
+            return false;
+        }
+        self.next_at.is_none_or(|at| at <= Instant::now())
+    }
+
+    fn begin(&mut self) {
+        // Set this before the scan begins, so that a change during the scan clears it again.
+        self.is_current = true;
+        self.is_running = true;
+    }
+
+    /// Records the result of the scan that started at `began`, and sets the pause before the next one.
+    fn finish(&mut self, counted: Result<HashMap<String, QueueStats>>, began: Instant) {
+        let pause = match counted {
+            Ok(backlogs) => {
+                self.backlogs = Some(backlogs);
+                MIN_SCAN_PAUSE.max(began.elapsed() * SCAN_PAUSE_FACTOR)
+            }
+            Err(error) => {
+                tracing::debug!(%error, "can't count the ready tasks");
+                self.backlogs = None;
+                self.is_current = false;
+                MIN_SCAN_PAUSE
+            }
+        };
+        self.is_running = false;
+        self.next_at = Some(Instant::now() + pause);
+    }
+}
+
 impl<M> TaskQueues<M> {
     /// Returns pages with the keys in `ranges`. Each has its own timestamp, so that a scan may take any time.
     fn scan(&self, mut ranges: Vec<KeyRange>) -> BoxStream<'static, Result<Vec<Bytes>>> {
@@ -174,12 +208,9 @@ impl<M: Send + 'static> TaskQueues<M> {
         let backlog_scan = &mut inner.backlog_scan;
         // `initial` is the state with which a queue enters memory. If it is complete, a queue outside of memory has no rows
         // to read, because all stored tasks of all queues are in memory. No scan is needed then.
-        let is_needed =
-            !backlog_scan.is_current && !backlog_scan.is_running && !inner.initial.is_complete();
-        if is_needed && backlog_scan.next_at.is_none_or(|at| at <= Instant::now()) {
-            // Set this before the scan begins, so that a change during the scan clears it again.
-            backlog_scan.is_current = true;
-            backlog_scan.is_running = true;
+        let are_all_in_memory = inner.initial.is_complete();
+        if !are_all_in_memory && backlog_scan.is_due() {
+            backlog_scan.begin();
             let queues = self.clone();
             let stopping = stopping.clone();
             spawn(async move {
@@ -206,20 +237,6 @@ impl<M: Send + 'static> TaskQueues<M> {
     async fn scan_backlogs(&self) {
         let began = Instant::now();
         let counted = self.count_all().await;
-        let backlog_scan = &mut self.inner.lock().backlog_scan;
-        let pause = match counted {
-            Ok(backlogs) => {
-                backlog_scan.backlogs = Some(backlogs);
-                MIN_SCAN_PAUSE.max(began.elapsed() * SCAN_PAUSE_FACTOR)
-            }
-            Err(error) => {
-                tracing::debug!(%error, "can't count the ready tasks");
-                backlog_scan.backlogs = None;
-                backlog_scan.is_current = false;
-                MIN_SCAN_PAUSE
-            }
-        };
-        backlog_scan.is_running = false;
-        backlog_scan.next_at = Some(Instant::now() + pause);
+        self.inner.lock().backlog_scan.finish(counted, began);
     }
 }

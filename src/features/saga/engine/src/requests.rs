@@ -140,62 +140,63 @@ async fn run_detached(engine: Arc<SagaEngine>, what: What, deadline: Instant) ->
 
 /// Serves a request that changes a saga or a schedule.
 async fn run_request(engine: &SagaEngine, what: What, deadline: Instant) -> Result<Reply> {
-    // Starts and schedules return early. All other requests become an event for the saga `id`.
-    let mut next = None;
-    let (id, event) = match what {
+    match what {
         What::Start(start) => {
             check_not_reserved(&start.id)?;
-            return engine.start(&start, None).await.map(Reply::Started);
+            engine.start(&start, None).await.map(Reply::Started)
         }
-        What::StartRun(start) => return engine.start(&start, None).await.map(Reply::Started),
-        What::StartChild(child) => return child_request(engine, child, deadline).await,
-        What::PutSchedule(schedule) => {
-            return engine
-                .put_schedule(schedule, deadline)
-                .await
-                .map(Reply::Schedules);
-        }
-        What::DropSchedule(name) => {
-            return engine
-                .drop_schedule(&name, deadline)
-                .await
-                .map(Reply::Schedules);
-        }
+        // A schedule starts this saga, so its id may be a reserved one.
+        What::StartRun(start) => engine.start(&start, None).await.map(Reply::Started),
+        What::StartChild(child) => child_request(engine, child, deadline).await,
+        What::PutSchedule(schedule) => engine
+            .put_schedule(schedule, deadline)
+            .await
+            .map(Reply::Schedules),
+        What::DropSchedule(name) => engine
+            .drop_schedule(&name, deadline)
+            .await
+            .map(Reply::Schedules),
         What::TriggerSchedule(trigger) => {
             let request = parse_request_id("request_id", &trigger.request_id)?;
-            return engine
+            engine
                 .trigger_schedule(&trigger.name, request, deadline)
                 .await
-                .map(Reply::Schedules);
+                .map(Reply::Schedules)
         }
-        What::Report(mut end) => {
-            next = end.next.take();
-            if let Some(next) = &next {
-                check_name("the queue", &next.queue)?;
-                check_worker(&next.worker)?;
+        what => event_request(engine, what, deadline).await,
+    }
+}
+
+/// Converts a request to an event of an existing saga, and applies it.
+async fn event_request(engine: &SagaEngine, what: What, deadline: Instant) -> Result<Reply> {
+    // A worker that reports on a task can ask for its next task in the same request.
+    let mut next_poll = None;
+    let (saga_id, event) = match what {
+        What::Report(mut report) => {
+            next_poll = report.next.take();
+            if let Some(poll) = &next_poll {
+                check_name("the queue", &poll.queue)?;
+                check_worker(&poll.worker)?;
             }
-            event_from_task_end(end)?
+            event_from_task_end(report)?
         }
         What::Signal(signal) => event_from_signal(signal)?,
-        What::Control(control) => (
-            control.id.clone(),
-            event_from_control(engine, &control, deadline).await?,
-        ),
+        What::Control(control) => {
+            let event = event_from_control(engine, &control, deadline).await?;
+            (control.id.clone(), event)
+        }
         What::ChildClosed(closed) => {
-            let (parent, token) = TaskToken::from_text(&closed.token)?;
+            let (parent_id, token) = TaskToken::from_text(&closed.token)?;
             let outcome = SagaOutcome::from_name(&closed.outcome).ok_or_else(|| {
                 Error::invalid(format!("unknown saga outcome {:?}", closed.outcome))
             })?;
-            let created_ms = closed.parent_created_unix_ms;
-            (
-                parent,
-                SagaEvent::ChildClosed {
-                    token,
-                    created_ms,
-                    outcome,
-                    output: closed.output,
-                },
-            )
+            let event = SagaEvent::ChildClosed {
+                token,
+                created_ms: closed.parent_created_unix_ms,
+                outcome,
+                output: closed.output,
+            };
+            (parent_id, event)
         }
         _ => {
             return Err(Error::corrupt(
@@ -204,7 +205,7 @@ async fn run_request(engine: &SagaEngine, what: What, deadline: Instant) -> Resu
         }
     };
     engine
-        .apply_report(&id, event, next)
+        .apply_report(&saga_id, event, next_poll)
         .await
         .map(Reply::Update)
 }

@@ -153,6 +153,15 @@ impl GarbageTracker {
     /// size on disk.
     pub fn is_due(&mut self, state: &ShardState, size_bytes: impl FnOnce() -> u64) -> bool {
         self.observe(state);
+        if !self.is_worth_compacting(state, size_bytes) {
+            return false;
+        }
+        self.backoff.count_round();
+        self.backoff.has_elapsed()
+    }
+
+    /// Whether enough garbage has expired since the last compaction. See the table at the top of this file.
+    fn is_worth_compacting(&self, state: &ShardState, size_bytes: impl FnOnce() -> u64) -> bool {
         let expired = self.expired.since(self.compacted);
         let retained = state.garbage.since(self.expired);
 
@@ -164,7 +173,8 @@ impl GarbageTracker {
         };
 
         // While overwrites continue, they cause compactions themselves.
-        let overwritten_bytes = if retained.overwritten_bytes < MIN_GARBAGE_BYTES / 4 {
+        let have_overwrites_stopped = retained.overwritten_bytes < MIN_GARBAGE_BYTES / 4;
+        let overwritten_bytes = if have_overwrites_stopped {
             expired.overwritten_bytes
         } else {
             0
@@ -175,12 +185,7 @@ impl GarbageTracker {
 
         // Deletions must reach 1/16 of the shard. Overwrites count an eighth as much, so they must reach half of it.
         let weighted_bytes = deleted_bytes + overwritten_bytes / 8;
-        if weighted_bytes < size_bytes() / 16 {
-            return false;
-        }
-
-        self.backoff.count_round();
-        self.backoff.has_elapsed()
+        weighted_bytes >= size_bytes() / 16
     }
 
     /// Records a compaction, and whether it has removed all expired rows.
@@ -212,12 +217,18 @@ impl GarbageTracker {
             self.expired = sample;
         }
 
-        // If there are too many samples, remove the one that leaves the smallest gap.
+        if self.samples.len() > MAX_SAMPLES {
+            self.remove_closest_sample();
+        }
+    }
+
+    /// Removes the sample whose two neighbours are closest in time, so that the others stay evenly spread. The first and
+    /// the last sample are kept.
+    fn remove_closest_sample(&mut self) {
+        let samples = &mut self.samples;
         let gap =
             |middle: &usize| samples[middle + 1].last_write.0 - samples[middle - 1].last_write.0;
-        if samples.len() > MAX_SAMPLES
-            && let Some(closest) = (1..MAX_SAMPLES).min_by_key(gap)
-        {
+        if let Some(closest) = (1..MAX_SAMPLES).min_by_key(gap) {
             samples.remove(closest);
         }
     }

@@ -58,6 +58,8 @@ const MAX_SILENCE: Duration = Duration::from_secs(60);
 const STREAM_BYTES: usize = 8 * 1024;
 /// The id in responses that are not for a particular watcher.
 const NO_WATCHER: i64 = -1;
+/// As an upper limit, this includes every revision.
+const ALL_REVISIONS: i64 = i64::MAX;
 
 /// Returns the responses of a stream within this node.
 pub fn watch(
@@ -68,14 +70,15 @@ pub fn watch(
         WatchOutput::Response(response) => Ok(response),
         WatchOutput::Piece(_) => Err(Status::internal("a response is already encoded")),
     };
-    outputs(call, requests, false).map(response).boxed()
+    let allows_pieces = false;
+    outputs(call, requests, allows_pieces).map(response).boxed()
 }
 
 /// Returns the encoded responses of a client's stream, until the node stops.
 pub fn frames(call: EtcdCall, requests: MessageStream<WatchRequest>) -> MessageStream<Bytes> {
     let stopping = call.admitted.node.stopping().clone().cancelled_owned();
-    let mut outputs =
-        Box::pin(outputs(call.clone(), requests, !call.is_json()).take_until(stopping));
+    let allows_pieces = !call.is_json();
+    let mut outputs = Box::pin(outputs(call.clone(), requests, allows_pieces).take_until(stopping));
     Box::pin(async_stream::try_stream! {
         loop {
             match outputs.next().await.unwrap_or_else(|| Err(errors::stopped()))? {
@@ -265,13 +268,16 @@ impl WatchStream {
         // The answer to a progress request is one revision for all watchers, and must not be older than any event that
         // was sent. But a busy feed is always ahead of an idle one. So for a short time, take only the events up to the
         // requested revision, which lets the other feeds reach it. Without such a request, take all events.
-        let (through, wake_at) = match self.requested_progress {
+        let wake_at = match self.requested_progress {
             Some(progress) if progress.holds_events(&self.watchers) => {
-                (progress.oldest, progress.hold_until)
+                self.take_from_feeds(progress.oldest);
+                progress.hold_until
             }
-            _ => (i64::MAX, self.check_at),
+            _ => {
+                self.take_from_feeds(ALL_REVISIONS);
+                self.check_at
+            }
         };
-        self.take_from_feeds(through);
         let wake_at = wake_at.min(self.notify_at);
 
         // Handle a finished step or a request. Wait only if the outbox is empty.

@@ -72,21 +72,28 @@ impl Deployment {
         }
     }
 
+    fn version_status(&self, version: &WorkerVersion, state: &VersionState) -> Status {
+        match state.drainage {
+            Some(drainage) if drainage.is_drained => Status::Drained,
+            Some(_) => Status::Draining,
+            None if self.current == version.build_id => Status::Current,
+            None if self.is_ramping(&version.build_id) => Status::Ramping,
+            None if state.queues.is_empty() => Status::Created,
+            None => Status::Inactive,
+        }
+    }
+
     fn summary(
         &self,
         version: &WorkerVersion,
         state: &VersionState,
     ) -> WorkerDeploymentVersionSummary {
-        let (status, drainage_status) = match state.drainage {
-            Some(drainage) if drainage.is_drained => {
-                (Status::Drained, VersionDrainageStatus::Drained.into())
-            }
-            Some(_) => (Status::Draining, VersionDrainageStatus::Draining.into()),
-            None if self.current == version.build_id => (Status::Current, 0),
-            None if self.is_ramping(&version.build_id) => (Status::Ramping, 0),
-            None if state.queues.is_empty() => (Status::Created, 0),
-            None => (Status::Inactive, 0),
-        };
+        let status = self.version_status(version, state);
+        let drainage_status = i32::from(match status {
+            Status::Drained => VersionDrainageStatus::Drained,
+            Status::Draining => VersionDrainageStatus::Draining,
+            _ => VersionDrainageStatus::Unspecified,
+        });
         let mut current_since_time = None;
         let mut ramping_since_time = None;
         match status {

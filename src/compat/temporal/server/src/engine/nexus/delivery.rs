@@ -7,7 +7,8 @@
 //! - `SignalWithStart` executes the operation of the *system endpoint*, which the server handles without a worker.
 //! - `Callbacks` sends the outcome of a handler's workflow or update to the callers that wait for it.
 //!
-//! After the delivery, another transition of the sender *confirms* the message: it stores the result.
+//! After the delivery, another transition of the *sender*, the workflow that owns the outbox, *confirms* the message: it
+//! stores the result.
 
 use prost::{Message, Name};
 
@@ -67,20 +68,9 @@ impl WorkflowEngine {
                 .await
             }
             NexusMessage::Callbacks { outcome, receivers } => {
-                // After a temporary error, store the results so far. The other receivers stay in the message.
-                let mut receipts = Vec::new();
-                for receiver in receivers.iter().take(BATCH_CALLBACKS) {
-                    match self
-                        .send_callback(&sender.namespace, receiver, outcome)
-                        .await
-                    {
-                        Err(error) if error.is_temporary() && receipts.is_empty() => {
-                            return Err(error);
-                        }
-                        Err(error) if error.is_temporary() => break,
-                        receipt => receipts.push((receiver.number, receipt)),
-                    }
-                }
+                let receipts = self
+                    .send_callback_batch(&sender.namespace, receivers, outcome)
+                    .await?;
                 self.advance(sender, |transition| {
                     transition.confirm_callbacks(key, &receipts)
                 })
@@ -136,6 +126,32 @@ impl WorkflowEngine {
             namespace: worker.namespace.clone(),
             queue: versioned_queue(&worker.task_queue, version.as_ref()),
         }))
+    }
+
+    /// Sends an outcome to the first receivers. Returns the number of each callback that needs no further attempt, and its
+    /// result: success or a permanent error.
+    ///
+    /// A temporary error ends the batch, and the remaining receivers stay in the message. The error is only returned if
+    /// there are no results to store.
+    async fn send_callback_batch(
+        &self,
+        namespace: &str,
+        receivers: &[CallbackReceiver],
+        outcome: &NexusOutcome,
+    ) -> ApiResult<Vec<(u64, ApiResult<()>)>> {
+        let mut receipts = Vec::new();
+        for receiver in receivers.iter().take(BATCH_CALLBACKS) {
+            match self.send_callback(namespace, receiver, outcome).await {
+                Err(error) if error.is_temporary() => {
+                    if receipts.is_empty() {
+                        return Err(error);
+                    }
+                    break;
+                }
+                receipt => receipts.push((receiver.number, receipt)),
+            }
+        }
+        Ok(receipts)
     }
 
     async fn send_callback(
