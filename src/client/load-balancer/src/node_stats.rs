@@ -168,6 +168,47 @@ impl Ejection {
     pub(super) fn is_for_latency(&self) -> bool {
         !matches!(self.cause, EjectionCause::Failures(_))
     }
+
+    /// Returns whether a probe is good. A node that was ejected for its latency must not only reply, but also be about as
+    /// fast as `peers`, if those are known.
+    fn is_good(&self, probe: ProbeResult, peers: Option<PeerStats>) -> bool {
+        let ProbeResult::Answered { latency_us, load } = probe else {
+            return false;
+        };
+        match peers {
+            Some(peers) if self.is_for_latency() => {
+                latency_us as f64 <= peers.probe_bound_us(f64::from(load))
+            }
+            _ => true,
+        }
+    }
+
+    /// A failing node loses all its good probes, and a slow node only some.
+    fn count_bad_probe(&mut self, now_us: u64) {
+        self.last_bad_us = now_us;
+        self.good_probes = if self.is_for_latency() {
+            self.good_probes.saturating_sub(BAD_PROBE_PENALTY)
+        } else {
+            0
+        };
+    }
+
+    /// Returns whether the node has had enough good probes. A slow node needs fewer if it had no recent bad one.
+    fn may_end(&self, now_us: u64) -> bool {
+        if self.good_probes >= self.needed_probes {
+            return true;
+        }
+        self.is_for_latency()
+            && self.good_probes >= QUICK_READMIT_PROBES
+            && now_us.saturating_sub(self.last_bad_us) >= QUICK_READMIT_US
+    }
+}
+
+/// The result of a probe, or of a real read that counts as one.
+#[derive(Clone, Copy)]
+enum ProbeResult {
+    Answered { latency_us: u64, load: u32 },
+    Failed,
 }
 
 /// The part of a node's statistics that is needed to compare other nodes with it.
@@ -245,8 +286,11 @@ pub(super) struct NodeStats {
     /// The time of the first reply after the node was first used or readmitted. As long as there is no reply
     /// after a readmission, this is the time of the readmission.
     in_use_since_us: u64,
+    /// When the probe in flight was sent, if there is one.
     probe_sent_us: Option<u64>,
+    /// When the last probe was sent. Before the first one, this is the time of the ejection.
     last_probe_us: u64,
+    /// No probe is sent before this time, even if one is due.
     next_probe_us: u64,
     reads_since_probe: u32,
     /// The number of recent replies that reported this node as slow.
@@ -287,7 +331,7 @@ impl NodeStats {
             self.record_probe(
                 now_us,
                 now_us.saturating_sub(latency_us),
-                Some((latency_us, load)),
+                ProbeResult::Answered { latency_us, load },
             );
         }
     }
@@ -309,7 +353,7 @@ impl NodeStats {
         {
             self.eject(now_us, EjectionCause::Failures(kind));
         }
-        self.record_probe(now_us, now_us, None);
+        self.record_probe(now_us, now_us, ProbeResult::Failed);
     }
 
     fn record_failure(&mut self, now_us: u64) {
@@ -323,14 +367,15 @@ impl NodeStats {
         };
         match outcome {
             ReadOutcome::Answered { latency_us, load } => {
+                // A probe whose latency can't be compared counts as fast.
                 let latency_us = latency_us.unwrap_or(0);
                 self.failures = 0;
                 self.record_reply(now_us, latency_us, load);
-                self.record_probe(now_us, sent_us, Some((latency_us, load)));
+                self.record_probe(now_us, sent_us, ProbeResult::Answered { latency_us, load });
             }
             ReadOutcome::Failed(_) => {
                 self.record_failure(now_us);
-                self.record_probe(now_us, sent_us, None);
+                self.record_probe(now_us, sent_us, ProbeResult::Failed);
             }
             ReadOutcome::Cancelled { .. } => {}
         }
@@ -383,54 +428,37 @@ impl NodeStats {
     }
 
     /// Counts the result of a read as a good or bad probe, if the node is ejected. Readmits the node after
-    /// enough good probes. The read was sent at `sent_us`. `reply` contains its latency and the node's load,
-    /// or is `None` if the read failed.
-    fn record_probe(&mut self, now_us: u64, sent_us: u64, reply: Option<(u64, u32)>) {
-        let peers = self.peers;
-        let Some(ejected) = &mut self.ejected else {
+    /// enough good probes. The read was sent at `sent_us`, and is ignored if that was before the ejection.
+    fn record_probe(&mut self, now_us: u64, sent_us: u64, probe: ProbeResult) {
+        let Some(ejection) = &mut self.ejected else {
             return;
         };
-        if sent_us < ejected.since_us {
+        if sent_us < ejection.since_us {
             return;
         }
-
-        // A node that was ejected for its latency must also reply quickly.
-        let for_latency = ejected.is_for_latency();
-        let is_good = match (reply, peers) {
-            (None, _) => false,
-            (Some((latency_us, load)), Some(peers)) if for_latency => {
-                latency_us as f64 <= peers.probe_bound_us(f64::from(load))
-            }
-            (Some(_), _) => true,
-        };
-        if !is_good {
-            ejected.last_bad_us = now_us;
-            ejected.good_probes = if for_latency {
-                ejected.good_probes.saturating_sub(BAD_PROBE_PENALTY)
-            } else {
-                0
-            };
+        if !ejection.is_good(probe, self.peers) {
+            ejection.count_bad_probe(now_us);
             return;
         }
 
         // Good replies that arrive at almost the same time count as one probe.
-        if now_us.saturating_sub(ejected.last_counted_us) < PROBE_GAP_US {
+        if now_us.saturating_sub(ejection.last_counted_us) < PROBE_GAP_US {
             return;
         }
-
-        ejected.last_counted_us = now_us;
-        ejected.good_probes += 1;
-        let quick = for_latency
-            && ejected.good_probes >= QUICK_READMIT_PROBES
-            && now_us.saturating_sub(ejected.last_bad_us) >= QUICK_READMIT_US;
-        if ejected.good_probes >= ejected.needed_probes || quick {
-            self.ejected = None;
-            self.in_use_since_us = now_us;
-            self.failure_ratio = 0.0;
-            self.reply_count = 0;
-            // Keep a part of the history, but so little that one more slow reply is needed for another ejection.
-            self.slow_replies = self.slow_replies.min(SLOW_REPLIES_TO_EJECT - 1.0);
+        ejection.last_counted_us = now_us;
+        ejection.good_probes += 1;
+        if ejection.may_end(now_us) {
+            self.readmit(now_us);
         }
+    }
+
+    fn readmit(&mut self, now_us: u64) {
+        self.ejected = None;
+        self.in_use_since_us = now_us;
+        self.failure_ratio = 0.0;
+        self.reply_count = 0;
+        // Keep a part of the history, but so little that one more slow reply is needed for another ejection.
+        self.slow_replies = self.slow_replies.min(SLOW_REPLIES_TO_EJECT - 1.0);
     }
 
     pub(super) fn eject(&mut self, now_us: u64, cause: EjectionCause) {

@@ -16,7 +16,8 @@ use kvorum_types::{ErrorKind, KeyRange};
 
 /// In etcd, the role with this name may do everything. kvorum's user with this name is built in.
 const ROOT: &str = "root";
-const ZERO: Bytes = Bytes::from_static(&[0]);
+/// As the `range_end` of a permission, a single zero byte means that the range has no end.
+const UNBOUNDED_END: Bytes = Bytes::from_static(&[0]);
 
 /// The responses to all changes have the same encoding: only a header.
 type Changed = Result<pb::AuthUserAddResponse, Status>;
@@ -247,37 +248,41 @@ pub async fn role_get(
     request: pb::AuthRoleGetRequest,
 ) -> Result<pb::AuthRoleGetResponse, Status> {
     let visible = call.prefix().stored_range(&all_keys());
-    let permission = |grant: &v1::Grant| {
-        let grant = parse(grant)?;
-        let (kind, keys) = match (grant.scope, grant.level) {
-            (GrantScope::Cluster, AccessLevel::Admin) => (Type::Readwrite, KeyRange::all()),
-            (GrantScope::WriteOnlyRange, _) => (Type::Write, grant.keys()?),
-            (_, AccessLevel::Read) => (Type::Read, grant.keys()?),
-            _ => (Type::Readwrite, grant.keys()?),
-        };
-        let keys = keys.intersect(&visible)?;
-        let end = keys
-            .end
-            .as_ref()
-            .and_then(|end| call.prefix().strip(end))
-            .unwrap_or(ZERO);
-        let range_end = if is_single(&keys) { Bytes::new() } else { end };
-        Some(Permission {
-            perm_type: kind.into(),
-            key: call.prefix().strip(&keys.start)?,
-            range_end,
-        })
-    };
     let mut perm: Vec<_> = find_role(call, &request.role)
         .await?
         .grants
         .iter()
-        .filter_map(permission)
+        .filter_map(|grant| to_permission(call, grant, &visible))
         .collect();
     perm.sort_by(|a, b| a.key.cmp(&b.key));
     Ok(pb::AuthRoleGetResponse {
         header: call.recent_header(),
         perm,
+    })
+}
+
+/// Converts the part of a grant that lies in `visible`, the stored range of etcd's keys. `None` if there is no such part.
+fn to_permission(call: &EtcdCall, grant: &v1::Grant, visible: &KeyRange) -> Option<Permission> {
+    let grant = parse(grant)?;
+    let (kind, keys) = match (grant.scope, grant.level) {
+        (GrantScope::Cluster, AccessLevel::Admin) => (Type::Readwrite, KeyRange::all()),
+        (GrantScope::WriteOnlyRange, _) => (Type::Write, grant.keys()?),
+        (_, AccessLevel::Read) => (Type::Read, grant.keys()?),
+        _ => (Type::Readwrite, grant.keys()?),
+    };
+    let keys = keys.intersect(visible)?;
+
+    // An end without etcd's prefix lies beyond all of etcd's keys. A permission for a single key has an empty end.
+    let end = keys
+        .end
+        .as_ref()
+        .and_then(|end| call.prefix().strip(end))
+        .unwrap_or(UNBOUNDED_END);
+    let range_end = if is_single(&keys) { Bytes::new() } else { end };
+    Some(Permission {
+        perm_type: kind.into(),
+        key: call.prefix().strip(&keys.start)?,
+        range_end,
     })
 }
 

@@ -46,6 +46,17 @@ struct LastSearch {
     finished_at: Instant,
 }
 
+impl LastSearch {
+    /// Returns whether another search is due, given the current epoch and version.
+    fn is_outdated(&self, epoch: Option<u128>, version: Timestamp) -> bool {
+        // Timers exist only in the memory of a term, so a new term has to find all leases again.
+        if self.epoch != epoch {
+            return true;
+        }
+        self.version != version && self.finished_at.elapsed() >= SEARCH_INTERVAL
+    }
+}
+
 impl LeaseFeature {
     /// Never returns.
     pub async fn run_tasks(&self) {
@@ -100,27 +111,23 @@ impl LeaseFeature {
                 last = None;
                 continue;
             };
-            let is_due = last.is_none_or(|last| {
-                last.epoch != epoch
-                    || (last.version != version && last.finished_at.elapsed() >= SEARCH_INTERVAL)
-            });
-            if is_due {
-                match self.start_timers().await {
-                    Ok(()) => {
-                        last = Some(LastSearch {
-                            epoch,
-                            version,
-                            finished_at: Instant::now(),
-                        })
-                    }
-                    Err(error) => {
-                        tracing::debug!(%error, "can't start the timers of the leases; retrying")
-                    }
-                }
+            if last.is_some_and(|last| !last.is_outdated(epoch, version)) {
+                continue;
             }
+
+            if let Err(error) = self.start_timers().await {
+                tracing::debug!(%error, "can't start the timers of the leases; retrying");
+                continue;
+            }
+            last = Some(LastSearch {
+                epoch,
+                version,
+                finished_at: Instant::now(),
+            });
         }
     }
 
+    /// Starts a timer for each stored lease that has none. If there are leases, this first takes over as the lessor.
     async fn start_timers(&self) -> Result<()> {
         let records = self
             .local_rows(keyspace::lease_records(), usize::MAX)

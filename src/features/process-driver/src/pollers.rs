@@ -29,6 +29,9 @@ pub fn charge_tasks(call: &CallMemory, size_bytes: u64) -> Result<()> {
 /// The id of a poll in its queue.
 type PollId = u64;
 
+/// The id for a worker that doesn't wait in its queue. The ids of waiting polls begin at 1, so this matches none of them.
+const NOT_WAITING: PollId = 0;
+
 /// A worker that can receive one task, as a message of the type `M`.
 pub struct Poller<M> {
     pub queue: String,
@@ -46,7 +49,7 @@ impl<M> Poller<M> {
         Self {
             queue: queue.to_owned(),
             worker: worker.to_owned(),
-            poll: 0,
+            poll: NOT_WAITING,
             size_bytes: 0,
             send: send.clone(),
         }
@@ -65,7 +68,13 @@ impl<M> PolledTasks<M> {
     /// Creates the channel for [`Poller::direct`].
     pub fn direct() -> (mpsc::UnboundedSender<M>, Self) {
         let (send, tasks) = mpsc::unbounded_channel();
-        (send, Self { id: 0, tasks })
+        (
+            send,
+            Self {
+                id: NOT_WAITING,
+                tasks,
+            },
+        )
     }
 }
 
@@ -94,6 +103,7 @@ impl<M> WaitingPoll<M> {
         Ok(())
     }
 
+    /// Whether another task fits into the reply. The first task always fits, whatever its size.
     fn has_capacity(&self, size_bytes: u64) -> bool {
         self.taken == 0
             || (self.taken < self.max_tasks && self.taken_bytes + size_bytes <= MAX_BATCH_BYTES)
@@ -144,10 +154,13 @@ impl<M> Pollers<M> {
                 .iter()
                 .position(|poll| poll.has_capacity(size_bytes))?;
             let mut poll = self.polls.remove(position)?;
-            // Drop the poll if its worker has gone, or if it has no memory.
-            if poll.send.is_closed() || poll.take(size_bytes).is_err() {
+            // A poll that isn't put back has ended. This happens if its worker has gone, or if it has no memory.
+            if poll.send.is_closed() {
                 continue;
             }
+            let Ok(()) = poll.take(size_bytes) else {
+                continue;
+            };
             let queue = queue.to_owned();
             let worker = poll.worker.clone();
             let send = poll.send.clone();

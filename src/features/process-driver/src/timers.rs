@@ -17,7 +17,7 @@ use tokio::time::{Duration, timeout};
 use crate::clock::EngineClock;
 use crate::store::{EngineShard, ShardStore};
 use crate::task_index::{parse_timer, partition, row_key, timer_position};
-use crate::window::{MAX_WINDOW_BYTES, PrefetchWindow, WindowEntry, read_pages};
+use crate::window::{MAX_WINDOW_BYTES, PartitionCursors, PrefetchWindow, WindowEntry, read_pages};
 use kvorum_pacing::Backoff;
 use kvorum_types::Result;
 
@@ -33,7 +33,9 @@ pub const TICK: Duration = Duration::from_millis(1);
 /// The default value has only transient timers.
 #[derive(Default)]
 pub struct Timers {
+    /// The byte in a key that marks the rows of the timers.
     timer_kind: u8,
+    /// The byte in a key that marks the *head*, the main row of a process. Its key identifies the process.
     head_kind: u8,
     inner: Mutex<TimersState>,
     /// Notified when a timer is set that is due before all others.
@@ -49,6 +51,15 @@ struct TimersState {
     transient_ms: HashMap<Bytes, u64>,
 }
 
+/// The result of looking for a due timer in memory.
+enum DueTimer {
+    NothingDue,
+    /// The timer of the process with this key was due, and has been removed from memory.
+    Taken(Bytes),
+    /// The first timer may be a row that is not in memory. These partitions must be read first.
+    MustRead(PartitionCursors),
+}
+
 impl TimersState {
     /// Returns a time before which nothing is due, or `u64::MAX` if there are no timers. For stored timers that are not
     /// in memory, this is the time up to which their rows have been read.
@@ -62,6 +73,24 @@ impl TimersState {
             .map_or(stored_ms, |(at_ms, _)| stored_ms.min(*at_ms))
     }
 
+    /// Removes the first transient timer if it is next to fire, and returns the key of its process. Normally it must be
+    /// the first of all timers. With [`MANY_TRANSIENT`] timers, it only has to be due.
+    fn take_transient(&mut self, now_ms: u64) -> Option<Bytes> {
+        let (due_ms, key) = self.transient.first()?;
+        let is_next = if self.transient.len() < MANY_TRANSIENT {
+            *due_ms <= self.first_ms()
+        } else {
+            *due_ms <= now_ms
+        };
+        if !is_next {
+            return None;
+        }
+        let key = key.clone();
+        self.set(&key, None);
+        Some(key)
+    }
+
+    /// Replaces the transient timer of a process, or removes it if `due_ms` is `None`.
     fn set(&mut self, key: &Bytes, due_ms: Option<u64>) {
         if let Some((key, before_ms)) = self.transient_ms.remove_entry(key) {
             self.transient.remove(&(before_ms, key));
@@ -151,34 +180,10 @@ impl Timers {
     ) -> Result<Option<Bytes>> {
         loop {
             let now_ms = clock.now_ms();
-            let cursors = {
-                let mut inner = self.inner.lock();
-                if inner.first_ms() > now_ms {
-                    return Ok(None);
-                }
-
-                // A transient timer is taken if it is the first of all timers, or if it is due and there are many.
-                let until_ms = if inner.transient.len() < MANY_TRANSIENT {
-                    inner.first_ms()
-                } else {
-                    now_ms
-                };
-                if let Some((at_ms, key)) = inner.transient.first()
-                    && *at_ms <= until_ms
-                {
-                    let key = key.clone();
-                    inner.set(&key, None);
-                    return Ok(Some(key));
-                }
-
-                // The first timer is a stored one. If it is not in memory, read the partitions that may have due rows.
-                if let Some((position, entry)) = inner.stored.pop() {
-                    let (_, name) = parse_timer(&position);
-                    return Ok(Some(row_key(entry.partition, &[self.head_kind], name)));
-                }
-                inner
-                    .stored
-                    .begin_read(|cursor| parse_timer(cursor).0 <= now_ms)
+            let cursors = match self.take_from_memory(now_ms) {
+                DueTimer::NothingDue => return Ok(None),
+                DueTimer::Taken(key) => return Ok(Some(key)),
+                DueTimer::MustRead(cursors) => cursors,
             };
 
             // The first read of a partition covers only `FIRST_READ_MS`. Until the rest is read, the end of this period
@@ -193,6 +198,24 @@ impl Timers {
             let pages = read_pages(store, &[self.timer_kind], cursors, first_end.as_ref()).await?;
             self.change(|inner| inner.stored.finish_read(pages));
         }
+    }
+
+    fn take_from_memory(&self, now_ms: u64) -> DueTimer {
+        let mut inner = self.inner.lock();
+        if inner.first_ms() > now_ms {
+            return DueTimer::NothingDue;
+        }
+        if let Some(key) = inner.take_transient(now_ms) {
+            return DueTimer::Taken(key);
+        }
+
+        // The first timer is a stored one. If it is not in memory, read the partitions that may have due rows.
+        if let Some((position, entry)) = inner.stored.pop() {
+            let (_, name) = parse_timer(&position);
+            return DueTimer::Taken(row_key(entry.partition, &[self.head_kind], name));
+        }
+        let may_be_due = |cursor: &Bytes| parse_timer(cursor).0 <= now_ms;
+        DueTimer::MustRead(inner.stored.begin_read(may_be_due))
     }
 
     /// Like [`pop_due`](Self::pop_due), but waits until a timer is due.

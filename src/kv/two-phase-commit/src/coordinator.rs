@@ -32,22 +32,36 @@ use kvorum_types::{
     TxnCommand, TxnOutcome, TxnPart,
 };
 
-/// The progress of a commit until the transaction is committed or must be aborted. The [`Completion`] handles
+/// What the coordinator waits for, until the transaction is committed or must be aborted. The [`Completion`] handles
 /// all later steps.
+///
+/// ```text
+/// OneShard --- the shard has split ---+
+///                                     v
+/// LockingDeletions ------------> Preparing ---- only "primary last" ---> CommittingPrimary
+///                                     ^                                         |
+///                                     +---------- the shard has split ----------+
+/// ```
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Phase {
+    /// The transaction touches only one shard, and this call is its `Commit` command. Nothing is prepared.
+    OneShard(CallId),
+    /// The deleted ranges are being prepared. They are always locked before the reads and writes, also in the shard of
+    /// the primary key (rule R12).
+    LockingDeletions,
+    /// The reads and writes are being prepared.
+    Preparing,
+    /// All participants are prepared, and this call commits [`Participants::last`].
+    CommittingPrimary(CallId),
+}
+
+/// The parts of a transaction that needs two-phase commit.
 #[derive(Clone, Debug, Default)]
 struct Participants {
-    /// The `Commit` command, if the transaction touches only one shard. The other fields are then empty.
-    only_call: Option<CallId>,
     /// The participants to which a prepare was sent, including those that have not replied yet.
     prepared: BTreeMap<CallId, ParticipantState>,
-    /// The part in the shard of the primary key, if it is committed after all other participants have been
-    /// prepared.
+    /// With "primary last", the part in the shard of the primary key. It is committed without being prepared.
     last: Option<TxnPart>,
-    /// The call that commits the part in `last`, or `None` before this call is sent.
-    last_call: Option<CallId>,
-    /// The reads and writes, while the deleted ranges are being prepared. These are always locked first, also in the
-    /// shard of the primary key (rule R12).
-    after_deletions: Option<Box<TxnPart>>,
 }
 
 #[derive(Clone, Debug)]
@@ -75,8 +89,10 @@ enum CommitChance {
 /// client retries the commit, a new coordinator continues it.
 #[derive(Clone, Debug)]
 pub struct Coordinator {
+    /// The transaction without its deleted ranges, which `start` moves to `completion`.
     commit: TxnCommit,
     path: CommitPath,
+    phase: Phase,
     participants: Participants,
     /// The last lock that blocked the commit.
     blocked_by: Option<Lock>,
@@ -99,6 +115,7 @@ impl Coordinator {
         let mut coordinator = Self {
             commit,
             path,
+            phase: Phase::Preparing,
             participants: Participants::default(),
             blocked_by: None,
             completion,
@@ -107,8 +124,7 @@ impl Coordinator {
 
         // Deleted ranges are locked before all other keys (rule R12).
         if !deletions.is_empty() {
-            coordinator.participants.after_deletions =
-                Some(Box::new(coordinator.commit.part.clone()));
+            coordinator.phase = Phase::LockingDeletions;
             let deleted = TxnPart {
                 deletions,
                 ..TxnPart::default()
@@ -132,7 +148,7 @@ impl Coordinator {
                 .completion
                 .calls
                 .send(&primary, command, &mut actions);
-            coordinator.participants.only_call = Some(call);
+            coordinator.phase = Phase::OneShard(call);
         } else {
             coordinator.send_prepares(parts, &mut actions);
         }
@@ -171,9 +187,11 @@ impl Coordinator {
                 self.blocked_by = Some(lock);
                 self.completion.calls.mark_failed(call);
             }
-            Some(TxnEvent::Outcome { call, outcome }) => match self.participants.only_call {
-                Some(_) => self.on_commit_outcome(call, outcome, actions),
-                None => self.on_prepare_outcome(call, outcome, actions),
+            Some(TxnEvent::Outcome { call, outcome }) => match self.phase {
+                Phase::OneShard(_) => self.on_commit_outcome(call, outcome, actions),
+                Phase::LockingDeletions | Phase::Preparing | Phase::CommittingPrimary(_) => {
+                    self.on_prepare_outcome(call, outcome, actions)
+                }
             },
             Some(TxnEvent::Moved { call, shards }) => self.on_moved(call, &shards, actions),
             Some(TxnEvent::GiveUp) => self.give_up(actions),
@@ -202,7 +220,7 @@ impl Coordinator {
             // The transaction was committed by `CommitPrimary`, by another coordinator or by a recovery.
             Outcome::Txn(TxnOutcome::Committed { commit_ts }) => {
                 let mut spans = self.lock_spans();
-                if self.participants.last_call != Some(call) {
+                if self.phase != Phase::CommittingPrimary(call) {
                     // Our `CommitPrimary` has not made this commit. We never lock the part in `last`, but another
                     // coordinator may have seen it divided by a split, and prepared some of its keys. These locks must
                     // be released too (rule R7).
@@ -212,7 +230,7 @@ impl Coordinator {
                 self.completion.on_committed(commit_ts, actions);
             }
             Outcome::Txn(TxnOutcome::Aborted { reason }) => {
-                if self.participants.last_call == Some(call) {
+                if self.phase == Phase::CommittingPrimary(call) {
                     // The shard of the primary key has written the ABORTED record.
                     self.completion.set_lock_spans(self.lock_spans());
                     return self.completion.on_aborted(reason, actions);
@@ -267,8 +285,9 @@ impl Coordinator {
         }
 
         // So far, only the deleted ranges are locked. Prepare the reads and writes.
-        if let Some(rest) = self.participants.after_deletions.take() {
-            let parts = self.completion.shards.split_part(&rest);
+        if self.phase == Phase::LockingDeletions {
+            self.phase = Phase::Preparing;
+            let parts = self.completion.shards.split_part(&self.commit.part);
             self.send_prepares(parts, actions);
             return self.continue_if_prepared(actions);
         }
@@ -345,7 +364,7 @@ impl Coordinator {
             .completion
             .calls
             .send(&self.completion.primary, command, actions);
-        self.participants.last_call = Some(call);
+        self.phase = Phase::CommittingPrimary(call);
     }
 
     /// Aborts the transaction and reports `result`, unless the transaction turns out to be committed already.
@@ -359,7 +378,7 @@ impl Coordinator {
     /// Returns the ranges in which the transaction may hold locks. A part that is committed last is never
     /// locked.
     fn lock_spans(&self) -> Vec<KeyRange> {
-        if self.participants.only_call.is_some() {
+        if matches!(self.phase, Phase::OneShard(_)) {
             return self.commit.part.span().into_iter().collect();
         }
 
@@ -369,8 +388,8 @@ impl Coordinator {
         }
 
         // An earlier attempt may have locked the parts that this one has not sent yet (rule R7).
-        if let Some(unsent) = &self.participants.after_deletions {
-            for part in self.completion.shards.split_part(unsent) {
+        if self.phase == Phase::LockingDeletions {
+            for part in self.completion.shards.split_part(&self.commit.part) {
                 spans.extend(part.span());
             }
         }
@@ -415,30 +434,37 @@ impl Coordinator {
     /// If the whole part still belongs to one shard, the call waits for the next [`TxnEvent::Resend`]. If it
     /// were sent immediately, a wrong shard map could cause an endless loop.
     fn on_moved(&mut self, call: CallId, shards: &[KeyRange], actions: &mut Vec<TxnAction>) {
-        let Participants {
-            only_call,
-            prepared,
-            last,
-            last_call,
-            ..
-        } = &mut self.participants;
-        let part = match (&*last, prepared.get(&call)) {
-            _ if *only_call == Some(call) => &self.commit.part,
-            (Some(last), _) if *last_call == Some(call) => last,
-            (_, Some(ParticipantState { part, window: None })) => part,
-            _ => return,
+        let Some(part) = self.unanswered_part(call) else {
+            return;
         };
-        self.completion.shards = ShardRanges::new(shards);
-        let parts = self.completion.shards.split_part(part);
+        let shards = ShardRanges::new(shards);
+        let parts = shards.split_part(part);
+        self.completion.shards = shards;
         if parts.len() <= 1 {
             return self.completion.calls.mark_failed(call);
         }
 
         self.completion.calls.remove(call);
-        *only_call = None;
-        prepared.remove(&call);
-        last_call.take_if(|last| *last == call);
+        self.participants.prepared.remove(&call);
+        // A command that would have committed the transaction now spans several shards, so these need prepares.
+        if self.phase == Phase::OneShard(call) || self.phase == Phase::CommittingPrimary(call) {
+            self.phase = Phase::Preparing;
+        }
         self.send_prepares(parts, actions);
+    }
+
+    /// Returns the part that a call commits or prepares, or `None` if the coordinator no longer waits for this call.
+    fn unanswered_part(&self, call: CallId) -> Option<&TxnPart> {
+        if self.phase == Phase::OneShard(call) {
+            return Some(&self.commit.part);
+        }
+        if self.phase == Phase::CommittingPrimary(call) {
+            return self.participants.last.as_ref();
+        }
+        match self.participants.prepared.get(&call) {
+            Some(ParticipantState { part, window: None }) => Some(part),
+            _ => None,
+        }
     }
 
     /// Aborts the undecided transaction because the client's deadline is near. The ABORTED record at the
@@ -448,7 +474,7 @@ impl Coordinator {
             .blocked_by
             .clone()
             .map_or(AbortReason::RolledBack, AbortReason::Locked);
-        if bugs::on(Bug::GiveUpWithoutMarker) && self.participants.only_call.is_some() {
+        if bugs::on(Bug::GiveUpWithoutMarker) && matches!(self.phase, Phase::OneShard(_)) {
             self.completion
                 .acknowledge(TxnResult::Aborted { reason }, actions);
             return self.completion.finish(actions);

@@ -16,6 +16,7 @@ pub enum ArrayScanner {
     Inside,
     /// The scanner has passed the closing bracket.
     After,
+    /// The scanner has reported an error after which it returns no more elements.
     Done,
 }
 
@@ -91,14 +92,15 @@ struct PartialElement {
 }
 
 impl PartialElement {
-    /// Reads up to and including the comma or bracket after the element, and returns that byte.
+    /// Reads up to and including the comma or bracket after the element, and returns that byte, or `None` if the input
+    /// ends first.
     fn read(&mut self, input: &mut LineReader) -> io::Result<Option<u8>> {
         loop {
             let buffer = input.fill_buf()?;
             if buffer.is_empty() {
                 return Ok(None);
             }
-            let end = buffer.iter().position(|byte| self.ends_at(*byte));
+            let end = self.scan(buffer);
             let content = &buffer[..end.unwrap_or(buffer.len())];
             self.length += content.len();
             if self.length <= MAX_LINE_BYTES {
@@ -115,17 +117,22 @@ impl PartialElement {
         }
     }
 
-    /// Processes the next byte of the array. Returns whether this byte is the comma or bracket after the
-    /// element.
-    fn ends_at(&mut self, byte: u8) -> bool {
-        match byte {
-            _ if self.strings.is_inside_after(byte.into()) => {}
-            b'[' | b'{' => self.depth += 1,
-            b',' | b']' if self.depth == 0 => return true,
-            b']' | b'}' => self.depth = self.depth.saturating_sub(1),
-            _ => {}
+    /// Follows the strings and brackets in the next bytes of the array. If it reaches the comma or bracket after the
+    /// element, it stops there, and returns that position.
+    fn scan(&mut self, buffer: &[u8]) -> Option<usize> {
+        for (position, &byte) in buffer.iter().enumerate() {
+            let is_in_string = self.strings.is_inside_after(byte.into());
+            if is_in_string {
+                continue;
+            }
+            match byte {
+                b'[' | b'{' => self.depth += 1,
+                b',' | b']' if self.depth == 0 => return Some(position),
+                b']' | b'}' => self.depth = self.depth.saturating_sub(1),
+                _ => {}
+            }
         }
-        false
+        None
     }
 
     fn finish(self) -> Result<Vec<u8>, String> {

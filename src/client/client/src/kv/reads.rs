@@ -221,6 +221,7 @@ impl Client {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReadPurpose {
+    /// Only the values are needed.
     Result,
     /// The timestamp of the read will be the start timestamp of a commit.
     Commit,
@@ -234,6 +235,14 @@ struct KeyReadResult {
     /// The node that served the read. If the key must be read again at another timestamp, this node is
     /// preferred.
     served_by: Option<NodeId>,
+}
+
+/// The request of one round to one shard.
+struct ShardRead {
+    /// The positions of the shard's keys in [`MultiGet::keys`].
+    group: Vec<usize>,
+    /// The node to try first. Without one, the load balancer chooses.
+    prefer: Option<NodeId>,
 }
 
 /// The state of a `get_many` call.
@@ -251,6 +260,8 @@ struct MultiGet<'a> {
     keys: &'a [Bytes],
     purpose: ReadPurpose,
     until: Instant,
+    /// The level of the next round. It begins as the caller's level, and becomes `Snapshot` once a timestamp has been
+    /// chosen: by the oracle, by the first reply to a read of the latest values, or by `settle_timestamp`.
     at: ReadAt,
     /// The result for each of `keys`, or `None` until it was read. The methods identify keys by their positions.
     results: Vec<Option<KeyReadResult>>,
@@ -278,27 +289,10 @@ impl MultiGet<'_> {
         let keys = self.keys;
         let until = self.until;
         let reading = self.client.connection.routing();
-
-        // Prefer one node for all shards. If this node has replicas of all these shards, it usually reads all
-        // keys at the same timestamp, and no second round is needed.
-        let one_node = match at {
-            ReadAt::Bounded { .. } if groups.len() > 1 => {
-                shared.choose_preferred(&keys[groups[0][0]], at, &reading)
-            }
-            ReadAt::Latest => self.likely_coordinator(&keys[groups[0][0]]),
-            _ => None,
-        };
-        let mut reads = Vec::with_capacity(groups.len());
-        for group in groups {
-            // A second round returns to the node of the first one.
-            let earlier_node = self.results[group[0]]
-                .as_ref()
-                .and_then(|result| result.served_by);
-            reads.push((earlier_node.or(one_node), group));
-        }
+        let reads = self.plan_reads(groups, &reading);
 
         let mut answers = stream::iter(reads)
-            .map(|(prefer, group)| async move {
+            .map(|ShardRead { group, prefer }| async move {
                 let reading = ReadRouting { prefer, ..reading };
                 let answer = shared
                     .get_from_shard(keys, &group, at, reading, until)
@@ -319,6 +313,33 @@ impl MultiGet<'_> {
             }
         }
         Ok(left)
+    }
+
+    /// Chooses the node to try first for each group of keys.
+    fn plan_reads(&self, groups: Vec<Vec<usize>>, reading: &ReadRouting<'_>) -> Vec<ShardRead> {
+        let shared = &self.client.connection.shared;
+        let first_key = || &self.keys[groups[0][0]];
+
+        // Prefer one node for all shards. If this node has replicas of all these shards, it usually reads all
+        // keys at the same timestamp, and no second round is needed.
+        let one_node = match self.at {
+            ReadAt::Bounded { .. } if groups.len() > 1 => {
+                shared.choose_preferred(first_key(), self.at, reading)
+            }
+            ReadAt::Latest => self.likely_coordinator(first_key()),
+            _ => None,
+        };
+
+        let mut reads = Vec::with_capacity(groups.len());
+        for group in groups {
+            // A second round returns to the node of the first one.
+            let earlier_node = self.results[group[0]]
+                .as_ref()
+                .and_then(|result| result.served_by);
+            let prefer = earlier_node.or(one_node);
+            reads.push(ShardRead { group, prefer });
+        }
+        reads
     }
 
     /// Sends the keys to one node, which chooses the timestamp and reads its local replicas. Returns the unread keys.

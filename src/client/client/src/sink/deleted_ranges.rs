@@ -22,12 +22,24 @@ pub(super) struct DeletedRanges {
     owned: Vec<KeyRange>,
     /// `None` before the first deletion, and if the sink's range has no room for keys after the last one.
     keys: Option<TargetKeys>,
-    /// The first key of the current run.
-    run_start: Bytes,
-    /// The length of the current run. 0 if there is none, because the last change was not a deletion.
-    run_keys: usize,
+    /// The run that ends with the last change. `None` if that change was not a deletion.
+    run: Option<DeletedRun>,
     /// The runs so far that have at least `MIN_RANGE_KEYS` keys.
     ranges: Vec<KeyRange>,
+}
+
+struct DeletedRun {
+    first_key: Bytes,
+    length: usize,
+}
+
+/// Where a deleted key lies, relative to the previous deleted key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Distance {
+    /// The target has no key between the two.
+    Adjacent,
+    /// The target has a key between the two, or a new scan was started without finding out.
+    MaybeApart,
 }
 
 /// The target's keys after the last deleted one.
@@ -44,8 +56,7 @@ impl DeletedRanges {
             target,
             owned,
             keys: None,
-            run_start: Bytes::new(),
-            run_keys: 0,
+            run: None,
             ranges: Vec::new(),
         }
     }
@@ -54,25 +65,29 @@ impl DeletedRanges {
     /// covers earlier ones.
     pub(super) async fn covers(&mut self, change: &Change) -> Result<bool> {
         if change.value.is_some() {
-            self.run_keys = 0;
+            self.run = None;
             return Ok(false);
         }
-        let is_adjacent = self.advance_past(&change.key).await?;
-        if is_adjacent && self.run_keys > 0 {
-            self.run_keys += 1;
-        } else {
-            self.run_start = Bytes::copy_from_slice(&change.key);
-            self.run_keys = 1;
+
+        // Extend the current run, or begin a new one.
+        let distance = self.advance_past(&change.key).await?;
+        if distance == Distance::MaybeApart {
+            self.run = None;
         }
-        if self.run_keys < MIN_RANGE_KEYS {
+        let run = self.run.get_or_insert_with(|| DeletedRun {
+            first_key: Bytes::copy_from_slice(&change.key),
+            length: 0,
+        });
+        run.length += 1;
+        if run.length < MIN_RANGE_KEYS {
             return Ok(false);
         }
 
         // Replace the range of this run, if it has one, with a longer one.
-        self.ranges.pop_if(|range| range.start == self.run_start);
+        self.ranges.pop_if(|range| range.start == run.first_key);
         let end = key_after(&change.key);
         self.ranges
-            .push(KeyRange::new(self.run_start.clone(), Some(end)));
+            .push(KeyRange::new(run.first_key.clone(), Some(end)));
         Ok(true)
     }
 
@@ -80,24 +95,25 @@ impl DeletedRanges {
         self.ranges
     }
 
-    /// Moves the scan of the target past the deleted key `key`. Returns true if it has found that the target has no key
-    /// between the previous deleted key and this one. If it must start a new scan, that is unknown, and it returns false.
-    async fn advance_past(&mut self, key: &Bytes) -> Result<bool> {
+    /// Moves the scan of the target past the deleted key `key`, or starts a new scan there.
+    async fn advance_past(&mut self, key: &Bytes) -> Result<Distance> {
         if let Some(keys) = &mut self.keys
             && keys.range.contains(key)
         {
-            let mut is_adjacent = true;
+            let mut distance = Distance::Adjacent;
             // Pass the target's keys up to and including `key`. If they fill more than a page, a new scan is cheaper.
             for _ in 0..limits::MAX_PAGE_ROWS {
                 let Some(passed) = keys.next.take_if(|next| *next <= *key) else {
-                    return Ok(is_adjacent);
+                    return Ok(distance);
                 };
-                is_adjacent &= passed == *key;
+                if passed != *key {
+                    distance = Distance::MaybeApart;
+                }
                 keys.next = keys.scan.next().await.transpose()?.map(|row| row.key);
             }
         }
         self.scan_after(key).await?;
-        Ok(false)
+        Ok(Distance::MaybeApart)
     }
 
     /// Starts a new scan of the target, from after `key` to the end of the sink's range that contains it.

@@ -45,6 +45,30 @@ struct RefreshableReads {
     at: Option<Timestamp>,
 }
 
+/// How far an attempt has come in choosing its timestamp. It passes the states in this order, and can skip some.
+enum ReadState<'r> {
+    Unread,
+    /// The only read has returned a provisional value, which has no timestamp yet. Only the attempt's first read, of a
+    /// single key, can return one.
+    Provisional {
+        key: &'r Bytes,
+        seen: &'r Option<Record>,
+    },
+    /// All reads were locking reads, and are valid at this timestamp. A read refresh can move it forward.
+    Movable(Timestamp),
+    /// The start timestamp, which never changes again.
+    Fixed(Timestamp),
+}
+
+impl ReadState<'_> {
+    fn timestamp(&self) -> Option<Timestamp> {
+        match self {
+            Self::Unread | Self::Provisional { .. } => None,
+            Self::Movable(ts) | Self::Fixed(ts) => Some(*ts),
+        }
+    }
+}
+
 /// The result of fixing the start timestamp.
 struct Start {
     ts: Timestamp,
@@ -122,8 +146,23 @@ impl TxnReader {
         }
     }
 
+    fn state<'r>(&self, refreshable: &'r RefreshableReads) -> ReadState<'r> {
+        if let Some(&start) = self.start.get() {
+            return ReadState::Fixed(start);
+        }
+        if let Some(at) = refreshable.at {
+            return ReadState::Movable(at);
+        }
+        match refreshable.values.first_key_value() {
+            Some((key, seen)) => ReadState::Provisional { key, seen },
+            None => ReadState::Unread,
+        }
+    }
+
+    /// Fixes the start timestamp without reading a key, and returns it.
     pub(super) async fn start_ts(&self) -> Result<Timestamp> {
-        Ok(self.begin(&[], false).await?.ts)
+        let may_write = false;
+        Ok(self.begin(&[], may_write).await?.ts)
     }
 
     /// Reads keys at the start timestamp.
@@ -273,7 +312,7 @@ impl TxnReader {
         let allow_provisional = is_first && self.planned.is_empty() && keys.len() == 1;
         let mut read_bytes = 0;
         while !keys.is_empty() {
-            let read_ts = self.start.get().copied().or(refreshable.at);
+            let read_ts = self.state(refreshable).timestamp();
             let options = LockedReadOptions {
                 allow_provisional,
                 read_ts,
@@ -344,7 +383,8 @@ impl TxnReader {
         Ok(rows)
     }
 
-    /// Checks that the earlier locking reads are still valid at `at`.
+    /// Checks that the earlier locking reads are still valid at `at`, and makes the closure run again if they aren't. Fixes
+    /// the timestamp at `at` once there are [`MAX_REFRESHABLE_READS`], counting the read that has caused this refresh.
     async fn refresh(&self, refreshable: &RefreshableReads, at: Timestamp) -> Result<()> {
         let keys: Vec<Bytes> = refreshable.values.keys().cloned().collect();
         if keys.is_empty() {
@@ -381,21 +421,19 @@ impl TxnReader {
         &self,
         refreshable: &mut RefreshableReads,
     ) -> Result<Option<Timestamp>> {
-        if let Some(start) = self.start.get() {
-            return Ok(Some(*start));
-        }
+        let (key, seen) = match self.state(refreshable) {
+            ReadState::Unread => return Ok(None),
+            ReadState::Movable(ts) | ReadState::Fixed(ts) => return Ok(Some(ts)),
+            ReadState::Provisional { key, seen } => (key, seen),
+        };
 
-        // A value without a timestamp is provisional. Only the attempt's first read, of a single key, can return one.
         // Locking the key again, without accepting a provisional value, waits for the previous holder's commit.
-        if refreshable.at.is_none()
-            && let Some((key, value)) = refreshable.values.first_key_value()
-        {
-            let mut read = self
-                .lock(std::slice::from_ref(key), LockedReadOptions::default())
-                .await?;
-            self.restart_unless(key, unversioned(read.records.pop().flatten()) == *value)?;
-            refreshable.at = read.at;
-        }
+        let mut read = self
+            .lock(std::slice::from_ref(key), LockedReadOptions::default())
+            .await?;
+        let committed = unversioned(read.records.pop().flatten());
+        self.restart_unless(key, committed == *seen)?;
+        refreshable.at = read.at;
         Ok(refreshable.at)
     }
 
@@ -443,6 +481,7 @@ impl TxnReader {
         if let Some(start) = self.start.get() {
             return Ok(Some(*start));
         }
+        // Without a start timestamp, the attempt has made no ordinary read. So without locks, it has read nothing.
         if self.planned.is_empty() && self.hints.lock().lock_count() == 0 {
             return Ok(None);
         }
@@ -471,19 +510,25 @@ impl TxnReader {
             return self.confirm_provisional(&mut refreshable).await;
         }
 
-        let expect = match seen {
-            Some(record) => Expect::PermanentValue(record.value.clone()),
-            None => Expect::Absent,
-        };
-        commit.read_keys.clear();
-        commit.conditions.push(v1::Condition {
-            key: key.clone(),
-            expect: Some(convert::expect_to_proto(expect)),
-        });
+        replace_read_with_condition(commit, key, seen.as_ref());
         Ok(refreshable.at)
     }
 }
 
+/// Replaces the only read of a commit with the condition that `key` still has the value that the closure has seen.
+fn replace_read_with_condition(commit: &mut v1::CommitRequest, key: &Bytes, seen: Option<&Record>) {
+    let expect = match seen {
+        Some(record) => Expect::PermanentValue(record.value.clone()),
+        None => Expect::Absent,
+    };
+    commit.read_keys.clear();
+    commit.conditions.push(v1::Condition {
+        key: key.clone(),
+        expect: Some(convert::expect_to_proto(expect)),
+    });
+}
+
+/// Removes the timestamps and the version from a record. `get_for_update` returns records in this form.
 fn unversioned(record: Option<Record>) -> Option<Record> {
     record.map(|record| Record {
         commit_ts: Timestamp::ZERO,

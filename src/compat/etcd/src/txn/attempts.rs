@@ -25,6 +25,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::snapshot::TxnSnapshot;
+use crate::EtcdTxnLocks;
 use crate::call::EtcdCall;
 use crate::errors::{self, OrStatus, to_status};
 use crate::keys::{KeyPrefix, is_single};
@@ -49,6 +50,45 @@ struct EvaluatedEtcdTxn {
     scans: Vec<RangeScan>,
 }
 
+/// The locks that protect a request's later attempts. The first attempt has none. Dropping this value releases them.
+struct RetryLocks {
+    /// The request ids of all attempts share this number. It ties their commits to the locks.
+    unique: u128,
+    held: Option<Box<dyn EtcdTxnLocks>>,
+    backoff: Backoff,
+}
+
+impl RetryLocks {
+    fn is_first_attempt(&self) -> bool {
+        self.held.is_none()
+    }
+
+    /// Acquires or renews the locks on `accessed`, after an attempt has failed with `conflict`. If this isn't done by
+    /// `until`, the client gets that conflict.
+    async fn acquire(
+        &mut self,
+        call: &EtcdCall,
+        accessed: &[KeyRange],
+        until: Instant,
+        conflict: Error,
+    ) -> Result<(), Status> {
+        let mut held = match self.held.take() {
+            None => call.api.node.txn_locks(self.unique, accessed).or_status()?,
+            // The conflict was with a write that had begun before the keys were locked.
+            Some(held) => {
+                self.backoff.wait().await;
+                held
+            }
+        };
+        timeout_at(until, held.acquire())
+            .await
+            .unwrap_or(Err(conflict))
+            .or_status()?;
+        self.held = Some(held);
+        Ok(())
+    }
+}
+
 /// Returns the response and its revision. `accessed` contains the stored keys of all branches. `operations` is the number
 /// of comparisons and operations in the request, for estimates of the work.
 pub async fn run(
@@ -57,15 +97,15 @@ pub async fn run(
     operations: usize,
     accessed: Vec<KeyRange>,
 ) -> Result<(TxnResponse, Timestamp), Status> {
-    // The request ids of all attempts share this number. It ties their commits to the locks that are acquired below.
-    let unique = rand::random();
+    let mut locks = RetryLocks {
+        unique: rand::random(),
+        held: None,
+        backoff: Backoff::URGENT,
+    };
     let until = Instant::now() + RETRY_TIME;
-    let mut backoff = Backoff::URGENT;
-    // `None` until the first conflict.
-    let mut locks = None;
     loop {
         // Without reads, any recent start timestamp will do. This saves a round trip to the oracle.
-        let reuses_timestamp = locks.is_none() && only_overwrites(request);
+        let reuses_timestamp = locks.is_first_attempt() && only_overwrites(request);
         let start = if reuses_timestamp {
             let recent_id = call.client.connection().shared.new_id(until).await;
             recent_id.or_status()?.seen_ts
@@ -85,7 +125,7 @@ pub async fn run(
         let leases = commit.writes.iter().filter_map(lease_of).collect();
         let id = RequestId {
             seen_ts: start,
-            unique,
+            unique: locks.unique,
         };
         let connection = call.client.connection();
         let result = connection.forward(Request::Commit(commit), Some(id)).await;
@@ -107,22 +147,10 @@ pub async fn run(
             }
             Err(error) => return Err(to_status(error)),
         };
-        drop(evaluated);
 
-        // Lock the keys for the next attempt. If this takes too long, the client gets the conflict.
-        let mut held = match locks.take() {
-            None => call.api.node.txn_locks(unique, &accessed).or_status()?,
-            // The conflict was with a write that had begun before the keys were locked.
-            Some(held) => {
-                backoff.wait().await;
-                held
-            }
-        };
-        timeout_at(until, held.acquire())
-            .await
-            .unwrap_or(Err(conflict))
-            .or_status()?;
-        locks = Some(held);
+        // Free the values of this attempt before waiting for the locks.
+        drop(evaluated);
+        locks.acquire(call, &accessed, until, conflict).await?;
     }
 }
 
@@ -147,6 +175,7 @@ pub async fn run_serializable(
     operations: usize,
     accessed: &[KeyRange],
 ) -> Result<(TxnResponse, Timestamp), Status> {
+    // `times` is given only if this node is cut off, and must read at a timestamp that its own replicas have.
     let read = |times: Option<RangeTimes>| async move {
         let at = match times {
             Some((at, _)) => at,
@@ -156,7 +185,8 @@ pub async fn run_serializable(
         let (evaluated, _) = evaluate(call, request.clone(), snapshot).await?;
         evaluated.respond(call, at).await
     };
-    read_serializable(call, accessed, 0, read).await
+    let newest_revision = 0;
+    read_serializable(call, accessed, newest_revision, read).await
 }
 
 /// Reads the keys, and returns the commit. If it has no writes, it is not needed.
@@ -278,6 +308,7 @@ fn commit_request(
                 key,
                 value: kv.value,
                 lease: kv.lease.cast_unsigned(),
+                // The lease must exist at the start timestamp.
                 lease_ts: 0,
             }),
         };

@@ -4,7 +4,7 @@
 //! described the original. So the target needs exactly the workflows that were started before that moment. Schedules are
 //! therefore copied last, each with its latest workflows.
 //!
-//! An *action* is one start of a workflow by a schedule. Where a run is described, an empty run id means the latest run.
+//! An *action* is one start of a workflow by a schedule.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,6 +29,9 @@ use kvorum_temporal_workflow::{ApiResult, ignore_not_found};
 /// The search for recently started workflows begins this long before the import. This covers the difference between
 /// Temporal's clock and this machine's, and the delay with which workflows appear in Temporal's lists.
 const START_MARGIN_MS: u64 = 600_000;
+
+/// In place of a run id, stands for the latest run of a workflow.
+const LATEST_RUN: &str = "";
 
 pub fn wall_time_ms() -> u64 {
     kvorum_platform::unix_time().as_millis() as u64
@@ -58,18 +61,7 @@ pub async fn visit_schedule(
     workflows: &mut BTreeMap<String, KnownWorkflow>,
 ) -> CopyResult<Option<i64>> {
     let RunCopier { source, target, .. } = copier;
-    // Find the workflows that the schedule has started since the import began.
-    let mut started = BTreeSet::new();
-    let since = format_second(copier.began_ms.saturating_sub(START_MARGIN_MS));
-    let quoted = id.replace('\\', "\\\\").replace('\'', "\\'");
-    let query = format!("{SCHEDULED_BY_ID} = '{quoted}' AND StartTime > '{since}'");
-    let listing = source.visit_runs(&query, |run| {
-        if let Some(execution) = &run.execution {
-            started.insert(execution.workflow_id.clone());
-        }
-        Ok(())
-    });
-    listing.await?;
+    let started = recently_started(copier, id).await?;
 
     // Build the copy from the current description.
     let request = rpc::DescribeScheduleRequest {
@@ -89,15 +81,51 @@ pub async fn visit_schedule(
         ScheduleRecord::import(id, original, closed_ms, &copier.settings, wall_time_ms())?;
 
     // A schedule with this id may exist in the target. If it is *held*, it is an earlier copy that the import has not
-    // released, and may be replaced.
+    // released, and may be replaced. The reply is `None` if the target has no such schedule.
     let is_held: Option<bool> = target.schedule(id, ScheduleCall::IsHeld).await?;
-    if is_held == Some(false) {
+    let is_taken = is_held == Some(false);
+    if is_taken {
         return Err(CopyError::Unmovable(
             "kvorum has another schedule with this id: delete it".to_owned(),
         ));
     }
 
-    // Copy the workflows before the schedule. If one can't be moved, this blocks the schedule only if it is still running.
+    // Copy the workflows before the schedule.
+    visit_workflows(copier, &info, started, workflows).await?;
+
+    if !copier.is_trial {
+        add_outcomes(copier, &info, &mut record).await?;
+        target
+            .schedule::<()>(id, ScheduleCall::Import(Box::new(record)))
+            .await?;
+    }
+    Ok(Some(info.buffer_size))
+}
+
+/// Returns the ids of the workflows that the schedule `id` has started since the import began.
+async fn recently_started(copier: &RunCopier, id: &str) -> CopyResult<BTreeSet<String>> {
+    let mut started = BTreeSet::new();
+    let since = format_second(copier.began_ms.saturating_sub(START_MARGIN_MS));
+    let quoted = id.replace('\\', "\\\\").replace('\'', "\\'");
+    let query = format!("{SCHEDULED_BY_ID} = '{quoted}' AND StartTime > '{since}'");
+    let listing = copier.source.visit_runs(&query, |run| {
+        if let Some(execution) = &run.execution {
+            started.insert(execution.workflow_id.clone());
+        }
+        Ok(())
+    });
+    listing.await?;
+    Ok(started)
+}
+
+/// Checks or copies the workflows in `started`, and those that the schedule's description names. Fails if one that is
+/// still running can't be moved. A closed one doesn't block the schedule.
+async fn visit_workflows(
+    copier: &RunCopier,
+    info: &ScheduleInfo,
+    mut started: BTreeSet<String>,
+    workflows: &mut BTreeMap<String, KnownWorkflow>,
+) -> CopyResult<()> {
     for action in &info.recent_actions {
         if let Some(run) = &action.start_workflow_result {
             started.insert(run.workflow_id.clone());
@@ -106,7 +134,7 @@ pub async fn visit_schedule(
     for run in &info.running_workflows {
         started.insert(run.workflow_id.clone());
     }
-    let until = Instant::now() + source.retry_timeout;
+    let until = Instant::now() + copier.source.retry_timeout;
     for workflow_id in started {
         let known = workflows.entry(workflow_id.clone()).or_default();
         if known.needs_visit() {
@@ -122,14 +150,7 @@ pub async fn visit_schedule(
             )));
         }
     }
-
-    if !copier.is_trial {
-        add_outcomes(copier, &info, &mut record).await?;
-        target
-            .schedule::<()>(id, ScheduleCall::Import(Box::new(record)))
-            .await?;
-    }
-    Ok(Some(info.buffer_size))
+    Ok(())
 }
 
 /// Adds the workflow for which the schedule waits, if the description omits it because it is paused or has just closed.
@@ -155,7 +176,11 @@ async fn add_hidden_workflow(
         Some(started) if action.start_workflow_status() == Status::Running => started.clone(),
         _ => return Ok(()),
     };
-    let Some(run) = copier.source.describe(&started.workflow_id, "").await? else {
+    let Some(run) = copier
+        .source
+        .describe(&started.workflow_id, LATEST_RUN)
+        .await?
+    else {
         return Ok(());
     };
 
@@ -179,7 +204,7 @@ async fn previous_closed_ms(
     let Some(started) = action.and_then(|action| action.start_workflow_result.as_ref()) else {
         return Ok(None);
     };
-    let run = source.describe(&started.workflow_id, "").await?;
+    let run = source.describe(&started.workflow_id, LATEST_RUN).await?;
     Ok(run.and_then(|run| optional_unix_ms(&run.info.close_time)))
 }
 
@@ -222,7 +247,7 @@ async fn add_outcomes(
         }
 
         // The first run is preferred, because the latest one may come from a reset or from another start.
-        for run_id in [started.run_id.as_str(), ""] {
+        for run_id in [started.run_id.as_str(), LATEST_RUN] {
             if let Some(progress) = result_of(&copier.source, &started.workflow_id, run_id).await? {
                 record.import_progress(progress);
                 break;

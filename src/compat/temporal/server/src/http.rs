@@ -89,6 +89,7 @@ fn unknown_method(path: &str) -> Status {
     )))
 }
 
+/// Estimates the memory that a request needs once it is decoded. Fails if it has too many fields.
 fn decoded_bytes(path: &str, request: &[u8]) -> Result<usize> {
     static COSTS: LazyLock<Result<DecodeCosts>> = LazyLock::new(|| DecodeCosts::new(DESCRIPTORS));
     check_field_count(request)?;
@@ -104,11 +105,10 @@ fn check_field_count(mut request: &[u8]) -> Result<()> {
     use prost::encoding::{DecodeContext, decode_key, skip_field};
     const MAX_FIELDS: usize = 60_000;
     for _ in 0..=MAX_FIELDS {
-        // The handler reports malformed requests.
-        if decode_key(&mut request)
-            .and_then(|(tag, kind)| skip_field(kind, tag, &mut request, DecodeContext::default()))
-            .is_err()
-        {
+        // Skipping fails at the end of the request, and at a malformed field, which the handler reports later.
+        let skipped = decode_key(&mut request)
+            .and_then(|(tag, kind)| skip_field(kind, tag, &mut request, DecodeContext::default()));
+        if skipped.is_err() {
             return Ok(());
         }
     }

@@ -14,7 +14,13 @@
 //! | schedule, batch | its id | its state |
 //! | namespace | nothing | its settings |
 //!
-//! Ids may contain any character, so an id is length-prefixed unless it is the last part of the key.
+//! Ids may contain any character, so an id is length-prefixed unless it is the last part of the key. For example,
+//! this history row ends with event 5 of the run `r1` of the workflow `order`, in the namespace `shop`:
+//!
+//! ```text
+//! 03     PARTITION   23        "shop" 00   00 05 "order"   00 02 "r1"   00 00 00 00 00 00 00 05
+//! saga               history   namespace   workflow id     run id       id of the last event
+//! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -182,6 +188,7 @@ pub fn namespace_key(namespace: &str) -> Bytes {
 
 /// Returns the run id at the end of a workflow's listing key.
 pub fn listed_run_id<'k>(name: &ObjectName, key: &'k [u8]) -> &'k [u8] {
+    // The status and the time have fixed sizes. So a key with any values, and no run id, has the length of the prefix.
     let prefix_bytes = name.listing_key("", false, 0).len();
     key.get(prefix_bytes..).unwrap_or_default()
 }

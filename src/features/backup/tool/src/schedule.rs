@@ -85,11 +85,13 @@ impl ScheduleRound<'_> {
                 .rev()
                 .filter_map(|entry| entry.manifest().ok())
         };
+        // The first round has no full backup to build on.
         let Some(last_full) = complete().find(|manifest| manifest.kind() == BackupKind::Full)
         else {
             return self.create_full(None).await;
         };
         let last = complete().next().unwrap_or(last_full);
+
         let protected = self.renew(last).await?;
         // An earlier round may have been interrupted after it completed the full backup, but before it released that
         // backup's own protection.
@@ -97,8 +99,16 @@ impl ScheduleRound<'_> {
             .release(last_full)
             .await?;
 
-        // A full backup that another command has created covers only its own timestamp, so there is a gap before it.
-        // If the schedule still protects the changes in the gap, an incremental backup up to the full one closes it.
+        self.close_gaps(protected).await?;
+        self.finish_interrupted_full(entries, last.ts).await?;
+        self.create_due().await
+    }
+
+    /// Closes the gaps whose changes still exist, because they follow the timestamp `protected`.
+    ///
+    /// A full backup that another command has created covers only its own timestamp, so there is a gap before it. An
+    /// incremental backup up to the full one closes this gap.
+    async fn close_gaps(&mut self, protected: Timestamp) -> Result<()> {
         for gap in self.initial_gaps.clone() {
             if gap.after >= protected {
                 let allow_unfinished = true;
@@ -106,19 +116,32 @@ impl ScheduleRound<'_> {
                 tolerate_lost_history(closed, "the time before a full backup is not covered")?;
             }
         }
+        Ok(())
+    }
 
-        // A round creates its full backup at the timestamp of its incremental one. If that full backup was interrupted,
-        // finish it now. An incremental backup can only build on a complete one, so if the next incremental backup came
-        // first, it would extend the old chain, and no backup would ever depend on the full one.
+    /// Finishes an interrupted full backup at `last_ts`, the timestamp of the last complete backup, if there is one.
+    ///
+    /// A round creates its full backup at the timestamp of its incremental one. An incremental backup can only build on a
+    /// complete one. So if the next incremental backup came first, it would extend the old chain, and no backup would ever
+    /// depend on the full one.
+    async fn finish_interrupted_full(
+        &mut self,
+        entries: &[BackupEntry],
+        last_ts: Timestamp,
+    ) -> Result<()> {
         let has_interrupted_full = entries.iter().any(|entry| {
             let is_incomplete = matches!(entry.state, BackupState::Incomplete(Some(_)));
-            entry.kind == BackupKind::Full && entry.ts == last.ts && is_incomplete
+            entry.kind == BackupKind::Full && entry.ts == last_ts && is_incomplete
         });
         if has_interrupted_full {
-            let finished = self.create_full(Some(last.ts)).await;
+            let finished = self.create_full(Some(last_ts)).await;
             tolerate_lost_history(finished, "an interrupted full backup can't be continued")?;
         }
+        Ok(())
+    }
 
+    /// Creates an incremental backup up to now, and also a full one if the chain has become too old.
+    async fn create_due(&mut self) -> Result<()> {
         // Backups have the cluster's time, which may differ from this machine's.
         let now = self.client.timestamp().await?;
         match self

@@ -22,6 +22,19 @@ const MAX_INDEXES: usize = 200;
 /// The maximum length of the stored reason for a rebuild, in characters. Longer reasons are truncated.
 const MAX_REASON: usize = 500;
 
+/// The changes that succeed without an effect if their index no longer exists.
+#[derive(Clone, Copy)]
+enum IndexEvent {
+    /// A user drops the index.
+    Drop,
+    /// A node has finished building a version.
+    Built,
+    /// A node has deleted the rows of a version.
+    Cleared,
+    /// A version can't continue, and must be built again.
+    Restart,
+}
+
 /// Serves requests about the catalogue of indexes.
 pub struct IndexCatalogue<'a>(pub SystemRecords<'a>);
 
@@ -52,15 +65,10 @@ impl IndexCatalogue<'_> {
                 self.user_change(version, |index| index.cancel(version.version))
                     .await?
             }
-            What::Drop(version)
-            | What::Built(version)
-            | What::Cleared(version)
-            | What::Restart(version) => {
-                self.change(&version.name, &|old, _| {
-                    change_existing(old, &what, version)
-                })
-                .await?
-            }
+            What::Drop(version) => self.apply(IndexEvent::Drop, version).await?,
+            What::Built(version) => self.apply(IndexEvent::Built, version).await?,
+            What::Cleared(version) => self.apply(IndexEvent::Cleared, version).await?,
+            What::Restart(version) => self.apply(IndexEvent::Restart, version).await?,
         };
         Ok(v1::IndexCatalogueReply {
             indexes: index.into_iter().collect(),
@@ -162,6 +170,19 @@ impl IndexCatalogue<'_> {
         self.change(name, &changed).await
     }
 
+    async fn apply(
+        &self,
+        event: IndexEvent,
+        version: &v1::IndexVersionRef,
+    ) -> Result<Option<v1::IndexRecord>> {
+        self.change(&version.name, &|old, _| {
+            change_existing(old, event, version)
+        })
+        .await
+    }
+
+    /// Replaces the record of an index, and returns the new one. `change` receives the current record and a new timestamp,
+    /// and returns the new record, or `None` to delete it. It is called again if another request changes the record first.
     async fn change(
         &self,
         name: &str,
@@ -182,26 +203,30 @@ impl IndexCatalogue<'_> {
 /// longer exists, even if a newer index has the same name.
 fn change_existing(
     mut record: Option<CatalogueEntry>,
-    what: &What,
+    event: IndexEvent,
     version: &v1::IndexVersionRef,
 ) -> Result<Option<CatalogueEntry>> {
     let Some(index) = record.as_mut().filter(|index| has_id(index, version)) else {
         return Ok(record);
     };
     let reason: String = version.reason.chars().take(MAX_REASON).collect();
-    match what {
-        // A drop that names a version applies only if no version is active.
-        What::Drop(_) if version.version != 0 && index.active.is_some() => {}
-        What::Drop(_) => index.mark_dropped(),
-        What::Built(_) => _ = index.mark_built(version.version),
-        What::Restart(_) => _ = index.restart(version.version, &reason)?,
-        What::Cleared(_) => {
+    match event {
+        IndexEvent::Drop => {
+            // A drop that names a version applies only if no version is active.
+            let names_version = version.version != 0;
+            if !names_version || index.active.is_none() {
+                index.mark_dropped();
+            }
+        }
+        // These two return whether they have changed the entry. That isn't needed: an unchanged record is not written.
+        IndexEvent::Built => _ = index.mark_built(version.version),
+        IndexEvent::Restart => _ = index.restart(version.version, &reason)?,
+        IndexEvent::Cleared => {
             let is_record_obsolete = index.mark_deleted(version.version);
             if is_record_obsolete {
                 return Ok(None);
             }
         }
-        _ => {}
     }
     Ok(record)
 }

@@ -16,6 +16,12 @@ use kvorum_types::{Error, ReadAt, Result, Timestamp, limits};
 /// A search that processes more than this size is large. It waits for a permit, and computes outside the async runtime.
 const SMALL_SEARCH_BYTES: usize = 1024 * 1024;
 
+/// A search begins small. Once it has become large, it keeps its permit until the page is complete.
+enum SearchSize<'a> {
+    Small,
+    Large { _permit: SemaphorePermit<'a> },
+}
+
 /// Reads one page of a search.
 pub struct SearchDriver<'a> {
     pub store: &'a IndexStore,
@@ -30,23 +36,29 @@ impl<'a> SearchDriver<'a> {
     pub async fn page(mut self) -> Result<v1::IndexPage> {
         // Search the segments. Hits appear only after all matches have been ranked.
         let mut hits = Vec::new();
-        let mut permit = None;
+        let mut size = SearchSize::Small;
         while hits.is_empty() && !self.reader.is_done() {
-            hits = self.step(&mut permit).await?;
+            hits = self.step(&mut size).await?;
         }
 
         // Add hits, and read further ones, until the page is large enough.
         let mut results = PageResults::new();
         let mut last = None;
         while !hits.is_empty() {
-            last = self.add_first(&mut hits, &mut results).await?;
+            last = if self.reader.needs_highlights() {
+                self.move_with_excerpts(&mut hits, &mut results).await?
+            } else {
+                move_plain(&mut hits, &mut results)
+            };
             if results.is_enough() {
                 break;
             }
             if hits.is_empty() && !self.reader.is_done() {
-                hits = self.step(&mut permit).await?;
+                hits = self.step(&mut size).await?;
             }
         }
+
+        // The next page continues after the last hit of this one.
         let token = last.and_then(|hit| self.reader.page_token(&hit, self.read_ts, self.watermark));
         Ok(v1::IndexPage {
             total_hits: Some(self.reader.total_hits()),
@@ -55,10 +67,7 @@ impl<'a> SearchDriver<'a> {
     }
 
     /// Reads the index rows that the reader needs next, passes them to it, and returns the hits that this yields, if any.
-    ///
-    /// `permit` is `None` while the search is small. Once it is large, this acquires a permit, which the caller keeps
-    /// until the page is complete.
-    async fn step(&mut self, permit: &mut Option<SemaphorePermit<'a>>) -> Result<Vec<SearchHit>> {
+    async fn step(&mut self, size: &mut SearchSize<'a>) -> Result<Vec<SearchHit>> {
         let store = self.store;
         let keys = self.reader.keys();
         let mut stored = BTreeMap::new();
@@ -77,43 +86,35 @@ impl<'a> SearchDriver<'a> {
             }
             unread = unread.get(count..).unwrap_or_default();
 
-            if size_bytes > SMALL_SEARCH_BYTES && permit.is_none() {
-                let Ok(Ok(acquired)) =
-                    timeout_at(self.deadline, store.large_searches.acquire()).await
-                else {
-                    return Err(Error::unavailable(
-                        "the node is busy with other large searches; try again",
-                    ));
+            if size_bytes > SMALL_SEARCH_BYTES && matches!(size, SearchSize::Small) {
+                *size = SearchSize::Large {
+                    _permit: large_search_permit(store, self.deadline).await?,
                 };
-                *permit = Some(acquired);
             }
         }
-        if permit.is_some() {
-            store.parsing.run(|| self.reader.push(&stored)).await
-        } else {
-            self.reader.push(&stored)
+        if matches!(size, SearchSize::Small) {
+            return self.reader.push(&stored);
         }
+        store.parsing.run(|| self.reader.push(&stored)).await
     }
 
-    /// Moves at least one of the first hits to the results, and returns the last one that it has moved.
-    async fn add_first(
+    /// Like [`move_plain`], but adds an excerpt from its user row to each hit. The read of these rows is limited in size, so
+    /// it may cover only the first hits. The others stay in `hits` for the next call.
+    async fn move_with_excerpts(
         &self,
         hits: &mut Vec<SearchHit>,
         results: &mut PageResults,
     ) -> Result<Option<SearchHit>> {
-        // `rows` has one element for each hit that may be moved: its user row, if an excerpt must be cut from it. Without
-        // excerpts, nothing is read, and all hits may be moved. With them, the read is limited in size, so it may return
-        // rows for only the first hits. The others stay in `hits` for the next call.
-        let mut rows = vec![None; hits.len()];
-        let mut last = None;
-        if self.reader.needs_highlights() {
+        let rows = {
             let keys: Vec<Bytes> = hits.iter().map(|hit| hit.entry.key.clone()).collect();
             let client = self.store.client().await?;
-            rows = client
+            client
                 .connection()
                 .get_first_at(&keys, self.watermark, limits::MAX_PAGE_BYTES)
-                .await?;
-        }
+                .await?
+        };
+
+        let mut last = None;
         for row in rows {
             let mut hit = hits.remove(0);
             if let Some(row) = row {
@@ -132,4 +133,27 @@ impl<'a> SearchDriver<'a> {
         }
         Ok(last)
     }
+}
+
+/// Moves hits from the front of `hits` to the results, until those are large enough. Returns the last one that it has moved.
+fn move_plain(hits: &mut Vec<SearchHit>, results: &mut PageResults) -> Option<SearchHit> {
+    let mut last = None;
+    while !hits.is_empty() {
+        let hit = hits.remove(0);
+        results.push(Some(hit.entry.key.clone()), &hit.to_json());
+        last = Some(hit);
+        if results.is_enough() {
+            break;
+        }
+    }
+    last
+}
+
+async fn large_search_permit(store: &IndexStore, deadline: Instant) -> Result<SemaphorePermit<'_>> {
+    let Ok(Ok(permit)) = timeout_at(deadline, store.large_searches.acquire()).await else {
+        return Err(Error::unavailable(
+            "the node is busy with other large searches; try again",
+        ));
+    };
+    Ok(permit)
 }

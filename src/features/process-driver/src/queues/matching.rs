@@ -69,12 +69,26 @@ impl<M> Drop for TaskOffer<M> {
 /// The result of an attempt to pair ready tasks with waiting workers.
 pub struct TaskMatches<M> {
     pub pairs: Vec<(QueuedTask, Poller<M>)>,
-    /// The queues that must read stored tasks or reserve permits before they can continue, each with its name and a clone
-    /// of its `reading` lock. `is_being_read` is true while such a clone exists. So the caller keeps the clone until its
-    /// read has ended, and no second read is started meanwhile.
-    unread: Vec<(String, Arc<AsyncMutex<()>>)>,
+    unread: Vec<PendingRead>,
     /// The time after which a rate limit permits further tasks, or a read may have to be repeated.
     pub delay: Option<Duration>,
+}
+
+impl<M> TaskMatches<M> {
+    /// Requests another attempt after `delay` at the latest.
+    fn retry_within(&mut self, delay: Duration) {
+        if self.delay.is_none_or(|shortest| delay < shortest) {
+            self.delay = Some(delay);
+        }
+    }
+}
+
+/// A queue that must read stored tasks or reserve permits before it can continue.
+struct PendingRead {
+    name: String,
+    /// A clone of the queue's lock. `is_being_read` is true while such a clone exists. So the caller keeps the clone until
+    /// its read has ended, and no second read is started meanwhile.
+    reading: Arc<AsyncMutex<()>>,
 }
 
 impl<M> TaskQueues<M> {
@@ -207,19 +221,9 @@ impl<M> TaskQueues<M> {
                 continue;
             }
 
-            // Pair tasks until the tasks in memory, the workers or the permits run out. The queue's size is subtracted
-            // from the total before, and its new size is added afterwards.
+            // Pairing shrinks the queue. So subtract its old size from the total, and add its new size afterwards.
             inner.size_bytes -= queue.ready.size_bytes();
-            let mut delay = queue.permits.delay();
-            while delay.is_none()
-                && let Some((_, first)) = queue.ready.first()
-                && let Some(poller) = queue.take_poller(name, first.size_bytes)
-            {
-                if let Some(task) = queue.ready.pop(self.rows) {
-                    matches.pairs.push((task, poller));
-                }
-                delay = queue.permits.delay();
-            }
+            let permit_delay = self.pair_tasks(name, queue, &mut matches.pairs);
             inner.size_bytes += queue.ready.size_bytes();
 
             // Tasks may be left. They wait for a read, for the rate limit, or for a worker.
@@ -228,15 +232,15 @@ impl<M> TaskQueues<M> {
             }
             if queue.must_read() {
                 if !queue.is_being_read() {
-                    matches.unread.push((name.clone(), queue.reading.clone()));
+                    matches.unread.push(PendingRead {
+                        name: name.clone(),
+                        reading: queue.reading.clone(),
+                    });
                 }
                 // Look at this queue again later, in case the read has to be repeated.
-                delay = Some(Backoff::REQUEST.steady_delay());
-            }
-            if let Some(delay) = delay {
-                if matches.delay.is_none_or(|shortest| delay < shortest) {
-                    matches.delay = Some(delay);
-                }
+                matches.retry_within(Backoff::REQUEST.steady_delay());
+            } else if let Some(delay) = permit_delay {
+                matches.retry_within(delay);
             } else {
                 // A task can be taken right now, but no poller has taken it.
                 for watcher in queue.watchers.drain(..) {
@@ -246,6 +250,27 @@ impl<M> TaskQueues<M> {
             }
         }
         matches
+    }
+
+    /// Adds pairs from one queue until its tasks in memory, its pollers or its permits run out. If the permits have run
+    /// out, returns how long to wait for the next one.
+    fn pair_tasks(
+        &self,
+        name: &str,
+        queue: &mut TaskQueue<M>,
+        pairs: &mut Vec<(QueuedTask, Poller<M>)>,
+    ) -> Option<Duration> {
+        loop {
+            if let Some(delay) = queue.permits.delay() {
+                return Some(delay);
+            }
+            let (_, first) = queue.ready.first()?;
+            let size_bytes = first.size_bytes;
+            let poller = queue.take_poller(name, size_bytes)?;
+            if let Some(task) = queue.ready.pop(self.rows) {
+                pairs.push((task, poller));
+            }
+        }
     }
 
     /// Waits until ready tasks can be paired with waiting workers, and returns the pairs.
@@ -260,7 +285,7 @@ impl<M> TaskQueues<M> {
                 delay,
             } = self.match_pollers();
             // A slow read must not delay the other queues.
-            for (name, reading) in unread {
+            for PendingRead { name, reading } in unread {
                 let queues = self.clone();
                 spawn(async move {
                     if let Err(error) = queues.read_next(&name).await {

@@ -15,7 +15,7 @@ const MAX_FAILURE_CHARS: usize = 2_000;
 
 #[derive(Default)]
 struct EventSummary<'a> {
-    /// The ID of the event with which the activity, timer or child began.
+    /// The ID of the event with which the activity, timer or child began. 0 if this event continues none of them.
     began_with: i64,
     name: Option<&'a str>,
     /// The ID of an activity or a child, the name of a worker, or a reason.
@@ -32,108 +32,119 @@ impl<'a> EventSummary<'a> {
             .unwrap_or_default()
     }
 
-    fn named(name: Option<&'a String>, detail: &'a str, payloads: &'a Option<Payloads>) -> Self {
-        Self {
-            name: name.map(String::as_str),
-            detail,
-            payloads: payloads.as_ref(),
-            ..Self::default()
-        }
-    }
-
-    fn ended(
-        began_with: i64,
-        payloads: &'a Option<Payloads>,
-        failure: &'a Option<Failure>,
-    ) -> Self {
+    /// Returns the summary of an event that continues the step which the event `began_with` has begun.
+    fn continuing(began_with: i64) -> Self {
         Self {
             began_with,
-            payloads: payloads.as_ref(),
-            failure: failure.as_ref(),
             ..Self::default()
         }
     }
 
+    fn name(self, name: Option<&'a String>) -> Self {
+        Self {
+            name: name.map(String::as_str),
+            ..self
+        }
+    }
+
+    fn detail(self, detail: &'a str) -> Self {
+        Self { detail, ..self }
+    }
+
+    fn payloads(self, payloads: &'a Option<Payloads>) -> Self {
+        Self {
+            payloads: payloads.as_ref(),
+            ..self
+        }
+    }
+
+    fn failure(self, failure: &'a Option<Failure>) -> Self {
+        Self {
+            failure: failure.as_ref(),
+            ..self
+        }
+    }
+
+    /// Returns `None` unless the event is about the workflow as a whole, and has fields to show.
     fn of_workflow(attributes: &'a Attributes) -> Option<Self> {
         use Attributes::*;
         Some(match attributes {
-            WorkflowExecutionStartedEventAttributes(event) => Self::named(None, "", &event.input),
+            WorkflowExecutionStartedEventAttributes(event) => {
+                Self::default().payloads(&event.input)
+            }
             WorkflowExecutionCompletedEventAttributes(event) => {
-                Self::ended(0, &event.result, &None)
+                Self::default().payloads(&event.result)
             }
-            WorkflowExecutionFailedEventAttributes(event) => Self::ended(0, &None, &event.failure),
-            WorkflowExecutionTerminatedEventAttributes(event) => {
-                Self::named(None, &event.reason, &event.details)
+            WorkflowExecutionFailedEventAttributes(event) => {
+                Self::default().failure(&event.failure)
             }
+            WorkflowExecutionTerminatedEventAttributes(event) => Self::default()
+                .detail(&event.reason)
+                .payloads(&event.details),
             WorkflowExecutionCancelRequestedEventAttributes(event) => {
-                Self::named(None, &event.cause, &None)
+                Self::default().detail(&event.cause)
             }
-            WorkflowExecutionContinuedAsNewEventAttributes(event) => {
-                Self::named(None, &event.new_execution_run_id, &event.input)
-            }
-            WorkflowExecutionSignaledEventAttributes(event) => {
-                Self::named(Some(&event.signal_name), "", &event.input)
-            }
-            WorkflowTaskFailedEventAttributes(event) => Self::ended(0, &None, &event.failure),
-            MarkerRecordedEventAttributes(event) => {
-                Self::named(Some(&event.marker_name), "", &None)
-            }
+            WorkflowExecutionContinuedAsNewEventAttributes(event) => Self::default()
+                .detail(&event.new_execution_run_id)
+                .payloads(&event.input),
+            WorkflowExecutionSignaledEventAttributes(event) => Self::default()
+                .name(Some(&event.signal_name))
+                .payloads(&event.input),
+            WorkflowTaskFailedEventAttributes(event) => Self::default().failure(&event.failure),
+            MarkerRecordedEventAttributes(event) => Self::default().name(Some(&event.marker_name)),
             _ => return None,
         })
     }
 
+    /// Returns `None` unless the event is about a *step*: an activity, a timer or a child workflow.
     fn of_step(attributes: &'a Attributes) -> Option<Self> {
         use Attributes::*;
         Some(match attributes {
-            ActivityTaskScheduledEventAttributes(event) => Self::named(
-                event.activity_type.as_ref().map(|kind| &kind.name),
-                &event.activity_id,
-                &event.input,
-            ),
+            ActivityTaskScheduledEventAttributes(event) => Self::default()
+                .name(event.activity_type.as_ref().map(|kind| &kind.name))
+                .detail(&event.activity_id)
+                .payloads(&event.input),
             ActivityTaskStartedEventAttributes(event) => Self {
                 attempt: event.attempt,
                 detail: &event.identity,
-                ..Self::ended(event.scheduled_event_id, &None, &event.last_failure)
+                ..Self::continuing(event.scheduled_event_id).failure(&event.last_failure)
             },
             ActivityTaskCompletedEventAttributes(event) => {
-                Self::ended(event.scheduled_event_id, &event.result, &None)
+                Self::continuing(event.scheduled_event_id).payloads(&event.result)
             }
             ActivityTaskFailedEventAttributes(event) => {
-                Self::ended(event.scheduled_event_id, &None, &event.failure)
+                Self::continuing(event.scheduled_event_id).failure(&event.failure)
             }
             ActivityTaskTimedOutEventAttributes(event) => {
-                Self::ended(event.scheduled_event_id, &None, &event.failure)
+                Self::continuing(event.scheduled_event_id).failure(&event.failure)
             }
             ActivityTaskCanceledEventAttributes(event) => {
-                Self::ended(event.scheduled_event_id, &None, &None)
+                Self::continuing(event.scheduled_event_id)
             }
-            TimerStartedEventAttributes(event) => Self::named(Some(&event.timer_id), "", &None),
-            TimerFiredEventAttributes(event) => Self::ended(event.started_event_id, &None, &None),
-            TimerCanceledEventAttributes(event) => {
-                Self::ended(event.started_event_id, &None, &None)
-            }
-            StartChildWorkflowExecutionInitiatedEventAttributes(event) => Self::named(
-                event.workflow_type.as_ref().map(|kind| &kind.name),
-                &event.workflow_id,
-                &event.input,
-            ),
+            TimerStartedEventAttributes(event) => Self::default().name(Some(&event.timer_id)),
+            TimerFiredEventAttributes(event) => Self::continuing(event.started_event_id),
+            TimerCanceledEventAttributes(event) => Self::continuing(event.started_event_id),
+            StartChildWorkflowExecutionInitiatedEventAttributes(event) => Self::default()
+                .name(event.workflow_type.as_ref().map(|kind| &kind.name))
+                .detail(&event.workflow_id)
+                .payloads(&event.input),
             StartChildWorkflowExecutionFailedEventAttributes(event) => {
-                Self::ended(event.initiated_event_id, &None, &None)
+                Self::continuing(event.initiated_event_id)
             }
             ChildWorkflowExecutionCompletedEventAttributes(event) => {
-                Self::ended(event.initiated_event_id, &event.result, &None)
+                Self::continuing(event.initiated_event_id).payloads(&event.result)
             }
             ChildWorkflowExecutionFailedEventAttributes(event) => {
-                Self::ended(event.initiated_event_id, &None, &event.failure)
+                Self::continuing(event.initiated_event_id).failure(&event.failure)
             }
             ChildWorkflowExecutionCanceledEventAttributes(event) => {
-                Self::ended(event.initiated_event_id, &None, &None)
+                Self::continuing(event.initiated_event_id)
             }
             ChildWorkflowExecutionTimedOutEventAttributes(event) => {
-                Self::ended(event.initiated_event_id, &None, &None)
+                Self::continuing(event.initiated_event_id)
             }
             ChildWorkflowExecutionTerminatedEventAttributes(event) => {
-                Self::ended(event.initiated_event_id, &None, &None)
+                Self::continuing(event.initiated_event_id)
             }
             _ => return None,
         })

@@ -69,31 +69,46 @@ fn replicas_of(replicas: &LocalReplicas, ranges: &[KeyRange]) -> Option<Vec<Arc<
     Some(needed)
 }
 
-/// The total number of a shard's changes at the last check, and at the last count.
+/// Decides when to count the keys of a shard. All numbers are running totals of the shard's changes.
 #[derive(Default)]
 struct CountHistory {
-    checked: u64,
-    counted: Option<(u64, Instant)>,
+    changes_at_last_check: u64,
+    last_count: Option<LastCount>,
+}
+
+struct LastCount {
+    changes: u64,
+    began: Instant,
+}
+
+impl LastCount {
+    fn is_outdated(&self, changes: u64) -> bool {
+        let new_changes = changes.abs_diff(self.changes);
+        if self.began.elapsed() < RECOUNT_TIME {
+            return new_changes >= RECOUNT_CHANGES;
+        }
+        new_changes > 0
+    }
 }
 
 impl CountHistory {
     /// Returns whether to count the shard now, and if so, records the count. `changes` is its total number of changes.
     fn begin_count_if_due(&mut self, changes: u64) -> bool {
-        let is_busy = changes.abs_diff(self.checked) > BUSY_CHANGES;
-        self.checked = changes;
-
-        let is_outdated = match self.counted {
-            None => true,
-            Some((counted, counted_at)) if counted_at.elapsed() < RECOUNT_TIME => {
-                changes.abs_diff(counted) >= RECOUNT_CHANGES
-            }
-            Some((counted, _)) => changes != counted,
-        };
-        if is_busy || !is_outdated {
+        let is_busy = changes.abs_diff(self.changes_at_last_check) > BUSY_CHANGES;
+        self.changes_at_last_check = changes;
+        if is_busy {
+            return false;
+        }
+        if let Some(last) = &self.last_count
+            && !last.is_outdated(changes)
+        {
             return false;
         }
 
-        self.counted = Some((changes, Instant::now()));
+        self.last_count = Some(LastCount {
+            changes,
+            began: Instant::now(),
+        });
         true
     }
 }

@@ -97,7 +97,7 @@ struct CallBudget {
     /// When the call began.
     began: Instant,
     /// When the call ends, if it has taken `min_steps` by then.
-    until: Instant,
+    soft_deadline: Instant,
     steps: usize,
     min_steps: usize,
 }
@@ -111,7 +111,7 @@ impl CallBudget {
         };
         Self {
             began,
-            until: Instant::now() + SOFT_CALL_TIME,
+            soft_deadline: Instant::now() + SOFT_CALL_TIME,
             steps: 0,
             min_steps,
         }
@@ -122,14 +122,21 @@ impl CallBudget {
         self.steps += 1;
     }
 
+    /// Grants the minimum number of steps again.
+    fn reset_steps(&mut self) {
+        self.steps = 0;
+    }
+
+    fn is_past_soft_deadline(&self) -> bool {
+        Instant::now() > self.soft_deadline
+    }
+
     /// Whether the call must end. For its first `min_steps` steps, it has the longer limit [`HARD_CALL_TIME`].
     fn is_spent(&self) -> bool {
-        let until = if self.steps > self.min_steps {
-            self.until
-        } else {
-            self.began + HARD_CALL_TIME
-        };
-        Instant::now() > until
+        if self.steps > self.min_steps {
+            return self.is_past_soft_deadline();
+        }
+        Instant::now() > self.began + HARD_CALL_TIME
     }
 }
 
@@ -160,6 +167,7 @@ async fn add_runs(
         }
     }
 
+    // Pass the partitions in which `open` has found marks to the indexer.
     on_marked(std::mem::take(&mut scanner.marked));
 
     // Take steps until the page is full, or the time is up. Only a page that has advanced beyond `scan.after` may end
@@ -194,7 +202,7 @@ async fn add_runs(
             Ok(ControlFlow::Continue(()))
         };
 
-        // After a break, the page doesn't cover the remaining rows.
+        // The result isn't needed. After a break, the page doesn't cover the remaining rows, which ends the loop.
         let candidates = scanner.step().await?;
         let _ = visit_rows(evaluations, candidates.rows, is_slow(scan), visit).await?;
     }
@@ -255,6 +263,7 @@ impl WorkflowEngine {
     ) -> ApiResult<Option<u8>> {
         let query = ListQuery::for_schedules(&scan.query, &scan.namespace)?;
         let namespace = &scan.namespace.name;
+        // The partition and the kind of row are one byte each, so the length is the same for any values.
         let prefix_bytes = namespace_prefix(0, 0, namespace).len();
 
         // Schedules are treated like a slow query, whatever the length of their query.
@@ -265,7 +274,7 @@ impl WorkflowEngine {
             let mut rest = Some(keys);
 
             // Each partition gets the minimum number of steps, so that the page advances.
-            budget.steps = 0;
+            budget.reset_steps();
             while let Some(range) = rest {
                 let (rows, next) = snapshot.page(range, SCHEDULES_PER_READ).await?;
                 let visit = |key: Bytes, row: Bytes| {
@@ -359,7 +368,7 @@ impl WorkflowEngine {
         let mut counts = RunCounts::default();
         let mut budget = CallBudget::new(Instant::now(), is_slow(scan));
         for partition in self.partitions_from(first_partition) {
-            if partition != first_partition && Instant::now() > budget.until {
+            if partition != first_partition && budget.is_past_soft_deadline() {
                 let next = Some((partition, Bytes::new()));
                 return Ok(CountProgress { counts, next });
             }

@@ -32,6 +32,26 @@ use kvorum_temporal_workflow::nexus::links::{rejection_link, request_link};
 use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName};
 use kvorum_types::Error;
 
+/// In place of a run id, stands for the latest run of a workflow.
+const LATEST_RUN: &str = "";
+
+/// What a request does with its update when it next looks at the run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UpdateAction {
+    /// Admits the update to the run, and then reads its progress.
+    Send,
+    /// Only reads its progress.
+    Observe,
+}
+
+/// A request without input can't send its update. It only waits for one that was sent earlier.
+fn has_input(request: &UpdateWorkflowExecutionRequest) -> bool {
+    request
+        .request
+        .as_ref()
+        .is_some_and(|request| request.input.is_some())
+}
+
 fn failed(failure: Failure) -> Option<Outcome> {
     Some(Outcome {
         value: Some(outcome::Value::Failure(failure)),
@@ -136,48 +156,34 @@ impl WorkflowEngine {
         let id = update_id(request);
         let mut run_id = run_id_in(&request.workflow_execution).to_owned();
 
-        // A request without input only waits for an update that was sent earlier.
-        let can_send = request
-            .request
-            .as_ref()
-            .is_some_and(|request| request.input.is_some());
-        let mut must_send = can_send;
+        let mut action = if has_input(request) {
+            UpdateAction::Send
+        } else {
+            UpdateAction::Observe
+        };
         let mut notices = Vec::new();
 
         // Read the update's progress again after each change of the workflow. Later reads stay with the same run.
         loop {
-            let (progress, run) = self
-                .update_progress(name, request, &run_id, must_send)
-                .await?;
+            let (progress, run) = self.update_progress(name, request, &run_id, action).await?;
             run_id = run.run.id.clone();
-            must_send = false;
+            action = UpdateAction::Observe;
 
             let link = response_link(name, &run_id, request, progress.as_ref());
 
+            // If the run doesn't know the update, either a worker has rejected it, or it has not reached this run. A
+            // rejection is in the notifications that ended the last wait, or in those that have arrived since.
             let (stage, outcome) = if let Some(progress) = progress {
                 self.update_stage(&run, &progress).await?
             } else {
-                // The run doesn't know the update. Either a worker has rejected it, or it has not reached this run. A
-                // rejection is in the notifications that ended the last wait, or in those that have arrived since.
                 let rejected = rejection(notices.drain(..).chain(changes.take()), id);
-                match rejected {
-                    Some(failure) => (Stage::Completed, failed(failure)),
-                    None if !can_send => {
-                        return Err(ApiError::not_found(format!("update {id:?} not found")));
-                    }
-                    None => {
-                        let has_open_run =
-                            run.run.is_running() || self.is_continued(&run, request).await?;
-                        if !has_open_run {
-                            return Err(aborted_by_close());
-                        }
-
-                        // Send the update again. The empty id stands for the latest run.
-                        run_id = String::new();
-                        must_send = true;
-                        continue;
-                    }
-                }
+                let Some(failure) = rejected else {
+                    self.check_can_resend(&run, request).await?;
+                    run_id = LATEST_RUN.to_owned();
+                    action = UpdateAction::Send;
+                    continue;
+                };
+                (Stage::Completed, failed(failure))
             };
 
             // If the caller wants a later stage, wait for the next change. At the time limit, `next` returns an empty list,
@@ -196,30 +202,47 @@ impl WorkflowEngine {
         }
     }
 
+    /// Checks that an update which `run` has neither kept nor rejected can be sent again, to the latest run.
+    async fn check_can_resend(
+        &self,
+        run: &RunSnapshot,
+        request: &UpdateWorkflowExecutionRequest,
+    ) -> ApiResult<()> {
+        if !has_input(request) {
+            let id = update_id(request);
+            return Err(ApiError::not_found(format!("update {id:?} not found")));
+        }
+        let has_open_run = run.run.is_running() || self.is_continued(run, request).await?;
+        if !has_open_run {
+            return Err(aborted_by_close());
+        }
+        Ok(())
+    }
+
     /// Returns whether an open run continues `run`, and may receive the update in its place.
     async fn is_continued(
         &self,
         run: &RunSnapshot,
         request: &UpdateWorkflowExecutionRequest,
     ) -> ApiResult<bool> {
-        let latest = self.find_run(&run.name, "").await?.run;
+        let latest = self.find_run(&run.name, LATEST_RUN).await?.run;
         Ok(run_id_in(&request.workflow_execution).is_empty()
             && latest.is_running()
             && latest.first_id == run.run.first_id)
     }
 
-    /// Returns the progress of an update in a run, and this run. With `must_send`, first admits the update. The
-    /// progress is `None` if the run doesn't know the update. An empty `run_id` stands for the latest run.
+    /// Performs `action` in the run `run_id`, which may be [`LATEST_RUN`]. Returns the progress of the update, and this
+    /// run. The progress is `None` if the run doesn't know the update.
     async fn update_progress(
         &self,
         name: &ObjectName,
         request: &UpdateWorkflowExecutionRequest,
         run_id: &str,
-        must_send: bool,
+        action: UpdateAction,
     ) -> ApiResult<(Option<UpdateProgress>, RunSnapshot)> {
         let id = update_id(request);
         let read_latest = self.change(name, |transition| {
-            if must_send && is_run(transition.workflow().run(), run_id) {
+            if action == UpdateAction::Send && is_run(transition.workflow().run(), run_id) {
                 transition.admit_update(request)?;
             }
             Ok(transition.workflow().update(id).cloned())
@@ -229,9 +252,10 @@ impl WorkflowEngine {
             return Ok((progress, latest));
         }
 
+        // The request names an earlier run. That run has closed, so it can't admit an update that it doesn't know yet.
         let (_, run) = self.earlier_run(name, run_id).await?;
         let progress = self.progress_in_history(&run, id).await?;
-        if must_send && progress.is_none() {
+        if action == UpdateAction::Send && progress.is_none() {
             return Err(ApiError::completed());
         }
         Ok((progress, run))

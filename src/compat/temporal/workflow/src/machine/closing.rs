@@ -9,6 +9,8 @@
 //! The workflow's state contains only its *latest* run. When another run replaces it, the closed run moves to a row of its
 //! own. Each run also has a *listing row*, from which lists of workflows show it.
 //!
+//! `details` and `restart` are tables with at most one row, so their key is `()`.
+//!
 //! A *standalone* activity or Nexus operation is one that a client has started without a workflow. It is stored as a run too.
 
 use super::retry;
@@ -415,24 +417,12 @@ impl WorkflowTransition<'_> {
     ///
     /// If this terminates the run, the result is the error for the caller of the request.
     pub fn enforce_limits(&mut self) -> Option<ApiError> {
-        let run = self.run();
         // A *held* run is being imported from a Temporal server, and must not act until the import releases it.
-        if !run.is_running() || self.workflow.is_held() {
+        if !self.run().is_running() || self.workflow.is_held() {
             return None;
         }
-
-        let reason = if run.last_event_id > self.workflow.limits.events as i64 {
-            "Workflow history count exceeds limit."
-        } else if run.history_bytes > self.workflow.limits.history_bytes as u64 {
-            "Workflow history size exceeds limit."
-        } else {
-            // Ending the running task moves the buffered events into the history.
-            if run.buffered_bytes > MAX_BUFFERED_BYTES
-                || self.workflow.buffered.len() > MAX_BUFFERED_EVENTS
-            {
-                self.interrupt_task();
-                self.schedule_task();
-            }
+        let Some(reason) = self.exceeded_history_limit() else {
+            self.limit_buffered_events();
             return None;
         };
         if self.workflow.is_standalone_activity() {
@@ -441,6 +431,28 @@ impl WorkflowTransition<'_> {
             self.force_terminate(reason);
         }
         Some(ApiError::invalid(reason))
+    }
+
+    /// Returns the reason for terminating the run, if its history has too many events or bytes.
+    fn exceeded_history_limit(&self) -> Option<&'static str> {
+        let run = self.run();
+        if run.last_event_id > self.workflow.limits.events as i64 {
+            return Some("Workflow history count exceeds limit.");
+        }
+        if run.history_bytes > self.workflow.limits.history_bytes as u64 {
+            return Some("Workflow history size exceeds limit.");
+        }
+        None
+    }
+
+    /// Replaces the running workflow task if too many events are buffered. Ending it moves these events into the history.
+    fn limit_buffered_events(&mut self) {
+        if self.run().buffered_bytes > MAX_BUFFERED_BYTES
+            || self.workflow.buffered.len() > MAX_BUFFERED_EVENTS
+        {
+            self.interrupt_task();
+            self.schedule_task();
+        }
     }
 
     /// Deletes the latest run if it has the id `run_id` and is closed, and returns whether this was the case. The caller

@@ -184,9 +184,15 @@ fn mergeable_count(segments: &[TextSegment], max_bytes: u64) -> usize {
         count += 1;
     }
 
-    if cost_bytes / MERGE_FACTOR >= merge_cost_bytes(first) {
+    let is_worth_merging = cost_bytes / MERGE_FACTOR >= merge_cost_bytes(first);
+    if is_worth_merging {
         return count;
     }
+    let first_fits = count > 0;
     let is_mostly_deleted = first.live_bytes < first.total_bytes / 2;
-    if is_mostly_deleted { count.min(1) } else { 0 }
+    if first_fits && is_mostly_deleted {
+        1
+    } else {
+        0
+    }
 }
