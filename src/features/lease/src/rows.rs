@@ -87,6 +87,15 @@ pub enum DeletionReason<'a> {
     Orphaned,
 }
 
+/// The place of a transaction in the deletion of a lease.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DeletionStep {
+    /// Keys may remain. The transaction keeps the record, and marks it as ending.
+    Intermediate,
+    /// The transaction deletes all remaining keys, and the record.
+    Last,
+}
+
 /// Access to the rows on behalf of one request.
 pub struct LeaseRows<'a> {
     pub rows: &'a InternalRows,
@@ -252,28 +261,16 @@ impl LeaseRows<'_> {
                 .record
                 .as_ref()
                 .is_some_and(|record| !record.is_ending);
-            let only_marks = had_conflict && accepts_keys;
-
-            // This transaction is the last one if it deletes all remaining keys.
-            let is_last = if only_marks {
-                false
+            let step = if had_conflict && accepts_keys {
+                DeletionStep::Intermediate
             } else {
                 self.delete_keys(id, lease.at, &mut part, &mut permit)
                     .await?
             };
-
-            // The record stays until the last transaction.
-            let key = keyspace::lease_record(id);
-            if !is_last && let Some(mut record) = lease.record {
-                record.is_ending = true;
-                let value = codec::encode(&record).into();
-                part.writes.push(TxnWrite::put(key, value));
-            } else {
-                part.writes.push(TxnWrite::Delete { key });
-            }
+            part.writes.push(record_write(id, lease.record, step));
 
             match self.rows.commit_part(lease.at, part, self.deadline).await {
-                Ok(commit_ts) if is_last => return Ok(commit_ts),
+                Ok(commit_ts) if step == DeletionStep::Last => return Ok(commit_ts),
                 Ok(_) => {}
                 Err(error)
                     if error.kind == ErrorKind::Conflict && Instant::now() < self.deadline =>
@@ -349,14 +346,14 @@ impl LeaseRows<'_> {
         Ok(())
     }
 
-    /// Adds the deletions of a lease's first keys to a transaction. Returns whether these are all of its keys.
+    /// Adds the deletions of a lease's first keys to a transaction. It is the last step if these are all of its keys.
     async fn delete_keys(
         &self,
         id: u64,
         at: Timestamp,
         part: &mut TxnPart,
         permit: &mut Option<FairPermit>,
-    ) -> Result<bool> {
+    ) -> Result<DeletionStep> {
         let range = KeyRange::prefix(keyspace::attachment(id, b""));
         let (attachments, next) = self.attachments(&range, at, permit).await?;
         for Attachment {
@@ -374,7 +371,10 @@ impl LeaseRows<'_> {
             }
         }
         part.ranges = vec![range];
-        Ok(next.is_none())
+        match next {
+            Some(_) => Ok(DeletionStep::Intermediate),
+            None => Ok(DeletionStep::Last),
+        }
     }
 
     /// Deletes those of the attachments whose keys no longer had the lease at the timestamp `at`.
@@ -398,6 +398,18 @@ impl LeaseRows<'_> {
             // After a conflict, the rows are left for the next time.
             _ => Ok(()),
         }
+    }
+}
+
+/// Returns what a step of a deletion writes to the lease's record. An orphaned lease has no record that could be marked.
+fn record_write(id: u64, record: Option<LeaseRecord>, step: DeletionStep) -> TxnWrite {
+    let key = keyspace::lease_record(id);
+    match (step, record) {
+        (DeletionStep::Intermediate, Some(mut record)) => {
+            record.is_ending = true;
+            TxnWrite::put(key, codec::encode(&record).into())
+        }
+        (DeletionStep::Last, _) | (_, None) => TxnWrite::Delete { key },
     }
 }
 

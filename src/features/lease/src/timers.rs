@@ -56,9 +56,21 @@ pub enum LeaseRenewal {
 }
 
 #[derive(Clone, Copy)]
-struct LeaseTimer {
-    deadline_ms: u64,
-    has_expired: bool,
+enum LeaseTimer {
+    /// The lease is alive. It expires at the deadline, unless it is renewed.
+    Running { deadline_ms: u64 },
+    /// The lease has expired, and can't be renewed. Its deletion is due at this time, or has begun.
+    Expired { delete_ms: u64 },
+}
+
+impl LeaseTimer {
+    /// Returns the time by which the timer is sorted in the queue.
+    fn due_ms(self) -> u64 {
+        match self {
+            Self::Running { deadline_ms } => deadline_ms,
+            Self::Expired { delete_ms } => delete_ms,
+        }
+    }
 }
 
 /// The timers of all leases. Times are in milliseconds of a monotonic clock.
@@ -73,26 +85,32 @@ impl LeaseTimers {
     /// Starts the timer of a lease, unless it has one. Returns the remaining time, or `None` if it has expired.
     pub fn track(&mut self, id: u64, record: &LeaseRecord, now_ms: u64) -> Option<u64> {
         let lease = (id, record.grant);
-        let timer = match self.timers.get(&lease).copied() {
-            Some(timer) if timer.has_expired => timer,
+        match self.timers.get(&lease).copied() {
+            Some(LeaseTimer::Expired { .. }) => None,
             // The deletion of the lease has begun, so it is due at once.
-            _ if record.is_ending => self.set(lease, now_ms, true),
-            Some(timer) => timer,
-            None => self.set(lease, now_ms + record.ttl_ms, false),
-        };
-        if timer.has_expired {
-            return None;
+            _ if record.is_ending => {
+                self.set(lease, LeaseTimer::Expired { delete_ms: now_ms });
+                None
+            }
+            Some(LeaseTimer::Running { deadline_ms }) => Some(deadline_ms.saturating_sub(now_ms)),
+            None => {
+                let deadline_ms = now_ms + record.ttl_ms;
+                self.set(lease, LeaseTimer::Running { deadline_ms });
+                Some(record.ttl_ms)
+            }
         }
-        Some(timer.deadline_ms.saturating_sub(now_ms))
     }
 
     /// Restarts the timer of a lease.
     pub fn renew(&mut self, id: u64, record: &LeaseRecord, now_ms: u64) -> LeaseRenewal {
         let was_known = self.timers.contains_key(&(id, record.grant));
-        if self.track(id, record, now_ms).is_none() {
+        let remaining_ms = self.track(id, record, now_ms);
+        if remaining_ms.is_none() {
             return LeaseRenewal::Expired;
         }
-        self.set((id, record.grant), now_ms + record.ttl_ms, false);
+
+        let deadline_ms = now_ms + record.ttl_ms;
+        self.set((id, record.grant), LeaseTimer::Running { deadline_ms });
         if was_known {
             LeaseRenewal::Renewed
         } else {
@@ -113,26 +131,20 @@ impl LeaseTimers {
         if !self.has_due(now_ms) {
             return None;
         }
-        let (deadline_ms, lease) = self.queue.pop_first()?;
-        self.timers.insert(
-            lease,
-            LeaseTimer {
-                deadline_ms,
-                has_expired: true,
-            },
-        );
+        let (delete_ms, lease) = self.queue.pop_first()?;
+        self.timers.insert(lease, LeaseTimer::Expired { delete_ms });
         Some(lease)
     }
 
     /// Makes [`next_expired`](Self::next_expired) return an expired lease again.
     pub fn retry_at(&mut self, lease: LeaseInstance, at_ms: u64) {
-        self.set(lease, at_ms, true);
+        self.set(lease, LeaseTimer::Expired { delete_ms: at_ms });
     }
 
     /// Removes the timer of a lease that was deleted.
     pub fn forget(&mut self, lease: LeaseInstance) {
         if let Some(timer) = self.timers.remove(&lease) {
-            self.queue.remove(&(timer.deadline_ms, lease));
+            self.queue.remove(&(timer.due_ms(), lease));
         }
     }
 
@@ -140,15 +152,10 @@ impl LeaseTimers {
         self.timers.len()
     }
 
-    fn set(&mut self, lease: LeaseInstance, deadline_ms: u64, has_expired: bool) -> LeaseTimer {
+    fn set(&mut self, lease: LeaseInstance, timer: LeaseTimer) {
         self.forget(lease);
-        let timer = LeaseTimer {
-            deadline_ms,
-            has_expired,
-        };
         self.timers.insert(lease, timer);
-        self.queue.insert((deadline_ms, lease));
-        timer
+        self.queue.insert((timer.due_ms(), lease));
     }
 }
 

@@ -50,6 +50,7 @@ struct Session {
     fingerprint: [u8; 4],
     /// The server reports a missing permission separately, and never answers the request.
     violation: Arc<OnceLock<String>>,
+    /// The sequence number of the last message in the stream. Each new message expects it.
     last_sequence: u64,
     /// The last event that was in the stream when this session began.
     stored: Option<Position>,
@@ -198,6 +199,41 @@ impl Session {
                 }
                 _ => self.error(&error),
             })
+    }
+
+    /// Checks that the stream can take messages, and that its contents match the sink's checkpoint. `acknowledged` is the
+    /// sequence number in that checkpoint.
+    async fn check_stream(
+        &self,
+        name: &str,
+        stream: &Stream,
+        sink: &SinkInfo,
+        acknowledged: u64,
+    ) -> Result<()> {
+        let info = stream.cached_info();
+        self.check_config(&info.config)?;
+        if info.config.num_replicas > 1
+            && let Some(cluster) = &info.cluster
+            && cluster.leader.is_none()
+        {
+            return Err(Error::unavailable(format!(
+                "the stream {name} has no leader"
+            )));
+        }
+        if self.last_sequence < acknowledged {
+            return Err(errors::needs_rebuild(format!(
+                "the stream {name} has lost messages: it ends at {}, but has acknowledged message {acknowledged}",
+                self.last_sequence
+            )));
+        }
+        if sink.is_new && !sink.rebuild && self.has_been_used(stream).await? {
+            return Err(errors::needs_rebuild(format!(
+                "the stream {name} has received events, but the cluster {} has no checkpoint of this sink: the \
+                 source's address is wrong, the source was restored, or the sink was dropped",
+                sink.cluster
+            )));
+        }
+        Ok(())
     }
 
     /// Rejects streams that wouldn't store the messages, or would lose them unexpectedly.
@@ -356,31 +392,10 @@ impl Target for Nats {
             }
         };
 
-        // Check that the stream can take messages, and that its contents match the checkpoint.
-        let info = stream.cached_info();
-        session.check_config(&info.config)?;
-        if info.config.num_replicas > 1
-            && let Some(cluster) = &info.cluster
-            && cluster.leader.is_none()
-        {
-            return Err(Error::unavailable(format!(
-                "the stream {name} has no leader"
-            )));
-        }
-        session.last_sequence = info.state.last_sequence;
-        if session.last_sequence < acknowledged {
-            return Err(errors::needs_rebuild(format!(
-                "the stream {name} has lost messages: it ends at {}, but has acknowledged message {acknowledged}",
-                session.last_sequence
-            )));
-        }
-        if sink.is_new && !sink.rebuild && session.has_been_used(&stream).await? {
-            return Err(errors::needs_rebuild(format!(
-                "the stream {name} has received events, but the cluster {} has no checkpoint of this sink: the \
-                 source's address is wrong, the source was restored, or the sink was dropped",
-                sink.cluster
-            )));
-        }
+        session.last_sequence = stream.cached_info().state.last_sequence;
+        session
+            .check_stream(name, &stream, sink, acknowledged)
+            .await?;
 
         session.stored = session.last_position(&stream, sink).await?;
         self.session = Some(session);

@@ -43,10 +43,13 @@ pub fn plan(view: &ClusterView, policy: &PlacementPolicy) -> Vec<PlacementDecisi
     planner.relieve_leaders();
     planner.split_shards(view);
 
-    // An operator pauses the automatic changes by setting `max_moves` to 0.
-    let is_active = policy.max_moves > 0;
+    // The remaining steps only optimize the cluster, so a pause skips them.
+    if planner.is_paused() {
+        return planner.decisions;
+    }
+
     let mut merge = None;
-    if is_active && planner.cluster.knows_sizes {
+    if planner.cluster.knows_sizes {
         merge = boundaries::next_merge(&planner.cluster, view, &planner.stable_shards());
     }
 
@@ -60,10 +63,8 @@ pub fn plan(view: &ClusterView, policy: &PlacementPolicy) -> Vec<PlacementDecisi
     }
     planner.balance_replicas();
     planner.gather_leaders();
-    if is_active {
-        planner.split_slice(view);
-    }
-    if is_active && view.is_settled {
+    planner.split_slice(view);
+    if view.is_settled {
         planner.balance_leaders();
         planner.balance_load(view);
         planner.share_load(view);
@@ -110,30 +111,12 @@ struct Planner<'a> {
 impl<'a> Planner<'a> {
     fn new(view: &'a ClusterView, policy: &'a PlacementPolicy) -> Self {
         let cluster = ClusterLoad::new(view, policy);
-        let alive = |shard: &PlacementShard| {
-            shard
-                .voters
-                .iter()
-                .filter(|id| cluster.is_alive(**id))
-                .count()
-        };
-
-        // In joint consensus, the leader needs a majority of the old voters and a majority of the new voters.
-        // Together, these can be fewer nodes than a majority of all voters. So don't require a majority of
-        // all voters here.
-        let can_change = |shard: &&PlacementShard| {
-            !shard.is_changing
-                && !shard.failed.is_some_and(|failed| failed.is_recent)
-                && shard.leader.is_some_and(|leader| cluster.replies(leader))
-                && (shard.is_joint || alive(shard) >= majority(shard.voters.len()))
-        };
-        let mut shards: Vec<&PlacementShard> = view.shards.iter().filter(can_change).collect();
-        shards.sort_by_key(|shard| {
-            (
-                alive(shard).saturating_sub(majority(shard.voters.len())),
-                shard.id,
-            )
-        });
+        let mut shards: Vec<&PlacementShard> = view
+            .shards
+            .iter()
+            .filter(|shard| can_get_decision(&cluster, shard))
+            .collect();
+        shards.sort_by_key(|shard| (tolerated_failures(&cluster, shard), shard.id));
 
         let moving = view
             .shards
@@ -152,6 +135,11 @@ impl<'a> Planner<'a> {
             decisions: Vec::new(),
             cluster,
         }
+    }
+
+    /// Returns whether an operator has paused the automatic changes, by setting `max_moves` to 0.
+    fn is_paused(&self) -> bool {
+        self.max_changes == 0
     }
 
     /// Continues or preempts the unfinished moves, and then applies the [`RULES`] to the other shards.
@@ -209,7 +197,7 @@ impl<'a> Planner<'a> {
             .filter(|shard| shard.is_splitting)
             .count();
         let room = MAX_SHARDS.saturating_sub(view.shards.len());
-        let allowed = if self.max_changes == 0 {
+        let allowed = if self.is_paused() {
             0
         } else {
             MAX_SPLITS.min(room).saturating_sub(running)
@@ -357,7 +345,7 @@ impl<'a> Planner<'a> {
     /// Moves leaders close to the timestamp oracle. Waits while replicas change, because a change may need its leader
     /// elsewhere.
     fn gather_leaders(&mut self) {
-        if self.max_changes == 0 || self.changes > 0 || !self.cluster.proximity.attracts_leaders {
+        if self.changes > 0 || !self.cluster.proximity.attracts_leaders {
             return;
         }
         for shard in self.free_shards() {
@@ -439,10 +427,7 @@ impl<'a> Planner<'a> {
             .copied()
             .filter(|id| Some(*id) != change.remove);
         let voters: Vec<NodeId> = staying.chain(change.add).collect();
-        let alive = voters
-            .iter()
-            .filter(|id| self.cluster.is_alive(**id))
-            .count();
+        let alive = count_alive(&self.cluster, &voters);
         self.is_undecided(shard)
             && (shard.is_joint || alive >= majority(voters.len()))
             && (self.transfers < MAX_TRANSFERS || !needs_transfer(shard, change))
@@ -476,6 +461,37 @@ impl<'a> Planner<'a> {
             self.decide(shard.id, PlacementAction::TransferLeader { to }, reason);
         }
     }
+}
+
+/// Returns whether a shard belongs in `Planner::shards`.
+fn can_get_decision(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> bool {
+    let has_just_failed = shard.failed.is_some_and(|failed| failed.is_recent);
+    if shard.is_changing || has_just_failed {
+        return false;
+    }
+    let has_working_leader = shard.leader.is_some_and(|leader| cluster.replies(leader));
+    if !has_working_leader {
+        return false;
+    }
+
+    // In joint consensus, the leader needs a majority of the old voters and a majority of the new voters. Together,
+    // these can be fewer nodes than a majority of all voters, so don't require that.
+    shard.is_joint || count_alive(cluster, &shard.voters) >= majority(shard.voters.len())
+}
+
+/// Returns how many more voters can fail before a shard loses its majority.
+fn tolerated_failures(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> usize {
+    count_alive(cluster, &shard.voters).saturating_sub(majority(shard.voters.len()))
+}
+
+fn count_alive<'n>(
+    cluster: &ClusterLoad<'_>,
+    nodes: impl IntoIterator<Item = &'n NodeId>,
+) -> usize {
+    nodes
+        .into_iter()
+        .filter(|id| cluster.is_alive(**id))
+        .count()
 }
 
 /// Returns whether the leadership must be transferred before the change. If the leader is the only voter,

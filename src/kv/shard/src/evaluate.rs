@@ -96,11 +96,17 @@ pub type CommandWrapper<'a> =
 #[derive(Default)]
 pub struct Evaluator {
     term: u64,
-    /// The rows of the entries that may not have been applied yet, with their closed timestamps. Oldest first.
-    pending: VecDeque<(Timestamp, Arc<WrittenRows>)>,
+    /// The entries that may not have been applied yet. Oldest first.
+    pending: VecDeque<PendingEntry>,
     /// The state after the last entry.
     head: Option<ShardState>,
     caches: LeaderCaches,
+}
+
+struct PendingEntry {
+    /// The closed timestamp of the state after the entry.
+    closed: Timestamp,
+    rows: Arc<WrittenRows>,
 }
 
 /// Information that is only valid if the evaluator has seen all writes since it was collected.
@@ -123,7 +129,7 @@ impl Evaluator {
 
     /// Frees the memory of the entries that the replica has applied.
     pub fn forget_applied(&mut self, applied: &ShardState) {
-        self.pending.retain(|(closed, _)| *closed > applied.closed);
+        self.pending.retain(|entry| entry.closed > applied.closed);
     }
 
     /// Evaluates a batch of commands. Its entry is pending from now on.
@@ -160,7 +166,7 @@ impl Evaluator {
         // The commands read the pending rows on top of the applied ones. The meter counts what they read.
         let layered = LayeredView {
             base: view,
-            layers: self.pending.iter().map(|(_, rows)| &**rows).collect(),
+            layers: self.pending.iter().map(|entry| &*entry.rows).collect(),
         };
         let mut requests = match self.caches.requests.take() {
             Some(requests) => requests,
@@ -219,7 +225,10 @@ impl Evaluator {
         if !rows.batch().is_empty() || state != base {
             state.closed = closed;
             let change = state_change(&base, &state, shards);
-            self.pending.push_back((closed, rows.clone()));
+            self.pending.push_back(PendingEntry {
+                closed,
+                rows: rows.clone(),
+            });
             self.head = Some(state);
             let rows = EntryRows {
                 written: rows,
@@ -246,11 +255,19 @@ impl Evaluator {
         }
         self.forget_applied(applied);
 
-        match &self.head {
-            Some(head) if !self.pending.is_empty() => return head.clone(),
-            // The replica has applied exactly the entries of this evaluator, so the caches are still valid.
-            Some(head) if head.closed == applied.closed => {}
-            _ => self.caches = LeaderCaches::default(),
+        if let Some(head) = &self.head
+            && !self.pending.is_empty()
+        {
+            return head.clone();
+        }
+
+        // Nothing is pending. The caches stay valid only if the replica has applied exactly the entries of this evaluator.
+        let has_seen_all_writes = self
+            .head
+            .as_ref()
+            .is_some_and(|head| head.closed == applied.closed);
+        if !has_seen_all_writes {
+            self.caches = LeaderCaches::default();
         }
 
         // The applied state also has the changes that don't pass through the evaluator, such as new replicas.
@@ -306,7 +323,18 @@ fn state_change(base: &ShardState, new: &ShardState, shards: ShardChanges) -> St
     }
 }
 
+/// A [`CommandWrapper`] for one position in the batch.
 type BoundWrapper<'a> = &'a dyn Fn(&mut dyn FnMut() -> Result<Outcome>) -> Result<Outcome>;
+
+/// The purpose of an attempt to execute a command.
+#[derive(Clone, Copy)]
+enum AttemptMode {
+    /// Does the command's work.
+    Execute,
+    /// Follows an attempt that has exceeded the largest budget. Doesn't repeat the work, but only records the refusal
+    /// for retries.
+    RecordRefusal(BudgetExceeded),
+}
 
 /// A batch during its evaluation.
 struct BatchEvaluation<'a> {
@@ -343,14 +371,9 @@ impl BatchEvaluation<'_> {
             return CommandResult::Outcome(Outcome::Cleanup(outcomes));
         }
 
-        let mut result = self.attempt(command, None, wrapper);
+        let mut result = self.attempt(command, AttemptMode::Execute, wrapper);
 
-        // The work counts even if the attempt was undone.
-        let read_rows = self.meter.used(BudgetKind::ReadRows);
-        let read_bytes = self.meter.used(BudgetKind::ReadBytes) + read_rows * ROW_COST_BYTES;
-        let written_bytes = self.meter.used(BudgetKind::WrittenBytes);
-        *self.work_bytes(command) += read_bytes.max(written_bytes);
-        self.read_rows += read_rows;
+        self.count_work(command);
 
         // The meter interrupts an expensive command with an error.
         if result.is_err()
@@ -361,9 +384,9 @@ impl BatchEvaluation<'_> {
                 Interruption::OverBudget(_) if !command.budget.is_largest() => {
                     return CommandResult::NeedsLargerBudget;
                 }
-                // No budget is large enough. The second attempt only records the refusal.
+                // No budget is large enough.
                 Interruption::OverBudget(excess) => {
-                    result = self.attempt(command, Some(excess), wrapper)
+                    result = self.attempt(command, AttemptMode::RecordRefusal(excess), wrapper)
                 }
             }
         }
@@ -372,6 +395,15 @@ impl BatchEvaluation<'_> {
             Ok(outcome) => CommandResult::Outcome(outcome),
             Err(error) => CommandResult::Failed(error),
         }
+    }
+
+    /// Adds the work of the last attempt to the batch's totals. It counts even if the attempt was undone.
+    fn count_work(&mut self, command: &ShardCommand) {
+        let read_rows = self.meter.used(BudgetKind::ReadRows);
+        let read_bytes = self.meter.used(BudgetKind::ReadBytes) + read_rows * ROW_COST_BYTES;
+        let written_bytes = self.meter.used(BudgetKind::WrittenBytes);
+        *self.work_bytes(command) += read_bytes.max(written_bytes);
+        self.read_rows += read_rows;
     }
 
     /// Executes a *cleanup* list: commands of several transactions that only carry out decisions, such as releasing locks.
@@ -413,13 +445,10 @@ impl BatchEvaluation<'_> {
     }
 
     /// Executes a command. After an error, nothing has changed.
-    ///
-    /// `excess` is `None` in the first attempt. If that attempt has exceeded the largest budget, a second one gets the
-    /// exceeded limit in `excess`. The command then doesn't repeat its work, but only records its refusal for retries.
     fn attempt(
         &mut self,
         command: &ShardCommand,
-        excess: Option<BudgetExceeded>,
+        mode: AttemptMode,
         wrapper: BoundWrapper<'_>,
     ) -> Result<Outcome> {
         // Remember what an error must restore. Most commands change only the counts in the state.
@@ -430,13 +459,14 @@ impl BatchEvaluation<'_> {
             saved = Some((self.state.clone(), self.shards.clone()));
         }
 
-        let mut result = wrapper(&mut || self.execute(command, excess));
-        if let Ok(outcome) = &result
-            && let Err(error) = self.update_caches(first, outcome)
-        {
-            // The caches may contain a part of the writes.
-            *self.caches = LeaderCaches::default();
-            result = Err(error);
+        let mut result = wrapper(&mut || self.execute(command, mode));
+        if let Ok(outcome) = &result {
+            let updated = self.update_caches(first, outcome);
+            if let Err(error) = updated {
+                // The caches may contain a part of the writes.
+                *self.caches = LeaderCaches::default();
+                result = Err(error);
+            }
         }
 
         if result.is_err() {
@@ -451,11 +481,7 @@ impl BatchEvaluation<'_> {
         result
     }
 
-    fn execute(
-        &mut self,
-        command: &ShardCommand,
-        excess: Option<BudgetExceeded>,
-    ) -> Result<Outcome> {
+    fn execute(&mut self, command: &ShardCommand, mode: AttemptMode) -> Result<Outcome> {
         let ShardCommand {
             operation,
             budget,
@@ -475,6 +501,11 @@ impl BatchEvaluation<'_> {
         if let Some(validation) = validation {
             self.caches.validations.register(validation);
         }
+
+        let excess = match mode {
+            AttemptMode::Execute => None,
+            AttemptMode::RecordRefusal(excess) => Some(excess),
+        };
 
         // A budget applies only if the command can be repeated with a larger one, or can be refused.
         let can_interrupt = !budget.is_largest() || command::may_refuse(operation);

@@ -97,32 +97,28 @@ pub(super) fn apply_write(
     own: Option<&BufferedWrite>,
     base: Option<Record>,
 ) -> Result<Option<Record>> {
-    let value = match own {
+    // A put replaces the lease and the expiry of the stored record. An addition keeps them, and its own expiry applies
+    // only if the record has neither.
+    let (value, lease, expiry) = match own {
         None => return Ok(base),
         Some(BufferedWrite::Delete) => return Ok(None),
-        Some(BufferedWrite::Put(value, _) | BufferedWrite::LeasedPut(value, _)) => value.clone(),
-        Some(BufferedWrite::Add(delta, _)) => {
-            add_to_counter(key, base.as_ref().map(|record| &record.value), *delta)?
+        Some(BufferedWrite::Put(value, expiry)) => (value.clone(), None, *expiry),
+        Some(BufferedWrite::LeasedPut(value, lease)) => {
+            (value.clone(), Some(*lease), Expiry::Never)
         }
-    };
-    // A put replaces the lease and the expiry of the stored record. An addition keeps them, and its own expiry applies
-    // only if the record has neither. The lease 0 means none.
-    let (lease, expiry) = match (own, base) {
-        (Some(BufferedWrite::LeasedPut(_, lease)), _) => (*lease, Expiry::Never),
-        (Some(BufferedWrite::Put(_, expiry)), _) => (0, *expiry),
-        (Some(BufferedWrite::Add(_, expiry)), base) => {
+        Some(BufferedWrite::Add(delta, expiry)) => {
+            let sum = add_to_counter(key, base.as_ref().map(|record| &record.value), *delta)?;
             let stored = base.as_ref().map(counter::Lifetime::of).unwrap_or_default();
             let lifetime = stored.or_expiry(*expiry);
-            (lifetime.lease.unwrap_or_default(), lifetime.expiry)
+            (sum, lifetime.lease, lifetime.expiry)
         }
-        (None | Some(BufferedWrite::Delete), _) => (0, Expiry::Never),
     };
     Ok(Some(Record {
         value,
         commit_ts: Timestamp::ZERO,
         create_ts: Timestamp::ZERO,
         version: 0,
-        lease,
+        lease: lease.unwrap_or_default(),
         expiry,
     }))
 }
@@ -316,17 +312,19 @@ impl TxnBuffer {
         }
     }
 
+    fn read_count(&self) -> usize {
+        self.reads.len() + self.absent_values.len()
+    }
+
     /// Fails with `Invalid` if the keys and values exceed a limit. The limits apply only to transactions that
     /// write.
     fn check_limits(&self) -> Result<()> {
         if self.writes.is_empty() {
             return Ok(());
         }
-        validate::txn_counts(
-            self.reads.len() + self.absent_values.len(),
-            0,
-            self.writes.len(),
-        )?;
+        // Scans may still grow, and be merged. So their ranges are not counted yet.
+        let range_count = 0;
+        validate::txn_counts(self.read_count(), range_count, self.writes.len())?;
         validate::txn_bytes(self.bytes)
     }
 
@@ -335,11 +333,7 @@ impl TxnBuffer {
     /// transaction writes, because the limits don't apply to other transactions.
     pub(super) fn check_commit(&self) -> Result<()> {
         let ranges = KeyRange::merge(self.ranges.clone());
-        validate::txn_counts(
-            self.reads.len() + self.absent_values.len(),
-            ranges.len(),
-            self.writes.len().max(1),
-        )?;
+        validate::txn_counts(self.read_count(), ranges.len(), self.writes.len().max(1))?;
         validate::txn_bytes(self.bytes + ranges.iter().map(KeyRange::size_bytes).sum::<usize>())
     }
 

@@ -360,15 +360,7 @@ impl Txn {
 
         self.set_timestamps(&mut commit, read_ts, until).await?;
 
-        // Other transactions may have locked this commit's keys, or be waiting for those locks. `can_lock` tells the shards
-        // what to do once the commit has waited too long for them. If a later attempt could lock all of its keys and take
-        // its turn, they roll the commit back. If not, it might never succeed, so they let it overtake the others.
-        //
-        // `is_automatic` means that the transaction locks contended keys by itself. `absent_values` are the values that
-        // lookups in a unique index have not found.
-        commit.can_lock = reader.is_automatic
-            && commit.absent_values.is_empty()
-            && reads.len() + writes.len() + commit.read_ranges.len() <= limits::MAX_TXN_LOCKS;
+        commit.can_lock = self.retry_can_lock(&commit, reads.len() + writes.len());
         validate::commit(&commit)?;
 
         // A locking read can return a *provisional* value: one that the previous holder of the lock is still committing. If
@@ -406,6 +398,19 @@ impl Txn {
             Err(error) if is_provisional => Err(after_provisional_read(error)),
             result => result,
         }
+    }
+
+    /// Returns whether a later attempt could lock everything that this commit reads and writes.
+    ///
+    /// Other transactions may have locked the commit's keys, or be waiting for those locks. The result tells the shards
+    /// what to do once the commit has waited too long for them. If a later attempt could lock its keys and take its turn,
+    /// they roll the commit back. If not, it might never succeed, so they let it overtake the others.
+    fn retry_can_lock(&self, commit: &v1::CommitRequest, key_count: usize) -> bool {
+        let locks_contended_keys = self.inner.reader.is_automatic;
+        // These are the values that lookups in a unique index have not found.
+        let depends_on_absent_values = !commit.absent_values.is_empty();
+        let lock_count = key_count + commit.read_ranges.len();
+        locks_contended_keys && !depends_on_absent_values && lock_count <= limits::MAX_TXN_LOCKS
     }
 
     /// Sets the start timestamp of a commit, and the timestamp at which its leases are read.

@@ -394,12 +394,12 @@ impl GrpcSession {
         let mut deadline = limit.soft;
         let reply = loop {
             let reply = timeout_at(deadline, &mut reply_receiver).await;
-            if reply.is_err()
-                && let Some(later) = self.calls.extension(limit)
-            {
-                deadline = later;
-            } else {
+            if reply.is_ok() {
                 break reply;
+            }
+            match self.calls.extension(limit) {
+                Some(later) => deadline = later,
+                None => break reply,
             }
         };
 
@@ -414,14 +414,20 @@ impl GrpcSession {
                 "the stream broke before the call was sent".into(),
             )),
             // The deadline has passed. Try to cancel the call, which succeeds only if the stream hasn't taken it yet.
-            Err(_) if guard.send_or_cancel.acquire() => Err(LinkError::NotSent(
-                "the call was still in the queue at the deadline".into(),
-            )),
-            // The reply may have arrived just before the timeout.
-            Err(_) => match reply_receiver.try_recv() {
-                Ok(result) => result,
-                Err(_) => Err(LinkError::Unknown("no reply within the deadline".into())),
-            },
+            Err(_) => {
+                let is_cancelled = guard.send_or_cancel.acquire();
+                if is_cancelled {
+                    return Err(LinkError::NotSent(
+                        "the call was still in the queue at the deadline".into(),
+                    ));
+                }
+
+                // The reply may have arrived just before the timeout.
+                match reply_receiver.try_recv() {
+                    Ok(result) => result,
+                    Err(_) => Err(LinkError::Unknown("no reply within the deadline".into())),
+                }
+            }
         }
     }
 }
@@ -507,7 +513,8 @@ impl SentCalls {
         requests: &mut Vec<v1::SessionRequest>,
         bytes: &mut usize,
     ) {
-        if !queued.send_or_cancel.acquire() {
+        let may_send = queued.send_or_cancel.acquire();
+        if !may_send {
             return;
         }
 

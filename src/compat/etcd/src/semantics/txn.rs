@@ -243,8 +243,8 @@ impl ChosenBranch {
         }
     }
 
-    /// Returns the single keys whose current state the operations need. A plain put needs it only if a read of a range
-    /// may return the new version.
+    /// Returns the single keys whose current state the operations need. A *plain* put uses nothing of the key's old state.
+    /// Its key is needed only if it lies in a range that another operation reads or deletes.
     pub fn needed_keys(&self) -> Vec<NeededRange> {
         let mut keys = Vec::new();
         let mut plain_puts = Vec::new();
@@ -461,6 +461,7 @@ impl TxnExecutor<'_> {
         }
 
         Ok(pb::TxnResponse {
+            // The revisions are in the headers of the single operations.
             header: header_at(0),
             succeeded: branch.succeeded,
             responses,

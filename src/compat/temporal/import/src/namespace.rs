@@ -34,10 +34,6 @@ use kvorum_types::Error;
 
 /// In the data of a namespace, this prefix and the id of the original form the key for the phase of the import.
 const PHASE_PREFIX: &str = "kvorum.import.";
-const COPYING: &str = "copying";
-/// From this phase on, workflows may have continued in kvorum, so nothing must be copied again.
-const RELEASING: &str = "releasing";
-const FINISHED: &str = "finished";
 
 /// The limit for all namespaces of a command. Each run needs about 1 KiB of memory.
 const MAX_RUNS: usize = 2_000_000;
@@ -47,17 +43,64 @@ const MAX_COMPARISONS: usize = 4;
 /// The time that Temporal's lists get to show recent changes.
 const LIST_DELAY: Duration = Duration::from_secs(2);
 
+/// How far an import has come. The namespace stores this, so that a later command can continue the import.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Copying,
+    /// From this phase on, workflows may have continued in kvorum, so nothing must be copied again.
+    Releasing,
+    Finished,
+}
+
+impl Phase {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Copying => "copying",
+            Self::Releasing => "releasing",
+            Self::Finished => "finished",
+        }
+    }
+
+    fn from_name(name: &str) -> Option<Self> {
+        [Self::Copying, Self::Releasing, Self::Finished]
+            .into_iter()
+            .find(|phase| phase.name() == name)
+    }
+}
+
+/// What a pass over the workflows has shown about the source.
+enum SourceUse {
+    /// The pass has copied no event that a client or a worker has caused.
+    Idle,
+    /// A client or a worker has changed at least this workflow.
+    InUse { workflow_id: String },
+}
+
+/// The result of visiting a schedule.
+enum ScheduleOutcome {
+    /// A start is *buffered* if it is due, but still waits.
+    Movable {
+        buffered_starts: i64,
+    },
+    Obstacle(String),
+}
+
+impl ScheduleOutcome {
+    fn is_movable(&self) -> bool {
+        matches!(self, Self::Movable { .. })
+    }
+}
+
 pub struct NamespaceImport<'p> {
     copier: RunCopier,
     progress: StepProgress<'p>,
     phase_key: String,
-    /// The phase that earlier commands have reached. Empty if there were none.
-    earlier_phase: String,
+    /// The phase that earlier commands have reached. `None` if there were none.
+    earlier_phase: Option<Phase>,
     /// The number of runs in the namespaces that this command has checked before this one.
     other_runs: usize,
     workflows: BTreeMap<String, KnownWorkflow>,
-    /// For each schedule, its obstacle, or else the number of its *buffered* starts: those that are due, but still wait.
-    schedules: BTreeMap<String, Result<i64, String>>,
+    schedules: BTreeMap<String, ScheduleOutcome>,
     deployments: Vec<DeploymentRequest>,
     /// The report without the workflows and the schedules.
     skipped: ImportedNamespace,
@@ -101,7 +144,8 @@ impl<'p> NamespaceImport<'p> {
             })?;
 
         for (key, phase) in &settings.data {
-            if key.starts_with(PHASE_PREFIX) && *key != phase_key && phase != FINISHED {
+            if key.starts_with(PHASE_PREFIX) && *key != phase_key && phase != Phase::Finished.name()
+            {
                 return Err(Error::invalid(format!(
                     "the namespace {name:?} has an unfinished import from another server ({key}): finish that import first"
                 ))
@@ -109,7 +153,10 @@ impl<'p> NamespaceImport<'p> {
             }
         }
 
-        let earlier_phase = settings.data.get(&phase_key).cloned().unwrap_or_default();
+        let earlier_phase = settings
+            .data
+            .get(&phase_key)
+            .and_then(|name| Phase::from_name(name));
         let copier = RunCopier {
             source,
             target,
@@ -148,7 +195,7 @@ impl<'p> NamespaceImport<'p> {
 
     /// Whether an earlier command has finished copying.
     fn is_copied(&self) -> bool {
-        [RELEASING, FINISHED].contains(&self.earlier_phase.as_str())
+        matches!(self.earlier_phase, Some(Phase::Releasing | Phase::Finished))
     }
 
     /// Adds the work and the settings that the import doesn't copy to the report.
@@ -191,7 +238,8 @@ impl<'p> NamespaceImport<'p> {
         // Repeat until a pass finds no change by a client or a worker.
         for comparison in 1.. {
             sleep(LIST_DELAY).await;
-            let Some(id) = self.visit_workflows("comparing").await? else {
+            let source_use = self.visit_workflows("comparing").await?;
+            let SourceUse::InUse { workflow_id: id } = source_use else {
                 break;
             };
             if comparison == MAX_COMPARISONS {
@@ -229,11 +277,11 @@ impl<'p> NamespaceImport<'p> {
 
         let update = Box::new(Proto(update_to(settings)));
         target.change(NamespaceChange::Update(update)).await?;
-        self.store_phase(COPYING).await
+        self.store_phase(Phase::Copying).await
     }
 
-    async fn store_phase(&self, phase: &str) -> CopyResult<()> {
-        let data = [(self.phase_key.clone(), phase.to_owned())].into();
+    async fn store_phase(&self, phase: Phase) -> CopyResult<()> {
+        let data = [(self.phase_key.clone(), phase.name().to_owned())].into();
         let update_info = Some(UpdateNamespaceInfo {
             data,
             ..Default::default()
@@ -250,10 +298,7 @@ impl<'p> NamespaceImport<'p> {
     }
 
     /// Checks or copies all workflows that may have changed. `step` names this pass in the progress report.
-    ///
-    /// If the pass has copied an event that a client or a worker has caused, the source is still in use, and the result is
-    /// the id of one such workflow. `None` means that there was no such event.
-    async fn visit_workflows(&mut self, step: &str) -> CopyResult<Option<String>> {
+    async fn visit_workflows(&mut self, step: &str) -> CopyResult<SourceUse> {
         let copier = &self.copier;
         let workflows = &mut self.workflows;
         let progress = self.progress;
@@ -292,10 +337,13 @@ impl<'p> NamespaceImport<'p> {
             .map(|(id, known)| copier.visit(id, known, until));
         run_concurrently(visits, &format!("{name}: {step} workflows"), progress).await?;
         keep_families_together(workflows);
-        Ok(workflows
-            .iter()
-            .find(|(_, known)| known.shows_use)
-            .map(|(id, _)| id.clone()))
+
+        match workflows.iter().find(|(_, known)| known.shows_use) {
+            Some((id, _)) => Ok(SourceUse::InUse {
+                workflow_id: id.clone(),
+            }),
+            None => Ok(SourceUse::Idle),
+        }
     }
 
     async fn visit_schedules(&mut self) -> CopyResult<()> {
@@ -306,8 +354,8 @@ impl<'p> NamespaceImport<'p> {
             (self.progress)(&label, done, Some(ids.len()));
             let outcome = match visit_schedule(&self.copier, id, &mut self.workflows).await {
                 Ok(None) => continue,
-                Ok(Some(buffered)) => Ok(buffered),
-                Err(error) => Err(error.into_reason()?),
+                Ok(Some(buffered_starts)) => ScheduleOutcome::Movable { buffered_starts },
+                Err(error) => ScheduleOutcome::Obstacle(error.into_reason()?),
             };
             self.schedules.insert(id.clone(), outcome);
         }
@@ -371,9 +419,15 @@ impl<'p> NamespaceImport<'p> {
         }
 
         for id in target.schedule_ids(settings).await? {
-            if !self.schedules.get(&id).is_some_and(Result::is_ok)
-                && target.schedule::<bool>(&id, ScheduleCall::IsHeld).await? == Some(true)
+            if self
+                .schedules
+                .get(&id)
+                .is_some_and(ScheduleOutcome::is_movable)
             {
+                continue;
+            }
+            let is_held = target.schedule::<bool>(&id, ScheduleCall::IsHeld).await?;
+            if is_held == Some(true) {
                 target.schedule::<()>(&id, ScheduleCall::Delete).await?;
             }
         }
@@ -382,7 +436,7 @@ impl<'p> NamespaceImport<'p> {
 
     /// Stores the deployments, and lets the held runs and schedules continue.
     pub async fn release(&self) -> CopyResult<()> {
-        if self.earlier_phase == FINISHED {
+        if self.earlier_phase == Some(Phase::Finished) {
             return Ok(());
         }
 
@@ -390,7 +444,7 @@ impl<'p> NamespaceImport<'p> {
         for request in &self.deployments {
             self.copier.target.add_deployment(request.clone()).await?;
         }
-        self.store_phase(RELEASING).await?;
+        self.store_phase(Phase::Releasing).await?;
 
         let RunCopier {
             target, settings, ..
@@ -408,7 +462,7 @@ impl<'p> NamespaceImport<'p> {
         for id in target.schedule_ids(settings).await? {
             target.schedule::<()>(&id, ScheduleCall::Release).await?;
         }
-        self.store_phase(FINISHED).await
+        self.store_phase(Phase::Finished).await
     }
 
     pub fn report(&self) -> ImportedNamespace {
@@ -432,14 +486,14 @@ impl<'p> NamespaceImport<'p> {
 
         for (id, outcome) in &self.schedules {
             match outcome {
-                Ok(0) => {}
-                Ok(count) => report.warn(
+                ScheduleOutcome::Movable { buffered_starts: 0 } => {}
+                ScheduleOutcome::Movable { buffered_starts: count } => report.warn(
                     "schedule",
                     id,
                     format!("its buffered starts ({count}) are kept, but their times and policies are inferred. This can be wrong \
                          after triggers, backfills, pauses and updates"),
                 ),
-                Err(reason) => report.refuse("schedule", id, reason),
+                ScheduleOutcome::Obstacle(reason) => report.refuse("schedule", id, reason),
             }
         }
 
@@ -454,7 +508,7 @@ impl<'p> NamespaceImport<'p> {
         let schedules = self
             .schedules
             .values()
-            .filter(|outcome| outcome.is_ok())
+            .filter(|outcome| outcome.is_movable())
             .count();
         ImportedNamespace {
             open_runs: Some(open_runs),

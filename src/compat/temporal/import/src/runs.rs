@@ -208,11 +208,7 @@ impl RunCopier {
             // again later.
             let target_has_latest = !latest_id.is_empty() && progress.run_id == latest_id;
             if !is_begun && (progress.is_held || target_has_latest) {
-                let delete = WorkflowCall::Delete(progress.run_id.clone());
-                self.target.workflow::<()>(id, delete).await?;
-                if let Some(deleted) = known.runs.get_mut(&progress.run_id) {
-                    deleted.is_finished = false;
-                }
+                self.delete_copy(id, &progress.run_id, known).await?;
                 return Box::pin(self.attempt(id, known)).await;
             }
 
@@ -221,7 +217,8 @@ impl RunCopier {
                 run_id: run_id.clone(),
                 state_transitions: run.info.state_transition_count,
             };
-            if !is_begun || last_copy.as_ref() != Some(&state) {
+            let is_up_to_date = is_begun && last_copy.as_ref() == Some(&state);
+            if !is_up_to_date {
                 progress = self.copy_run(&run, known, &progress).await?;
             }
             known.copied = if progress.is_held { Some(state) } else { None };
@@ -232,7 +229,23 @@ impl RunCopier {
                     "its runs have changed during the copy".to_owned(),
                 ));
             }
-            known.record_copy(&run_id, !progress.is_held);
+            let is_finished = !progress.is_held;
+            known.record_copy(&run_id, is_finished);
+        }
+        Ok(())
+    }
+
+    /// Deletes a run in the target, and notes that it must be copied again.
+    async fn delete_copy(
+        &self,
+        id: &str,
+        run_id: &str,
+        known: &mut KnownWorkflow,
+    ) -> CopyResult<()> {
+        let delete = WorkflowCall::Delete(run_id.to_owned());
+        self.target.workflow::<()>(id, delete).await?;
+        if let Some(deleted) = known.runs.get_mut(run_id) {
+            deleted.is_finished = false;
         }
         Ok(())
     }
@@ -312,8 +325,6 @@ impl RunCopier {
 
     /// Adds the children to which a closed run's close policy applies. Fails until Temporal has applied it.
     async fn add_orphans(&self, closed: &SourceRun, known: &mut KnownWorkflow) -> CopyResult<()> {
-        let extended = closed.description.workflow_extended_info.as_ref();
-        let was_reset = extended.is_some_and(|extended| !extended.reset_run_id.is_empty());
         let mut outcome = Ok(());
         for pending in &closed.description.pending_children {
             if pending.parent_close_policy() == Abandon {
@@ -324,12 +335,7 @@ impl RunCopier {
                 continue;
             };
 
-            // The policy doesn't apply if the parent has closed because of a reset: its new run takes the children over.
-            // Nor does it apply to another workflow with the child's id, or to a run that began after the parent closed.
-            let is_affected = !was_reset
-                && child.info.parent_execution == closed.info.execution
-                && child.info.first_run_id == pending.run_id
-                && unix_ms(&child.info.start_time) <= unix_ms(&closed.info.close_time);
+            let is_affected = close_policy_applies(closed, &child, &pending.run_id);
 
             // A cancellation is only a request, so a child that has received it may stay open.
             let child_extended = child.description.workflow_extended_info.as_ref();
@@ -365,9 +371,10 @@ impl RunCopier {
             }
 
             let is_lost = match self.source.describe(&pending.workflow_id, "").await? {
-                // The close time of an open run is 0.
                 Some(child) if child.info.first_run_id == pending.run_id => {
-                    (1..started_ms).contains(&unix_ms(&child.info.close_time))
+                    let closed_ms = unix_ms(&child.info.close_time);
+                    let has_closed = closed_ms > 0;
+                    has_closed && closed_ms < started_ms
                 }
                 // The child has been deleted, or another workflow has its id.
                 _ => true,
@@ -408,6 +415,22 @@ impl RunCopier {
         transition.finish();
         Ok(progress)
     }
+}
+
+/// Returns whether the close policy of `parent` applies to `child`, which is the latest run with the workflow id of one
+/// of its pending children. `first_run_id` is the run that the parent has started.
+fn close_policy_applies(parent: &SourceRun, child: &SourceRun, first_run_id: &str) -> bool {
+    // If the parent has closed because of a reset, its new run takes the children over.
+    let extended = parent.description.workflow_extended_info.as_ref();
+    if extended.is_some_and(|extended| !extended.reset_run_id.is_empty()) {
+        return false;
+    }
+
+    // Another workflow may have reused the child's id.
+    let is_same_child = child.info.parent_execution == parent.info.execution
+        && child.info.first_run_id == first_run_id;
+    let began_before_close = unix_ms(&child.info.start_time) <= unix_ms(&parent.info.close_time);
+    is_same_child && began_before_close
 }
 
 /// Returns the id of the request that has started a run. If there are several, returns the smallest.

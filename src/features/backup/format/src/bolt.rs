@@ -194,10 +194,27 @@ pub type BoltPair = (Vec<u8>, Vec<u8>);
 
 /// Returns a database of four pages. The buckets and their rows must be sorted, and must fit into one page.
 pub fn encode(buckets: &[(&str, Vec<BoltPair>)]) -> Vec<u8> {
-    // The root bucket is on page 3, the free list on page 2, and there are four pages.
+    // Pages 0 and 1 are the meta pages.
+    const FREE_LIST_ID: u64 = 2;
+    const ROOT_ID: u64 = 3;
+    const PAGE_COUNT: u64 = 4;
+
     let meta = |id| {
+        let flags = 0;
+        let sequence = 0;
+        let transaction = id;
         let fields = encode_numbers(
-            [MAGIC, VERSION, PAGE_BYTES as u64, 0, 3, 0, 2, 4, id],
+            [
+                MAGIC,
+                VERSION,
+                PAGE_BYTES as u64,
+                flags,
+                ROOT_ID,
+                sequence,
+                FREE_LIST_ID,
+                PAGE_COUNT,
+                transaction,
+            ],
             META_FIELDS,
         );
         let checksum = fnv(&fields).to_vec();
@@ -219,14 +236,14 @@ pub fn encode(buckets: &[(&str, Vec<BoltPair>)]) -> Vec<u8> {
             )
         })
         .collect();
-    let free_list = encode_numbers([2, FREE_LIST_PAGE, 0, 0], PAGE_FIELDS);
+    let free_list = encode_numbers([FREE_LIST_ID, FREE_LIST_PAGE, 0, 0], PAGE_FIELDS);
 
     let mut file = Vec::new();
     for page in [
         meta(0),
         meta(1),
         free_list,
-        encode_leaf(3, BUCKET_FLAG, &buckets),
+        encode_leaf(ROOT_ID, BUCKET_FLAG, &buckets),
     ] {
         file.extend(page);
         file.resize(file.len().next_multiple_of(PAGE_BYTES), 0);

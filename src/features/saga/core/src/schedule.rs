@@ -181,35 +181,56 @@ impl Schedule {
         if self.starting.is_some() || !self.is_due(now_ms) {
             return Ok(());
         }
-        if let Some(due_ms) = self.next_ms.filter(|next_ms| *next_ms <= now_ms) {
+
+        // The cron expression has made a new run due.
+        if let Some(due_ms) = self.next_ms
+            && due_ms <= now_ms
+        {
             self.next_ms = self.spec.next_after(now_ms)?;
-            match self.spec.overlap {
-                OverlapPolicy::Skip if last_is_open => self.skipped += 1,
-                OverlapPolicy::Wait if last_is_open && self.waiting_ms.is_some() => {
-                    self.skipped += 1
-                }
-                OverlapPolicy::Wait if last_is_open => self.waiting_ms = Some(due_ms),
-                OverlapPolicy::Cancel if last_is_open => {
-                    self.prepare_run(name, due_ms, self.last_id.clone())
-                }
-                OverlapPolicy::Wait if self.waiting_ms.is_some() => {
-                    // The run that has waited longer starts first.
-                    let first_ms = self.waiting_ms.replace(due_ms).unwrap_or(due_ms);
-                    self.prepare_run(name, first_ms, None);
-                }
-                OverlapPolicy::Skip
-                | OverlapPolicy::Wait
-                | OverlapPolicy::Allow
-                | OverlapPolicy::Cancel => {
-                    self.prepare_run(name, due_ms, None);
-                }
+            if last_is_open {
+                self.apply_overlap_policy(name, due_ms);
+            } else {
+                self.prepare_oldest_run(name, due_ms);
             }
-        } else if !last_is_open && let Some(due_ms) = self.waiting_ms.take() {
-            self.prepare_run(name, due_ms, None);
+            return Ok(());
+        }
+
+        // No new run is due, but a waiting one can start once the last run has ended.
+        if last_is_open {
+            return Ok(());
+        }
+        if let Some(waiting_ms) = self.waiting_ms.take() {
+            self.prepare_run(name, waiting_ms, None);
         }
         Ok(())
     }
 
+    /// Handles a run that has become due while the saga of the last run is still open.
+    fn apply_overlap_policy(&mut self, name: &str, due_ms: u64) {
+        match self.spec.overlap {
+            OverlapPolicy::Skip => self.skipped += 1,
+            // At most one run can wait.
+            OverlapPolicy::Wait if self.waiting_ms.is_some() => self.skipped += 1,
+            OverlapPolicy::Wait => self.waiting_ms = Some(due_ms),
+            OverlapPolicy::Allow => self.prepare_run(name, due_ms, None),
+            OverlapPolicy::Cancel => self.prepare_run(name, due_ms, self.last_id.clone()),
+        }
+    }
+
+    /// Handles a run that has become due while no last run is open. If an older run is still waiting, that one starts,
+    /// and the new one waits in its place.
+    fn prepare_oldest_run(&mut self, name: &str, due_ms: u64) {
+        match (self.spec.overlap, self.waiting_ms) {
+            (OverlapPolicy::Wait, Some(older_ms)) => {
+                self.waiting_ms = Some(due_ms);
+                self.prepare_run(name, older_ms, None);
+            }
+            _ => self.prepare_run(name, due_ms, None),
+        }
+    }
+
+    /// Stores a run in `starting`, with an id such as `nightly@2026-12-24T18:00:00Z`. `cancels` is the id of a saga that
+    /// must be cancelled first.
     fn prepare_run(&mut self, name: &str, due_ms: u64, cancels: Option<String>) {
         let id = format!(
             "{name}@{}",

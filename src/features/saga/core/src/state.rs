@@ -332,26 +332,34 @@ impl SagaState {
         if self.is_closed() {
             return None;
         }
-        let is_paused = self.pause.is_some();
-        let task_due_ms = |(task_ref, task): (TaskRef, &TaskState)| {
-            let task_def = task_definition(definition, task_ref);
-            let close_by_ms = task_def.and_then(|task_def| task.close_by_ms(&task_def.timeouts));
-            match task.status {
-                // The leases of workers expire even while the saga is paused.
-                TaskStatus::Running if !is_paused || task_def.is_some() => Some(task.due_ms),
-                TaskStatus::Backoff if !is_paused => {
-                    Some(close_by_ms.unwrap_or(u64::MAX).min(task.due_ms))
-                }
-                TaskStatus::Ready if !is_paused => close_by_ms,
-                _ => None,
-            }
-        };
+
         // A wait without a timeout has the due time `u64::MAX` and needs no timer.
         let dues = self
             .all_tasks()
-            .filter_map(task_due_ms)
+            .filter_map(|(task_ref, task)| {
+                self.task_due_ms(task, task_definition(definition, task_ref))
+            })
             .filter(|due_ms| *due_ms < u64::MAX);
         dues.chain(self.active_deadline_ms(definition)).min()
+    }
+
+    /// Returns when a task's timer fires. `worker_task` is the task's definition if workers execute it, and `None` for
+    /// a sleep, a signal step or a child saga.
+    fn task_due_ms(&self, task: &TaskState, worker_task: Option<&TaskDefinition>) -> Option<u64> {
+        // A pause stops all timers, except for the leases of workers.
+        let has_lease = task.status == TaskStatus::Running && worker_task.is_some();
+        if self.pause.is_some() && !has_lease {
+            return None;
+        }
+
+        let close_by_ms =
+            worker_task.and_then(|worker_task| task.close_by_ms(&worker_task.timeouts));
+        match task.status {
+            TaskStatus::Running => Some(task.due_ms),
+            TaskStatus::Backoff => Some(close_by_ms.unwrap_or(u64::MAX).min(task.due_ms)),
+            TaskStatus::Ready => close_by_ms,
+            _ => None,
+        }
     }
 
     /// Returns the deadline, provided that the saga can time out in its current state.

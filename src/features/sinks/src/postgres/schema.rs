@@ -53,18 +53,37 @@ pub async fn prepare(
     };
 
     if sink.rebuild {
-        // Clear the tables as a test, and undo it. A rebuild that can't clear them must fail before it replaces the
-        // checkpoint.
-        connection.run("SAVEPOINT rehearsal").await?;
-        clear(connection, layout).await?;
-        connection
-            .run("ROLLBACK TO SAVEPOINT rehearsal; RELEASE SAVEPOINT rehearsal")
-            .await?;
+        rehearse_clear(connection, layout).await?;
     } else {
         add_columns(connection, layout).await?;
     }
 
-    // Record that the tables belong to this sink.
+    claim_tables(connection, layout, sink, description).await?;
+    Ok(match stored {
+        Some(stored) => TargetState::Checkpoint(stored.checkpoint.into()),
+        None if has_rows => TargetState::Occupied,
+        None => TargetState::Empty,
+    })
+}
+
+/// Clears the tables as a test, and undoes it. A rebuild that can't clear them must fail before it replaces the checkpoint.
+async fn rehearse_clear(connection: &Connection, layout: &Layout) -> Result<()> {
+    connection.run("SAVEPOINT rehearsal").await?;
+    clear(connection, layout).await?;
+    connection
+        .run("ROLLBACK TO SAVEPOINT rehearsal; RELEASE SAVEPOINT rehearsal")
+        .await?;
+    Ok(())
+}
+
+/// Records that the tables belong to this sink. `description` is the layout to store, or `None` if the tables don't
+/// match the checkpoint. In that case, the watermark is removed too.
+async fn claim_tables(
+    connection: &Connection,
+    layout: &Layout,
+    sink: &SinkInfo,
+    description: Option<String>,
+) -> Result<()> {
     let names: Vec<&str> = layout
         .tables
         .iter()
@@ -76,11 +95,7 @@ pub async fn prepare(
     connection
         .query(claim, &[&sink.name, &names, &description])
         .await?;
-    Ok(match stored {
-        Some(stored) => TargetState::Checkpoint(stored.checkpoint.into()),
-        None if has_rows => TargetState::Occupied,
-        None => TargetState::Empty,
-    })
+    Ok(())
 }
 
 /// Deletes all rows, and only then adds the missing columns, because the old rows might not suit their types.

@@ -8,10 +8,12 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::history::RunSnapshot;
-use super::state::{FIRST_QUERY_ID, WaitingQuery, WorkflowEngine, workflow_key};
+use super::state::{
+    ChangeNotification, FIRST_QUERY_ID, WaitingQuery, WorkflowEngine, workflow_key,
+};
 use super::workers::queue_key;
 use crate::calls::{DispatchedTask, QueueKind};
-use kvorum_process_driver::{ReadyTask, WaitDeadline};
+use kvorum_process_driver::{ChangeSubscription, ReadyTask, WaitDeadline};
 use kvorum_temporal_workflow::api::details::{QueryFailedFailure, WorkflowNotReadyFailure};
 use kvorum_temporal_workflow::api::enums::{
     QueryRejectCondition, QueryResultType, WorkflowExecutionStatus,
@@ -37,6 +39,18 @@ fn timed_out() -> ApiError {
         ApiCode::DeadlineExceeded,
         "query timed out before a worker could process it",
     )
+}
+
+/// Fails if the workflow tasks of an open run keep failing. This is checked only when a query arrives. Later failures
+/// don't end its wait, because they may only be the timeouts of a slow worker.
+fn check_tasks_succeed(run: &RunSnapshot) -> ApiResult<()> {
+    const MAX_FAILED_TASKS: i32 = 1;
+    if run.run.is_running() && run.run.failed_tasks > MAX_FAILED_TASKS {
+        return Err(not_ready(
+            "Unable to query workflow due to Workflow Task in failed state.",
+        ));
+    }
+    Ok(())
 }
 
 impl WorkflowEngine {
@@ -138,27 +152,17 @@ impl WorkflowEngine {
         // Events that have arrived during a workflow task are processed by the following one.
         let remaining_tasks = if run.run.has_buffered_events() { 2 } else { 1 };
         let needed_tasks = run.run.completed_tasks + remaining_tasks;
-        let mut changes = None;
+        let mut changes: Option<ChangeSubscription<'_, ChangeNotification>> = None;
         loop {
-            // Don't wait for a run whose start is delayed beyond the time limit.
-            let delay =
-                Duration::from_millis(run.run.execution_ms.saturating_sub(self.clock.now_ms()));
-            if run.run.is_delayed && delay > limit.until.saturating_duration_since(Instant::now()) {
-                return Err(not_ready("Workflow task is not scheduled yet."));
-            }
-
-            // Refuse the query if the workflow's tasks were already failing when it arrived. Later failures don't end
-            // the wait, because they may only be the timeouts of a slow worker.
             let is_first_check = changes.is_none();
-            if is_first_check && run.run.failed_tasks >= 2 && run.run.is_running() {
-                return Err(not_ready(
-                    "Unable to query workflow due to Workflow Task in failed state.",
-                ));
+            self.check_start_delay(&run, limit)?;
+            if is_first_check {
+                check_tasks_succeed(&run)?;
             }
 
             // A worker can answer only after it has completed at least one workflow task of the run.
             let has_completed_task = run.run.previous_started_id > 0;
-            if !run.run.is_running() && run.run.previous_started_id == 0 {
+            if !has_completed_task && !run.run.is_running() {
                 return Err(not_ready(
                     "Workflow execution closed before WorkflowTaskStarted event",
                 ));
@@ -169,16 +173,29 @@ impl WorkflowEngine {
             }
 
             // After subscribing, read the run again before the first wait, so that no change is missed.
-            match &mut changes {
-                None => changes = Some(self.waiters.subscribe(workflow_key(&run.name), false)),
-                Some(changes) => {
-                    if changes.next(limit).await?.is_empty() {
-                        return Err(timed_out());
-                    }
+            if let Some(changes) = &mut changes {
+                let notices = changes.next(limit).await?;
+                if notices.is_empty() {
+                    return Err(timed_out());
                 }
+            } else {
+                let wants_only_close = false;
+                changes = Some(
+                    self.waiters
+                        .subscribe(workflow_key(&run.name), wants_only_close),
+                );
             }
             run = self.find_run(&run.name, &run.run.id).await?;
         }
+    }
+
+    /// Fails if the start of a run is delayed beyond the query's time limit, so that waiting would be useless.
+    fn check_start_delay(&self, run: &RunSnapshot, limit: &WaitDeadline) -> ApiResult<()> {
+        let delay = Duration::from_millis(run.run.execution_ms.saturating_sub(self.clock.now_ms()));
+        if run.run.is_delayed && delay > limit.until.saturating_duration_since(Instant::now()) {
+            return Err(not_ready("Workflow task is not scheduled yet."));
+        }
+        Ok(())
     }
 
     /// Offers the query to the worker that has the workflow in its cache, and then to all workers.

@@ -167,13 +167,9 @@ impl WorkflowEngine {
         if cursor.last_id.is_none()
             && let Some(changes) = &mut changes
         {
-            while run.run.is_running() && run.run.last_event_id < cursor.next_id {
-                let has_timed_out = changes.next(limit).await?.is_empty();
-                if has_timed_out {
-                    break;
-                }
-                run = self.find_run(name, &cursor.run_id).await?;
-            }
+            run = self
+                .wait_for_next_event(name, run, &cursor, changes, limit)
+                .await?;
         }
 
         let max_events = page_size(request.maximum_page_size);
@@ -183,6 +179,25 @@ impl WorkflowEngine {
             next_page_token,
             ..Default::default()
         })
+    }
+
+    /// Waits until a run has the cursor's next event or has closed, or until the time limit. Returns the run as last read.
+    async fn wait_for_next_event(
+        &self,
+        name: &ObjectName,
+        mut run: RunSnapshot,
+        cursor: &HistoryCursor,
+        changes: &mut ChangeSubscription<'_, ChangeNotification>,
+        limit: &WaitDeadline,
+    ) -> ApiResult<RunSnapshot> {
+        while run.run.is_running() && run.run.last_event_id < cursor.next_id {
+            let has_timed_out = changes.next(limit).await?.is_empty();
+            if has_timed_out {
+                break;
+            }
+            run = self.find_run(name, &cursor.run_id).await?;
+        }
+        Ok(run)
     }
 
     /// Returns the last event of a run once it has closed, or no events at the time limit.
@@ -226,9 +241,10 @@ impl WorkflowEngine {
             .as_ref()
             .map_or(run_id_in(&request.execution), |cursor| &cursor.run_id);
         let run = self.find_run(name, run_id).await?;
-        let last_id = cursor
-            .map_or(i64::MAX, |cursor| cursor.next_id)
-            .min(run.run.last_event_id);
+        let last_id = match cursor {
+            Some(cursor) => cursor.next_id.min(run.run.last_event_id),
+            None => run.run.last_event_id,
+        };
 
         // Rows are read forwards. If the events are too large for one page, try again with fewer.
         let mut count = page_size(request.maximum_page_size).min(last_id as usize);

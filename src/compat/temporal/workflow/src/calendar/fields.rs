@@ -29,6 +29,10 @@ const DAY_NAMES: [&str; 7] = [
     "saturday",
 ];
 
+const SATURDAY: i32 = 6;
+/// The second number for Sunday, which only the text form accepts.
+const SUNDAY_ALIAS: i32 = 7;
+
 pub(super) const SECOND: CalendarField = CalendarField::numeric("Second", 0, 59);
 pub(super) const MINUTE: CalendarField = CalendarField::numeric("Minute", 0, 59);
 pub(super) const HOUR: CalendarField = CalendarField::numeric("Hour", 0, 23);
@@ -61,6 +65,10 @@ impl CalendarField {
         }
     }
 
+    fn is_day_of_week(&self) -> bool {
+        self.name == DAY_OF_WEEK.name
+    }
+
     /// Parses a list of ranges. An empty text stands for `default`.
     pub(super) fn parse(&self, text: &str, default: &str) -> Result<Vec<Range>, String> {
         let text = if text.trim().is_empty() {
@@ -71,9 +79,9 @@ impl CalendarField {
         let mut ranges = Vec::new();
         for item in text.split(',').filter(|item| !item.is_empty()) {
             let mut range = self.parse_range(item)?;
-            // Structured calendars only know Sunday as 0.
-            if self.name == DAY_OF_WEEK.name && range.end == 7 {
-                let reaches_sunday = (7 - range.start) % range.step == 0;
+            // Structured calendars only know Sunday as 0. So `5-7` becomes `0` and `5-6`, and `7` becomes only `0`.
+            if self.is_day_of_week() && range.end == SUNDAY_ALIAS {
+                let reaches_sunday = (SUNDAY_ALIAS - range.start) % range.step == 0;
                 if reaches_sunday && range.start > 0 {
                     ranges.push(Range {
                         start: 0,
@@ -81,7 +89,7 @@ impl CalendarField {
                         step: 1,
                     });
                 }
-                range.end = 6;
+                range.end = SATURDAY;
             }
             if range.start <= range.end {
                 ranges.push(range);
@@ -147,8 +155,8 @@ impl CalendarField {
 
     /// Fills in the default end and step of each range. Appends a message to `errors` for each invalid part.
     fn complete(&self, ranges: &mut [Range], errors: &mut Vec<String>) {
-        let max = if self.name == DAY_OF_WEEK.name {
-            6
+        let max = if self.is_day_of_week() {
+            SATURDAY
         } else {
             self.max
         };

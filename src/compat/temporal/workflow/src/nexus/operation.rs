@@ -172,12 +172,7 @@ impl PendingOperation {
 
     /// Returns when the current phase ends by itself.
     pub fn phase_due_ms(&self) -> Option<u64> {
-        let attempts = if self.started_ms.is_some() {
-            &self.cancel_attempts
-        } else {
-            &self.start_attempts
-        };
-        let backoff_ms = (500_u64 << attempts.count.clamp(0, 20)).min(MAX_BACKOFF_MS);
+        let backoff_ms = self.backoff_ms();
         match self.phase {
             // If no worker takes the request, there is no separate `BackingOff` phase. The request spends that time in
             // its queue instead, so that a worker that returns receives it at once.
@@ -186,6 +181,17 @@ impl PendingOperation {
             NexusPhase::BackingOff => Some(self.phase_ms + backoff_ms),
             NexusPhase::Resolving | NexusPhase::Idle => None,
         }
+    }
+
+    /// Returns the pause before the next attempt of the current request: 1 s after the first attempt, and twice as long
+    /// after each further one.
+    fn backoff_ms(&self) -> u64 {
+        let attempts = if self.started_ms.is_some() {
+            &self.cancel_attempts
+        } else {
+            &self.start_attempts
+        };
+        (500_u64 << attempts.count.clamp(0, 20)).min(MAX_BACKOFF_MS)
     }
 
     pub fn due_ms(&self) -> Option<u64> {
@@ -233,9 +239,13 @@ impl PendingOperation {
     fn cancellation_info(&self) -> Option<NexusOperationCancellationInfo> {
         use NexusOperationCancellationState as State;
         let (_, requested_ms) = self.cancel_event?;
+
+        // Until the operation has started, the phase belongs to the request to start it.
+        let has_started = self.started_ms.is_some();
+        let retry_ms = if has_started { self.retry_ms() } else { None };
         let attempts = &self.cancel_attempts;
         let state = match self.phase {
-            _ if self.started_ms.is_none() => State::Unspecified,
+            _ if !has_started => State::Unspecified,
             NexusPhase::Idle if attempts.last_failure.is_some() => State::Failed,
             NexusPhase::Idle => State::Succeeded,
             NexusPhase::BackingOff => State::BackingOff,
@@ -247,7 +257,7 @@ impl PendingOperation {
             attempt: attempts.count,
             last_attempt_complete_time: attempts.last_ms.and_then(timestamp),
             last_attempt_failure: unwrapped(&attempts.last_failure),
-            next_attempt_schedule_time: self.started_ms.and(self.retry_ms()).and_then(timestamp),
+            next_attempt_schedule_time: retry_ms.and_then(timestamp),
             blocked_reason: String::new(),
         })
     }

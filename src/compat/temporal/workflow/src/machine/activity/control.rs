@@ -75,6 +75,13 @@ pub struct ActivityRestart {
     pub jitter_ms: u64,
 }
 
+/// The action to which an [`ActivityRestart`] belongs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RestartKind {
+    Unpause,
+    Reset,
+}
+
 impl ActivityControl {
     pub fn check(&self) -> ApiResult<()> {
         checks::length("Identity", &self.identity)?;
@@ -140,17 +147,7 @@ fn is_delayed(activity: &PendingActivity, now_ms: u64) -> bool {
 impl WorkflowTransition<'_> {
     /// Applies an operator's change, and returns the options of the last selected activity.
     pub fn control_activities(&mut self, control: &ActivityControl) -> ApiResult<ActivityOptions> {
-        let mut ids = Vec::new();
-        for (id, activity) in self.workflow.activities.iter() {
-            let is_selected = match &control.selector {
-                ActivitySelector::Id(id) => activity.id == *id,
-                ActivitySelector::Type(name) => activity.type_name == *name,
-                ActivitySelector::All => true,
-            };
-            if is_selected {
-                ids.push(*id);
-            }
-        }
+        let ids = self.select_activities(&control.selector);
 
         // A repeated request changes nothing, and only returns the options.
         let unique_id = format!(
@@ -184,6 +181,22 @@ impl WorkflowTransition<'_> {
             .unwrap_or_default())
     }
 
+    /// Returns the ids of the events that have scheduled the selected activities.
+    fn select_activities(&self, selector: &ActivitySelector) -> Vec<i64> {
+        let mut ids = Vec::new();
+        for (id, activity) in self.workflow.activities.iter() {
+            let is_selected = match selector {
+                ActivitySelector::Id(id) => activity.id == *id,
+                ActivitySelector::Type(name) => activity.type_name == *name,
+                ActivitySelector::All => true,
+            };
+            if is_selected {
+                ids.push(*id);
+            }
+        }
+        ids
+    }
+
     fn control_activity(&mut self, id: i64, control: &ActivityControl) -> ApiResult<()> {
         let Some(activity) = self.workflow.activities.get(&id) else {
             return Ok(());
@@ -203,9 +216,11 @@ impl WorkflowTransition<'_> {
             (ActivityAction::Pause, true) | (ActivityAction::Unpause(_), false) => {}
             (ActivityAction::Pause, false) => self.pause_activity(id, Manual { identity, reason }),
             (ActivityAction::Unpause(restart), true) => {
-                self.restart_activity(id, *restart, false)?
+                self.restart_activity(id, *restart, RestartKind::Unpause)?
             }
-            (ActivityAction::Reset(restart), _) => self.restart_activity(id, *restart, true)?,
+            (ActivityAction::Reset(restart), _) => {
+                self.restart_activity(id, *restart, RestartKind::Reset)?
+            }
             (ActivityAction::Update(update), _) => self.update_activity_options(id, update)?,
             (ActivityAction::Cancel, _) => self.cancel_standalone_activity(identity, reason),
             (ActivityAction::Terminate, _) => {
@@ -230,13 +245,14 @@ impl WorkflowTransition<'_> {
         });
     }
 
-    /// Resets an activity if `is_reset` is true, and otherwise unpauses it.
+    /// Unpauses or resets an activity.
     fn restart_activity(
         &mut self,
         id: i64,
         restart: ActivityRestart,
-        is_reset: bool,
+        kind: RestartKind,
     ) -> ApiResult<()> {
+        let is_reset = kind == RestartKind::Reset;
         let now_ms = self.now_ms;
         let is_standalone = self.workflow.is_standalone_activity();
         let activity = self.workflow.activities.get(&id);
@@ -319,15 +335,18 @@ impl WorkflowTransition<'_> {
             // The new options may move the next attempt: see the table in this module's documentation.
             let is_retrying = activity.phase == ActivityPhase::BackingOff && activity.attempt > 1;
             let ready_ms = if is_standalone && is_delayed(activity, now_ms) {
+                // The first attempt starts after the new start delay.
                 activity.scheduled_ms = first_ms;
                 first_ms
             } else if is_retrying && !is_standalone {
+                // `attempt` is already the number of the next attempt, so this is the next longer interval.
                 activity.last_failure = None;
                 activity.failed_ms + backoff_ms(&activity.retry_policy, activity.attempt, None)
             } else if is_retrying && has_new_policy {
+                // Compute the current backoff again, with the new policy.
+                let failed_attempt = activity.attempt - 1;
                 let failure = activity.last_failure.as_deref();
-                activity.failed_ms
-                    + backoff_ms(&activity.retry_policy, activity.attempt - 1, failure)
+                activity.failed_ms + backoff_ms(&activity.retry_policy, failed_attempt, failure)
             } else {
                 return;
             };
