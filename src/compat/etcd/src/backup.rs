@@ -34,26 +34,12 @@ pub fn snapshot(call: EtcdCall, _: pb::SnapshotRequest) -> MessageStream<pb::Sna
     Box::pin(async_stream::try_stream! {
         let mut manifest = begin(&call).await?;
         let header = call.header(manifest.ts);
-        // Cuts a part of the archive into responses. Some clients stop when `remaining_bytes` is 0, but the size of the
-        // archive is unknown until its end. So the field is a lower bound: the rest of this part plus `later_bytes`,
-        // which is 1 for all parts but the last.
-        let responses = move |part: Vec<u8>, later_bytes: usize| {
-            let mut rest = Bytes::from(part);
-            std::iter::from_fn(move || {
-                if rest.is_empty() {
-                    return None;
-                }
-                let blob = rest.split_to(rest.len().min(BLOB_BYTES));
-                let remaining_bytes = (rest.len() + later_bytes) as u64;
-                Some(pb::SnapshotResponse { header, remaining_bytes, blob, version: VERSION.into() })
-            })
-        };
 
         // Reserve the memory for one page before the first response, and reuse it for all pages, so that none waits for
         // it.
         let mut memory = call.memory.reservation(Purpose::Streams);
         memory.grow(PAGE_MEMORY_BYTES).or_status()?;
-        for response in responses(archive::header(manifest.ts), 1) {
+        for response in responses(header, archive::header(manifest.ts), PartPosition::BeforeLast) {
             yield response;
         }
 
@@ -68,7 +54,7 @@ pub fn snapshot(call: EtcdCall, _: pb::SnapshotRequest) -> MessageStream<pb::Sna
                 }
                 memory.grow_within(DESCRIPTION_BYTES, MEMORY_TIMEOUT).await.or_status()?;
                 let file = next_file(&call, &mut manifest, section, &mut range).await?;
-                for response in responses(file, 1) {
+                for response in responses(header, file, PartPosition::BeforeLast) {
                     yield response;
                 }
             }
@@ -78,12 +64,49 @@ pub fn snapshot(call: EtcdCall, _: pb::SnapshotRequest) -> MessageStream<pb::Sna
             protection.release(manifest.ts).await.or_status()?;
         }
         let trailer = call.work(memory.size_bytes(), move || archive::trailer(&manifest).or_status()).await?;
-        for response in responses(trailer, 0) {
+        for response in responses(header, trailer, PartPosition::Last) {
             yield response;
         }
     })
 }
 
+/// Where a part is in the archive. The last part is the trailer.
+#[derive(Clone, Copy)]
+enum PartPosition {
+    BeforeLast,
+    Last,
+}
+
+/// Cuts a part of the archive into responses.
+///
+/// Some clients stop when `remaining_bytes` is 0, but the size of the archive is unknown until its end. So the field is
+/// a lower bound: the rest of this part, plus one byte if more parts follow.
+fn responses(
+    header: Option<pb::ResponseHeader>,
+    part: Vec<u8>,
+    position: PartPosition,
+) -> impl Iterator<Item = pb::SnapshotResponse> {
+    let later_bytes: usize = match position {
+        PartPosition::BeforeLast => 1,
+        PartPosition::Last => 0,
+    };
+    let mut rest = Bytes::from(part);
+    std::iter::from_fn(move || {
+        if rest.is_empty() {
+            return None;
+        }
+        let blob = rest.split_to(rest.len().min(BLOB_BYTES));
+        let remaining_bytes = (rest.len() + later_bytes) as u64;
+        Some(pb::SnapshotResponse {
+            header,
+            remaining_bytes,
+            blob,
+            version: VERSION.into(),
+        })
+    })
+}
+
+/// Chooses the timestamp of the snapshot, and returns a manifest without files.
 async fn begin(call: &EtcdCall) -> Result<Manifest, Status> {
     let client = &call.client;
     let ts = client.timestamp().await.or_status()?;

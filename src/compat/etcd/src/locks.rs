@@ -34,6 +34,16 @@ use kvorum_gateway::MessageStream;
 const DEFAULT_TTL_S: i64 = 60;
 /// In a range request, this revision selects the newest state.
 const CURRENT_REVISION: i64 = 0;
+/// In a comparison, a missing key has this create revision.
+const NOT_CREATED: i64 = 0;
+
+/// The key with which a caller waits for a lock, or campaigns in an election.
+struct Contender {
+    /// `rev` is the create revision of the key, and therefore its place in the queue.
+    own: LeaderKey,
+    /// Whether this call has created the key. Otherwise, an earlier call with the same lease has.
+    is_new: bool,
+}
 
 pub async fn lock(call: &EtcdCall, request: pb::LockRequest) -> Result<pb::LockResponse, Status> {
     let (own, header) = acquire(call, request.name, request.lease, None).await?;
@@ -149,7 +159,7 @@ async fn acquire(
 
     // Run in a separate task, which can clean up after the call was cancelled.
     let contend = tokio::spawn(kvorum_memory::inherit(async move {
-        let (own, is_new) = enqueue(&call, name, lease, value).await?;
+        let Contender { own, is_new } = enqueue(&call, name, lease, value).await?;
         let wait = wait_for_predecessors(&call, &own);
         let outcome = abandoned.run_until_cancelled(wait).await;
         match outcome.unwrap_or_else(|| Err(errors::stopped())) {
@@ -170,14 +180,13 @@ async fn acquire(
         .map_err(hide_not_found)
 }
 
-/// Creates the key of a contender, unless it exists. A `value` replaces the value of an existing key. Also returns
-/// whether the key was created.
+/// Creates the key of a contender, unless it exists. A `value` replaces the value of an existing key.
 async fn enqueue(
     call: &EtcdCall,
     name: Bytes,
     mut lease: i64,
     value: Option<Bytes>,
-) -> Result<(LeaderKey, bool), Status> {
+) -> Result<Contender, Status> {
     let request = contenders(&name);
     let keys = call.prefix().requested(&request);
     kvorum_protocol::validate::non_empty_range(&keys).or_status()?;
@@ -197,29 +206,30 @@ async fn enqueue(
     let mut own = LeaderKey {
         key: [&request.key[..], suffix.as_bytes()].concat().into(),
         name,
-        rev: 0,
+        rev: NOT_CREATED,
         lease,
     };
 
-    // A missing key has the create revision 0, and `own.rev` is still 0. So this transaction creates the key if it is
-    // missing, and reads it otherwise.
+    // Create the key if it is missing, and read it otherwise.
     let mut create = if_created(&own, put(&own, value.clone().unwrap_or_default()));
     create.failure.push(get(&own.key).into());
     let response = txn::txn(call, create).await?;
 
-    // `own.rev` becomes the key's create revision: that of this transaction, or that of the existing key.
     own.rev = revision(response.header);
     let is_new = response.succeeded;
-    if let Some(existing) = first_key(response) {
-        own.rev = existing.create_revision;
-        if let Some(value) = value
-            && value != existing.value
-        {
-            let leader = Some(own.clone());
-            proclaim(call, pb::ProclaimRequest { leader, value }).await?;
-        }
+    let Some(existing) = first_key(response) else {
+        return Ok(Contender { own, is_new });
+    };
+
+    // An existing key keeps its place in the queue.
+    own.rev = existing.create_revision;
+    if let Some(value) = value
+        && value != existing.value
+    {
+        let leader = Some(own.clone());
+        proclaim(call, pb::ProclaimRequest { leader, value }).await?;
     }
-    Ok((own, is_new))
+    Ok(Contender { own, is_new })
 }
 
 /// Returns when no contender is older than `own`. Fails if `own` has been deleted.
@@ -297,7 +307,7 @@ async fn leader_at(call: &EtcdCall, name: &[u8], at: i64) -> Result<pb::LeaderRe
         ..by_age(name, SortOrder::Ascend)
     };
     let mut oldest = range::range(call, request).await?;
-    let header = if at > 0 {
+    let header = if at > CURRENT_REVISION {
         call.header(timestamp(at))
     } else {
         oldest.header

@@ -120,7 +120,7 @@ impl Redundancy {
 fn awaited_node(view: &ClusterView) -> Option<NodeId> {
     let mut awaited = None;
     for shard in &view.shards {
-        let has_too_few_voters = shard.voters.len() < 3 + shard.diverged.len();
+        let has_too_few_voters = shard.voters.len().saturating_sub(shard.diverged.len()) < 3;
         if shard.leader.is_none() || !has_too_few_voters {
             continue;
         }
@@ -145,6 +145,19 @@ fn candidates<'p>(
         .filter(|node| node.accepts_replicas() && !shard.voters.contains(&node.id))
 }
 
+/// If there are candidates for a replica of the shard, and none has enough space, returns the reason for the last one.
+fn all_candidates_too_full(view: &ClusterView, shard: &PlacementShard) -> Option<String> {
+    let mut last_reason = None;
+    for node in candidates(view, shard) {
+        last_reason = space_obstacle(node, shard);
+        let has_space = last_reason.is_none();
+        if has_space {
+            return None;
+        }
+    }
+    last_reason
+}
+
 /// Returns what prevents or delays the repair of a shard, and what to do about it.
 fn obstacle(
     view: &ClusterView,
@@ -160,12 +173,7 @@ fn obstacle(
         );
     }
 
-    // `space_obstacle` is `None` for a node with enough space, and one such node makes the whole result `None`. So there
-    // is a reason only if there are candidates, and all of them are too full.
-    let too_full: Option<Vec<_>> = candidates(view, shard)
-        .map(|node| space_obstacle(node, shard))
-        .collect();
-    if let Some(reason) = too_full.and_then(|mut reasons| reasons.pop()) {
+    if let Some(reason) = all_candidates_too_full(view, shard) {
         return Some(format!("{reason}: enlarge its disk, or add a node"));
     }
 

@@ -219,6 +219,22 @@ impl SagaWorker {
     }
 }
 
+/// The shards that one loop polls.
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum PollScope {
+    /// The shard that starts at this key.
+    Shard(Bytes),
+    AllShards,
+}
+
+/// Why a worker has stopped waiting for a handler.
+enum AttemptEnd {
+    /// There is a result to report: the handler has returned or panicked, or the worker has aborted it.
+    Finished(Result<Bytes, Failure>),
+    /// The cluster has ended the attempt, or its lease has expired. The handler has not returned.
+    Revoked,
+}
+
 struct RunningWorker {
     worker: SagaWorker,
     /// Limits the number of concurrent tasks.
@@ -240,7 +256,7 @@ impl RunningWorker {
     /// may return. With a loop for each shard, the polls of shards without tasks would then reserve almost
     /// all slots.
     async fn poll_all(self: &Arc<Self>) {
-        let mut loops: HashMap<Bytes, AbortOnDropHandle<()>> = HashMap::new();
+        let mut loops: HashMap<PollScope, AbortOnDropHandle<()>> = HashMap::new();
         while let Some(shard_keys) = self
             .stop
             .run_until_cancelled(self.worker.client.connection.saga_shard_starts())
@@ -265,31 +281,33 @@ impl RunningWorker {
         futures::future::join_all(loops.into_values()).await;
     }
 
-    /// Starts the missing poll loops, and aborts those that are no longer needed. Loops are keyed by their shard's start.
+    /// Starts the missing poll loops, and aborts those that are no longer needed.
     fn update_loops(
         self: &Arc<Self>,
-        loops: &mut HashMap<Bytes, AbortOnDropHandle<()>>,
-        mut shard_keys: Vec<Bytes>,
+        loops: &mut HashMap<PollScope, AbortOnDropHandle<()>>,
+        shard_keys: Vec<Bytes>,
     ) {
         let slots_per_shard = self.worker.concurrency / shard_keys.len().max(1);
         self.slots_per_shard
             .store(slots_per_shard, Ordering::Relaxed);
-        if slots_per_shard < 2 {
-            // An empty key stands for all shards.
-            shard_keys = vec![Bytes::new()];
-        }
+        let scopes: Vec<PollScope> = if slots_per_shard < 2 {
+            vec![PollScope::AllShards]
+        } else {
+            shard_keys.into_iter().map(PollScope::Shard).collect()
+        };
 
-        loops.retain(|shard_key, handle| shard_keys.contains(shard_key) && !handle.is_finished());
-        for shard_key in shard_keys {
-            if loops.contains_key(&shard_key) {
+        loops.retain(|scope, handle| scopes.contains(scope) && !handle.is_finished());
+        for scope in scopes {
+            if loops.contains_key(&scope) {
                 continue;
             }
-            let task = if shard_key.is_empty() {
-                tokio::spawn(self.clone().poll_all_shards_loop())
-            } else {
-                tokio::spawn(self.clone().poll_shard_loop(shard_key.clone()))
+            let task = match &scope {
+                PollScope::Shard(start) => {
+                    tokio::spawn(self.clone().poll_shard_loop(start.clone()))
+                }
+                PollScope::AllShards => tokio::spawn(self.clone().poll_all_shards_loop()),
             };
-            loops.insert(shard_key, AbortOnDropHandle::new(task));
+            loops.insert(scope, AbortOnDropHandle::new(task));
         }
     }
 
@@ -416,20 +434,24 @@ impl RunningWorker {
         let attempt = std::panic::AssertUnwindSafe(self.run_handler(&task, &cancelled, lease_end))
             .catch_unwind();
         let mut attempt = Box::pin(attempt);
-        // The result is `None` if the cluster has ended the attempt, or if its lease has expired.
-        let result = tokio::select! {
+        let end = tokio::select! {
             result = &mut attempt => {
-                Some(result.unwrap_or_else(|_| Err(Failure::new("the handler panicked").kind("panic"))))
+                let result = result.unwrap_or_else(|_| Err(Failure::new("the handler panicked").kind("panic")));
+                AttemptEnd::Finished(result)
             }
             () = self.abort.cancelled() => {
-                Some(Err(Failure::new("the worker stopped before the task was finished").kind("stopped")))
+                let failure = Failure::new("the worker stopped before the task was finished").kind("stopped");
+                AttemptEnd::Finished(Err(failure))
             }
-            () = self.heartbeat(&task, &cancelled) => None,
-            () = tokio::time::sleep_until(lease_end) => None,
+            () = self.heartbeat(&task, &cancelled) => AttemptEnd::Revoked,
+            () = tokio::time::sleep_until(lease_end) => AttemptEnd::Revoked,
         };
-        if let Some(result) = result {
-            drop((attempt, running));
-            return self.report(&task, result, !self.stop.is_cancelled()).await;
+        if let AttemptEnd::Finished(result) = end {
+            // Release the tasks that wait for this attempt first, because the report can take long.
+            drop(attempt);
+            drop(running);
+            let wants_next = !self.stop.is_cancelled();
+            return self.report(&task, result, wants_next).await;
         }
 
         // The cluster no longer accepts a result of this attempt, but the handler has not returned. Two things remain:
@@ -442,7 +464,8 @@ impl RunningWorker {
         let report = async {
             if Instant::now() >= lease_end {
                 let failure = Failure::new("the task took longer than its lease").kind("timeout");
-                self.report(&task, Err(failure), false).await;
+                let wants_next = false;
+                self.report(&task, Err(failure), wants_next).await;
             }
         };
         let is_activity = !task.is_txn;

@@ -35,11 +35,11 @@ impl Connection {
         let at = snapshot_level(at)?;
         let until = self.deadline.until()?;
         let reading = self.routing();
-        let mut slots: Vec<RecordSlot> = vec![None; keys.len()];
+        let mut slots = vec![RecordSlot::Unread; keys.len()];
         let mut read_bytes = 0;
         while read_bytes <= max_bytes {
             let left: Vec<usize> = (0..keys.len())
-                .filter(|index| slots[*index].is_none())
+                .filter(|index| slots[*index].is_unread())
                 .collect();
             if left.is_empty() {
                 break;
@@ -54,18 +54,19 @@ impl Connection {
                 .map(|group| self.shared.get_from_shard(keys, group, at, reading, until));
             let replies = futures::future::try_join_all(reads).await?;
             for (group, reply) in groups.iter().zip(replies) {
+                // Without a reply, the shard was split. The next round groups its keys again.
                 let Some(reply) = reply else { continue };
                 for (index, entry) in group.iter().zip(reply.records) {
                     let record = entry.record.map(convert::record_from_proto);
                     read_bytes += value_bytes(&record);
-                    slots[*index] = Some(record);
+                    slots[*index] = RecordSlot::Read(record);
                 }
             }
 
-            if slots[0].is_none() {
+            if slots[0].is_unread() {
                 // The first key was not read, because its shard was split. The other records could already exceed
                 // `max_bytes`, which would end the loop with an empty result. So forget them, and start over.
-                slots = vec![None; keys.len()];
+                slots = vec![RecordSlot::Unread; keys.len()];
                 read_bytes = 0;
             }
         }
@@ -199,15 +200,28 @@ impl ConnectionState {
     }
 }
 
-/// `None` until a key was read, and `Some(None)` if it doesn't exist.
-type RecordSlot = Option<Option<Record>>;
+/// What is known about one of the requested keys.
+#[derive(Clone)]
+enum RecordSlot {
+    Unread,
+    /// `None` if the key doesn't exist.
+    Read(Option<Record>),
+}
+
+impl RecordSlot {
+    fn is_unread(&self) -> bool {
+        matches!(self, Self::Unread)
+    }
+}
 
 /// Returns the records before the first unread key, as far as they fit into `max_bytes`. The first record always fits.
 fn leading_records(slots: Vec<RecordSlot>, max_bytes: usize) -> Vec<Option<Record>> {
     let mut records = Vec::new();
     let mut size_bytes = 0;
     for slot in slots {
-        let Some(record) = slot else { break };
+        let RecordSlot::Read(record) = slot else {
+            break;
+        };
         size_bytes += value_bytes(&record);
         if size_bytes > max_bytes && !records.is_empty() {
             break;

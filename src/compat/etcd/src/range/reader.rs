@@ -3,6 +3,7 @@
 //! A response has the number of all keys in the range, even if its limit lets it contain only a few. So a reader scans
 //! until its collector needs no more keys, and then only counts the rest of the range.
 
+use bytes::Bytes;
 use tonic::Status;
 
 use crate::call::EtcdCall;
@@ -45,11 +46,12 @@ pub async fn resolve(call: &EtcdCall, revision: i64) -> Result<RangeTimes, Statu
 pub struct RangeReader<'a> {
     call: &'a EtcdCall,
     pub collector: RangeCollector<'a>,
-    /// `None` once no further key can be in the response.
+    /// The running scan. `None` if it has ended, or was never needed.
     rows: Option<Scan>,
-    /// The stored keys that `finish` must count if the collector has stopped the scan. This is the whole range until
-    /// then, and afterwards the part after the last key that was read. `None` if the range is empty.
-    rest: Option<KeyRange>,
+    /// The end of the range, as a stored key.
+    stored_end: Option<Bytes>,
+    /// The keys that the scan skips because the collector needs no more. `finish` counts them.
+    skipped: Option<KeyRange>,
     /// The timestamp at which the range is read.
     pub at: Timestamp,
     /// The revision for the header of the response.
@@ -71,23 +73,25 @@ impl<'a> RangeReader<'a> {
         };
         let collector = RangeCollector::new(request);
         let stored = call.prefix().stored_range(&range);
-        let rest = if stored.is_empty() {
-            None
-        } else {
-            Some(stored)
-        };
-        let rows = match &rest {
-            Some(keys) if collector.needs_more() => Some(scan(call, keys.clone(), &collector, at)),
-            _ => None,
-        };
-        Ok(Self {
+        let mut reader = Self {
             call,
             collector,
-            rows,
-            rest,
+            rows: None,
+            stored_end: stored.end.clone(),
+            skipped: None,
             at,
             now,
-        })
+        };
+        if stored.is_empty() {
+            return Ok(reader);
+        }
+
+        if reader.collector.needs_more() {
+            reader.rows = Some(scan(call, stored, &reader.collector, at));
+        } else {
+            reader.skipped = Some(stored);
+        }
+        Ok(reader)
     }
 
     /// Reads until the collector has grown by `STEP_BYTES`, or until the scan ends. Call this until it returns false,
@@ -104,10 +108,7 @@ impl<'a> RangeReader<'a> {
                 detached,
             );
             if !self.collector.needs_more() {
-                self.rest = self
-                    .rest
-                    .take()
-                    .map(|rest| KeyRange::new(key_after(&row.key), rest.end));
+                self.skipped = Some(KeyRange::new(key_after(&row.key), self.stored_end.take()));
                 break;
             }
             if self.collector.size_bytes() >= until_bytes {
@@ -120,14 +121,13 @@ impl<'a> RangeReader<'a> {
 
     /// Counts the keys that were not read, and returns the response.
     pub async fn finish(self) -> Result<RangeResponse, Status> {
-        // If the collector still needs keys, the scan has reached the end of the range, and has counted all of them.
-        let others = match self.rest {
-            Some(rest) if !self.collector.needs_more() => count(self.call, rest, self.at).await?,
-            _ => 0,
+        let skipped_keys = match self.skipped {
+            Some(skipped) => count(self.call, skipped, self.at).await?,
+            None => 0,
         };
         Ok(RangeResponse {
             header: self.call.header(self.now),
-            ..self.collector.finish(others)
+            ..self.collector.finish(skipped_keys)
         })
     }
 }

@@ -56,8 +56,17 @@ struct ScannedRange {
     /// See [`RangeScan::operation`].
     operation: usize,
     range: KeyRange,
-    /// The number of keys in the range, if the scan has seen all of them.
-    count: Option<u64>,
+    count: KeyCount,
+}
+
+/// What a scan has learned about the number of keys in its range.
+#[derive(Clone, Copy)]
+enum KeyCount {
+    /// The scan has seen all keys.
+    Exact(u64),
+    /// The scan has ended once its selection was complete, or has read nothing because the selection is `count_only`.
+    /// [`TxnSnapshot::count_omitted`] needs a separate request to count the keys.
+    Unknown,
 }
 
 /// A single key to read.
@@ -183,11 +192,8 @@ impl TxnSnapshot {
         self.memory.grow(missing_bytes).or_status()
     }
 
-    /// Adds a key that was read. Without `with_value`, its value is dropped.
-    fn add(&mut self, mut kv: KeyValue, with_value: bool) -> Result<(), Status> {
-        if !with_value {
-            self.unneeded_bytes += std::mem::take(&mut kv.value).len();
-        }
+    /// Adds a key that was read.
+    fn add(&mut self, kv: KeyValue) -> Result<(), Status> {
         let known = self.kvs.get(&kv.key);
         // A key can be read several times, with or without its value. A dropped value is empty, so the new copy is only
         // useful if its value is longer than the known one.
@@ -297,21 +303,25 @@ impl TxnSnapshot {
         for ((needed, key), record) in keys.iter().zip(&stored_keys).zip(reply.records) {
             let Some(record) = record else { continue };
             self.cost.examine(1, key.len() + record.value.len())?;
-            self.add(call.prefix().key_value(key, record), needed.with_value)?;
+            let mut kv = call.prefix().key_value(key, record);
+            if !needed.with_value {
+                self.unneeded_bytes += kv.value.len();
+                kv.value = Bytes::new();
+            }
+            self.add(kv)?;
         }
         Ok(())
     }
 
-    /// Adds the keys of a range that `selection` selects. Returns the number of all keys in the range, or `None` if the
-    /// scan has not seen all of them: it ends once the selection is complete, and a `count_only` selection reads nothing.
+    /// Adds the keys of a range that `selection` selects.
     async fn scan(
         &mut self,
         call: &EtcdCall,
         range: &KeyRange,
         selection: &RangeRequest,
-    ) -> Result<Option<u64>, Status> {
+    ) -> Result<KeyCount, Status> {
         if selection.count_only {
-            return Ok(None);
+            return Ok(KeyCount::Unknown);
         }
 
         let mut collector = RangeCollector::new(selection);
@@ -332,21 +342,22 @@ impl TxnSnapshot {
                 .examine(1, row.key.len() + row.record.value.len())?;
             collector.add(&call.prefix().key_value(&row.key, row.record), keep);
             for kv in collector.take_ready() {
-                self.add(kv, true)?;
+                self.add(kv)?;
             }
             self.reserve(collector.size_bytes())?;
         }
 
         // If the collector still wants keys, the loop has ended because the range has no more.
         let has_seen_all = collector.needs_more();
-        let response = collector.finish(0);
+        let unscanned_keys = 0;
+        let response = collector.finish(unscanned_keys);
         for kv in response.kvs {
-            self.add(kv, true)?;
+            self.add(kv)?;
         }
         if !has_seen_all {
-            return Ok(None);
+            return Ok(KeyCount::Unknown);
         }
-        Ok(Some(response.count.cast_unsigned()))
+        Ok(KeyCount::Exact(response.count.cast_unsigned()))
     }
 
     /// Adds the keys that the response may contain, and decides how the ranges are deleted. At least one key of each
@@ -363,8 +374,10 @@ impl TxnSnapshot {
             let range = &scan.range;
             let count = self.scan(call, range, &selection).await?;
 
-            // The keys of a scan that has ended early are counted later.
-            let count_cost = if count.is_none() { COUNT_COST_KEYS } else { 0 };
+            let count_cost = match count {
+                KeyCount::Exact(_) => 0,
+                KeyCount::Unknown => COUNT_COST_KEYS,
+            };
             self.cost.examine(count_cost, 0)?;
             self.scanned.push(ScannedRange {
                 operation: scan.operation,
@@ -378,7 +391,7 @@ impl TxnSnapshot {
             // A few keys are deleted one by one. That would miss a key which is inserted before the commit, so the commit
             // must validate the range. Many keys are deleted as a range instead.
             match count {
-                Some(count) if count <= listable_keys => {
+                KeyCount::Exact(count) if count <= listable_keys => {
                     listable_keys -= count;
                     self.validated.push(range.clone());
                 }
@@ -393,8 +406,10 @@ impl TxnSnapshot {
         for scanned in std::mem::take(&mut self.scanned) {
             let range = scanned.range;
             let count = match scanned.count {
-                Some(count) => count,
-                None => range::count(call, call.prefix().stored_range(&range), self.at).await?,
+                KeyCount::Exact(count) => count,
+                KeyCount::Unknown => {
+                    range::count(call, call.prefix().stored_range(&range), self.at).await?
+                }
             };
             let added = self
                 .kvs

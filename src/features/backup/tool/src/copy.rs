@@ -64,6 +64,13 @@ struct CopyState<'m> {
     failure: Option<Error>,
 }
 
+/// The result of a worker's attempt to copy the next file of its part.
+enum CopyStep {
+    WroteFile,
+    /// The part has no more rows, or another worker has failed. No file was written.
+    LeavePart,
+}
+
 impl CopyState<'_> {
     /// Returns the parts of the snapshot. Empty until the snapshot has been divided, which happens after the changes.
     fn parts(&mut self) -> &mut [SnapshotPart] {
@@ -78,6 +85,13 @@ impl CopyState<'_> {
         self.parts().iter().fold(written_bytes, |sum, part| {
             sum.saturating_add(part.rest_bytes)
         })
+    }
+
+    /// Extrapolates the size of all changes from those up to `through`, assuming that their rate is constant.
+    fn estimated_change_bytes(&self, through: Timestamp) -> u64 {
+        let elapsed = |ts: Timestamp| ts.0.saturating_sub(self.manifest.first_ts().0).max(1) as f64;
+        let total_per_copied = elapsed(self.manifest.ts) / elapsed(through);
+        (self.written_bytes as f64 * total_per_copied) as u64
     }
 
     async fn renew_protection(&mut self) -> Result<()> {
@@ -149,26 +163,25 @@ impl RowCopier<'_> {
             drop(state);
 
             loop {
-                let wrote_file = self.copy_next_file(shared, position, &mut buffer).await?;
-                if !wrote_file {
-                    break;
+                match self.copy_next_file(shared, position, &mut buffer).await? {
+                    CopyStep::WroteFile => {}
+                    CopyStep::LeavePart => break,
                 }
             }
         }
     }
 
-    /// Copies the next rows of a part to a new file, and returns `true`. Returns `false` without writing a file if the
-    /// part has no more rows, or if another worker has failed.
+    /// Copies the next rows of a part to a new file.
     async fn copy_next_file(
         &self,
         shared: &Mutex<CopyState<'_>>,
         position: usize,
         buffer: &mut BytesMut,
-    ) -> Result<bool> {
+    ) -> Result<CopyStep> {
         let mut state = shared.lock().await;
         let mut part = state.parts()[position].clone();
         if part.rest.is_empty() || state.failure.is_some() {
-            return Ok(false);
+            return Ok(CopyStep::LeavePart);
         }
         let id = state.manifest.id();
         let ts = state.manifest.ts;
@@ -187,7 +200,7 @@ impl RowCopier<'_> {
         }
         if rows.is_empty() {
             shared.lock().await.parts()[position] = part;
-            return Ok(false);
+            return Ok(CopyStep::LeavePart);
         }
         let (file, unused) = self.location.write_rows(&id, part.section, rows).await?;
         *buffer = unused;
@@ -203,7 +216,7 @@ impl RowCopier<'_> {
             },
         )
         .await?;
-        Ok(true)
+        Ok(CopyStep::WroteFile)
     }
 
     /// Copies the changes of all shards as one stream in commit order. The stream reads the shards in parallel.
@@ -284,13 +297,7 @@ impl RowCopier<'_> {
             state.saved_files = files;
         }
         let total_bytes = match state.manifest.resume {
-            // This assumes that the remaining time has the same rate of changes.
-            Some(ResumePoint::ChangesAfter(through)) => {
-                let elapsed =
-                    |ts: Timestamp| ts.0.saturating_sub(state.manifest.first_ts().0).max(1) as f64;
-                (state.written_bytes as f64 * (elapsed(state.manifest.ts) / elapsed(through)))
-                    as u64
-            }
+            Some(ResumePoint::ChangesAfter(through)) => state.estimated_change_bytes(through),
             _ => state.estimated_total_bytes(),
         };
         (self.progress)("writing", state.written_bytes, Some(total_bytes));

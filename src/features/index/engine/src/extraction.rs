@@ -117,8 +117,13 @@ struct HelperShare {
 
 struct WindowEvent {
     delivery: Arc<Delivery>,
-    /// `None` if the event is left to the projector.
-    from_helper: Option<oneshot::Receiver<EventDeltas>>,
+    computed_by: ComputedBy,
+}
+
+enum ComputedBy {
+    Projector,
+    /// The channel is closed without deltas if the helper fails.
+    Helper(oneshot::Receiver<EventDeltas>),
 }
 
 /// The work that one projector has passed to its helpers.
@@ -163,28 +168,31 @@ impl DistributedExtraction {
         delivery: &Arc<Delivery>,
         stream: &mut ProjectorStream,
     ) -> EventDeltas {
-        if let Some(expected) = self.window.front()
-            && !Arc::ptr_eq(&expected.delivery, delivery)
-        {
-            // The previous event is repeated, because it didn't fit into its batch.
-            return EventDeltas::new();
-        }
-        let Some(WindowEvent { from_helper, .. }) = self.window.pop_front() else {
+        let Some(expected) = self.window.front() else {
             // The window is used up. The projector computes this event, and divides the following ones.
             if !self.helpers.is_empty() {
                 self.divide(event_bytes(delivery), stream.read_ahead(WINDOW_BYTES));
             }
             return EventDeltas::new();
         };
-        let Some(from_helper) = from_helper else {
-            // This event is in the projector's own share.
+
+        // An event that didn't fit into its batch is passed again. It has already left the window.
+        let is_repeated = !Arc::ptr_eq(&expected.delivery, delivery);
+        if is_repeated {
             return EventDeltas::new();
-        };
-        if let Ok(deltas) = from_helper.await {
-            return deltas;
         }
 
-        // The helper has failed.
+        match self.window.pop_front().map(|event| event.computed_by) {
+            Some(ComputedBy::Helper(reply)) => self.receive(reply).await,
+            Some(ComputedBy::Projector) | None => EventDeltas::new(),
+        }
+    }
+
+    /// Waits for a helper's deltas. If the helper has failed, returns none, and stops using helpers for a while.
+    async fn receive(&mut self, reply: oneshot::Receiver<EventDeltas>) -> EventDeltas {
+        if let Ok(deltas) = reply.await {
+            return deltas;
+        }
         self.helpers.clear();
         self.paused_until = Instant::now() + FAILURE_PAUSE;
         EventDeltas::new()
@@ -204,7 +212,7 @@ impl DistributedExtraction {
             let share_number = offset_bytes / share_bytes;
             offset_bytes += size_bytes;
 
-            let mut from_helper = None;
+            let mut computed_by = ComputedBy::Projector;
             if share_number > 0
                 && size_bytes <= WINDOW_BYTES
                 && let Some(helper) = self.helpers.get(share_number - 1)
@@ -213,11 +221,11 @@ impl DistributedExtraction {
                 let (sender, receiver) = oneshot::channel();
                 share.events.push(rows_of(event));
                 share.results.push(sender);
-                from_helper = Some(receiver);
+                computed_by = ComputedBy::Helper(receiver);
             }
             self.window.push_back(WindowEvent {
                 delivery: event.clone(),
-                from_helper,
+                computed_by,
             });
         }
 

@@ -26,6 +26,9 @@ use kvorum_rows::mvcc::{self, Version, VersionRow};
 use kvorum_rows::shard_history;
 use kvorum_types::{Direction, KeyRange, NodeId, Result, ShardId, Timestamp, TxnId};
 
+/// A safe point that hides no row, so that salvage uses every row that garbage collection has not yet removed.
+const NO_SAFE_POINT: Timestamp = Timestamp::ZERO;
+
 /// What shows that a shard owns a range. For the same timestamp, a later variant overrules an earlier one.
 ///
 /// A merge first *freezes* the right shard. Then the left shard *absorbs* its range, or the merge fails, and the right
@@ -199,7 +202,7 @@ fn commit_ts_at_primary(
         return Ok(None);
     };
 
-    match record::get(view, primary, txn, Timestamp::ZERO)? {
+    match record::get(view, primary, txn, NO_SAFE_POINT)? {
         Some(TxnRow::Committed { commit_ts, .. }) => Ok(Some(commit_ts)),
         // A STAGING record lists keys of the transaction. It is committed if all of them are locked, at the largest of
         // their prepare timestamps. If a lock or its range is missing, the record proves nothing.
@@ -227,6 +230,18 @@ fn write_committed(
     committed: &HashMap<TxnId, Timestamp>,
 ) -> Result<WrittenRows> {
     let mut overlay = Overlay::new(view);
+    write_locked_values(&mut overlay, view, range, committed)?;
+    write_range_deletions(&mut overlay, view, range, committed)?;
+    Ok(overlay.into_rows())
+}
+
+/// Turns the write locks of committed transactions into versions.
+fn write_locked_values(
+    overlay: &mut Overlay<'_>,
+    view: &dyn View,
+    range: &KeyRange,
+    committed: &HashMap<TxnId, Timestamp>,
+) -> Result<()> {
     for held in lock::scan(view, range, Direction::Forward) {
         let StoredLock {
             key,
@@ -240,13 +255,21 @@ fn write_committed(
         let Some(&commit_ts) = committed.get(&txn) else {
             continue;
         };
-        let previous = mvcc::current(view, &key, Timestamp::ZERO)?;
+        let previous = mvcc::current(view, &key, NO_SAFE_POINT)?;
         let version = metadata.version(previous.as_ref(), commit_ts, txn, value);
-
-        // No history is kept, so the id of the writing shard is irrelevant.
-        mvcc::write(&mut overlay, ShardId::SYSTEM, &key, None, &version)?;
+        overwrite(overlay, &key, &version)?;
     }
+    Ok(())
+}
 
+/// Writes a tombstone for each key that a committed transaction deletes as part of a range. Versions that were committed
+/// after the deletion stay.
+fn write_range_deletions(
+    overlay: &mut Overlay<'_>,
+    view: &dyn View,
+    range: &KeyRange,
+    committed: &HashMap<TxnId, Timestamp>,
+) -> Result<()> {
     for held in lock::deletions_from(view, &Bytes::new(), range)? {
         let Some(&commit_ts) = committed.get(&held.txn) else {
             continue;
@@ -261,21 +284,22 @@ fn write_committed(
         let tombstone = Version::tombstone(commit_ts, held.txn);
         for scanned in mvcc::scan(view, &deleted, Direction::Forward, Timestamp::MAX) {
             let scanned = scanned?;
-            if scanned
+            let is_older = scanned
                 .row
-                .is_some_and(|row| row.version.commit_ts < commit_ts)
-            {
-                mvcc::write(
-                    &mut overlay,
-                    ShardId::SYSTEM,
-                    &scanned.key,
-                    None,
-                    &tombstone,
-                )?;
+                .is_some_and(|row| row.version.commit_ts < commit_ts);
+            if is_older {
+                overwrite(overlay, &scanned.key, &tombstone)?;
             }
         }
     }
-    Ok(overlay.into_rows())
+    Ok(())
+}
+
+/// Makes `version` the current version of a key, without moving the previous one to a history.
+fn overwrite(overlay: &mut Overlay<'_>, key: &Bytes, version: &Version) -> Result<()> {
+    // No history is kept, so the id of the writing shard is irrelevant.
+    let previous = None;
+    mvcc::write(overlay, ShardId::SYSTEM, key, previous, version)
 }
 
 #[cfg(test)]

@@ -126,16 +126,7 @@ pub async fn drain(context: &CliContext, args: LeaveArgs) -> Result<Exit, CliErr
     if args.node.dry_run || args.no_wait {
         return Ok(Exit::Success);
     }
-    // Wait until the node leads no shards. A node that doesn't reply may lead some without our knowledge, so its count
-    // stays at 1 or more.
-    let left = |node: &PlacedNode| {
-        if node.down_ms.is_some() {
-            node.leaders.max(1)
-        } else {
-            node.leaders
-        }
-    };
-    wait(context, node, NodeState::Draining, left).await?;
+    wait(context, node, Handover::Leadership).await?;
     if let Some(obstacle) = stop_obstacle(context, node).await? {
         return refuse_stop(context, node, &obstacle, "The node stays drained");
     }
@@ -185,12 +176,7 @@ pub async fn decommission(context: &CliContext, args: LeaveArgs) -> Result<Exit,
     if args.node.dry_run || args.no_wait {
         return Ok(Exit::Success);
     }
-    // A node without replicas is still a member until the cluster removes it. `wait` returns when the count is 0 or the
-    // node is gone, so keep the count at 1 or more.
-    wait(context, node, NodeState::Decommissioning, |node| {
-        node.replicas.max(1)
-    })
-    .await?;
+    wait(context, node, Handover::Replicas).await?;
     let done = format!(
         "node {node} was removed from the cluster: its /readyz shows whether its data can be deleted"
     );
@@ -227,19 +213,49 @@ pub async fn set_state(
     print_steps(context, &next, args.dry_run)
 }
 
-/// Waits until a node has no shards left to hand over, or until the node was removed from the cluster. `left`
-/// returns the number of these shards. On a terminal, this number is shown.
+/// What a node passes to other nodes before it stops.
+#[derive(Clone, Copy)]
+enum Handover {
+    /// A draining node gives up the leadership of its shards.
+    Leadership,
+    /// A node that is being decommissioned gives up its replicas. The cluster then removes it.
+    Replicas,
+}
+
+impl Handover {
+    fn node_state(self) -> NodeState {
+        match self {
+            Self::Leadership => NodeState::Draining,
+            Self::Replicas => NodeState::Decommissioning,
+        }
+    }
+
+    fn shards_left(self, node: &PlacedNode) -> u32 {
+        match self {
+            Self::Leadership => node.leaders,
+            Self::Replicas => node.replicas,
+        }
+    }
+
+    /// Whether the handover is complete for a node that is still a member of the cluster.
+    fn is_complete(self, node: &PlacedNode) -> bool {
+        match self {
+            // A node that doesn't reply may lead shards without our knowledge.
+            Self::Leadership => node.leaders == 0 && node.down_ms.is_none(),
+            // Even without replicas, the node must wait for its removal.
+            Self::Replicas => false,
+        }
+    }
+}
+
+/// Waits until a handover is complete, or until the node was removed from the cluster. On a terminal, shows the number
+/// of shards that are left.
 ///
 /// # Errors
 ///
 /// `Conflict` if another command has changed the state of the node. `Unavailable` if no
 /// moves are planned or in progress for [`STUCK_TIMEOUT`].
-async fn wait(
-    context: &CliContext,
-    id: u64,
-    state: NodeState,
-    left: impl Fn(&PlacedNode) -> u32,
-) -> Result<()> {
+async fn wait(context: &CliContext, id: u64, handover: Handover) -> Result<()> {
     let bar = crate::progress::bar(None, crate::progress::Unit::Shards);
     let mut last_progress = Instant::now();
     loop {
@@ -257,13 +273,12 @@ async fn wait(
         let Some(node) = find_node(&placement, id) else {
             return Ok(());
         };
-        if node.state() != state {
+        if node.state() != handover.node_state() {
             let now = state_name(node);
             let message = format!("node {id} is {now} now: another command has changed its state");
             return Err(Error::new(ErrorKind::Conflict, message));
         }
-        let count = left(node);
-        if count == 0 {
+        if handover.is_complete(node) {
             return Ok(());
         }
 
@@ -280,7 +295,8 @@ async fn wait(
             )));
         }
 
-        bar.set_position(count.into());
+        // Don't show 0 while the command still waits.
+        bar.set_position(handover.shards_left(node).max(1).into());
         bar.set_message(copies::lines(&placement.copies));
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -111,11 +111,10 @@ pub async fn run(
     args: TemporalSourceArgs,
     retry_timeout: Duration,
 ) -> Result<Exit, CliError> {
-    let mut state = ImportState::Checked;
     let source = args
         .connect(retry_timeout)
         .await
-        .map_err(|error| state.explain(error))?;
+        .map_err(|error| ImportState::Checked.explain(error))?;
     let bar = progress::bar(Some(0), progress::Unit::Items);
     let show = |step: &str, done: usize, total: Option<usize>| {
         bar.set_message(step.to_owned());
@@ -127,22 +126,13 @@ pub async fn run(
     let client = context.client().await?;
     let mut import = TemporalImport::check(source, client, args.namespace, retry_timeout, &show)
         .await
-        .map_err(|error| state.explain(error))?;
+        .map_err(|error| ImportState::Checked.explain(error))?;
 
-    if !args.check && (args.skip_unmovable || is_movable(&import)) {
-        state = ImportState::Held;
-        import.copy().await.map_err(|error| state.explain(error))?;
-
-        // Copying can find further obstacles. The copies then stay held.
-        if args.skip_unmovable || is_movable(&import) {
-            state = ImportState::PartlyReleased;
-            import
-                .release()
-                .await
-                .map_err(|error| state.explain(error))?;
-            state = ImportState::Finished;
-        }
-    }
+    let state = if args.check {
+        ImportState::Checked
+    } else {
+        copy_and_release(&mut import, args.skip_unmovable).await?
+    };
     bar.finish_and_clear();
 
     let report = import.report();
@@ -154,6 +144,31 @@ pub async fn run(
     }
     let json = json!({ "state": state.name(), "namespaces": report });
     context.answer(is_complete, text, json)
+}
+
+/// Copies the checked namespaces, and lets the copies run. Without `skip_unmovable`, an obstacle stops the import before
+/// its next step. Returns the state that was reached.
+async fn copy_and_release(
+    import: &mut TemporalImport<'_>,
+    skip_unmovable: bool,
+) -> Result<ImportState> {
+    if !skip_unmovable && !is_movable(import) {
+        return Ok(ImportState::Checked);
+    }
+    import
+        .copy()
+        .await
+        .map_err(|error| ImportState::Held.explain(error))?;
+
+    // Copying can find further obstacles.
+    if !skip_unmovable && !is_movable(import) {
+        return Ok(ImportState::Held);
+    }
+    import
+        .release()
+        .await
+        .map_err(|error| ImportState::PartlyReleased.explain(error))?;
+    Ok(ImportState::Finished)
 }
 
 fn is_movable(import: &TemporalImport<'_>) -> bool {

@@ -228,6 +228,17 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let envelope = args
         .envelope
         .map(|envelope| (envelope, source_name.to_owned()));
+    let mode = match (exec, args.ack, &consumer) {
+        (Some(command), _, _) => DeliveryMode::Exec(Exec {
+            context,
+            command,
+            max_attempts: args.max_attempts,
+        }),
+        (None, Some(AckMode::Manual), Some(consumer)) => {
+            DeliveryMode::PrintWithTokens(Box::new(ManualAcks::new(consumer)))
+        }
+        (None, _, _) => DeliveryMode::Print,
+    };
     let watch = Watcher {
         printer: Printer {
             format: context.output,
@@ -235,15 +246,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
             progress: args.progress,
             envelope,
         },
-        exec: exec.map(|command| Exec {
-            context,
-            command,
-            max_attempts: args.max_attempts,
-        }),
+        mode,
         reader: PipeReader::new(output == FileType::Fifo && exec.is_none())?,
         is_file: output == FileType::RegularFile,
-        caught_up: consumer.as_ref().map(Consumer::cursor),
-        idle_advance: None,
         args: &args,
         client,
         consumer,
@@ -324,24 +329,112 @@ const ACK_INTERVAL: Duration = Duration::from_secs(1);
 /// would eventually be truncated past the position.
 const IDLE_ADVANCE_INTERVAL: Duration = Duration::from_secs(10);
 
+/// How events are delivered, and who acknowledges them.
+enum DeliveryMode<'a> {
+    /// `--exec`: runs a command for each event, and acknowledges the event as soon as the command has succeeded.
+    Exec(Exec<'a>),
+    /// Prints the events. With a consumer, acknowledges them periodically.
+    Print,
+    /// `--ack manual`: prints the events with tokens, with which the user acknowledges them.
+    PrintWithTokens(Box<ManualAcks>),
+}
+
+/// Tracks which stored positions mean that the user has acknowledged all printed events.
+struct ManualAcks {
+    epoch: u64,
+    caught_up: CaughtUpPosition,
+}
+
+/// The position that the cluster stores once the user has acknowledged all printed events.
+enum CaughtUpPosition {
+    /// The cursor of the last printed event, or the consumer's initial position.
+    At(Cursor),
+    /// An idle advance was requested after the last printed event. It may have failed, so the cluster stores either
+    /// of these positions.
+    Advancing { from: Cursor, to: Cursor },
+}
+
+impl ManualAcks {
+    fn new(consumer: &Consumer) -> Self {
+        Self {
+            epoch: consumer.epoch(),
+            caught_up: CaughtUpPosition::At(consumer.cursor()),
+        }
+    }
+
+    /// Returns the tokens to print with the event at `cursor`.
+    ///
+    /// A transaction has one line for each change, and must not be acknowledged until all of them are handled. So only
+    /// its last line has the token `after`. The other lines have `before`, which acknowledges only the earlier events.
+    fn tokens(&self, cursor: &Cursor) -> AckTokens {
+        let previous = match &self.caught_up {
+            CaughtUpPosition::At(position) => position,
+            CaughtUpPosition::Advancing { to, .. } => to,
+        };
+        let token = |cursor: &Cursor| AckToken {
+            epoch: Some(self.epoch),
+            cursor: cursor.clone(),
+        };
+        AckTokens {
+            before: token(previous),
+            after: token(cursor),
+        }
+    }
+
+    fn record_printed(&mut self, cursor: Cursor) {
+        self.caught_up = CaughtUpPosition::At(cursor);
+    }
+
+    fn record_idle_advance(&mut self, from: Cursor, to: Cursor) {
+        self.caught_up = CaughtUpPosition::Advancing { from, to };
+    }
+
+    /// Returns the consumer's stored position if all printed events have been acknowledged. Only then may the
+    /// consumer be advanced while it is idle. Returns `None` if an event has not been acknowledged, or if the
+    /// position can't be read at the moment.
+    ///
+    /// # Errors
+    /// `Denied` if another process has opened the consumer; `Invalid` if the consumer was dropped.
+    async fn position_if_caught_up(
+        &self,
+        client: &Client,
+        consumer: &Consumer,
+    ) -> Result<Option<Cursor>> {
+        let name = consumer.name();
+        let record = match client.connection().find_consumer(name).await {
+            Err(error) if error.kind == ErrorKind::Unavailable => return Ok(None),
+            record => record?.ok_or_else(|| {
+                Error::invalid(format!(
+                    "consumer {name} was dropped: run `watch` again to create it"
+                ))
+            })?,
+        };
+        if record.epoch != consumer.epoch() {
+            let message =
+                format!("another process has opened consumer {name}: stop one of the two");
+            return Err(Error::denied(message));
+        }
+
+        let is_stored = |cursor: &Cursor| cursor.encode() == record.cursor;
+        Ok(match &self.caught_up {
+            CaughtUpPosition::At(position) if is_stored(position) => Some(position.clone()),
+            CaughtUpPosition::Advancing { from, .. } if is_stored(from) => Some(from.clone()),
+            CaughtUpPosition::Advancing { to, .. } if is_stored(to) => Some(to.clone()),
+            _ => None,
+        })
+    }
+}
+
 struct Watcher<'a> {
     args: &'a Args,
     client: Client,
     consumer: Option<Consumer>,
     printer: Printer,
-    exec: Option<Exec<'a>>,
+    mode: DeliveryMode<'a>,
     reader: PipeReader,
     is_file: bool,
     /// The number of transactions and rows delivered so far.
     delivered: u64,
-    /// With `--ack manual`: the position that the cluster stores once the user has acknowledged all printed events.
-    /// It starts as the consumer's initial position, and each printed event replaces it. Before an idle advance, it is
-    /// set to the position that the cluster stores at that time.
-    caught_up: Option<Cursor>,
-    /// With `--ack manual`: the position that the last idle advance has requested. The request may have failed, so the
-    /// cluster may store either this position or `caught_up`. `None` if there was no idle advance since the last
-    /// printed event.
-    idle_advance: Option<Cursor>,
     /// The cursor that the next call of `acknowledge` sends, or `None` if there is nothing to send. With
     /// `--ack manual`, this is always the cursor of a progress event that was not printed.
     pending_ack: Option<Cursor>,
@@ -354,10 +447,9 @@ impl Watcher<'_> {
         stop: CancellationToken,
     ) -> Result<Exit, CliError> {
         let mut out = output::stdout();
-        let period = if self.is_manual() {
-            IDLE_ADVANCE_INTERVAL
-        } else {
-            ACK_INTERVAL
+        let period = match self.mode {
+            DeliveryMode::PrintWithTokens(_) => IDLE_ADVANCE_INTERVAL,
+            DeliveryMode::Exec(_) | DeliveryMode::Print => ACK_INTERVAL,
         };
         let mut ack_timer = tokio::time::interval(period);
         ack_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -403,53 +495,35 @@ impl Watcher<'_> {
     ) -> Result<bool, CliError> {
         let is_progress = matches!(delivery.event, ChangeEvent::Progress(_));
         let cursor = delivery.cursor();
-        if let Some(exec) = &self.exec {
-            if !exec.handle(&delivery.event, stop).await? {
-                return Ok(false);
+        match &mut self.mode {
+            DeliveryMode::Exec(exec) => {
+                let has_succeeded = exec.handle(&delivery.event, stop).await?;
+                if !has_succeeded {
+                    return Ok(false);
+                }
+                self.pending_ack = Some(cursor);
+                if !is_progress {
+                    // Acknowledge immediately, so that the command is not run again for this event after a crash.
+                    self.acknowledge(out).await?;
+                }
             }
-            self.pending_ack = Some(cursor);
-            if !is_progress {
-                // Acknowledge immediately, so that the command is not run again for this event after a crash.
-                self.acknowledge(out).await?;
+            DeliveryMode::Print => {
+                self.printer.print(out, delivery, None)?;
+                self.pending_ack = Some(cursor);
             }
-        } else if self.is_manual() && self.printer.prints(&delivery.event) {
-            self.printer
-                .print(out, delivery, self.tokens(&cursor).as_ref())?;
-            self.caught_up = Some(cursor);
-            self.idle_advance = None;
-            self.pending_ack = None;
-        } else {
-            self.printer.print(out, delivery, None)?;
-            self.pending_ack = Some(cursor);
+            DeliveryMode::PrintWithTokens(acks) if self.printer.prints(&delivery.event) => {
+                self.printer
+                    .print(out, delivery, Some(&acks.tokens(&cursor)))?;
+                acks.record_printed(cursor);
+                self.pending_ack = None;
+            }
+            // The user doesn't see this progress event. It becomes the target of the next idle advance.
+            DeliveryMode::PrintWithTokens(_) => self.pending_ack = Some(cursor),
         }
         if !is_progress {
             self.delivered += 1;
         }
         Ok(true)
-    }
-
-    /// Whether events are acknowledged by `kvorum consumer ack`.
-    fn is_manual(&self) -> bool {
-        self.args.ack == Some(AckMode::Manual)
-    }
-
-    /// Returns the tokens that `--ack manual` prints with the event at `cursor`. `None` without a consumer.
-    fn tokens(&self, cursor: &Cursor) -> Option<AckTokens> {
-        let epoch = Some(self.consumer.as_ref()?.epoch());
-        let before = AckToken {
-            epoch,
-            cursor: self
-                .idle_advance
-                .clone()
-                .or_else(|| self.caught_up.clone())?,
-        };
-        Some(AckTokens {
-            before,
-            after: AckToken {
-                epoch,
-                cursor: cursor.clone(),
-            },
-        })
     }
 
     /// Acknowledges the events that were printed, or for which the command succeeded. With `--ack manual`,
@@ -459,16 +533,14 @@ impl Watcher<'_> {
         let (Some(consumer), Some(cursor)) = (&self.consumer, self.pending_ack.take()) else {
             return Ok(());
         };
-        if self.is_manual() {
-            let Some(stored) = self.position_if_caught_up(consumer).await? else {
+        if let DeliveryMode::PrintWithTokens(acks) = &mut self.mode {
+            let Some(stored) = acks.position_if_caught_up(&self.client, consumer).await? else {
                 return Ok(());
             };
-            // Remember the old and the new position. If the reply to the following acknowledgement is lost,
-            // the stored position can be either of them.
-            self.caught_up = Some(stored);
-            self.idle_advance = Some(cursor.clone());
+            acks.record_idle_advance(stored, cursor.clone());
         }
-        if self.is_file && self.exec.is_none() {
+        let prints_events = !matches!(self.mode, DeliveryMode::Exec(_));
+        if self.is_file && prints_events {
             // Sync the file first. Otherwise, a power failure could lose lines whose events have been
             // acknowledged.
             File::from(io::stdout().as_fd().try_clone_to_owned()?).sync_data()?;
@@ -484,33 +556,6 @@ impl Watcher<'_> {
             }
             acknowledged => Ok(acknowledged?),
         }
-    }
-
-    /// Returns the consumer's stored position if all printed events have been acknowledged. Only then may the
-    /// consumer be advanced while it is idle. Returns `None` if an event has not been acknowledged, or if the
-    /// position can't be read at the moment.
-    ///
-    /// # Errors
-    /// `Denied` if another process has opened the consumer; `Invalid` if the consumer was dropped.
-    async fn position_if_caught_up(&self, consumer: &Consumer) -> Result<Option<Cursor>> {
-        let name = consumer.name();
-        let record = match self.client.connection().find_consumer(name).await {
-            Err(error) if error.kind == ErrorKind::Unavailable => return Ok(None),
-            record => record?.ok_or_else(|| {
-                Error::invalid(format!(
-                    "consumer {name} was dropped: run `watch` again to create it"
-                ))
-            })?,
-        };
-        if record.epoch != consumer.epoch() {
-            let message =
-                format!("another process has opened consumer {name}: stop one of the two");
-            return Err(Error::denied(message));
-        }
-        let mut expected = self.caught_up.iter().chain(&self.idle_advance);
-        Ok(expected
-            .find(|cursor| cursor.encode() == record.cursor)
-            .cloned())
     }
 
     /// Whether the event is a transaction after `--until`.

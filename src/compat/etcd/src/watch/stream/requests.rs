@@ -18,6 +18,39 @@ use kvorum_types::KeyRange;
 const WATCHER_BYTES: usize = 1024;
 /// The maximum number of watchers in a stream. It limits the work that the stream does at a time.
 const MAX_WATCHERS: usize = 32 * 1024;
+/// With this `watch_id`, the client lets the server choose the id of a new watcher.
+const AUTOMATIC_ID: i64 = 0;
+
+/// The revisions that determine where a new watcher begins.
+struct WatchStart {
+    /// The watcher receives the events after this revision.
+    after: i64,
+    /// The revision of the last `Compact` call. 0 if there was none, or if the watcher needs no past events.
+    compacted: i64,
+    /// The current revision.
+    now: i64,
+}
+
+impl WatchStart {
+    async fn resolve(call: &EtcdCall, start_revision: i64) -> Result<Self, Status> {
+        // Without a start revision, the watcher receives only future events, so compactions don't affect it.
+        if start_revision <= 0 {
+            let now = call.now().await?.0.cast_signed();
+            return Ok(Self {
+                after: now,
+                compacted: 0,
+                now,
+            });
+        }
+
+        let (record, now) = call.api.node.record().await.or_status()?;
+        Ok(Self {
+            after: start_revision - 1,
+            compacted: record.compacted.unwrap_or_default(),
+            now: now.0.cast_signed(),
+        })
+    }
+}
 
 impl WatchStream {
     pub(super) async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
@@ -58,15 +91,12 @@ impl WatchStream {
         let end = Bytes::copy_from_slice(&std::mem::take(&mut request.range_end));
         let range = selected(&key, &end);
 
-        // Only a watcher with a start revision needs to know up to which revision etcd's clients have compacted.
         let mut memory = self.call.memory.reservation(Purpose::Streams);
-        let (compacted, now) = if request.start_revision <= 0 {
-            (0, self.call.now().await?)
-        } else {
-            let (record, now) = self.call.api.node.record().await.or_status()?;
-            (record.compacted.unwrap_or_default(), now)
-        };
-        let now = now.0.cast_signed();
+        let WatchStart {
+            after,
+            compacted,
+            now,
+        } = WatchStart::resolve(&self.call, request.start_revision).await?;
 
         // A watcher that can't be created is reported as created and cancelled.
         let mut created = self.response(NO_WATCHER, now);
@@ -84,7 +114,7 @@ impl WatchStream {
             return Ok(());
         }
 
-        let id = if request.watch_id == 0 {
+        let id = if request.watch_id == AUTOMATIC_ID {
             self.new_id()
         } else {
             request.watch_id
@@ -94,12 +124,6 @@ impl WatchStream {
             ..created
         });
 
-        // Without a start revision, the watcher receives the events after the current one.
-        let after = if request.start_revision <= 0 {
-            now
-        } else {
-            request.start_revision - 1
-        };
         let watcher = EtcdWatcher {
             range,
             after,
@@ -109,7 +133,8 @@ impl WatchStream {
             _memory: memory.into(),
         };
         self.watchers.insert(id, watcher, now);
-        if after + 1 < compacted {
+        let first_revision = after + 1;
+        if first_revision < compacted {
             self.cancel_compacted(id, compacted);
         }
         Ok(())
@@ -130,7 +155,7 @@ impl WatchStream {
                  another stream"
             )));
         }
-        if request.watch_id != 0 && self.watchers.get(request.watch_id).is_some() {
+        if request.watch_id != AUTOMATIC_ID && self.watchers.get(request.watch_id).is_some() {
             return Ok(Some(
                 "mvcc: duplicate watch ID provided on the WatchStream".into(),
             ));

@@ -165,28 +165,41 @@ impl BatchOperationRecord {
             },
             ..Self::default()
         };
-        let query = &record.request.visibility_query;
-        if !query.is_empty() {
-            ListQuery::for_kind(record.target_kind(), query, namespace)?;
-            // A query without a condition, such as a single space, is valid and would select all workflows. To detect it,
-            // parse the query again in parentheses, which must not be empty.
-            let condition = format!("({query})");
-            if ListQuery::for_kind(record.target_kind(), &condition, namespace).is_err() {
-                return Err(ApiError::invalid(
-                    "the query of a batch operation must be a condition. Nothing was done",
-                ));
-            }
-        }
+        record.check_query(namespace)?;
+        record.check_effect()?;
+        Ok(record)
+    }
 
-        // Check the request that each workflow is going to receive.
-        match record.effect(&WorkflowExecution::default())? {
+    /// Checks that the query, if there is one, is valid and has a condition.
+    fn check_query(&self, namespace: &Namespace) -> ApiResult<()> {
+        let query = &self.request.visibility_query;
+        if query.is_empty() {
+            return Ok(());
+        }
+        ListQuery::for_kind(self.target_kind(), query, namespace)?;
+
+        // A query without a condition, such as a single space, is valid and would select all workflows. To detect it,
+        // parse the query again in parentheses, which must not be empty.
+        let condition = format!("({query})");
+        if ListQuery::for_kind(self.target_kind(), &condition, namespace).is_err() {
+            return Err(ApiError::invalid(
+                "the query of a batch operation must be a condition. Nothing was done",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Checks the request that each workflow is going to receive.
+    fn check_effect(&self) -> ApiResult<()> {
+        let any_run = WorkflowExecution::default();
+        match self.effect(&any_run)? {
             BatchOperationEffect::Signal(signal) => checks::signal(&signal)?,
             BatchOperationEffect::Terminate(termination) => checks::payloads(&termination.details)?,
             BatchOperationEffect::UpdateOptions(request) => check_options(&request)?,
             BatchOperationEffect::ControlActivities(control) => control.check()?,
             _ => {}
         }
-        Ok(record)
+        Ok(())
     }
 
     /// Answers a request to start this operation again. Only a repetition of the original call succeeds.
@@ -250,7 +263,7 @@ impl BatchOperationRecord {
             .request
             .target_executions
             .iter()
-            .skip((self.succeeded + self.failed) as usize);
+            .skip(self.handled() as usize);
         let run = |target: &Execution| WorkflowExecution {
             workflow_id: self.target_kind().stored_id(&target.business_id),
             run_id: target.run_id.clone(),
@@ -408,11 +421,16 @@ impl BatchOperationRecord {
         self.page_token = next_token;
         self.resume_ms = time_ms.start + self.min_page_duration_ms();
 
-        // A query has ended if it has no further token, and a list if its next page is empty. A query lists no workflows,
-        // and a list never has a token, so this condition works for both.
-        if self.page_token.is_empty() && self.listed_page().is_empty() {
+        let query_has_more = !self.page_token.is_empty();
+        let list_has_more = self.handled() < self.request.target_executions.len() as u64;
+        if !query_has_more && !list_has_more {
             self.closed_ms = Some(time_ms.end);
         }
+    }
+
+    /// Returns the number of workflows in the finished pages.
+    fn handled(&self) -> u64 {
+        self.succeeded + self.failed
     }
 
     pub fn is_closed(&self) -> bool {
@@ -513,7 +531,7 @@ impl BatchOperationRecord {
             close_time,
             operation_type,
         } = self.list_entry();
-        let handled = self.succeeded + self.failed;
+        let handled = self.handled();
         let is_complete = self.closed_ms.is_some() && !self.has_failed;
         let total = if is_complete {
             handled

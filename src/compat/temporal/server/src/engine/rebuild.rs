@@ -15,6 +15,15 @@ use kvorum_temporal_workflow::machine::{
 use kvorum_temporal_workflow::time::unix_ms;
 use kvorum_temporal_workflow::{ApiCode, ApiResult, ObjectName, ignore_not_found, require};
 
+/// The receipt for a message that has not started a child.
+const NO_RUN_ID: String = String::new();
+
+/// How a chain has ended.
+struct ChainEnd {
+    last_run_id: String,
+    close_event: HistoryEvent,
+}
+
 impl WorkflowEngine {
     /// Resets a workflow, and returns the id of the new run. The events are read without the workflow's lock, so this
     /// starts over if the workflow changes before the transition.
@@ -92,35 +101,36 @@ impl WorkflowEngine {
             return Ok(run_id);
         };
 
-        let (run_id, event) = match self.end_of_chain(name, first_run_id).await {
+        let end = match self.end_of_chain(name, first_run_id).await {
             Ok(Some(end)) => end,
             // The child is still open, and reports its result when it closes.
-            Ok(None) => return Ok(String::new()),
+            Ok(None) => return Ok(NO_RUN_ID),
             // The parent learns of a deleted child as if it had been terminated.
-            Err(error) if error.code == ApiCode::NotFound => {
-                (first_run_id.to_owned(), HistoryEvent::default())
-            }
+            Err(error) if error.code == ApiCode::NotFound => ChainEnd {
+                last_run_id: first_run_id.to_owned(),
+                close_event: HistoryEvent::default(),
+            },
             Err(error) => return Err(error),
         };
 
         // The parent wants no result of a child that had closed before `since_ms`.
-        if unix_ms(&event.event_time) < since_ms {
-            return Ok(String::new());
+        if unix_ms(&end.close_event.event_time) < since_ms {
+            return Ok(NO_RUN_ID);
         }
 
-        let answer = message.child_result(first_run_id, run_id, event);
+        let answer = message.child_result(first_run_id, end.last_run_id, end.close_event);
         let parent = ObjectName::new(&name.namespace, &answer.to);
         self.router
             .workflow(&parent, WorkflowCall::Receive(answer))
             .await
     }
 
-    /// Returns the id and the last event of the last run of a chain, or `None` if that run is still open.
+    /// Returns how a chain has ended, or `None` if its last run is still open.
     async fn end_of_chain(
         &self,
         name: &ObjectName,
         first_run_id: &str,
-    ) -> ApiResult<Option<(String, HistoryEvent)>> {
+    ) -> ApiResult<Option<ChainEnd>> {
         let mut run = self.latest_run(name).await?;
         // If the latest run belongs to another chain with the same workflow id, follow this chain from its first run.
         if run.run.first_id != first_run_id {
@@ -132,7 +142,12 @@ impl WorkflowEngine {
                 Some(ScheduledRunProgress::Continued(next_id)) => {
                     run = self.find_run(name, &next_id).await?
                 }
-                _ => return Ok(Some((run.run.id, event))),
+                _ => {
+                    return Ok(Some(ChainEnd {
+                        last_run_id: run.run.id,
+                        close_event: event,
+                    }));
+                }
             }
         }
         Ok(None)

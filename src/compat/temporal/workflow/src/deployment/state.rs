@@ -150,6 +150,23 @@ impl VersionState {
         is_counted_soon || !self.is_in_use()
     }
 
+    /// Restarts the interval before the first count since the version has lost its role, if that count could miss a run
+    /// which is pinned now.
+    fn postpone_first_count(&mut self, now_ms: u64) {
+        if !self.may_miss_pin(now_ms) {
+            return;
+        }
+        let Some(drainage) = &mut self.drainage else {
+            return;
+        };
+
+        // The first interval runs from the moment at which the version has lost its role.
+        let is_first_interval = self.deactivated_ms == Some(drainage.checked_ms);
+        if is_first_interval {
+            drainage.checked_ms = now_ms;
+        }
+    }
+
     /// Whether the version is current, ramping or draining.
     pub fn is_in_use(&self) -> bool {
         match self.drainage {
@@ -319,20 +336,13 @@ impl Deployments {
     /// Records that all shards follow a revision.
     pub fn confirm_propagation(&mut self, revision: u64, now_ms: u64) {
         // A run is pinned to a current version without an announcement. Until now, a shard may have treated a replaced
-        // version as current, and the commits of such runs may still be in flight. So if the first count since the
-        // version has lost its role is due soon, restart its interval. Before that count, `checked_ms` still equals
-        // `deactivated_ms`.
+        // version as current, and the commits of such runs may still be in flight.
         let changed = self
             .by_name
             .values_mut()
             .filter(|deployment| deployment.revision > self.propagated_revision);
         for state in changed.flat_map(|deployment| deployment.versions.values_mut()) {
-            if state.may_miss_pin(now_ms)
-                && let Some(drainage) = &mut state.drainage
-                && state.deactivated_ms == Some(drainage.checked_ms)
-            {
-                drainage.checked_ms = now_ms;
-            }
+            state.postpone_first_count(now_ms);
         }
         self.propagated_revision = revision.max(self.propagated_revision).min(self.revision);
     }

@@ -159,32 +159,7 @@ impl WorkflowTransition<'_> {
             .activities
             .get(&id)
             .ok_or(RetryState::InternalServerError)?;
-        let is_cancel_requested = activity.cancel_event_id > 0;
-        if is_cancel_requested {
-            return Err(RetryState::CancelRequested);
-        }
-
-        let left_ms = activity
-            .expires_ms()
-            .map(|expires_ms| expires_ms.saturating_sub(now_ms));
-        let next = activity.attempt.saturating_add(1);
-        let policy = Some(&*activity.retry_policy);
-        let (attempt, delay_ms) = if is_standalone && activity.is_reset {
-            // An operator has reset the activity during this attempt, so it begins again at once.
-            (1, 0)
-        } else {
-            match retry::delay_ms(policy, activity.attempt, Some(failure), left_ms) {
-                Ok(delay_ms) => (next, delay_ms),
-                // The retry policy allows no further attempt. But the activity was paused while it was running, and the
-                // worker may have failed the attempt only because of that. So it gets another one when it is unpaused.
-                Err(RetryState::MaximumAttemptsReached | RetryState::Timeout)
-                    if activity.is_paused && !is_standalone =>
-                {
-                    (next, 0)
-                }
-                Err(state) => return Err(state),
-            }
-        };
+        let next = next_attempt(activity, failure, is_standalone, now_ms)?;
 
         // Only a standalone activity remembers when its last failed attempt had started.
         let started_ms = if is_standalone {
@@ -194,7 +169,7 @@ impl WorkflowTransition<'_> {
         };
         self.change_extras(id, |extras| extras.started_ms = started_ms);
         self.change_activity(id, |activity| activity.record_failure(failure, now_ms));
-        self.await_attempt(id, attempt, now_ms + delay_ms);
+        self.await_attempt(id, next.number, now_ms + next.delay_ms);
         Ok(())
     }
 
@@ -326,5 +301,51 @@ impl WorkflowTransition<'_> {
             retry_state: state.into(),
         };
         self.deliver_result(id, timed_out.into());
+    }
+}
+
+struct NextAttempt {
+    /// Counted from 1.
+    number: i32,
+    delay_ms: u64,
+}
+
+/// Decides how an activity continues after an attempt has failed. The error is the reason why it is not retried.
+fn next_attempt(
+    activity: &PendingActivity,
+    failure: &Failure,
+    is_standalone: bool,
+    now_ms: u64,
+) -> Result<NextAttempt, RetryState> {
+    let is_cancel_requested = activity.cancel_event_id > 0;
+    if is_cancel_requested {
+        return Err(RetryState::CancelRequested);
+    }
+    if is_standalone && activity.is_reset {
+        // An operator has reset the activity during this attempt, so it begins again at once.
+        return Ok(NextAttempt {
+            number: 1,
+            delay_ms: 0,
+        });
+    }
+
+    let number = activity.attempt.saturating_add(1);
+    let policy = Some(&*activity.retry_policy);
+    let left_ms = activity
+        .expires_ms()
+        .map(|expires_ms| expires_ms.saturating_sub(now_ms));
+    match retry::delay_ms(policy, activity.attempt, Some(failure), left_ms) {
+        Ok(delay_ms) => Ok(NextAttempt { number, delay_ms }),
+        // The retry policy allows no further attempt. But the activity was paused while it was running, and the worker
+        // may have failed the attempt only because of that. So it gets another one when it is unpaused.
+        Err(RetryState::MaximumAttemptsReached | RetryState::Timeout)
+            if activity.is_paused && !is_standalone =>
+        {
+            Ok(NextAttempt {
+                number,
+                delay_ms: 0,
+            })
+        }
+        Err(state) => Err(state),
     }
 }
