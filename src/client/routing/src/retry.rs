@@ -78,6 +78,7 @@ pub struct RetryState<'a> {
     renewals: u32,
     /// The reason why an attempt got no reply. If this is set, a write may have taken effect.
     no_reply: Option<String>,
+    /// The error of the previous attempt. `None` until an attempt has failed.
     last: Option<Error>,
     /// The time that must be left for another attempt.
     min_retry_time: Duration,
@@ -151,12 +152,14 @@ impl<'a> RetryState<'a> {
             .conflict
             .as_ref()
             .is_some_and(|conflict| conflict.is_final);
-        let may_renew = matches!(self.mode, SendMode::Write) && self.renewals < MAX_RENEWALS;
+        if is_final && (self.is_commit() || error.is_duplicate()) {
+            return RetryDecision::Fail(error.clone());
+        }
+        if error.disk_full {
+            return RetryDecision::Fail(self.final_error(error.clone()));
+        }
+
         match error.kind {
-            _ if is_final && (self.is_commit() || error.is_duplicate()) => {
-                RetryDecision::Fail(error.clone())
-            }
-            _ if error.disk_full => RetryDecision::Fail(self.final_error(error.clone())),
             // After a conflict, the whole transaction must run again. But if an earlier attempt got no reply,
             // the commit may have succeeded. To find out, send the same commit again.
             ErrorKind::Conflict if self.is_commit() && !self.has_unknown_outcome() => {
@@ -180,9 +183,7 @@ impl<'a> RetryState<'a> {
                 self.no_reply.get_or_insert_with(|| error.message.clone());
                 self.back_off(jitter)
             }
-            // Renew the id only if every earlier attempt got a reply. Otherwise, the write may already have
-            // taken effect, and with a new id it could take effect again (rule R7).
-            ErrorKind::TooOld if may_renew && !self.has_unknown_outcome() => {
+            ErrorKind::TooOld if self.may_renew_id() => {
                 self.renewals += 1;
                 RetryDecision::RenewId
             }
@@ -192,6 +193,16 @@ impl<'a> RetryState<'a> {
                 RetryDecision::Fail(self.final_error(error.clone()))
             }
         }
+    }
+
+    /// Whether a write whose id is too old may be sent again with a new id.
+    ///
+    /// This requires that every earlier attempt got a reply. Otherwise, the write may already have taken effect, and
+    /// with a new id it could take effect again (rule R7).
+    fn may_renew_id(&self) -> bool {
+        matches!(self.mode, SendMode::Write)
+            && self.renewals < MAX_RENEWALS
+            && !self.has_unknown_outcome()
     }
 
     /// Returns for how long after the start of the failed attempt a retry is safe, if there is a limit.

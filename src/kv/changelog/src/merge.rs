@@ -35,10 +35,35 @@ pub struct ChangelogMerger {
     ranges: Vec<RangeProgress>,
     /// The smallest position of all parts.
     watermark: Timestamp,
-    /// The changes that are known but have not been delivered yet, by commit timestamp. An empty list marks a
-    /// transaction that is *omitted* because it is too large: see [`with_max_changes`](Self::with_max_changes).
-    pending: BTreeMap<Timestamp, Vec<Change>>,
+    /// The transactions that are known but have not been delivered yet, by commit timestamp.
+    pending: BTreeMap<Timestamp, PendingTxn>,
     max_changes: Option<usize>,
+}
+
+/// A transaction that waits for its delivery.
+#[derive(Clone, Debug)]
+enum PendingTxn {
+    /// The changes that have arrived so far. There is at least one.
+    Buffered(Vec<Change>),
+    /// The transaction is too large, and will be delivered without changes: see
+    /// [`ChangelogMerger::with_max_changes`].
+    Omitted,
+}
+
+impl PendingTxn {
+    fn changes(&self) -> &[Change] {
+        match self {
+            Self::Buffered(changes) => changes,
+            Self::Omitted => &[],
+        }
+    }
+
+    fn into_changes(self) -> Vec<Change> {
+        match self {
+            Self::Buffered(changes) => changes,
+            Self::Omitted => Vec::new(),
+        }
+    }
 }
 
 impl ChangelogMerger {
@@ -108,15 +133,8 @@ impl ChangelogMerger {
             self.ranges[*index].epoch = Some(page.epoch);
         }
 
-        // If the page ends with an omitted transaction, its changes in other parts would be discarded too. No other
-        // transaction has the same commit timestamp. So a part that is complete up to just before this timestamp has
-        // nothing more to learn about it, and advances without reading a page.
         if self.is_omitted(page.through) {
-            for progress in &mut self.ranges {
-                if progress.position == page.through.prev() {
-                    progress.position = page.through;
-                }
-            }
+            self.advance_past_omitted(page.through);
         }
 
         self.merge_ranges();
@@ -127,6 +145,18 @@ impl ChangelogMerger {
             .min()
             .unwrap_or(self.watermark);
         Ok(!advancing.is_empty())
+    }
+
+    /// Advances the parts whose position is directly before an omitted transaction, without a page for them.
+    ///
+    /// No other transaction has the same commit timestamp. So a page for this one timestamp could only contain changes
+    /// of the omitted transaction, which would be discarded.
+    fn advance_past_omitted(&mut self, commit_ts: Timestamp) {
+        for progress in &mut self.ranges {
+            if progress.position == commit_ts.prev() {
+                progress.position = commit_ts;
+            }
+        }
     }
 
     /// Returns the timestamp up to which all changes of all subscribed keys are known.
@@ -145,7 +175,8 @@ impl ChangelogMerger {
         if *first.key() > self.watermark {
             return None;
         }
-        let (commit_ts, mut changes) = first.remove_entry();
+        let (commit_ts, txn) = first.remove_entry();
+        let mut changes = txn.into_changes();
         changes.sort_unstable_by(|a, b| a.key.cmp(&b.key));
         self.uncount(&changes);
         Some(Changes { commit_ts, changes })
@@ -153,24 +184,24 @@ impl ChangelogMerger {
 
     /// Whether the transaction at `commit_ts` was found to be too large, and has not been delivered yet.
     fn is_omitted(&self, commit_ts: Timestamp) -> bool {
-        self.pending.get(&commit_ts).is_some_and(Vec::is_empty)
+        matches!(self.pending.get(&commit_ts), Some(PendingTxn::Omitted))
     }
 
-    /// Discards the buffered changes of a transaction that exceeds the limits. Its empty list stays in `pending`, and
-    /// marks it as omitted.
+    /// Discards the buffered changes of a transaction that exceeds the limits, and marks it as omitted.
     fn omit_if_too_large(&mut self, commit_ts: Timestamp) {
         let Some(max_changes) = self.max_changes else {
             return;
         };
-        let Some(changes) = self.pending.get_mut(&commit_ts) else {
+        let Some(txn) = self.pending.get_mut(&commit_ts) else {
             return;
         };
+        let changes = txn.changes();
         let sizes = changes
             .iter()
             .map(|change| change.key.len() + change.value.as_ref().map_or(0, Bytes::len));
         if changes.len() > max_changes || sizes.sum::<usize>() > limits::MAX_TXN_BYTES {
-            let omitted = std::mem::take(changes);
-            self.uncount(&omitted);
+            let discarded = std::mem::replace(txn, PendingTxn::Omitted);
+            self.uncount(discarded.changes());
         }
     }
 
@@ -285,7 +316,7 @@ impl ChangelogMerger {
         let mut right = self.ranges[index].clone();
         right.range.start = at.clone();
         if right.buffered > 0 {
-            let changes = self.pending.values().flatten();
+            let changes = self.pending.values().flat_map(PendingTxn::changes);
             right.buffered = changes
                 .filter(|change| right.range.contains(&change.key))
                 .map(buffered_bytes)
@@ -318,14 +349,23 @@ impl ChangelogMerger {
         let Some(index) = self.find(&change.key) else {
             return;
         };
-        let is_omitted = self.is_omitted(commit_ts);
         let is_advancing = advancing.binary_search(&index).is_ok();
         let is_known = commit_ts <= self.ranges[index].position;
-        if is_omitted || is_known || !is_advancing {
+        if is_known || !is_advancing {
             return;
         }
-        self.ranges[index].buffered += buffered_bytes(&change);
-        self.pending.entry(commit_ts).or_default().push(change);
+
+        let txn = self
+            .pending
+            .entry(commit_ts)
+            .or_insert(PendingTxn::Buffered(Vec::new()));
+        match txn {
+            PendingTxn::Buffered(changes) => {
+                self.ranges[index].buffered += buffered_bytes(&change);
+                changes.push(change);
+            }
+            PendingTxn::Omitted => {}
+        }
     }
 }
 
@@ -360,7 +400,7 @@ impl ChangelogMerger {
             let held = self
                 .pending
                 .iter()
-                .flat_map(|(ts, changes)| changes.iter().map(move |change| (ts, change)));
+                .flat_map(|(ts, txn)| txn.changes().iter().map(move |change| (ts, change)));
             let held: Vec<_> = held
                 .filter(|(_, change)| progress.range.contains(&change.key))
                 .collect();
@@ -379,9 +419,13 @@ impl ChangelogMerger {
 
         let outside = |change: &Change| self.find(&change.key).is_none();
         assert!(
-            !self.pending.values().flatten().any(outside),
+            !self
+                .pending
+                .values()
+                .flat_map(PendingTxn::changes)
+                .any(outside),
             "only subscribed keys are buffered"
         );
-        assert!(self.pending.values().all(|changes| !changes.is_empty()));
+        assert!(self.pending.values().all(|txn| !txn.changes().is_empty()));
     }
 }

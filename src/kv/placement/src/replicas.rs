@@ -85,14 +85,17 @@ fn complete_interrupted(
     let learner = *shard.learners.first()?;
     let next = next_repair(cluster, shard)
         .or_else(|| even_out(cluster, shard).map(|balancing| balancing.change));
-    let promotion =
-        next.filter(|change| change.add.is_some_and(|add| shard.learners.contains(&add)));
-    let reason = PlacementReason::UnneededLearner { node: learner };
-    Some(promotion.unwrap_or(ReplicaChange {
+    if let Some(change) = next
+        && let Some(add) = change.add
+        && shard.learners.contains(&add)
+    {
+        return Some(change);
+    }
+    Some(ReplicaChange {
         add: None,
         remove: Some(learner),
-        reason,
-    }))
+        reason: PlacementReason::UnneededLearner { node: learner },
+    })
 }
 
 fn replace_lost(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
@@ -112,6 +115,7 @@ fn replace_diverged(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option
         .iter()
         .copied()
         .filter(|id| shard.diverged.contains(id));
+    // Replace the leader's replica last, because this requires a transfer of the leadership.
     let node = diverged.min_by_key(|id| (shard.leader == Some(*id), *id))?;
     let reason = PlacementReason::ReplicaDiverged { node };
     let add = cluster.best_candidate(shard, Some(node));
@@ -236,27 +240,34 @@ fn add_missing(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<Repl
     })
 }
 
-/// Removes a replica if there are too many. Prefers a replica that is down. If there is none, keeps the
-/// leader's replica. Of the others, prefers one that shares a zone with another replica, and then the one on
-/// the node with the highest weight.
+/// How much a voter is worth keeping. The fields are compared in their order, and `false` is less than `true`.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct KeepPriority {
+    is_alive: bool,
+    is_leader: bool,
+    is_alone_in_zone: bool,
+    /// A node with more data is the better one to lose a replica.
+    weight: Reverse<u64>,
+    store_bytes: Reverse<u64>,
+    node: NodeId,
+}
+
+/// Removes a replica if there are too many: the one with the lowest [`KeepPriority`].
 fn remove_surplus(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
     let actual = shard.voters.len();
     let wanted = cluster.wanted_replicas();
     if actual <= wanted {
         return None;
     }
-    let remove = shard.voters.iter().copied().min_by_key(|id| {
-        let is_leader = shard.leader == Some(*id);
-        let shares_zone = cluster.voter_in_same_zone(*id, shard, None).is_some();
-        let load = (cluster.weight(*id), cluster.store_bytes(*id));
-        (
-            cluster.is_alive(*id),
-            is_leader,
-            !shares_zone,
-            Reverse(load),
-            *id,
-        )
-    });
+    let priority = |&node: &NodeId| KeepPriority {
+        is_alive: cluster.is_alive(node),
+        is_leader: shard.leader == Some(node),
+        is_alone_in_zone: cluster.voter_in_same_zone(node, shard, None).is_none(),
+        weight: Reverse(cluster.weight(node)),
+        store_bytes: Reverse(cluster.store_bytes(node)),
+        node,
+    };
+    let remove = shard.voters.iter().copied().min_by_key(priority);
     Some(ReplicaChange {
         add: None,
         remove,
@@ -268,6 +279,7 @@ fn remove_surplus(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<R
 fn spread_over_zones(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
     let pairs = movable_voters(cluster, shard)
         .filter_map(|id| Some((id, cluster.voter_in_same_zone(id, shard, None)?)));
+    // Prefer a follower, and then the node with the most data.
     let (node, other) = pairs
         .min_by_key(|(id, _)| (shard.leader == Some(*id), Reverse(cluster.weight(*id)), *id))?;
     let add = cluster.best_candidate(shard, Some(node))?;
@@ -335,11 +347,10 @@ fn keeps_zones(
 pub(super) fn even_out(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<BalancingMove> {
     let moves =
         movable_voters(cluster, shard).filter_map(|from| balancing_move(cluster, shard, from));
+    // Prefer the largest gap, and then a follower.
     moves.min_by_key(|balancing| {
-        (
-            Reverse(balancing.gap_bytes),
-            balancing.change.remove == shard.leader,
-        )
+        let moves_leader = balancing.change.remove == shard.leader;
+        (Reverse(balancing.gap_bytes), moves_leader)
     })
 }
 
@@ -417,7 +428,8 @@ pub(super) fn share_load(
     })
 }
 
-/// Moves a replica to a node of `neighbour`, if all replicas can get there. Those on common nodes stay.
+/// Prepares a merge, which needs the replicas of both shards on the same nodes. Moves one replica of `shard` to a node
+/// that has only `neighbour`. Does nothing unless all such nodes accept the shard, and all its voters are available.
 pub(super) fn align(
     cluster: &ClusterLoad<'_>,
     shard: &PlacementShard,
@@ -451,7 +463,8 @@ pub(super) fn align(
     })
 }
 
-/// Returns a voter that can leave, and the target that replaces it.
+/// Returns a voter that can leave, and the target that replaces it. Prefers to move a follower, then the voter whose node
+/// has the most data, and then chooses the target with the least data.
 fn best_move(
     cluster: &ClusterLoad<'_>,
     shard: &PlacementShard,

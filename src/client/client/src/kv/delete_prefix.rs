@@ -11,6 +11,14 @@ const PAGE_KEYS: u64 = 1000;
 /// The maximum total size of these keys.
 const PAGE_KEY_BYTES: u64 = 1024 * 1024;
 
+/// The result of one batch of deletions.
+struct DeletedBatch {
+    sent_keys: usize,
+    /// The number of the sent keys that still existed, and were therefore deleted.
+    existing_keys: u64,
+    commit_ts: Timestamp,
+}
+
 impl Client {
     /// Deletes all keys that begin with `prefix`, and returns the number of deleted keys. An empty prefix
     /// deletes every key.
@@ -78,12 +86,15 @@ impl Client {
         }
     }
 
+    /// Deletes the keys of a scan, and returns the timestamp of the last batch. The number of deleted keys is added to
+    /// `deleted`, so that the caller also has it after an error.
     async fn delete_pages(
         &self,
         options: ScanOptions,
         deleted: &mut u64,
         progress: &mut impl FnMut(u64),
     ) -> Result<Timestamp> {
+        // Only validates the bounds.
         options.key_range()?;
         let mut options = options
             .keys_only()
@@ -108,19 +119,29 @@ impl Client {
                 .collect();
             let mut left = keys.as_slice();
             while !left.is_empty() {
-                let count = self.in_one_shard(left);
-                match self.delete_batch(&left[..count]).await {
-                    Ok(existed) => {
-                        *deleted += existed.value;
-                        last_commit = existed.commit_ts;
-                        left = &left[count..];
-                        progress(*deleted);
-                    }
-                    // The shard was split, so the keys are now in several shards. Retry with fewer keys.
-                    Err(error)
-                        if error.kind == ErrorKind::Invalid && self.in_one_shard(left) < count => {}
-                    Err(error) => return Err(error),
-                }
+                let batch = self.delete_in_first_shard(left).await?;
+                left = &left[batch.sent_keys..];
+                *deleted += batch.existing_keys;
+                last_commit = batch.commit_ts;
+                progress(*deleted);
+            }
+        }
+    }
+
+    /// Deletes the keys at the start of `keys` that are in the same shard.
+    async fn delete_in_first_shard(&self, keys: &[Bytes]) -> Result<DeletedBatch> {
+        loop {
+            let count = self.in_one_shard(keys);
+            let error = match self.delete_batch(&keys[..count]).await {
+                Ok(batch) => return Ok(batch),
+                Err(error) => error,
+            };
+
+            // A batch is invalid if its keys are in several shards. If the shard map now has fewer of the keys in the
+            // first shard, that shard was split, so retry with these keys.
+            let was_split = error.kind == ErrorKind::Invalid && self.in_one_shard(keys) < count;
+            if !was_split {
+                return Err(error);
             }
         }
     }
@@ -134,8 +155,8 @@ impl Client {
         keys.iter().take_while(|key| shard(key) == first).count()
     }
 
-    /// Deletes keys in one shard and returns how many of them existed.
-    async fn delete_batch(&self, keys: &[Bytes]) -> Result<Written<u64>> {
+    /// Deletes keys that must all be in one shard.
+    async fn delete_batch(&self, keys: &[Bytes]) -> Result<DeletedBatch> {
         let mut batch = Batch::new();
         for key in keys {
             batch = batch.then_delete(key);
@@ -143,8 +164,9 @@ impl Client {
         let outcome = self.batch_in_one_shard(&batch).await?;
         let existed =
             |result: &&BatchResult| matches!(result, BatchResult::Delete { existed: true });
-        Ok(Written {
-            value: outcome.results.iter().filter(existed).count() as u64,
+        Ok(DeletedBatch {
+            sent_keys: keys.len(),
+            existing_keys: outcome.results.iter().filter(existed).count() as u64,
             commit_ts: outcome.commit_ts,
         })
     }

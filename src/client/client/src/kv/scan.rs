@@ -184,6 +184,17 @@ enum ScanStage {
     Done(Option<Error>),
 }
 
+/// What the nodes do with the keys that a cursor passes.
+#[derive(Clone)]
+enum ScanPurpose {
+    /// Any replica returns the rows.
+    Read,
+    /// Any replica returns only the number of keys.
+    Count,
+    /// The leader locks the keys for `owner`, and returns them.
+    Lock { owner: Bytes },
+}
+
 /// The remaining part of a scan.
 #[derive(Clone)]
 struct ScanCursor {
@@ -191,10 +202,8 @@ struct ScanCursor {
     range: KeyRange,
     reverse: bool,
     keys_only: bool,
-    count_only: bool,
     with_expired: bool,
-    /// Empty unless the scan locks its keys.
-    lock_owner: Bytes,
+    purpose: ScanPurpose,
     limits: RowBudget,
     at: ReadAt,
     /// The node that served the previous page. This node can serve the next page at the same timestamp
@@ -250,7 +259,7 @@ impl Client {
         };
         let mut count = 0;
         while let Some(mut cursor) = left {
-            cursor.count_only = true;
+            cursor.purpose = ScanPurpose::Count;
             let page = Box::pin(cursor.page()).await?;
             count += page.count;
             left = page.left;
@@ -273,8 +282,9 @@ impl Client {
             reverse,
             keys_only: true,
             with_expired: false,
-            count_only: false,
-            lock_owner: Bytes::copy_from_slice(&owner.to_be_bytes()),
+            purpose: ScanPurpose::Lock {
+                owner: Bytes::copy_from_slice(&owner.to_be_bytes()),
+            },
             limits: RowBudget::new(&ScanOptions::all().limit_rows(max_keys as u64)),
             at: ReadAt::Latest,
             served_by: None,
@@ -299,8 +309,7 @@ impl Client {
             reverse: options.reverse,
             keys_only: options.keys_only,
             with_expired: options.with_expired,
-            count_only: false,
-            lock_owner: Bytes::new(),
+            purpose: ScanPurpose::Read,
             limits: RowBudget::new(&options),
             at,
             served_by: None,
@@ -398,31 +407,13 @@ impl ScanCursor {
 
     /// Fetches the next page, and moves the cursor past it.
     async fn page(mut self: Box<Self>) -> Result<FetchedPage> {
-        // The range that the latest attempt requested. It is the part of the remaining range that is in one
-        // shard.
+        // Each attempt requests the part of the remaining range that is in its target shard. A retry may find other
+        // shard boundaries, so remember the part that the last attempt has requested.
         let clip = Mutex::new(KeyRange::all());
         let build = |header, target: &RequestTarget| {
             let part = target.clip(&self.range);
             *clip.lock() = part.clone();
-            let (at_ts, max_staleness_ms) = level_to_proto(self.at);
-            let scan = v1::ScanRequest {
-                header,
-                start: part.start,
-                end: part.end,
-                prefix: Bytes::new(),
-                reverse: self.reverse,
-                keys_only: self.keys_only,
-                limit_rows: self.limits.rows_left,
-                limit_bytes: self.limits.bytes_left,
-                at_ts,
-                max_staleness_ms,
-            };
-            Ok(Request::ScanPage(v1::ScanPageRequest {
-                scan: Some(scan),
-                count_only: self.count_only,
-                with_expired: self.with_expired,
-                lock_owner: self.lock_owner.clone(),
-            }))
+            Ok(self.page_request(header, part))
         };
         let destination = if self.reverse {
             Destination::Below(self.range.end.as_deref())
@@ -431,14 +422,13 @@ impl ScanCursor {
         };
         let connection = &self.client.connection;
         let is_latest = self.at == ReadAt::Latest;
-        let mode = if self.lock_owner.is_empty() {
-            SendMode::ReplicaRead(ReadRouting {
+        let mode = match self.purpose {
+            ScanPurpose::Read | ScanPurpose::Count => SendMode::ReplicaRead(ReadRouting {
                 prefer: self.served_by,
                 is_latest,
                 ..connection.routing()
-            })
-        } else {
-            SendMode::LeaderRead
+            }),
+            ScanPurpose::Lock { .. } => SendMode::LeaderRead,
         };
         let reply = connection.send_with(mode, destination, &build).await?;
         let reply = expect_reply!(reply, Reply::ScanPage)?;
@@ -479,6 +469,33 @@ impl ScanCursor {
             read_info,
             left,
             ends_at_limit,
+        })
+    }
+
+    /// Returns the request for the first page of `part`, which must be in one shard.
+    fn page_request(&self, header: Option<v1::Header>, part: KeyRange) -> Request {
+        let (at_ts, max_staleness_ms) = level_to_proto(self.at);
+        let scan = v1::ScanRequest {
+            header,
+            start: part.start,
+            end: part.end,
+            prefix: Bytes::new(),
+            reverse: self.reverse,
+            keys_only: self.keys_only,
+            limit_rows: self.limits.rows_left,
+            limit_bytes: self.limits.bytes_left,
+            at_ts,
+            max_staleness_ms,
+        };
+        let lock_owner = match &self.purpose {
+            ScanPurpose::Lock { owner } => owner.clone(),
+            ScanPurpose::Read | ScanPurpose::Count => Bytes::new(),
+        };
+        Request::ScanPage(v1::ScanPageRequest {
+            scan: Some(scan),
+            count_only: matches!(self.purpose, ScanPurpose::Count),
+            with_expired: self.with_expired,
+            lock_owner,
         })
     }
 

@@ -1,4 +1,13 @@
 //! Compares a target with the source, as it was at the target's checkpoint. Neither side has to stop.
+//!
+//! This is a merge join of two sorted streams. The target pushes its rows, and the source is read one row ahead:
+//!
+//! ```text
+//! source: a b d     start     reads a
+//! target: b c       row(b)    a is missing; compares b; reads d
+//!                   row(c)    c is extra
+//!                   finish    d is missing
+//! ```
 
 use bytes::Bytes;
 
@@ -42,6 +51,7 @@ pub struct Verification {
 pub struct Comparison {
     client: Client,
     sink: SinkInfo,
+    /// `None` before [`start`](Self::start), and after the source's last row.
     source: Option<ChangeStream>,
     /// The first row of the source that has not been compared.
     next: Option<Row>,
@@ -113,11 +123,13 @@ impl Comparison {
                 "the target returned the key {key} twice or out of order"
             )));
         }
-        self.skip_missing(Some(key)).await?;
+        self.record_missing_before(Some(key)).await?;
         let Some(row) = self.next.take_if(|row| row.key == key) else {
             self.record(key, Difference::Extra);
             return Ok(());
         };
+
+        // The sink omits some fields of the values, so the target is compared with a value without them.
         let is_equal = self
             .sink
             .omitted
@@ -132,17 +144,19 @@ impl Comparison {
     }
 
     pub(super) async fn finish(mut self) -> Result<Verification> {
-        if self.result.ts == Timestamp::ZERO {
+        // Only `start` sets the timestamp.
+        let was_started = self.result.ts != Timestamp::ZERO;
+        if !was_started {
             return Err(Error::invalid(
                 "the target's `verify` must call `Comparison::start`",
             ));
         }
-        self.skip_missing(None).await?;
+        self.record_missing_before(None).await?;
         Ok(self.result)
     }
 
     /// Records the source's rows before `end` as missing from the target. `None` means all remaining rows.
-    async fn skip_missing(&mut self, end: Option<&[u8]>) -> Result<()> {
+    async fn record_missing_before(&mut self, end: Option<&[u8]>) -> Result<()> {
         let is_before_end = |key: &[u8]| end.is_none_or(|end| key < end);
         while let Some(row) = self.next.take_if(|row| is_before_end(&row.key)) {
             let expiry_unix_ms = row.record.expiry.unix_ms();

@@ -5,6 +5,8 @@
 //! - the keys that the closure has locked itself, with `get_for_update`,
 //! - the *suspects*: the keys and scanned ranges that may have caused the conflict. Until [`OPTIMISTIC_ATTEMPTS`] attempts
 //!   have failed, only *contended* keys are added: those for which a transaction of this client recently had to wait.
+//!
+//! A transaction calls [`LockPlan::begin_attempt`] for each attempt, and [`LockPlan::after_failure`] before it retries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,6 +22,49 @@ use kvorum_types::{ConflictReason, Error, KeyRange, limits};
 
 /// The number of failed attempts after which a transaction locks the keys of its conflicts.
 const OPTIMISTIC_ATTEMPTS: u32 = 2;
+
+/// What the error of a failed attempt says about its conflict.
+struct ConflictCause<'e> {
+    reason: Option<ConflictReason>,
+    key: Option<&'e Bytes>,
+}
+
+impl<'e> ConflictCause<'e> {
+    fn of(error: &'e Error) -> Self {
+        let conflict = error.conflict.as_ref();
+        Self {
+            reason: conflict.map(|conflict| conflict.reason),
+            key: conflict.and_then(|conflict| conflict.key.as_ref()),
+        }
+    }
+
+    /// A commit is rolled back if it waits too long for the locks of others. That can happen at any of its keys.
+    fn is_rollback(&self) -> bool {
+        self.reason == Some(ConflictReason::RolledBack)
+    }
+
+    /// Returns those keys of a failed commit that may have caused the conflict.
+    fn suspect_keys(&self, reads: Vec<Bytes>, writes: Vec<Bytes>) -> Vec<Bytes> {
+        if let Some(key) = self.key
+            && (reads.contains(key) || writes.contains(key))
+        {
+            return vec![key.clone()];
+        }
+        let can_lock_all = writes.len() + reads.len() <= limits::MAX_TXN_LOCKS;
+        if self.is_rollback() && can_lock_all {
+            return [writes, reads].concat();
+        }
+        Vec::new()
+    }
+
+    /// Whether a scanned range may have caused the conflict.
+    fn suspects_range(&self, range: &KeyRange) -> bool {
+        match self.key {
+            Some(key) => range.contains(key),
+            None => self.is_rollback(),
+        }
+    }
+}
 
 /// The locks of a transaction across its attempts. Dropping the plan releases them.
 pub(super) struct LockPlan {
@@ -72,59 +117,55 @@ impl LockPlan {
             ranges,
             ..
         } = std::mem::take(&mut *txn.inner.reader.hints.lock());
-        let reason = error.conflict.as_ref().map(|conflict| conflict.reason);
-        let conflict_key = error
-            .conflict
-            .as_ref()
-            .and_then(|conflict| conflict.key.as_ref());
-        let was_rolled_back = reason == Some(ConflictReason::RolledBack);
+        let cause = ConflictCause::of(error);
 
-        // Find the keys that may have caused the conflict.
+        let mut has_grown = false;
         let mut suspects = Vec::new();
         if self.is_automatic {
-            if let Some(key) = conflict_key
-                && (reads.contains(key) || writes.contains(key))
-            {
-                suspects.push(key.clone());
-            } else if was_rolled_back && writes.len() + reads.len() <= limits::MAX_TXN_LOCKS {
-                // A commit is rolled back if it waits too long for the locks of others. That can happen at any of its keys.
-                suspects = [writes, reads].concat();
+            suspects = cause.suspect_keys(reads, writes);
+            if attempts < OPTIMISTIC_ATTEMPTS {
+                suspects.retain(|key| self.client.connection.shared.contended.contains(key));
+            } else {
+                has_grown |= self.add_ranges(
+                    ranges
+                        .into_iter()
+                        .filter(|range| cause.suspects_range(range)),
+                );
             }
         }
+        has_grown |= self.add_keys(locked.into_iter().chain(suspects));
 
-        if attempts < OPTIMISTIC_ATTEMPTS {
-            suspects.retain(|key| self.client.connection.shared.contended.contains(key));
-        }
-        // After the optimistic attempts, also lock the scanned ranges that may have caused the conflict.
-        let mut has_grown = false;
-        if self.is_automatic && attempts >= OPTIMISTIC_ATTEMPTS {
-            let is_suspect = |range: &KeyRange| match conflict_key {
-                Some(key) => range.contains(key),
-                None => was_rolled_back,
-            };
-            has_grown = self.add_ranges(ranges.into_iter().filter(is_suspect));
-        }
-
-        for key in locked.into_iter().chain(suspects) {
-            if self.keys.len() < limits::MAX_TXN_LOCKS {
-                has_grown |= self.keys.insert(key);
-            }
-        }
-
-        // The owner of the locks is also the unique part of the commit's id, and each commit needs a new id. So the next
-        // attempt can keep the locks only if this one has sent no commit, because a read has already asked for a restart.
+        // The locks are held under a unique number, their *owner*. This number is also the unique part of the commit's
+        // id, and each commit needs a new id. So the next attempt can keep the owner and its locks only if this attempt
+        // has sent no commit, because one of its reads has already asked for a restart.
         let ended_before_commit = restart.is_some();
         let keeps_locks =
-            has_grown && ended_before_commit && reason == Some(ConflictReason::Changed);
+            has_grown && ended_before_commit && cause.reason == Some(ConflictReason::Changed);
         if !keeps_locks {
-            let next =
-                HeldLocks::with_ranges(self.client.connection.clone(), self.range_parts.clone());
-            std::mem::replace(&mut self.locks, next).close();
+            self.replace_owner();
         }
         has_grown
     }
 
-    /// Returns whether the plan has changed.
+    /// Releases all locks. The next attempt acquires its locks under a new owner.
+    fn replace_owner(&mut self) {
+        let next = HeldLocks::with_ranges(self.client.connection.clone(), self.range_parts.clone());
+        let previous = std::mem::replace(&mut self.locks, next);
+        previous.close();
+    }
+
+    /// Adds keys up to the limit for locks. Returns whether the plan has changed.
+    fn add_keys(&mut self, added: impl Iterator<Item = Bytes>) -> bool {
+        let count_before = self.keys.len();
+        for key in added {
+            if self.keys.len() < limits::MAX_TXN_LOCKS {
+                self.keys.insert(key);
+            }
+        }
+        self.keys.len() > count_before
+    }
+
+    /// Adds ranges up to the limit for locks. Returns whether the plan has changed.
     fn add_ranges(&mut self, added: impl Iterator<Item = KeyRange>) -> bool {
         self.ranges = KeyRange::merge(self.ranges.iter().cloned().chain(added).collect());
         self.ranges.truncate(limits::MAX_TXN_LOCKS);

@@ -17,6 +17,9 @@ use kvorum_protocol::v1::{self, DeadLetter, IndexProgress, IndexRecord, IndexSpe
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
 
+/// In a request to drop an index, this version number stands for all versions.
+const ALL_VERSIONS: u32 = 0;
+
 /// The stored rows of an index at one timestamp. Returned by [`Connection::dump_index`].
 #[derive(Clone, PartialEq, Debug)]
 pub struct IndexDump {
@@ -95,9 +98,13 @@ impl Connection {
         let Some(record) = self.find_index(name).await? else {
             return Ok(false);
         };
-        // Version 0 drops the whole index. The request has the id, so a retry can't drop a new index with the same name.
-        self.index_catalogue_request(CatalogueRequest::Drop(version_ref(name, &record, 0)))
-            .await?;
+        // The request has the id, so a retry can't drop a new index with the same name.
+        self.index_catalogue_request(CatalogueRequest::Drop(version_ref(
+            name,
+            &record,
+            ALL_VERSIONS,
+        )))
+        .await?;
         Ok(true)
     }
 
@@ -136,22 +143,14 @@ impl Connection {
     pub async fn swap_index(&self, name: &str) -> Result<IndexRecord> {
         let record = self.require_index(name).await?;
         // The request names the version, so that a retry doesn't swap again.
-        let version = record
-            .building
-            .as_ref()
-            .map_or(0, |building| building.number);
-        self.change_index(CatalogueRequest::Swap(version_ref(name, &record, version)))
-            .await
+        let build = building_ref(name, &record);
+        self.change_index(CatalogueRequest::Swap(build)).await
     }
 
     /// Cancels the build of a new version of an index.
     pub async fn cancel_index_build(&self, name: &str) -> Result<IndexRecord> {
         let record = self.require_index(name).await?;
-        let version = record
-            .building
-            .as_ref()
-            .map_or(0, |building| building.number);
-        let build = version_ref(name, &record, version);
+        let build = building_ref(name, &record);
         self.change_index(CatalogueRequest::Cancel(build)).await
     }
 
@@ -205,6 +204,8 @@ impl Connection {
     pub async fn dump_index(&self, name: &str) -> Result<IndexDump> {
         let record = self.require_index(name).await?;
         let version = record.active.clone().ok_or_else(|| not_built(name))?;
+
+        // The first request has the timestamp 0, which means now. Its reply sets `read_ts` for all further pages.
         let mut rows = IndexDump {
             id: record.id,
             version: version.number,
@@ -242,22 +243,24 @@ impl Connection {
     ) -> Result<IndexProgress> {
         let record = self.require_index(name).await?;
 
-        // The version that is being built is the newer one, and comes first. So `changed` keeps the first reply, and
-        // `unchanged` keeps the last progress.
-        let mut changed = None;
-        let mut unchanged = IndexProgress::default();
+        // Visit the newer version first, which is the one that is being built.
+        let mut newest_reply = None;
+        let mut oldest_skipped = IndexProgress::default();
         for version in record.building.iter().chain(&record.active) {
             let progress = self.index_progress(record.id, version.number).await?;
             let Some(request) = request(&progress) else {
-                unchanged = progress;
+                oldest_skipped = progress;
                 continue;
             };
             let reply = self
                 .index_version_request((record.id, version.number), request)
                 .await?;
-            changed.get_or_insert(expect_reply!(reply, ReplyKind::Progress)?);
+            let new_progress = expect_reply!(reply, ReplyKind::Progress)?;
+            if newest_reply.is_none() {
+                newest_reply = Some(new_progress);
+            }
         }
-        Ok(changed.unwrap_or(unchanged))
+        Ok(newest_reply.unwrap_or(oldest_skipped))
     }
 
     /// Returns the progress of a version without its lag, which would need a request to each of the indexed shards.
@@ -356,6 +359,13 @@ fn first_index(indexes: Vec<IndexRecord>) -> Result<IndexRecord> {
         .into_iter()
         .next()
         .ok_or_else(|| Error::corrupt("a node replied without the requested index"))
+}
+
+/// Refers to the version that is being built. If `record` has none, the number is 0, which leaves it to the catalogue
+/// to look for such a version.
+fn building_ref(name: &str, record: &IndexRecord) -> v1::IndexVersionRef {
+    let number = record.building.as_ref().map_or(0, |version| version.number);
+    version_ref(name, record, number)
 }
 
 fn version_ref(name: &str, record: &IndexRecord, version: u32) -> v1::IndexVersionRef {

@@ -46,15 +46,14 @@ impl Connection {
             Ok(tasks) => tasks.is_empty(),
             Err(error) => !is_permanent(error),
         };
+
+        // A poll takes tasks without waiting. Between the polls, wait until some shard may have a task.
         let mut tasks = client.poll_ready_tasks(queue, worker, max).await;
         while is_worth_waiting(&tasks)
             && let Some(wait) = poll_deadline.next_wait(Instant::now(), POLL_WAIT)
         {
-            if client
-                .wait_for_saga_tasks(queue, worker, wait)
-                .await
-                .is_err()
-            {
+            let waited = client.wait_for_saga_tasks(queue, worker, wait).await;
+            if waited.is_err() {
                 sleep(Backoff::REQUEST.steady_delay().min(wait)).await;
             }
             match client.poll_ready_tasks(queue, worker, max).await {
@@ -159,35 +158,49 @@ impl Connection {
         next: Option<v1::SagaPoll>,
     ) -> Result<v1::SagaUpdateReply> {
         let (id, parsed) = TaskToken::from_text(token)?;
-        let (report, rejected) = match report {
+        let report = match report {
             Report::Output(output) => match sendable_output(parsed.task.kind, output) {
-                Ok(output) => (Report::Output(output), None),
-                Err(failure) => (
-                    Report::Failure(failure_to_proto(failure.clone())),
-                    Some(failure.message),
-                ),
+                Ok(output) => Report::Output(output),
+                Err(failure) => return self.fail_for_output(&id, token, failure).await,
             },
-            report => (report, None),
+            report => report,
         };
+        self.send_task_report(&id, token, report, next).await
+    }
 
-        // If the output was rejected, don't request the next task: this function then returns an error, so
-        // the caller would not receive the task.
-        let next = if rejected.is_some() { None } else { next };
+    /// Reports `failure` in place of an output that is too large. Always returns an error.
+    async fn fail_for_output(
+        &self,
+        saga_id: &str,
+        token: &str,
+        failure: Failure,
+    ) -> Result<v1::SagaUpdateReply> {
+        let why = failure.message.clone();
+        let report = Report::Failure(failure_to_proto(failure));
+        // Don't ask for another task, because an error can't carry it to the caller.
+        let next = None;
+        self.send_task_report(saga_id, token, report, next).await?;
+        Err(Error::invalid(format!(
+            "the result was not recorded, and the task has failed: {why}"
+        )))
+    }
+
+    async fn send_task_report(
+        &self,
+        saga_id: &str,
+        token: &str,
+        report: Report,
+        next: Option<v1::SagaPoll>,
+    ) -> Result<v1::SagaUpdateReply> {
         let report = v1::SagaTaskReport {
             token: token.to_owned(),
             what: Some(report),
             next,
         };
-        let reply = expect_reply!(
-            self.saga_request(&id, RequestKind::Report(report)).await?,
-            ReplyKind::Update
-        )?;
-        match rejected {
-            None => Ok(reply),
-            Some(why) => Err(Error::invalid(format!(
-                "the result was not recorded, and the task has failed: {why}"
-            ))),
-        }
+        let reply = self
+            .saga_request(saga_id, RequestKind::Report(report))
+            .await?;
+        expect_reply!(reply, ReplyKind::Update)
     }
 }
 

@@ -21,7 +21,12 @@ const MAGIC: &[u8] = b"KVBK";
 /// Marks the files of all releases. The manifest has the version of their contents.
 const FORMAT: u8 = 4;
 const DEVELOPMENT_FORMATS: [u8; 2] = [1, 2];
-const BODY_OFFSET: usize = MAGIC.len() + 2;
+/// The position of the byte after the format, which is [`PLAIN`] or [`ENCRYPTED`].
+const ENCRYPTION_OFFSET: usize = MAGIC.len() + 1;
+const PLAIN: u8 = 0;
+const ENCRYPTED: u8 = 1;
+/// The position of the body. Its first byte is [`UNCOMPRESSED`] or [`LZ4`].
+const BODY_OFFSET: usize = ENCRYPTION_OFFSET + 1;
 const CONTENT_OFFSET: usize = BODY_OFFSET + 1;
 const UNCOMPRESSED: u8 = 0;
 const LZ4: u8 = 1;
@@ -90,9 +95,11 @@ pub fn seal(content: &[u8], label: &str, key: Option<&EncryptionKey>) -> Result<
 pub(crate) fn begin(file: &mut BytesMut) {
     file.clear();
     file.put_slice(MAGIC);
-    file.put_slice(&[FORMAT, 0, UNCOMPRESSED]);
+    file.put_slice(&[FORMAT, PLAIN, UNCOMPRESSED]);
 }
 
+/// Completes a file from [`begin`]: compresses it if that is worthwhile, encrypts it if there is a key, and appends the
+/// checksum.
 pub(crate) fn finish(
     mut file: BytesMut,
     label: &str,
@@ -105,7 +112,7 @@ pub(crate) fn finish(
         file.put_slice(&compressed);
     }
     if let Some(EncryptionKey(key)) = key {
-        file[BODY_OFFSET - 1] = 1;
+        file[ENCRYPTION_OFFSET] = ENCRYPTED;
         let nonce: [u8; NONCE_LEN] = rand::random();
         let tag = key
             .seal_in_place_separate_tag(
@@ -159,14 +166,14 @@ pub fn unseal(mut file: Bytes, label: &str, key: Option<&EncryptionKey>) -> Resu
     check(&file)?;
     file.truncate(file.len() - CHECKSUM_BYTES);
     match (file.strip_prefix(MAGIC), key) {
-        (Some([FORMAT, 0, ..]), None) | (Some([FORMAT, 1, ..]), Some(_)) => {}
+        (Some([FORMAT, PLAIN, ..]), None) | (Some([FORMAT, ENCRYPTED, ..]), Some(_)) => {}
         // Otherwise, an attacker could replace an encrypted backup with a plain one.
-        (Some([FORMAT, 0, ..]), Some(_)) => {
+        (Some([FORMAT, PLAIN, ..]), Some(_)) => {
             return Err(Error::denied(
                 "is not encrypted, but a key was given: omit --key-file",
             ));
         }
-        (Some([FORMAT, 1, ..]), None) => {
+        (Some([FORMAT, ENCRYPTED, ..]), None) => {
             return Err(Error::denied("is encrypted: give the key with --key-file"));
         }
         _ => return Err(unknown_format()),

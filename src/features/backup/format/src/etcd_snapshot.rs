@@ -57,6 +57,65 @@ pub(crate) struct EtcdLeaseRow {
     pub ttl_s: u64,
 }
 
+/// What a row of the bucket `key` does.
+enum KeyChange {
+    Put(Bytes),
+    Delete(Bytes),
+    /// `etcdutl snapshot restore --bump-revision` writes an empty row, which changes no key.
+    RevisionOnly,
+}
+
+/// The keys that exist in a range, each with the position of its newest row in the file.
+struct KeyIndex {
+    range: KeyRange,
+    positions: BTreeMap<Bytes, FilePart>,
+    /// The memory that `positions` uses.
+    size_bytes: usize,
+}
+
+impl KeyIndex {
+    fn new(range: KeyRange) -> Self {
+        Self {
+            range,
+            positions: BTreeMap::new(),
+            size_bytes: 0,
+        }
+    }
+
+    fn covering_nothing() -> Self {
+        Self::new(KeyRange::new(Bytes::new(), Some(Bytes::new())))
+    }
+
+    /// Sets the position of a key, unless the key is outside the range.
+    fn put(&mut self, key: &Bytes, position: FilePart) {
+        if !self.range.contains(key) {
+            return;
+        }
+        self.remove(key);
+        // Copy the key, because it would keep its whole page in memory.
+        self.positions.insert(Bytes::copy_from_slice(key), position);
+        self.size_bytes += key.len() + ENTRY_BYTES;
+    }
+
+    fn remove(&mut self, key: &Bytes) {
+        if self.positions.remove(key).is_some() {
+            self.size_bytes -= key.len() + ENTRY_BYTES;
+        }
+    }
+
+    /// Shortens the range until the index fits into `max_bytes`, which leaves the largest keys to a later pass. Keeps
+    /// at least one key.
+    fn shrink_to(&mut self, max_bytes: usize) {
+        while self.size_bytes > max_bytes && self.positions.len() > 1 {
+            let Some((last, _)) = self.positions.pop_last() else {
+                return;
+            };
+            self.size_bytes -= last.len() + ENTRY_BYTES;
+            self.range.end = Some(last);
+        }
+    }
+}
+
 pub struct EtcdSnapshotFile {
     database: BoltReader,
     /// The file's checksum, in hexadecimal.
@@ -65,10 +124,8 @@ pub struct EtcdSnapshotFile {
     /// The granted time to live of each lease. etcd doesn't store the remaining time.
     pub lease_ttls_s: BTreeMap<u64, u64>,
     pub users: u64,
-    /// The position of the newest row of each existing key in `indexed`.
-    index: BTreeMap<Bytes, FilePart>,
-    /// The keys that the last pass has covered. The range is empty before the first pass, and after a failed one.
-    indexed: KeyRange,
+    /// The result of the last pass. It covers no keys before the first pass, and after a failed one.
+    index: KeyIndex,
     pub(crate) max_index_bytes: usize,
 }
 
@@ -89,20 +146,19 @@ impl EtcdSnapshotFile {
             lease_ttls_s: read_leases(&database)?,
             users,
             database,
-            index: BTreeMap::new(),
-            indexed: KeyRange::new(Bytes::new(), Some(Bytes::new())),
+            index: KeyIndex::covering_nothing(),
             max_index_bytes: MAX_INDEX_BYTES,
         })
     }
 
     /// Returns the first keys from `from` on. The rows have etcd's keys instead of internal keys.
     pub fn page(&mut self, from: &Bytes) -> Result<BackupReply> {
-        if !self.indexed.contains(from) {
+        if !self.index.range.contains(from) {
             self.build_index(from)?;
         }
         let mut rows = Vec::new();
         let mut page_bytes = 0;
-        for (key, part) in self.index.range(from.clone()..) {
+        for (key, part) in self.index.positions.range(from.clone()..) {
             if page_bytes >= PAGE_BYTES {
                 return Ok(BackupReply {
                     rows,
@@ -131,57 +187,34 @@ impl EtcdSnapshotFile {
         }
         Ok(BackupReply {
             rows,
-            next: self.indexed.end.clone(),
+            next: self.index.range.end.clone(),
             ..Default::default()
         })
     }
 
     /// Passes over all changes, and indexes as many keys from `from` on as fit into `max_index_bytes`.
     fn build_index(&mut self, from: &Bytes) -> Result<()> {
-        let Self {
-            database,
-            index,
-            indexed,
-            max_index_bytes,
-            ..
-        } = self;
-        // If the pass fails, no key counts as indexed.
-        index.clear();
-        indexed.end = Some(Bytes::new());
+        // Free the old index first, so that there are never two in memory.
+        self.index = KeyIndex::covering_nothing();
 
-        let mut range = KeyRange::new(from.clone(), None);
-        let mut size_bytes = 0;
-        database.visit("key", &mut |row| {
-            let (key, is_put) = parse_change(&row)?;
-            if !range.contains(&key) {
-                return Ok(());
-            }
-
-            // A later change of a key replaces the earlier one.
-            if index.remove(&key).is_some() {
-                size_bytes -= key.len() + ENTRY_BYTES;
-            }
-            if is_put {
-                // Copy the key, because it would keep its whole page in memory.
-                let part = FilePart {
-                    offset: row.value_offset,
-                    size_bytes: row.value.len() as u64,
-                };
-                index.insert(Bytes::copy_from_slice(&key), part);
-                size_bytes += key.len() + ENTRY_BYTES;
-            }
-
-            // Leave the largest keys to a later pass.
-            while size_bytes > *max_index_bytes
-                && index.len() > 1
-                && let Some((last, _)) = index.pop_last()
-            {
-                size_bytes -= last.len() + ENTRY_BYTES;
-                range.end = Some(last);
+        let mut index = KeyIndex::new(KeyRange::new(from.clone(), None));
+        let max_bytes = self.max_index_bytes;
+        self.database.visit("key", &mut |row| {
+            match parse_change(&row)? {
+                KeyChange::Put(key) => {
+                    let position = FilePart {
+                        offset: row.value_offset,
+                        size_bytes: row.value.len() as u64,
+                    };
+                    index.put(&key, position);
+                    index.shrink_to(max_bytes);
+                }
+                KeyChange::Delete(key) => index.remove(&key),
+                KeyChange::RevisionOnly => {}
             }
             Ok(())
         })?;
-        *indexed = range;
+        self.index = index;
         Ok(())
     }
 }
@@ -262,13 +295,13 @@ fn parse_revision(bytes: &[u8]) -> Result<u64> {
         .ok_or_else(|| damaged("a revision is malformed"))
 }
 
-/// Returns the key that a row changes, and whether the change is a put.
-fn parse_change(row: &BoltRow) -> Result<(Bytes, bool)> {
+/// Decodes and validates a row of the bucket `key`.
+fn parse_change(row: &BoltRow) -> Result<KeyChange> {
     let revision = parse_revision(&row.key)?;
+    // The key of a deletion is longer, because it ends with `t`.
     let is_put = row.key.len() == REVISION_BYTES;
-    // `etcdutl snapshot restore --bump-revision` writes an empty row, which changes no key.
     if row.value.is_empty() {
-        return Ok((Bytes::new(), false));
+        return Ok(KeyChange::RevisionOnly);
     }
     let change = EtcdKeyRow::decode(row.value.clone()).map_err(damaged)?;
     let is_possible = change.mod_revision == revision
@@ -279,5 +312,9 @@ fn parse_change(row: &BoltRow) -> Result<(Bytes, bool)> {
             "the change at revision {revision} is malformed"
         )));
     }
-    Ok((change.key, is_put))
+    if is_put {
+        Ok(KeyChange::Put(change.key))
+    } else {
+        Ok(KeyChange::Delete(change.key))
+    }
 }

@@ -26,12 +26,20 @@ use crate::timers::TICK;
 use crate::waiters::stopped;
 use kvorum_pacing::Backoff;
 use kvorum_types::codec::keyspace::saga_range;
-use kvorum_types::{Error, Result};
+use kvorum_types::{Error, Result, Timestamp};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// Records can be large, and the takeover only needs their keys.
 const ROWS_PER_READ: usize = 100;
 const CONCURRENT_TICKS: usize = 32;
+
+/// What the takeover knows about the rows of processes that the shard already has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ShardContents {
+    /// There are none, so the driver needn't read its partitions.
+    Empty,
+    MayHaveRows,
+}
 
 impl<E: ProcessEngine> Driver<E> {
     /// Takes over the shard's processes, and drives them until the driver is stopped. The driver stops itself if it has
@@ -39,7 +47,7 @@ impl<E: ProcessEngine> Driver<E> {
     pub async fn run(self: Arc<Self>) {
         let Ok(engine) = self.engine() else { return };
         let work = async {
-            let has_rows = Backoff::REQUEST
+            let contents = Backoff::REQUEST
                 .until_ok("take over a shard", || self.take_over())
                 .await;
 
@@ -51,6 +59,7 @@ impl<E: ProcessEngine> Driver<E> {
                 Self::run_retention(&engine).boxed(),
                 self.skip_time(&engine).boxed(),
             ];
+            let has_rows = contents == ShardContents::MayHaveRows;
             if has_rows {
                 let wake = || self.wake_inputs_and_records();
                 loops.push(
@@ -77,31 +86,46 @@ impl<E: ProcessEngine> Driver<E> {
         self.stop();
     }
 
-    /// Sets the clock, and lets requests proceed. Returns whether the shard may have rows of processes. If it has none,
-    /// the driver needn't read its partitions.
-    async fn take_over(&self) -> Result<bool> {
+    /// Sets the clock, checks whether the shard is empty, and lets requests proceed.
+    async fn take_over(&self) -> Result<ShardContents> {
         // The rows of a backup arrive in many transactions, so a process might miss its parent, or repeat a step.
         if self.store().is_restoring().await? {
             return Err(Error::unavailable("a backup is being restored"));
         }
         let at = self.store().now().await?;
         self.clock.observe(at);
-        // Read at most one row. `next_page` leaves the unread keys in `rest`, or `None` if it has reached the end. The shard
-        // is known to be empty only if the read has reached the end without finding a row.
-        let mut rest = self.shard.keys.intersect(&saga_range());
-        let first = self.store().next_page(&mut rest, at, 1).await?;
-        let has_rows = rest.is_some() || first.is_some_and(|rows| !rows.is_empty());
+        let contents = self.probe_contents(at).await?;
 
         // The timers and the subqueues begin by reading their stored rows. Spare them this if there can't be any.
-        if !has_rows {
-            self.timers.skip_initial_read();
-            self.queues.skip_initial_read(Subqueue::Unkeyed);
+        match contents {
+            ShardContents::Empty => {
+                self.timers.skip_initial_read();
+                self.queues.skip_initial_read(Subqueue::Unkeyed);
+                self.queues.skip_initial_read(Subqueue::Keyed);
+            }
+            ShardContents::MayHaveRows if E::HAS_FAIRNESS => {}
+            ShardContents::MayHaveRows => {
+                self.queues.skip_initial_read(Subqueue::Keyed);
+            }
         }
-        if !(has_rows && E::HAS_FAIRNESS) {
-            self.queues.skip_initial_read(Subqueue::Keyed);
-        }
+
+        // Requests wait until this token is cancelled.
         self.starting.cancel();
-        Ok(has_rows)
+        Ok(contents)
+    }
+
+    /// Reads at most one row, to find out whether the shard is empty.
+    async fn probe_contents(&self, at: Timestamp) -> Result<ShardContents> {
+        let mut unread = self.shard.keys.intersect(&saga_range());
+        let page = self.store().next_page(&mut unread, at, 1).await?;
+
+        // An empty page proves nothing unless the read has reached the end of the range.
+        let has_reached_end = unread.is_none();
+        let has_found_row = page.is_some_and(|rows| !rows.is_empty());
+        if has_reached_end && !has_found_row {
+            return Ok(ShardContents::Empty);
+        }
+        Ok(ShardContents::MayHaveRows)
     }
 
     /// Wakes all stored inputs and records, because the driver has no other notice of those from before its start.
@@ -128,19 +152,18 @@ impl<E: ProcessEngine> Driver<E> {
             return;
         };
         while let Some((key, is_deleted)) = changes.next().await {
-            // A changed head needs no work if this driver has written it. `arrived` tells this, and also removes the write
-            // from those whose notifications the driver still expects.
-            //
-            // An input or a record needs no work if it was deleted. The transition that deletes an input also changes the
-            // head, which has its own notification.
-            let is_handled = if E::ROWS.is_head(&key) {
-                self.own_writes.arrived(&key)
-            } else {
-                is_deleted
-            };
-            if !is_handled {
-                self.wake(key).await;
+            if E::ROWS.is_head(&key) {
+                // The driver expects one notification for each head that it writes. This call checks one of them off.
+                let is_own_write = self.own_writes.arrived(&key);
+                if is_own_write {
+                    continue;
+                }
+            } else if is_deleted {
+                // A deleted input or record needs no work. The transition that deletes an input also changes the head,
+                // which has its own notification.
+                continue;
             }
+            self.wake(key).await;
         }
     }
 
@@ -224,6 +247,7 @@ impl<E: ProcessEngine> Driver<E> {
                 process.checked_at.elapsed() < MAX_CACHE_AGE
                     || E::cache_policy(&process.state, now_ms) == CachePolicy::Pin
             });
+            // Forget the locks of records that nobody holds. `retain` always keeps those that are held.
             self.records.locks.retain(|()| false);
             self.buckets.sweep();
             engine.sweep();

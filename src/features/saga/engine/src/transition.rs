@@ -195,10 +195,11 @@ impl SagaEngine {
     ) {
         let Some(saga) = &mut process.state else {
             // The saga doesn't exist, so those who wait for its end must read it again.
-            self.end_waiters
-                .notify(&open_key(id), true, &ReadAt::Latest);
+            self.wake_end_waiters(&open_key(id), ReadAt::Latest);
             return;
         };
+
+        // The state before the transition was only kept in case the commit failed.
         saga.replaced = None;
 
         let now_ms = self.driver.clock.now_ms();
@@ -211,10 +212,16 @@ impl SagaEngine {
         if saga.state.is_settled() {
             let key = open_key(id);
             let delete_at_ms = expires_ms(&saga.state, &saga.definition);
+            // A saga has no expiry before it settles, so there is no earlier timer to remove.
             self.expiries.move_stored(&key, None, Some(delete_at_ms));
-            self.end_waiters
-                .notify(&key, true, &ReadAt::Snapshot(process.as_of));
+            self.wake_end_waiters(&key, ReadAt::Snapshot(process.as_of));
         }
+    }
+
+    /// Tells those who wait for the end of a saga to read it at `read_at`.
+    fn wake_end_waiters(&self, key: &[u8], read_at: ReadAt) {
+        let is_closing = true;
+        self.end_waiters.notify(key, is_closing, &read_at);
     }
 
     /// Returns the reply to an event. `error` is why the event was rejected, if it was.

@@ -50,19 +50,15 @@ pub(super) fn prepare(
 
     let mut missing = Vec::new();
     for range in ranges {
-        // Abort if the command has exceeded the largest budget, or if there is a lock for which it may not wait.
-        let mut reason = context.excess.map(AbortReason::OverBudget);
-        if reason.is_none()
-            && let Some(lock) = lock::find_conflict(context, Access::Delete(range))?
-        {
+        // The command has exceeded the largest budget.
+        if let Some(excess) = context.excess {
+            return abort(context, range, AbortReason::OverBudget(excess));
+        }
+        if let Some(lock) = lock::find_conflict(context, Access::Delete(range))? {
             if context.may_wait_for(lock.txn) {
                 return Ok(Outcome::Refused(Refusal::Locked(lock)));
             }
-            reason = Some(AbortReason::Locked(lock));
-        }
-        if let Some(reason) = reason {
-            record::put_aborted(context, &range.start, reason.clone())?;
-            return Ok(Outcome::Txn(TxnOutcome::Aborted { reason }));
+            return abort(context, range, AbortReason::Locked(lock));
         }
 
         // Find the parts of the range that an earlier attempt has not locked.
@@ -97,6 +93,17 @@ pub(super) fn prepare(
     ))))
 }
 
+/// Aborts the transaction, and records this at the first key of `range`, where a repeated prepare finds it.
+fn abort(
+    context: &mut CommandContext<'_, '_>,
+    range: &KeyRange,
+    reason: AbortReason,
+) -> Result<Outcome> {
+    record::put_aborted(context, &range.start, reason.clone())?;
+    Ok(Outcome::Txn(TxnOutcome::Aborted { reason }))
+}
+
+/// Returns the deletion locks of the command's transaction in `span`.
 fn own_locks(context: &CommandContext<'_, '_>, span: &KeyRange) -> Result<Vec<StoredLock>> {
     if context.state.counts.deletion_locks == 0 {
         return Ok(Vec::new());
@@ -121,37 +128,40 @@ pub(super) fn release(
 ) -> Result<Option<Bytes>> {
     let mut has_deleted = false;
     for held in own_locks(context, span)? {
-        let Some(mut released) = held.range().intersect(span) else {
+        let Some(part) = held.range().intersect(span) else {
             continue;
         };
         // A command writes tombstones for at most one lock.
         if has_deleted {
-            return Ok(Some(released.start));
+            return Ok(Some(part.start));
         }
 
-        // `rest` is the key at which the deletion has stopped. It is `None` if all of `released` is finished.
-        let rest = match decision {
-            Decision::Committed { commit_ts } if held.deletes_at(commit_ts) => {
-                has_deleted = true;
-                delete_first_keys(context, &released, commit_ts)?
+        if let Decision::Committed { commit_ts } = decision
+            && held.deletes_at(commit_ts)
+        {
+            has_deleted = true;
+            let stopped_at = delete_first_keys(context, &part, commit_ts)?;
+            if let Some(next_key) = stopped_at {
+                // The keys from `next_key` on have no tombstones yet, so they must stay locked.
+                let deleted = KeyRange {
+                    start: part.start,
+                    end: Some(next_key.clone()),
+                };
+                unlock_part(context, &held, &deleted);
+                return Ok(Some(next_key));
             }
-            Decision::Committed { .. } | Decision::Aborted => None,
-        };
-
-        if let Some(rest) = &rest {
-            released.end = Some(rest.clone());
         }
-
-        // Replace the lock with its parts before and after the finished keys, if there are any.
-        lock::remove(context, &held);
-        for kept in held.range().without([&released]) {
-            lock::insert(context, held.with_range(kept));
-        }
-        if rest.is_some() {
-            return Ok(rest);
-        }
+        unlock_part(context, &held, &part);
     }
     Ok(None)
+}
+
+/// Replaces a lock with its parts before and after `part`, if there are any.
+fn unlock_part(context: &mut CommandContext<'_, '_>, held: &StoredLock, part: &KeyRange) {
+    lock::remove(context, held);
+    for kept in held.range().without([part]) {
+        lock::insert(context, held.with_range(kept));
+    }
 }
 
 /// Writes tombstones for the first keys of a range. Returns the first key that it has not examined, or `None` if it has

@@ -93,7 +93,7 @@ async fn leave(
     // Read the wanted number of pods again in each iteration, because the StatefulSet may be scaled meanwhile. If the
     // number is 0, the whole cluster is being stopped, and all nodes remain members.
     while pods > 0 {
-        match step(context, &args.address, ordinal, pods, join_deadline).await {
+        match reconcile(context, &args.address, ordinal, pods, join_deadline).await {
             Ok(Membership::Left) => return Ok(true),
             Ok(Membership::Stays) => return Ok(false),
             Ok(Membership::Undecided) => last_reply = Instant::now(),
@@ -135,7 +135,7 @@ enum Membership {
 
 /// Checks the state of the pod's node once, and begins or cancels its decommissioning if necessary. `pods` is the wanted
 /// number of pods.
-async fn step(
+async fn reconcile(
     context: &CliContext,
     address: &str,
     ordinal: u64,
@@ -164,22 +164,27 @@ async fn step(
         placement::change(context, What::NodeState(wanted), false)
     };
 
-    // The node must stay in two cases: the StatefulSet was scaled up again, so that the pod is no longer surplus, or
-    // fewer pods would remain than each shard needs replicas. A decommissioning that has begun is then cancelled.
     let replicas = cluster
         .settings
         .as_ref()
         .and_then(|settings| settings.replicas)
         .unwrap_or(0);
-    if ordinal < pods || pods < u64::from(replicas) {
+    let was_scaled_up_again = ordinal < pods;
+    let would_lack_replicas = pods < u64::from(replicas);
+    if was_scaled_up_again || would_lack_replicas {
+        // The node must stay, so cancel a decommissioning that has begun.
         if node.state() == NodeState::Decommissioning {
             set_state(NodeState::Active).await?;
         }
         return Ok(Membership::Stays);
     }
-    if !matches!(node.state(), NodeState::Decommissioning | NodeState::Lost)
-        && let Err(error) = set_state(NodeState::Decommissioning).await
-    {
+
+    let is_leaving = matches!(node.state(), NodeState::Decommissioning | NodeState::Lost);
+    if is_leaving {
+        return Ok(Membership::Undecided);
+    }
+    let decommissioned = set_state(NodeState::Decommissioning).await;
+    if let Err(error) = decommissioned {
         tracing::warn!(%error, "can't decommission the node yet; retrying");
     }
     Ok(Membership::Undecided)

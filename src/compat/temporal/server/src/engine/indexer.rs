@@ -94,6 +94,7 @@ impl WorkflowEngine {
                 .run_until_cancelled(self.index_partition(partition))
                 .await
             {
+                // The driver is stopping.
                 None => return,
                 Some(Ok(())) => {}
                 Some(Err(error)) if error.kind == ErrorKind::Corrupt => {
@@ -126,15 +127,18 @@ impl WorkflowEngine {
                 rest = Some(KeyRange::new(mark, marks_range(partition).end));
             }
 
-            // After a conflict, the buckets keep their marks.
-            if !update.writes.is_empty()
-                && let Err(error) = self
-                    .store
-                    .commit(snapshot.at, update.reads, update.writes)
-                    .await
-                && error.kind != ErrorKind::Conflict
-            {
-                return Err(error);
+            if update.writes.is_empty() {
+                continue;
+            }
+            let committed = self
+                .store
+                .commit(snapshot.at, update.reads, update.writes)
+                .await;
+            match committed {
+                Ok(_) => {}
+                // The buckets keep their marks, so a later pass indexes them.
+                Err(error) if error.kind == ErrorKind::Conflict => {}
+                Err(error) => return Err(error),
             }
         }
         Ok(())

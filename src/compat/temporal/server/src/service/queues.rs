@@ -6,6 +6,7 @@ use crate::calls::{NamespaceChange, QueueKind, QueueName, QueueReport};
 use kvorum_temporal_workflow::api::enums::{RateLimitSource, TaskQueueKind, TaskQueueType};
 use kvorum_temporal_workflow::api::queue::{
     PollerInfo, TaskQueuePartitionMetadata, TaskQueueStatus, TaskQueueTypeInfo,
+    TaskQueueVersionSelection,
 };
 use kvorum_temporal_workflow::api::service as rpc;
 use kvorum_temporal_workflow::api::service::describe_task_queue_response::EffectiveRateLimit;
@@ -84,7 +85,10 @@ pub async fn describe(
     }
 
     // An unspecified type stands for workflow tasks. The response sums up all versions.
-    let kind = request.task_queue_type().max(TaskQueueType::Workflow);
+    let kind = match request.task_queue_type() {
+        TaskQueueType::Unspecified => TaskQueueType::Workflow,
+        kind => kind,
+    };
     let mut response = rpc::DescribeTaskQueueResponse::default();
     let mut total = QueueReport::default();
     for (version, report) in reports(call, &namespace, &request, kind).await? {
@@ -136,8 +140,13 @@ async fn describe_by_version(
         TaskQueueType::Activity,
         TaskQueueType::Nexus,
     ] {
-        let is_default = request.task_queue_types.is_empty() && kind != TaskQueueType::Nexus;
-        if !is_default && !request.task_queue_types.contains(&kind.into()) {
+        // A request that names no types asks for workflow tasks and activities.
+        let is_requested = if request.task_queue_types.is_empty() {
+            kind != TaskQueueType::Nexus
+        } else {
+            request.task_queue_types.contains(&kind.into())
+        };
+        if !is_requested {
             continue;
         }
         for (version, report) in reports(call, namespace, request, kind).await? {
@@ -146,12 +155,7 @@ async fn describe_by_version(
                 .as_ref()
                 .map(WorkerVersion::dotted)
                 .unwrap_or_default();
-            let is_selected = request.versions.as_ref().is_none_or(|selection| {
-                selection.all_active
-                    || selection.build_ids.contains(&id)
-                    || (id.is_empty() && (selection.unversioned || selection.build_ids.is_empty()))
-            });
-            if !is_selected {
+            if !is_selected(request.versions.as_ref(), &id) {
                 continue;
             }
 
@@ -167,6 +171,20 @@ async fn describe_by_version(
         }
     }
     Ok(response)
+}
+
+/// Whether a request in the enhanced mode asks for a version. Without a selection, it asks for all versions.
+fn is_selected(selection: Option<&TaskQueueVersionSelection>, build_id: &str) -> bool {
+    let Some(selection) = selection else {
+        return true;
+    };
+    if selection.all_active || selection.build_ids.iter().any(|id| id == build_id) {
+        return true;
+    }
+
+    // Workers without versioning are also the default of a selection that names no build id.
+    let is_unversioned = build_id.is_empty();
+    is_unversioned && (selection.unversioned || selection.build_ids.is_empty())
 }
 
 pub async fn configure(

@@ -35,6 +35,34 @@ enum TimeSource {
     },
 }
 
+/// What an iterator knows about the next time of a source.
+#[derive(Clone, Copy)]
+enum Candidate {
+    NotComputed,
+    /// A time of the source, in Unix seconds. It is outdated once the iterator has moved past it.
+    At(i64),
+    /// The source has no more times.
+    Exhausted,
+}
+
+impl Candidate {
+    /// Whether the source must be searched for its first time at or after `from_s`.
+    fn needs_search(self, from_s: i64) -> bool {
+        match self {
+            Self::NotComputed => true,
+            Self::At(at_s) => at_s < from_s,
+            Self::Exhausted => false,
+        }
+    }
+
+    fn time_s(self) -> Option<i64> {
+        match self {
+            Self::At(at_s) => Some(at_s),
+            Self::NotComputed | Self::Exhausted => None,
+        }
+    }
+}
+
 /// The compiled form of a schedule's specification.
 pub struct CompiledSpec {
     sources: Vec<TimeSource>,
@@ -79,12 +107,10 @@ impl CompiledSpec {
     /// Returns the actions whose nominal time is later than `after_ms`, in order.
     pub fn after(&self, after_ms: u64) -> ActionTimes<'_> {
         let from_s = ((after_ms / 1000).cast_signed() + 1).max(self.first_s);
-        // `i64::MIN` is before `from_s`, so each candidate begins as outdated, and is computed when it is first needed.
-        let candidates_s = vec![Some(i64::MIN); self.sources.len()];
         ActionTimes {
             compiled_spec: self,
             from_s,
-            candidates_s,
+            candidates: vec![Candidate::NotComputed; self.sources.len()],
             steps: 0,
         }
     }
@@ -118,8 +144,9 @@ pub struct ActionTimes<'t> {
     compiled_spec: &'t CompiledSpec,
     /// All earlier times have been returned or are excluded.
     from_s: i64,
-    /// The next time of each source, or `None` if it has no more times. Values before `from_s` are outdated.
-    candidates_s: Vec<Option<i64>>,
+    /// One for each source, in the same order.
+    candidates: Vec<Candidate>,
+    /// The work so far, which [`MAX_SEARCH_STEPS`] limits.
     steps: usize,
 }
 
@@ -134,17 +161,20 @@ impl ActionTimes<'_> {
 
     /// Returns the next time of any source, even if it is excluded.
     fn next_candidate_s(&mut self) -> Option<i64> {
-        for (source, candidate_s) in self
-            .compiled_spec
-            .sources
-            .iter()
-            .zip(&mut self.candidates_s)
-        {
-            if candidate_s.is_some_and(|candidate_s| candidate_s < self.from_s) {
-                *candidate_s = self.compiled_spec.first_from(source, self.from_s);
+        let spec = self.compiled_spec;
+        for (source, candidate) in spec.sources.iter().zip(&mut self.candidates) {
+            if candidate.needs_search(self.from_s) {
+                *candidate = match spec.first_from(source, self.from_s) {
+                    Some(at_s) => Candidate::At(at_s),
+                    None => Candidate::Exhausted,
+                };
             }
         }
-        self.candidates_s.iter().flatten().min().copied()
+        self.candidates
+            .iter()
+            .copied()
+            .filter_map(Candidate::time_s)
+            .min()
     }
 
     /// Delays a time by a pseudo-random amount, which is less than the jitter and than the gap to the next time.

@@ -31,6 +31,8 @@ use crate::token::WorkerToken;
 const MAX_EAGER_ACTIVITIES: usize = 16;
 /// The maximum number of events that a worker receives again because its speculative task was dropped.
 const MAX_REPEATED_EVENTS: i64 = 10;
+/// Stands for the completed event of a dropped task. Such a task has no commands, so no event refers to this id.
+const NO_COMPLETED_EVENT: i64 = 0;
 const DEFAULT_STICKY_TIMEOUT_MS: u64 = 5_000;
 
 /// The reason why a search attribute in a command is invalid. The caller checks them, because it knows the namespace.
@@ -106,14 +108,10 @@ impl WorkflowTransition<'_> {
         let mut response = RespondWorkflowTaskCompletedResponse::default();
         let run_number = self.workflow.head.runs;
 
-        // `task_id` is the id of the task's completed event, to which the events of its commands refer. A dropped task
-        // leaves no events and has no commands, so it gets the id 0. The worker must then forget that it has seen the task.
+        // `task_id` is the id of the task's completed event, to which the events of its commands refer.
         let task_id = if self.can_drop(task, request) {
-            response.reset_history_event_id = self.run().previous_started_id;
-            // If no task has completed before, this was the run's first task. That one is only speculative if an update
-            // has arrived during the start delay. The update was rejected, so the delay continues.
-            self.run_mut().is_delayed = self.run().previous_started_id == 0;
-            0
+            self.drop_speculative_task(&mut response);
+            NO_COMPLETED_EVENT
         } else {
             self.record_completion(task, start, request)
         };
@@ -125,7 +123,7 @@ impl WorkflowTransition<'_> {
         run.completed_tasks += 1;
         self.clear_problems();
 
-        let mut eager_ids = self.apply_commands(request, task_id)?;
+        let eager_ids = self.apply_commands(request, task_id)?;
 
         // If a command has closed the run, nothing remains to be scheduled. `self.run()` may then already be its
         // successor, for example after a continue-as-new.
@@ -134,6 +132,29 @@ impl WorkflowTransition<'_> {
             return Ok(response);
         }
 
+        self.schedule_following_task(start, request);
+        self.add_tasks_to_response(request, eager_ids, &mut response);
+        Ok(response)
+    }
+
+    /// Ends a speculative task without recording any event.
+    fn drop_speculative_task(&mut self, response: &mut RespondWorkflowTaskCompletedResponse) {
+        // The worker must forget that it has seen the task, and go back to the start of the previous one.
+        let previous_started_id = self.run().previous_started_id;
+        response.reset_history_event_id = previous_started_id;
+
+        // A run's first task is only speculative if an update has arrived during the start delay. The update was
+        // rejected, so the delay continues.
+        let was_first_task = previous_started_id == 0;
+        self.run_mut().is_delayed = was_first_task;
+    }
+
+    /// Schedules another workflow task if events or updates are waiting, or if the worker has asked for one.
+    fn schedule_following_task(
+        &mut self,
+        start: &WorkflowTaskStart,
+        request: &RespondWorkflowTaskCompletedRequest,
+    ) {
         if !request.force_create_new_workflow_task {
             self.reject_ignored_updates(&start.update_ids);
         }
@@ -147,8 +168,16 @@ impl WorkflowTransition<'_> {
         } else if self.has_waiting_updates() {
             self.schedule_task_of_kind(WorkflowTaskKind::Speculative);
         }
+    }
 
-        // The response carries the next tasks, which saves the worker its polls.
+    /// Starts the eager activities and the next workflow task, and returns them in the response. This saves the worker
+    /// its polls. `eager_ids` are the scheduled events of the activities that the worker wants to execute itself.
+    fn add_tasks_to_response(
+        &mut self,
+        request: &RespondWorkflowTaskCompletedRequest,
+        mut eager_ids: Vec<i64>,
+        response: &mut RespondWorkflowTaskCompletedResponse,
+    ) {
         eager_ids.truncate(MAX_EAGER_ACTIVITIES);
         eager_ids.retain(|id| self.workflow.may_run_eagerly(*id));
         for id in eager_ids {
@@ -164,7 +193,6 @@ impl WorkflowTransition<'_> {
         {
             response.workflow_task = self.start_task(&request.identity, true);
         }
-        Ok(response)
     }
 
     /// Whether the task is speculative, and has had no effect except for rejections of updates.

@@ -47,7 +47,9 @@ pub struct SearchHit {
     pub score: f64,
     /// HTML excerpts by field, after [`SearchReader::highlight`].
     pub highlights: Option<JsonObject>,
+    /// The id of the document. Together with the score, it is the hit's position in a page token.
     id: u64,
+    /// Whether no hit follows, neither on this page nor on a later one.
     is_last: bool,
 }
 
@@ -240,11 +242,18 @@ impl<'p> SearchReader<'p> {
         }
         self.cost
             .add_read_bytes(stored.values().map(Bytes::len).sum())?;
-        let definition = &self.plan.definition;
         if self.stage == SearchStage::Manifest {
-            self.manifest = TextManifest::read(definition, stored)?;
+            self.manifest = TextManifest::read(&self.plan.definition, stored)?;
+        } else {
+            self.search_window(stored)?;
         }
+        self.advance_stage();
+        Ok(Vec::new())
+    }
 
+    /// Runs the current stage for each segment of the window, and drops the segments that can't have a hit.
+    fn search_window(&mut self, stored: &StoredRows) -> Result<()> {
+        let definition = &self.plan.definition;
         for mut part in std::mem::take(&mut self.window) {
             let view = SegmentView {
                 definition,
@@ -262,28 +271,49 @@ impl<'p> SearchReader<'p> {
                 SearchStage::Filter => part.matches = self.filter(&part.matches, &view)?,
             }
 
-            // Drop segments without matches. A search that only excludes words finds its matches in `Lengths`.
-            let may_find_matches =
-                self.stage == SearchStage::Directories || self.search.required.is_empty();
-            if may_find_matches || !part.matches.is_empty() {
+            if self.may_have_hits(&part) {
                 self.window.push(part);
             }
         }
-
-        self.stage = match self.stage {
-            SearchStage::Directories => SearchStage::Terms,
-            SearchStage::Terms => SearchStage::Lengths,
-            SearchStage::Lengths if self.plan.filter != FilterExpr::default() => {
-                SearchStage::Filter
-            }
-            _ => self.next_window(),
-        };
-        Ok(Vec::new())
+        Ok(())
     }
 
-    /// Moves on to the next segments, or ranks the matches if none are left. Returns the next stage.
-    fn next_window(&mut self) -> SearchStage {
-        self.searched.append(&mut self.window);
+    /// Whether a segment is still worth searching after the current stage.
+    fn may_have_hits(&self, part: &SegmentSearch) -> bool {
+        // Matches are normally found in `Terms`, so there are none before that stage.
+        if self.stage == SearchStage::Directories {
+            return true;
+        }
+        // A search that only excludes words finds its matches later, in `Lengths`. It keeps all segments.
+        if self.search.required.is_empty() {
+            return true;
+        }
+        !part.matches.is_empty()
+    }
+
+    /// Moves to the next stage in the module's diagram.
+    fn advance_stage(&mut self) {
+        let has_filter = self.plan.filter != FilterExpr::default();
+        match self.stage {
+            SearchStage::Directories => self.stage = SearchStage::Terms,
+            SearchStage::Terms => self.stage = SearchStage::Lengths,
+            SearchStage::Lengths if has_filter => self.stage = SearchStage::Filter,
+            SearchStage::Manifest | SearchStage::Lengths | SearchStage::Filter => {
+                self.searched.append(&mut self.window);
+                if self.manifest.segments.is_empty() {
+                    self.rank_page();
+                    self.stage = SearchStage::Hits;
+                } else {
+                    self.fill_window();
+                    self.stage = SearchStage::Directories;
+                }
+            }
+            SearchStage::Hits => {}
+        }
+    }
+
+    /// Moves segments from the manifest to the window, until their size reaches [`WINDOW_BYTES`].
+    fn fill_window(&mut self) {
         let mut left_bytes = WINDOW_BYTES;
         while left_bytes > 0
             && let Some(segment) = self.manifest.segments.pop()
@@ -294,15 +324,14 @@ impl<'p> SearchReader<'p> {
                 ..SegmentSearch::default()
             });
         }
-        if !self.window.is_empty() {
-            return SearchStage::Directories;
-        }
+    }
 
+    /// Selects the hits of the page from the matches of all segments.
+    fn rank_page(&mut self) {
         // One extra match shows whether there is another page.
         self.ranked = self.best_matches(self.plan.limit + 1);
         self.has_next_page = self.ranked.len() > self.plan.limit;
         self.ranked.truncate(self.plan.limit);
-        SearchStage::Hits
     }
 
     /// Finds the documents of a segment that contain all required phrases.
