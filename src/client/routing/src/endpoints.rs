@@ -55,12 +55,12 @@ pub async fn choose_cluster(
         {
             requests.push(fetch_map(dialer, addr.clone(), until));
         }
+
         // Wait for a reply. If none arrives in time, ask one more endpoint. If all have been asked, accept the *winner*:
-        // the cluster with a majority of the replies so far. If that cluster has fewer nodes than there are endpoints,
-        // the silent endpoints may belong to another cluster, so give them more time to reply.
+        // the cluster with a majority of the replies so far. Without a winner, keep waiting.
         let has_asked_all = rest.as_slice().is_empty();
-        let hedge_delay = if has_asked_all && !replies.winner_covers(&endpoints) {
-            STRANGER_TIMEOUT
+        let delay = if has_asked_all {
+            replies.final_wait(endpoints.len())
         } else {
             HEDGE_DELAY
         };
@@ -71,7 +71,7 @@ pub async fn choose_cluster(
                 // All endpoints have replied or failed.
                 None => break,
             },
-            () = sleep(hedge_delay) => match rest.next() {
+            () = sleep(delay) => match rest.next() {
                 Some(addr) => requests.push(fetch_map(dialer, addr.clone(), until)),
                 None if replies.winner().is_some() => break,
                 None => {}
@@ -129,10 +129,13 @@ impl EndpointReplies {
             .find(|map| 2 * self.members(&map.cluster_id).count() > self.maps.len())
     }
 
-    /// Whether the winning cluster has enough nodes to account for all endpoints.
-    fn winner_covers(&self, endpoints: &[Arc<str>]) -> bool {
-        self.winner()
-            .is_some_and(|map| map.nodes.len() >= endpoints.len())
+    /// Returns how long to wait for silent endpoints after all have been asked. If the winner has fewer nodes than there
+    /// are endpoints, the silent ones may belong to another cluster and outvote it, so they get more time.
+    fn final_wait(&self, endpoint_count: usize) -> Duration {
+        match self.winner() {
+            Some(map) if map.nodes.len() >= endpoint_count => HEDGE_DELAY,
+            _ => STRANGER_TIMEOUT,
+        }
     }
 
     fn decide(&self) -> Result<ChosenCluster> {

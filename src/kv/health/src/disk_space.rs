@@ -165,13 +165,12 @@ impl DiskUsage {
 
     /// Whether deleting old versions of this size helps enough to justify the loss of the changelog.
     pub fn is_worth_discarding(self, old_bytes: u64) -> bool {
-        // The deletion must either free half of the space that a full disk lacks to accept writes again, or add a quarter
-        // to the spare space. If the disk lacks no space, `u64::MAX` disables the first condition.
-        let shortfall_bytes = self
-            .resume_bytes()
-            .checked_sub(self.spare_bytes())
-            .unwrap_or(u64::MAX);
-        let useful_bytes = (shortfall_bytes / 2).min(self.spare_bytes() / 4);
+        // A deletion helps if it adds a quarter to the spare space. If the disk lacks space to accept writes again, freeing
+        // half of the shortfall is enough, too.
+        let mut useful_bytes = self.spare_bytes() / 4;
+        if let Some(shortfall_bytes) = self.resume_bytes().checked_sub(self.spare_bytes()) {
+            useful_bytes = useful_bytes.min(shortfall_bytes / 2);
+        }
         old_bytes > useful_bytes.max(MIB)
     }
 }

@@ -61,7 +61,7 @@ impl ClockComparison {
         nodes: usize,
     ) -> Self {
         let mut walls_unix_ms = Vec::with_capacity(nodes);
-        let mut latest_unjumped_ms = 0;
+        let mut latest_unjumped_ms: Option<u64> = None;
         let mut earliest_ms = u64::MAX;
         for sample in others.into_iter().chain([own]) {
             walls_unix_ms.push(sample.wall_unix_ms);
@@ -69,7 +69,7 @@ impl ClockComparison {
             let wall = PhysicalMs::from_unix_ms(sample.wall_unix_ms);
             let has_jumped = wall.0.abs_diff(sample.steady_ms) > MAX_JUMP_MS;
             if !has_jumped {
-                latest_unjumped_ms = latest_unjumped_ms.max(sample.steady_ms);
+                latest_unjumped_ms = latest_unjumped_ms.max(Some(sample.steady_ms));
             }
         }
 
@@ -78,8 +78,7 @@ impl ClockComparison {
         Self {
             own_unix_ms: own.wall_unix_ms,
             walls_unix_ms,
-            // `earliest_ms` is larger only if all clocks have jumped, which leaves the other value at 0.
-            latest_steady: PhysicalMs(latest_unjumped_ms.max(earliest_ms)),
+            latest_steady: PhysicalMs(latest_unjumped_ms.unwrap_or(earliest_ms)),
             nodes,
         }
     }
@@ -126,9 +125,9 @@ impl ClockComparison {
         }
 
         // An even number of clocks has two medians.
-        let upper = self.walls_unix_ms[self.clocks() / 2];
-        let lower = self.walls_unix_ms[(self.clocks() - 1) / 2];
-        [upper, lower]
+        let earlier = self.walls_unix_ms[self.clocks() / 2];
+        let later = self.walls_unix_ms[(self.clocks() - 1) / 2];
+        [earlier, later]
             .into_iter()
             .min_by_key(|wall| wall.abs_diff(cluster_unix_ms))
     }

@@ -14,6 +14,7 @@
 //! scanned again if one of its keys may have expired.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
@@ -88,11 +89,10 @@ impl CountedSpans {
             return;
         }
 
-        while let Some(old) = self
-            .last_overlap(&span.range)
-            .and_then(|start| self.by_start.remove(&start))
-        {
-            self.size_bytes -= old.size_bytes();
+        while let Some(start) = self.last_overlap(&span.range) {
+            if let Some(old) = self.by_start.remove(&start) {
+                self.size_bytes -= old.size_bytes();
+            }
         }
 
         // The last spans are removed first, because a split moves their keys to another shard.
@@ -110,6 +110,7 @@ impl CountedSpans {
             .insert(range.start.clone(), CountedSpan { range, ..span });
     }
 
+    /// Returns the start of the last span that overlaps `range`.
     fn last_overlap(&self, range: &KeyRange) -> Option<Bytes> {
         let (start, last) = match &range.end {
             Some(end) => self.by_start.range(..end.clone()).next_back(),
@@ -129,6 +130,32 @@ pub struct CountPage {
     pub locks: Vec<Lock>,
     /// As in [`ScanPage::last_expiry`].
     pub last_expiry: Option<Timestamp>,
+}
+
+impl CountPage {
+    /// Adds the keys of the next span in the counted `range`, and continues after that span.
+    fn add_span(&mut self, span: &CountedSpan, range: &KeyRange) {
+        self.keys += span.keys;
+        let is_last = span.range.end == range.end;
+        self.next = if is_last {
+            None
+        } else {
+            span.range.end.clone()
+        };
+    }
+}
+
+/// The result of one scan in a *gap*: a part of the counted range that no known span covers.
+struct ScannedGap {
+    /// The part of the gap that the scan has read.
+    span: CountedSpan,
+    /// How much the scan counts towards [`MAX_SCANNED_KEYS`].
+    work_keys: usize,
+    /// The keys that have expired, but are not deleted yet. The span includes them, but the count must not.
+    expired_keys: u64,
+    /// The latest expiry among the expired keys.
+    last_expiry: Option<Timestamp>,
+    is_worth_remembering: bool,
 }
 
 /// Counts keys at the timestamp `at`. The range must have a changelog, as user keys do.
@@ -171,52 +198,32 @@ impl KeyCounter<'_> {
         while scanned_keys < MAX_SCANNED_KEYS
             && let Some(start) = page.next.clone()
         {
-            let mut is_remembered = true;
-            let span = if let Some(span) = known.next_if(|span| span.range.start == start) {
-                span
-            } else {
-                // Scan the gap before the next known span.
-                let end = match known.peek() {
-                    Some(next) => Some(next.range.start.clone()),
-                    None => range.end.clone(),
-                };
-                let gap = KeyRange::new(start, end);
-                let scanned = match self.scan(gap.clone())? {
-                    ReadAttempt::Read(scanned) => scanned,
-                    ReadAttempt::Locked(locks) => {
-                        page.locks = locks;
-                        break;
-                    }
-                };
-                scanned_keys += self.work_of(&scanned);
-
-                // A remembered span can cross the edge of the range. It is then not in `known`, and its part inside
-                // the range is a gap. Remembering this part would remove the whole span, because spans don't overlap.
-                // So a gap at the edge is remembered only if it is too large for one scan.
-                let is_at_edge = gap.start == range.start || gap.end == range.end;
-                let exceeds_one_scan = scanned.next.is_some();
-                is_remembered = exceeds_one_scan || !is_at_edge;
-                has_new_spans |= is_remembered;
-
-                // The span includes the expired keys, but the page must not.
-                for (_, record) in &scanned.rows {
-                    if record.expiry.has_passed(self.at) {
-                        expired_keys += 1;
-                        page.last_expiry = page.last_expiry.max(record.expiry.timestamp());
-                    }
-                }
-                self.span_of(gap, scanned)
-            };
-
-            page.keys += span.keys;
-            let is_last = span.range.end == range.end;
-            page.next = if is_last {
-                None
-            } else {
-                span.range.end.clone()
-            };
-            if is_remembered {
+            if let Some(span) = known.next_if(|span| span.range.start == start) {
+                page.add_span(&span, range);
                 spans.push(span);
+                continue;
+            }
+
+            // No known span begins here, so scan the gap before the next one.
+            let end = match known.peek() {
+                Some(next) => Some(next.range.start.clone()),
+                None => range.end.clone(),
+            };
+            let gap = KeyRange::new(start, end);
+            let scanned = match self.scan(gap.clone())? {
+                ReadAttempt::Read(rows) => self.summarize(range, gap, rows),
+                ReadAttempt::Locked(locks) => {
+                    page.locks = locks;
+                    break;
+                }
+            };
+            scanned_keys += scanned.work_keys;
+            expired_keys += scanned.expired_keys;
+            page.last_expiry = page.last_expiry.max(scanned.last_expiry);
+            page.add_span(&scanned.span, range);
+            if scanned.is_worth_remembering {
+                has_new_spans = true;
+                spans.push(scanned.span);
             }
         }
 
@@ -226,6 +233,32 @@ impl KeyCounter<'_> {
             return Ok((page, Vec::new()));
         }
         Ok((page, self.join_small(spans)))
+    }
+
+    /// Summarizes a scan that began at the start of `gap`, which is a part of the counted `range`.
+    fn summarize(&self, range: &KeyRange, gap: KeyRange, scanned: ScanPage) -> ScannedGap {
+        let mut expired_keys = 0;
+        let mut last_expiry: Option<Timestamp> = None;
+        for (_, record) in &scanned.rows {
+            if record.expiry.has_passed(self.at) {
+                expired_keys += 1;
+                last_expiry = last_expiry.max(record.expiry.timestamp());
+            }
+        }
+
+        // A remembered span can cross the edge of the range. The count can't use that span, so its part inside the range
+        // is a gap. Remembering this part would remove the whole span, because spans don't overlap. So a gap at the edge
+        // is remembered only if it is too large for one scan.
+        let is_at_edge = gap.start == range.start || gap.end == range.end;
+        let exceeds_one_scan = scanned.next.is_some();
+        let work_keys = self.work_of(&scanned);
+        ScannedGap {
+            span: self.span_of(gap, scanned),
+            work_keys,
+            expired_keys,
+            last_expiry,
+            is_worth_remembering: exceeds_one_scan || !is_at_edge,
+        }
     }
 
     /// Returns how much a scan counts towards [`MAX_SCANNED_KEYS`].
@@ -295,25 +328,8 @@ impl KeyCounter<'_> {
             }
         }
 
-        // A change costs about as much as scanning two keys.
-        let max_changes = MAX_CHANGES.min(spans.iter().map(|span| span.keys).sum::<u64>() / 2);
-        let changes_after = |at| count_changes_after(self.view, self.state, at);
-
-        // Find the part of the history that is available, and worth replaying.
-        let mut oldest = self.at;
-        let mut newest = self.at;
-        let timestamps: BTreeSet<Timestamp> = spans.iter().map(|span| span.at).collect();
-        for at in timestamps {
-            if at.min(self.at) >= self.complete_after
-                && !(oldest..=newest).contains(&at)
-                && changes_after(at)?.abs_diff(changes_after(self.at)?) <= max_changes
-            {
-                oldest = oldest.min(at);
-                newest = newest.max(at);
-            }
-        }
-
-        // Replay that part.
+        // Correct the other spans by replaying the history. Drop those for which that is impossible or too costly.
+        let (oldest, newest) = self.period_to_replay(&spans)?.into_inner();
         spans.retain(|span| (oldest..=newest).contains(&span.at));
         for log in changelogs(self.state, newest).filter(|log| log.through.min(newest) > oldest) {
             let rows = shard_history::between(log.shard, oldest, log.through.min(newest));
@@ -329,6 +345,32 @@ impl KeyCounter<'_> {
             span.at = self.at;
         }
         Ok(spans)
+    }
+
+    /// Returns the period of the history with which spans are corrected. It contains `self.at`, and extends to the
+    /// timestamp of each span whose changes are still available, and are cheaper to replay than a scan of all spans.
+    fn period_to_replay(&self, spans: &[CountedSpan]) -> Result<RangeInclusive<Timestamp>> {
+        // A change costs about as much as scanning two keys.
+        let total_keys: u64 = spans.iter().map(|span| span.keys).sum();
+        let max_changes = MAX_CHANGES.min(total_keys / 2);
+        let changes_after = |at| count_changes_after(self.view, self.state, at);
+
+        let mut oldest = self.at;
+        let mut newest = self.at;
+        let timestamps: BTreeSet<Timestamp> = spans.iter().map(|span| span.at).collect();
+        for span_ts in timestamps {
+            let is_truncated = span_ts.min(self.at) < self.complete_after;
+            let is_included = (oldest..=newest).contains(&span_ts);
+            if is_truncated || is_included {
+                continue;
+            }
+            let changes_between = changes_after(span_ts)?.abs_diff(changes_after(self.at)?);
+            if changes_between <= max_changes {
+                oldest = oldest.min(span_ts);
+                newest = newest.max(span_ts);
+            }
+        }
+        Ok(oldest..=newest)
     }
 
     /// Copies to `unlocked` those of `spans` whose history is not affected by a lock.
@@ -358,7 +400,8 @@ impl KeyCounter<'_> {
         Ok(())
     }
 
-    /// Applies the written values in `changelog`, or the superseded values in `history`.
+    /// Corrects the spans with the `rows` of one family. Each value in `Changelog` was written, and adds a key. Each value
+    /// in `History` was superseded, and removes one. So an overwritten key appears in both, and changes nothing.
     fn replay(&self, family: Family, rows: &KeyRange, spans: &mut [CountedSpan]) -> Result<()> {
         let is_written = family == Family::Changelog;
         let mut changed_keys = BTreeSet::new();
@@ -369,10 +412,10 @@ impl KeyCounter<'_> {
             let Some(span) = spans[..end].last_mut() else {
                 continue;
             };
-            // Only a change between the two timestamps makes a difference.
-            let is_in_span = ts <= span.at;
-            let is_in_count = ts <= self.at;
-            if !span.range.contains(&key) || is_in_span == is_in_count {
+            // A change makes a difference only if exactly one of the span and the count includes it.
+            let span_includes_change = ts <= span.at;
+            let count_includes_change = ts <= self.at;
+            if !span.range.contains(&key) || span_includes_change == count_includes_change {
                 continue;
             }
 
@@ -392,7 +435,7 @@ impl KeyCounter<'_> {
                 // The number may be negative until both families have been applied.
                 let delta = if is_written { 1 } else { -1 };
                 // If the count is earlier than the span, the change must be undone.
-                let delta = if is_in_count { delta } else { -delta };
+                let delta = if count_includes_change { delta } else { -delta };
                 span.keys = span.keys.wrapping_add_signed(delta);
             }
         }

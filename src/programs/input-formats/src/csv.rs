@@ -17,54 +17,53 @@ pub fn read_row(
     input: &mut LineReader,
     delimiter: u8,
 ) -> io::Result<Option<Result<CsvRow, BadLine>>> {
-    let mut row = RowParser::default();
-    // The number of the line on which the row starts.
-    let mut line = 0;
-    // The lines of the row after its first one. If the row turns out to be invalid, they are read again.
-    let mut after_first_line = Vec::new();
-    // Add lines until the row is complete. The loop is left only with the reason why the row is invalid.
-    let reason = loop {
-        let next = input.next_line()?;
-        // The parser has received nothing yet, so this line begins the row. Any further line continues a quoted field.
-        let is_first = row.length == 0;
-        if is_first {
-            line = input.line;
-        }
-        let bytes = match next {
-            Some(Ok(bytes)) => bytes,
-            Some(Err(reason)) if is_first => break reason,
-            None if is_first => return Ok(None),
-            // A further line of the row is too long, and the reader has discarded its bytes. Put a blank line that is
-            // also too long in its place. The size check below then rejects the row, and when the lines are read again,
-            // the substitute is reported as too long under the original's line number.
-            Some(Err(_)) => (" ".repeat(MAX_LINE_BYTES) + "\n").into_bytes(),
-            // The file ends inside a quoted field.
-            None => break row.unclosed_quote(),
-        };
-        let content = trim_line_break(&bytes);
-        if is_first && content.is_empty() {
-            continue;
-        }
-        if !is_first {
-            after_first_line.extend_from_slice(&bytes);
-        }
-        if row.length + bytes.len() > MAX_LINE_BYTES {
-            break row.unclosed_quote();
-        }
-        let line_break = &bytes[content.len()..];
-        if let Err(reason) = row.add_line(content, line_break, delimiter) {
-            break reason;
-        }
-        // Outside quotes, a line break ends the row.
-        if row.state != CsvState::Quoted {
-            let row = row.finish().map(|fields| (line, fields));
-            return Ok(Some(row.map_err(|reason| BadLine { line, reason })));
+    let first_line = loop {
+        match input.next_line()? {
+            None => return Ok(None),
+            Some(Ok(bytes)) if trim_line_break(&bytes).is_empty() => {}
+            Some(Ok(bytes)) => break bytes,
+            Some(Err(reason)) => {
+                let line = input.line;
+                return Ok(Some(Err(BadLine { line, reason })));
+            }
         }
     };
-    if !after_first_line.is_empty() {
-        input.go_back(line, after_first_line);
+    let line = input.line;
+
+    // A line break within quotes belongs to the field, so the row continues on the next line.
+    let mut row = RowParser::default();
+    let mut further_lines = Vec::new();
+    let mut parsed = row.add_raw_line(&first_line, delimiter);
+    while parsed.is_ok() && row.state == CsvState::Quoted {
+        parsed = match next_line_of_row(input)? {
+            Some(bytes) => {
+                further_lines.extend_from_slice(&bytes);
+                row.add_raw_line(&bytes, delimiter)
+            }
+            None => Err(row.unclosed_quote()),
+        };
     }
-    Ok(Some(Err(BadLine { line, reason })))
+
+    if parsed.is_err() && !further_lines.is_empty() {
+        input.go_back(line, further_lines);
+    }
+    Ok(Some(match parsed.and_then(|()| row.finish()) {
+        Ok(fields) => Ok((line, fields)),
+        Err(reason) => Err(BadLine { line, reason }),
+    }))
+}
+
+/// Reads a line that continues a quoted field. Returns `None` at the end of the file.
+///
+/// If the line is too long, the reader has discarded its bytes. A blank line that is also too long takes its place. The
+/// parser then rejects the row, and when the row's lines are read again, the substitute is reported as too long under
+/// the original's line number.
+fn next_line_of_row(input: &mut LineReader) -> io::Result<Option<Vec<u8>>> {
+    Ok(match input.next_line()? {
+        Some(Ok(bytes)) => Some(bytes),
+        Some(Err(_)) => Some((" ".repeat(MAX_LINE_BYTES) + "\n").into_bytes()),
+        None => None,
+    })
 }
 
 /// The state of the parser before the next byte.
@@ -89,6 +88,16 @@ struct RowParser {
 }
 
 impl RowParser {
+    /// Parses a line with its line break. A row that becomes too long is assumed to lack a closing quote.
+    fn add_raw_line(&mut self, bytes: &[u8], delimiter: u8) -> Result<(), String> {
+        if self.length + bytes.len() > MAX_LINE_BYTES {
+            return Err(self.unclosed_quote());
+        }
+        let content = trim_line_break(bytes);
+        let line_break = &bytes[content.len()..];
+        self.add_line(content, line_break, delimiter)
+    }
+
     /// Parses a line without its line break. If a quoted field continues on the next line, adds the line
     /// break `end` to the field.
     fn add_line(&mut self, line: &[u8], end: &[u8], delimiter: u8) -> Result<(), String> {

@@ -1,4 +1,14 @@
 //! The binary encoding of tuples. Each element begins with a byte for its type.
+//!
+//! This is the encoding of FoundationDB's tuples, in which keys sort like their elements. For example:
+//!
+//! ```text
+//! "ab"       02 61 62 00        a string ends with 00
+//! "a\0"      02 61 00 ff 00     so a 00 within it is followed by ff
+//! 5          15 05              14 plus the length, and the digits
+//! -5         13 fa              14 minus the length, and the inverted digits
+//! (null)     05 00 ff 00        a nested tuple ends with 00, so a null within it is followed by ff
+//! ```
 
 use bytes::Bytes;
 use uuid::Uuid;

@@ -236,33 +236,44 @@ impl TargetTxn {
         deleted: &[KeyRange],
         batch: &SinkBatch<'_>,
     ) -> Result<()> {
-        // The checkpoint's key counts as read, so the commit fails if another run has written it since `self.ts`.
-        let guarded = v1::CommitRequest {
-            start_ts: self.ts.0,
-            read_keys: vec![self.key.clone()],
-            ..Default::default()
-        };
         writes.push(write(&self.key, Some(batch.checkpoint()), Expiry::Never));
         let delete_ranges = deleted
             .iter()
             .cloned()
             .map(convert::range_to_proto)
             .collect();
-        let mut commit = v1::CommitRequest {
+        let commit = v1::CommitRequest {
             writes,
             delete_ranges,
-            ..guarded.clone()
+            ..self.guarded_commit()
         };
         match validate::commit(&commit) {
-            Ok(()) => return self.send(commit).await,
-            // Only a single source transaction needs the special case below. The driver can halve a longer batch.
-            Err(error) if batch.deliveries.len() != 1 => return Err(error),
-            Err(_) => {}
+            Ok(()) => self.send(commit).await,
+            // The driver can halve a batch of several source transactions.
+            Err(error) if batch.deliveries.len() != 1 => Err(error),
+            Err(_) => self.commit_in_two(commit, batch).await,
         }
-        // A source transaction may have the maximum number of keys, which leaves no room for the checkpoint. So commit
-        // its writes first, and the checkpoint in a second transaction. After a crash between the two, the same values
-        // are written again.
-        //
+    }
+
+    /// Returns a commit without writes. It lists the checkpoint's key as read, so it fails if another run of the sink has
+    /// written that key since `self.ts`.
+    fn guarded_commit(&self) -> v1::CommitRequest {
+        v1::CommitRequest {
+            start_ts: self.ts.0,
+            read_keys: vec![self.key.clone()],
+            ..Default::default()
+        }
+    }
+
+    /// Commits the data first, and then the checkpoint, which must be the last write of `commit`.
+    ///
+    /// A source transaction may have the maximum number of keys, which leaves no room for the checkpoint. After a crash
+    /// between the two commits, the same values are written again.
+    async fn commit_in_two(
+        &self,
+        mut commit: v1::CommitRequest,
+        batch: &SinkBatch<'_>,
+    ) -> Result<()> {
         // The first commit must still fail if the checkpoint has changed. It lists that key as a read range instead of
         // a read key, because ranges don't count towards the limit for keys.
         let checkpoint_write = commit.writes.split_off(commit.writes.len() - 1);
@@ -274,7 +285,7 @@ impl TargetTxn {
         self.send(commit).await?;
         self.send(v1::CommitRequest {
             writes: checkpoint_write,
-            ..guarded
+            ..self.guarded_commit()
         })
         .await
     }

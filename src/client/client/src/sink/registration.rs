@@ -30,6 +30,8 @@ use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of characters of an error or an address that are reported.
 const MAX_TEXT_CHARS: usize = 700;
+/// The epoch of a process without the lease. It is also the epoch of the default `OwnRecord`.
+const STANDBY_EPOCH: u64 = 0;
 
 pub(super) struct Registration {
     client: Client,
@@ -209,14 +211,14 @@ impl Registration {
 
     /// Reports the final state, and lets a standby take over at once.
     pub(super) async fn release(&self, state: SinkState) {
-        let is_standby = self.record.lock().epoch == 0;
+        let is_standby = self.record.lock().epoch == STANDBY_EPOCH;
         if is_standby {
             return;
         }
         if let Err(error) = self.report(Some(state)).await {
             tracing::warn!(sink = self.name, %error, "can't report the end of the sink");
         }
-        self.record.lock().epoch = 0;
+        self.record.lock().epoch = STANDBY_EPOCH;
     }
 
     /// Sends the status and the progress to the consumer. Without `final_state`, this renews the lease. With it, this is

@@ -60,16 +60,20 @@ impl Connection {
                  determine the timestamp",
             ));
         }
-        // Choose the timestamp up to which the page must include writes.
-        let until = self.deadline.until()?;
+
+        // A request that fixes its timestamp, or that allows staleness, overrides the caller's `freshness`.
         let may_be_old = has_timestamp || request.max_staleness_ms.is_some();
-        let wanted = match freshness {
-            _ if may_be_old => at_least,
-            Freshness::Stale => at_least,
-            Freshness::OwnWrites => at_least.max(self.shared.observed.last_write()),
-            Freshness::Latest => at_least.max(self.timestamp().await?),
+        let effective = if may_be_old {
+            Freshness::Stale
+        } else {
+            freshness
         };
+
+        let until = self.deadline.until()?;
+        let wanted = at_least.max(self.last_awaited_write(effective).await?);
         let page = self.query_page(name, request, wanted, at_least).await?;
+
+        // A page at a fixed timestamp never changes, so it can't wait for expired rows to be deleted.
         let is_first_page_at_timestamp = request.read_ts > 0 && request.page_token.is_empty();
         if is_first_page_at_timestamp && !matches!(freshness, Freshness::Stale) {
             check_no_expired_row(name, &page, Timestamp(request.read_ts))?;
@@ -78,17 +82,33 @@ impl Connection {
             return Ok(page);
         }
 
-        // The index has rows with an expiry. Choose the timestamp by which expired rows must be gone. Normally, that is
-        // now. If the caller accepts an old result, it is only `at_least`, except for a unique index.
-        let allows_stale = may_be_old || matches!(freshness, Freshness::Stale);
-        let must_be_current = !allows_stale || self.active_index(name).await?.is_unique;
-        let expired_by = if must_be_current {
-            at_least.max(self.timestamp().await?)
-        } else {
-            at_least
-        };
+        // The index has rows with an expiry, and some of them may have expired.
+        let expired_by = self.expiry_cutoff(name, effective, at_least).await?;
         let limited = self.with_deadline_at(until.into_std());
         Box::pin(limited.wait_for_expiries(name, request, page, expired_by, at_least)).await
+    }
+
+    /// Returns the timestamp of the last write that a query with this freshness waits for. Zero if it waits for none.
+    async fn last_awaited_write(&self, freshness: Freshness) -> Result<Timestamp> {
+        match freshness {
+            Freshness::Stale => Ok(Timestamp::ZERO),
+            Freshness::OwnWrites => Ok(self.shared.observed.last_write()),
+            Freshness::Latest => self.timestamp().await,
+        }
+    }
+
+    /// Returns the timestamp up to which expired rows must be gone from a result. Normally, that is now. A stale query
+    /// needs only `at_least`, unless the index is unique.
+    async fn expiry_cutoff(
+        &self,
+        name: &str,
+        freshness: Freshness,
+        at_least: Timestamp,
+    ) -> Result<Timestamp> {
+        if freshness == Freshness::Stale && !self.active_index(name).await?.is_unique {
+            return Ok(at_least);
+        }
+        Ok(at_least.max(self.timestamp().await?))
     }
 
     /// Repeats the query for `page` until the index has halted, or has no row that has expired at `expired_by`.
@@ -132,7 +152,8 @@ impl Connection {
                 .await
             {
                 Ok(request) => self.query_version(index.id, request).await?,
-                // The index has halted. Return the page that reports this, unless it lacks `at_least`.
+                // The wait fails with `Invalid` if the index has halted. Read a page anyway. If the page confirms the halt,
+                // it only has to include `at_least`. Otherwise, it must include `wanted`, as usual.
                 Err(error) if error.kind == ErrorKind::Invalid => {
                     let page = self.query_version(index.id, request.clone()).await?;
                     let needed = if page.halted.is_empty() {

@@ -40,6 +40,14 @@ pub struct NodeRoutes {
     pub relays: Mutex<HashMap<String, String>>,
 }
 
+/// An outcome of the direct or the relayed attempt that makes the other one unnecessary.
+enum FinalOutcome<T> {
+    /// The call has succeeded on a connection to `addr`.
+    Reached { addr: String, value: T },
+    /// The node has refused the direct call, and would refuse a relayed one, too.
+    Overloaded(Error),
+}
+
 pub fn endpoint(addr: &str) -> Result<Endpoint> {
     if addr.is_empty() {
         return Err(Error::unavailable(
@@ -63,15 +71,15 @@ impl NodeRoutes {
         to: &NodeAddress,
         call: NodeCall<'_, 'a, T>,
     ) -> Result<(String, T)> {
-        // `first_success` runs the direct attempt and the relayed one, and returns the first `Ok`. So an attempt returns:
-        // - `Ok(Ok(_))` if the call has succeeded,
-        // - `Ok(Err(_))` for an error that ends the other attempt too,
-        // - `Err(_)` for an error after which the other attempt may still succeed.
-        let mut attempts: Vec<BoxFuture<'_, _>> = vec![Box::pin(async {
+        // `first_success` returns the first `Ok`, which ends the other attempt. After an `Err`, it waits for that attempt.
+        let mut attempts: Vec<BoxFuture<'_, Result<FinalOutcome<T>>>> = vec![Box::pin(async {
             match self.call_at(&to.addr, to, call).await {
-                // The node would refuse a relayed call, too.
-                Err(error) if error.overloaded => Ok(Err(error)),
-                result => result.map(|value| Ok((to.addr.to_string(), value))),
+                Ok(value) => Ok(FinalOutcome::Reached {
+                    addr: to.addr.to_string(),
+                    value,
+                }),
+                Err(error) if error.overloaded => Ok(FinalOutcome::Overloaded(error)),
+                Err(error) => Err(error),
             }
         })];
 
@@ -92,10 +100,13 @@ impl NodeRoutes {
                         Error::unavailable(format!("through {relay}: {error}"))
                     }
                 })?;
-                Ok(Ok((relay, value)))
+                Ok(FinalOutcome::Reached { addr: relay, value })
             }));
         }
-        first_success(attempts).await?
+        match first_success(attempts).await? {
+            FinalOutcome::Reached { addr, value } => Ok((addr, value)),
+            FinalOutcome::Overloaded(error) => Err(error),
+        }
     }
 
     /// Makes a call to a node on a new connection to `addr`.

@@ -79,6 +79,18 @@ pub struct CaughtUp {
     pub through: i64,
 }
 
+impl CaughtUp {
+    fn add(&mut self, revision: RevisionEvents) {
+        self.through = revision.revision;
+        self.size_bytes += revision.size_bytes;
+        self.revisions.push(Arc::new(revision));
+    }
+
+    fn is_full(&self, max_revisions: usize) -> bool {
+        self.size_bytes >= BATCH_BYTES || self.revisions.len() >= max_revisions
+    }
+}
+
 impl WatchHub {
     pub fn new(
         node: Arc<dyn GatewayNode>,
@@ -275,11 +287,12 @@ impl WatchHub {
         revision: i64,
     ) -> Result<(RevisionEvents, Option<KeyRange>, FairPermit)> {
         let permit = self.catch_ups.acquire(caller).await;
+        let before_images = true;
         let (changes, rest) = self
             .node
             .client()
             .await?
-            .changes_at(range, timestamp(revision), true)
+            .changes_at(range, timestamp(revision), before_images)
             .await?;
         Ok((self.convert(changes).await?, rest, permit))
     }
@@ -328,15 +341,16 @@ impl WatchHub {
 
         // Read until the batch is full, or has reached the position of the feed. Even if `after` is already
         // at this position, wait until `through` has advanced, because a step without progress is an error.
-        let mut revisions = Vec::new();
-        let mut size_bytes = 0;
-        let mut through = after;
+        let mut step = CaughtUp {
+            revisions: Vec::new(),
+            size_bytes: 0,
+            through: after,
+        };
         let began = Instant::now();
         let mut until = began + CATCH_UP_STEP;
         loop {
-            let is_full = size_bytes >= BATCH_BYTES || revisions.len() >= max_revisions;
-            let has_reached_feed = through != after && through >= feed_position;
-            if is_full || has_reached_feed {
+            let has_reached_feed = step.through != after && step.through >= feed_position;
+            if step.is_full(max_revisions) || has_reached_feed {
                 break;
             }
 
@@ -344,7 +358,7 @@ impl WatchHub {
                 // The time of the step is over. If it has made progress, return what it has read. Otherwise, a shard is
                 // slow or unavailable. While the feed is live, the shard is only slow, so extend the step, up to
                 // `CATCH_UP_TIMEOUT`. If the feed is not live either, give up, so that other streams get the permit.
-                let has_progress = through > after;
+                let has_progress = step.through > after;
                 if has_progress || !feed.is_live() || began.elapsed() >= CATCH_UP_TIMEOUT {
                     break;
                 }
@@ -355,25 +369,17 @@ impl WatchHub {
             match delivery?.event {
                 ChangeEvent::Changes(changes) => {
                     let revision = self.convert(changes).await?;
-                    through = revision.revision;
-                    size_bytes += revision.size_bytes;
-                    revisions.push(Arc::new(revision));
+                    step.add(revision);
                 }
-                ChangeEvent::Progress(ts) => through = through.max(ts.0.cast_signed()),
+                ChangeEvent::Progress(ts) => step.through = step.through.max(ts.0.cast_signed()),
                 ChangeEvent::Row(_) => {}
             }
         }
 
-        if through == after {
+        if step.through == after {
             return Err(no_progress());
         }
-
-        let caught_up = CaughtUp {
-            revisions,
-            size_bytes,
-            through,
-        };
-        Ok((caught_up, permit))
+        Ok((step, permit))
     }
 }
 

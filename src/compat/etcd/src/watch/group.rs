@@ -243,7 +243,14 @@ impl WatcherGroup {
             oldest = oldest.min(watcher.after);
         }
 
-        if !ready.is_empty() && self.feed.cache().attach(self.stream, &keys, oldest) {
+        if ready.is_empty() {
+            return;
+        }
+
+        // The cache was unlocked in between, so it may have dropped revisions after `oldest`. It then refuses the stream,
+        // and the watchers stay behind.
+        let is_attached = self.feed.cache().attach(self.stream, &keys, oldest);
+        if is_attached {
             self.attached_keys = keys;
             for id in ready {
                 self.behind.remove(id);
@@ -261,7 +268,7 @@ impl WatcherGroup {
         revisions: &RevisionBatch,
         of_step: Option<&BTreeSet<i64>>,
     ) -> BTreeSet<i64> {
-        let mut due = BTreeSet::new();
+        let mut due = BTreeSet::<i64>::new();
         for revision in revisions {
             // A revision with too many events is stored without them, and is then *omitted*. Its keys are unknown, so it
             // may concern any watcher.
@@ -279,8 +286,9 @@ impl WatcherGroup {
                 if is_recipient
                     && let Some(watcher) = self.by_id.get_mut(&id)
                     && watcher.after < revision.revision
-                    && due.insert(id)
+                    && !due.contains(&id)
                 {
+                    due.insert(id);
                     watcher.after = revision.revision - 1;
                 }
             };

@@ -37,11 +37,9 @@ pub(crate) fn key_range(prefix: Option<&KeyPrefix>) -> KeyRange {
 
 /// Returns the next rows of `range`, and removes them from it. Returns no rows only at the end of the range.
 pub(crate) async fn next_rows(client: &Client, range: &mut KeyRange) -> Result<Vec<BackupRow>> {
+    const LATEST: Timestamp = Timestamp::ZERO;
     while !range.is_empty() {
-        let page = client
-            .connection()
-            .read_for_backup(range, Timestamp::ZERO)
-            .await?;
+        let page = client.connection().read_for_backup(range, LATEST).await?;
         // After the last page, move the start to the end, which makes the range empty.
         range.start = page.next.or(range.end.clone()).unwrap_or_default();
         if !page.rows.is_empty() {

@@ -171,6 +171,7 @@ async fn query(call: ServiceCall, request: v1::QueryRequest) -> Result<v1::Index
         let sizes = page.items.iter().map(Message::encoded_len);
         let fits = count_fitting(sizes, limits::PORTABLE_REPLY_BYTES as u64);
         if fits == page.items.len() {
+            // Clear the hints with which the internal client chooses among replicas.
             return Ok(v1::IndexPage {
                 load: 0,
                 slow_nodes: Vec::new(),

@@ -29,6 +29,19 @@ struct ReceivedTasks<'d, E: ProcessEngine> {
 }
 
 impl<E: ProcessEngine> ReceivedTasks<'_, E> {
+    /// Waits for the first task of a poll that has joined the queue's waiting workers, and then ends the poll.
+    async fn wait_for_tasks(&mut self, limit: &WaitDeadline) {
+        // The wait can also be cancelled or time out, and the channel can close. All of these mean that there is no task.
+        if let Ok(Some(Some(first))) = limit.wait(self.polled.tasks.recv()).await {
+            self.tasks.push(first);
+        }
+
+        // Accept no further tasks, but collect those that are already being dispatched.
+        self.driver.queues.end_poll(self.queue, &self.polled);
+        let _is_late = timeout(DISPATCH_TIMEOUT, self.receive_all()).await;
+    }
+
+    /// Receives tasks until the channel closes, which it does when no dispatch can send one any more.
     async fn receive_all(&mut self) {
         while let Some(task) = self.polled.tasks.recv().await {
             self.tasks.push(task);
@@ -83,14 +96,7 @@ impl<E: ProcessEngine> Driver<E> {
                 }
                 PollResult::Wait(polled) => {
                     let mut received = receive(polled);
-                    // Wait for the first task. A cancelled poll ends like one that has timed out.
-                    if let Ok(Some(Some(first))) = limit.wait(received.polled.tasks.recv()).await {
-                        received.tasks.push(first);
-                    }
-
-                    // Accept no further tasks, but collect those that are already being dispatched.
-                    self.queues.end_poll(queue, &received.polled);
-                    let _is_late = timeout(DISPATCH_TIMEOUT, received.receive_all()).await;
+                    received.wait_for_tasks(limit).await;
                     return Ok(std::mem::take(&mut received.tasks));
                 }
             }
@@ -112,6 +118,7 @@ impl<E: ProcessEngine> Driver<E> {
     /// The driver must be ready for this: it must know the time, and that no backup is being restored. If it isn't ready
     /// within `START_TIMEOUT`, nothing is read.
     async fn read_next_tasks(&self, queue: &str) -> Result<()> {
+        // The token `starting` is cancelled when the start is over.
         let mut is_ready = self.starting.is_cancelled();
         if !is_ready {
             is_ready = timeout(START_TIMEOUT, self.ready()).await.is_ok();

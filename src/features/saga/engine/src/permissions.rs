@@ -17,6 +17,15 @@ pub struct SagaAuthorizer<'a> {
     pub client: &'a InternalClient,
 }
 
+/// The result of the check for a schedule that doesn't exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfMissing {
+    /// The request creates the schedule.
+    Allow,
+    /// The request needs an existing schedule.
+    Fail,
+}
+
 impl SagaAuthorizer<'_> {
     pub(super) async fn commit(self, commit: &v1::CommitRequest) -> Result<()> {
         for start in &commit.saga_starts {
@@ -89,10 +98,10 @@ impl SagaAuthorizer<'_> {
                     Saga,
                     schedule.start.as_ref().map_or("", |start| &start.name),
                 )?;
-                self.schedule(&schedule.name, true).await
+                self.schedule(&schedule.name, IfMissing::Allow).await
             }
             What::DropSchedule(name) | What::TriggerSchedule(v1::SagaTrigger { name, .. }) => {
-                self.schedule(name, false).await
+                self.schedule(name, IfMissing::Fail).await
             }
             What::ChildClosed(_)
             | What::StartChild(_)
@@ -144,7 +153,7 @@ impl SagaAuthorizer<'_> {
     }
 
     /// Checks that the user may administer the sagas of the stored schedule with this name.
-    async fn schedule(self, name: &str, may_be_new: bool) -> Result<()> {
+    async fn schedule(self, name: &str, if_missing: IfMissing) -> Result<()> {
         self.check.any_in(Admin, Saga)?;
         if self.check.user.permissions.allows_all(Admin, Saga) {
             return Ok(());
@@ -160,7 +169,9 @@ impl SagaAuthorizer<'_> {
         let name = printable(name.as_bytes());
         match found.map(|schedule| schedule.start.unwrap_or_default().name) {
             // Fail here, because the request could affect a schedule that another user is creating at this moment.
-            None if !may_be_new => Err(Error::invalid(format!("there is no schedule {name}"))),
+            None if if_missing == IfMissing::Fail => {
+                Err(Error::invalid(format!("there is no schedule {name}")))
+            }
             Some(saga) if !self.check.user.permissions.allows(Admin, Saga, &saga) => Err(lacks(
                 self.check.user,
                 Admin,

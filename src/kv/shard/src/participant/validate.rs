@@ -117,6 +117,19 @@ fn find_abort_reason(
         return Ok(Some(AbortReason::ConstraintChanged));
     }
 
+    if let Some(change) = find_changed_key(context, part, expires_at)? {
+        return Ok(Some(change));
+    }
+    find_changed_range(context, part, expires_at)
+}
+
+/// Checks the single keys that the transaction has read, and lowers `expires_at` to their first expiry.
+fn find_changed_key(
+    context: &CommandContext<'_, '_>,
+    part: &TxnPart,
+    expires_at: &mut Option<Timestamp>,
+) -> Result<Option<AbortReason>> {
+    let start_ts = context.id.seen_ts;
     for key in &part.reads {
         let Some(row) = context.current(key)? else {
             continue;
@@ -129,15 +142,27 @@ fn find_abort_reason(
         }
         *expires_at = Timestamp::earlier(*expires_at, after_start(row.version.expiry(), start_ts));
     }
+    Ok(None)
+}
+
+/// Checks the ranges that the transaction has read, and lowers `expires_at` to the first expiry of their keys.
+///
+/// At first, the command has no `validation`, and the rows are scanned here, up to a budget. If the ranges are too long
+/// for that, the scan pauses and the command is interrupted. The replica then scans them outside of the command, and
+/// submits the command again with the result in `validation`.
+fn find_changed_range(
+    context: &CommandContext<'_, '_>,
+    part: &TxnPart,
+    expires_at: &mut Option<Timestamp>,
+) -> Result<Option<AbortReason>> {
     if part.ranges.is_empty() {
         return Ok(None);
     }
 
     let view = context.view();
     let meter = context.meter;
-    // Ranges are checked for changes in one of two ways. At first, the command has no `validation`, and the rows are
-    // scanned here, up to a budget. If the ranges are too long for that, the scan pauses and the command is interrupted.
-    // The replica then scans them outside of the command, and submits the command again with the result in `validation`.
+    let start_ts = context.id.seen_ts;
+    let from_first_key = Bytes::new();
     let step = match context.validation {
         Some(validation) => {
             // Read the progress first: if it says that the scan is complete, the expiry covers all of its rows.
@@ -148,7 +173,7 @@ fn find_abort_reason(
         None => validate_rows(
             view,
             &part.ranges,
-            &Bytes::new(),
+            &from_first_key,
             start_ts,
             meter.budget().range_rows,
             expires_at,

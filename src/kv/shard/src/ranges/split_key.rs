@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The *depth* is the number of leading tuple elements that define a group. The depths 1, 2 and 3 are tried in turn. The
-//! last resort is the depth `None`, at which each key is its own group, except for keys that must never be separated.
+//! last resort is `Grouping::Minimal`, in which each key is its own group, except for keys that must never be separated.
 //!
 //! Like CockroachDB's [load-based splitting], a split for load counts the sampled requests on each side of a key, and
 //! those that cross it. CockroachDB has separate limits for imbalance and for crossing requests. Here, a single limit
@@ -25,8 +25,13 @@ use kvorum_rows::mvcc::VersionSummary;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Direction, KeyRange, Operation, Result, key_after, tuple};
 
-/// The numbers of leading tuple elements that define a group, in order of preference.
-const GROUP_DEPTHS: [usize; 3] = [1, 2, 3];
+/// The groupings to try, from the largest groups to the smallest.
+const GROUPINGS: [Grouping; 4] = [
+    Grouping::Depth(1),
+    Grouping::Depth(2),
+    Grouping::Depth(3),
+    Grouping::Minimal,
+];
 /// A range up to this size on disk is measured by reading it, because estimates lack the most recent writes.
 const MAX_READ_BYTES: u64 = 16 << 20;
 /// To keep a group together, the smaller part may differ from its intended size by this percentage.
@@ -35,6 +40,15 @@ const MAX_DEVIATION_PERCENT: u64 = 60;
 const MAX_WORK_PERCENT: usize = 80;
 /// A request that crosses the split key becomes two steps in each shard: a prepare, and the release of its locks.
 const CROSSING_WORK: usize = 2;
+
+/// Which keys a split keeps together.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Grouping {
+    /// Tuples that agree in this number of leading elements, and the rows of an index version.
+    Depth(usize),
+    /// Only the keys that must never be separated: the system rows, and the rows of a partition of sagas.
+    Minimal,
+}
 
 /// Returns the key before which `range` has about the fraction `share` of its current rows, by size. There are rows on
 /// both sides of the key. Returns `None` if the range can't be split. Reads only a few rows of a large range.
@@ -69,8 +83,8 @@ pub fn split_key_for_size(
     // Move to the nearest boundary of a group. If that is too far away, try smaller groups.
     let tolerance_bytes =
         offset_bytes.min(total_bytes - offset_bytes) * MAX_DEVIATION_PERCENT / 100;
-    for depth in depths() {
-        let key_in_next_group = match group(&key, depth).end {
+    for grouping in GROUPINGS {
+        let key_in_next_group = match group(&key, grouping).end {
             Some(end) => rows.key_from(end)?,
             None => None,
         };
@@ -79,7 +93,7 @@ pub fn split_key_for_size(
         // first row would leave the left part empty.
         let mut candidates = Vec::new();
         for key in [&key].into_iter().chain(&key_in_next_group) {
-            if let Some(at) = group_start(key, depth)
+            if let Some(at) = group_start(key, grouping)
                 && at > first
             {
                 let deviation_bytes = rows.bytes_before(Some(at.clone()))?.abs_diff(offset_bytes);
@@ -87,7 +101,7 @@ pub fn split_key_for_size(
             }
         }
 
-        let is_last_resort = depth.is_none();
+        let is_last_resort = grouping == Grouping::Minimal;
         if let Some((deviation_bytes, at)) = candidates.into_iter().min()
             && (deviation_bytes <= tolerance_bytes || is_last_resort)
         {
@@ -218,38 +232,45 @@ pub fn split_key_for_load(sample: &[KeyRange], range: &KeyRange) -> Option<Bytes
         let crossing = starts.len() - left - right;
         left.max(right) + CROSSING_WORK * crossing
     };
-    depths().find_map(|depth| {
-        let candidates = starts.iter().filter_map(|key| group_start(key, depth));
-        let candidates =
-            candidates.filter(|at| *at > range.start && !keyspace::is_inside_index(at));
-        let (work, at) = candidates.map(|at| (remaining_work(&at), at)).min()?;
-        (work * 100 <= starts.len() * MAX_WORK_PERCENT).then_some(at)
-    })
+    for grouping in GROUPINGS {
+        let best = starts
+            .iter()
+            .filter_map(|key| group_start(key, grouping))
+            .filter(|at| *at > range.start && !keyspace::is_inside_index(at))
+            .map(|at| (remaining_work(&at), at))
+            .min();
+        if let Some((work, at)) = best
+            && work * 100 <= starts.len() * MAX_WORK_PERCENT
+        {
+            return Some(at);
+        }
+    }
+    None
 }
 
-/// Returns the depths of groups to try, from the largest groups to the smallest. See [`group`] for `None`.
-fn depths() -> impl Iterator<Item = Option<usize>> {
-    GROUP_DEPTHS.into_iter().map(Some).chain([None])
+/// Returns the split key at the start of a key's group, or `None` if a shard can't begin there.
+fn group_start(key: &Bytes, grouping: Grouping) -> Option<Bytes> {
+    keyspace::split_key_before(&group(key, grouping).start)
 }
 
-fn group_start(key: &Bytes, depth: Option<usize>) -> Option<Bytes> {
-    keyspace::split_key_before(&group(key, depth).start)
-}
-
-/// Returns the group of a key. Without a depth, the group has only the keys that must never be separated.
-fn group(key: &Bytes, depth: Option<usize>) -> KeyRange {
+/// Returns the range of the keys in the same group as `key`.
+fn group(key: &Bytes, grouping: Grouping) -> KeyRange {
     let prefix = |length: usize| KeyRange::prefix(key.slice(..length.min(key.len())));
-    let group = match (key.first().copied(), depth) {
+    let group = match (key.first().copied(), grouping) {
         (Some(keyspace::SYSTEM), _) => Some(prefix(1)),
         (Some(keyspace::SAGA), _) => keyspace::split_key_before(key).map(KeyRange::prefix),
         // The last byte of the header is the kind of the row.
-        (Some(keyspace::INDEX), Some(_)) => Some(prefix(keyspace::INDEX_HEADER_BYTES - 1)),
-        (Some(keyspace::USER), Some(depth)) => tuple_group(key, depth),
+        (Some(keyspace::INDEX), Grouping::Depth(_)) => {
+            Some(prefix(keyspace::INDEX_HEADER_BYTES - 1))
+        }
+        (Some(keyspace::USER), Grouping::Depth(depth)) => tuple_group(key, depth),
         _ => None,
     };
     group.unwrap_or_else(|| KeyRange::single(key.clone()))
 }
 
+/// Returns the range of the tuples that share the first `depth` elements of a user key. `None` if the key is not a tuple,
+/// has fewer elements, or encodes them differently than `tuple::encode`.
 fn tuple_group(key: &[u8], depth: usize) -> Option<KeyRange> {
     let elements = tuple::decode(key.get(1..)?).ok()?;
     let start = keyspace::user_key(&tuple::encode(elements.get(..depth)?));

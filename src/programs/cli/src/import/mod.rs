@@ -229,6 +229,17 @@ struct Import {
     progress: ProgressBar,
 }
 
+/// The phases of [`Import::write_all`]. An import never returns to an earlier one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ImportPhase {
+    /// Reads records and writes them.
+    Reading,
+    /// The input has ended, or has an invalid line. Writes the records that were read before.
+    Flushing,
+    /// A write has failed. Only waits for the requests that have been sent.
+    Failed,
+}
+
 /// The result of writing a batch of records.
 struct BatchWriteResult {
     shard: Option<ShardId>,
@@ -269,31 +280,30 @@ impl Import {
         &mut self,
         mut chunks: mpsc::Receiver<Vec<ParsedRecord>>,
     ) -> Result<(), CliError> {
-        // Reading stops at the end of the input, or after any error. Writing stops only after a failed write.
-        let mut can_read = true;
-        let mut can_write = true;
+        let mut phase = ImportPhase::Reading;
+        // `Result::and` keeps the first error.
         let mut result = Ok(());
-        while can_read || !self.writes.is_empty() {
-            let step = tokio::select! {
-                next = chunks.recv(), if can_read && self.window.has_capacity() => match next {
-                    Some(chunk) => self.add(chunk),
-                    None => {
-                        can_read = false;
-                        Ok(())
+        while phase == ImportPhase::Reading || !self.writes.is_empty() {
+            tokio::select! {
+                next = chunks.recv(), if phase == ImportPhase::Reading && self.window.has_capacity() => match next {
+                    Some(chunk) => {
+                        let added = self.add(chunk);
+                        if added.is_err() {
+                            phase = ImportPhase::Flushing;
+                        }
+                        result = result.and(added);
                     }
+                    None => phase = ImportPhase::Flushing,
                 },
                 Some(joined) = self.writes.join_next(), if !self.writes.is_empty() => {
                     let completed = self.complete(joined);
-                    can_write &= completed.is_ok();
-                    completed
+                    if completed.is_err() {
+                        phase = ImportPhase::Failed;
+                    }
+                    result = result.and(completed);
                 }
-            };
-            if step.is_err() {
-                can_read = false;
-                // Keep the first error.
-                result = result.and(step);
             }
-            if can_write {
+            if phase != ImportPhase::Failed {
                 self.write_batches();
             }
         }
@@ -313,6 +323,7 @@ impl Import {
         Ok(())
     }
 
+    /// Passes on a record that the window has released for writing, if there is one.
     fn add_to_batch(&mut self, record: Option<InputRecord>) {
         if let Some(record) = record {
             self.batcher
@@ -403,6 +414,7 @@ async fn write_batch(
                 result.written.extend(records.into_iter().zip(versions));
                 return result;
             }
+            // Find the invalid record below.
             Err(error) if error.kind == ErrorKind::Invalid => {}
             Err(error) => {
                 let lines = records.iter().map(|record| record.line);

@@ -22,13 +22,22 @@ use kvorum_temporal_workflow::time::duration_ms;
 use kvorum_temporal_workflow::{ApiError, ApiResult, ExecutionKind, ObjectName, Proto, checks};
 
 const LONG_POLL: Duration = Duration::from_secs(20);
+/// The workflow id of a standalone activity.
+const NO_WORKFLOW: &str = "";
 
 pub async fn start(
     call: &TemporalCall,
     request: rpc::StartActivityExecutionRequest,
 ) -> ApiResult<Encoded> {
+    // The activity has no run yet.
+    let run_id = "";
     let name = call
-        .activity(&request.namespace, "", "", &request.activity_id)
+        .activity(
+            &request.namespace,
+            NO_WORKFLOW,
+            run_id,
+            &request.activity_id,
+        )
         .await?;
 
     // These policies of activities have the same numbers as those of workflows.
@@ -46,11 +55,13 @@ pub async fn start(
         priority: request.priority,
         start_delay: request.start_delay,
     };
+    // There is no workflow run whose timeout could limit the activity.
+    let run_timeout_ms = 0;
     let mut scheduled = scheduled_event(
         request.activity_id.clone(),
         request.activity_type.clone(),
         options,
-        0,
+        run_timeout_ms,
     )?;
     scheduled.input = request.input;
     scheduled.header = request.header;
@@ -96,7 +107,7 @@ pub async fn describe(
     let name = call
         .activity(
             &request.namespace,
-            "",
+            NO_WORKFLOW,
             &request.run_id,
             &request.activity_id,
         )
@@ -115,7 +126,7 @@ pub async fn outcome(
     let name = call
         .activity(
             &request.namespace,
-            "",
+            NO_WORKFLOW,
             &request.run_id,
             &request.activity_id,
         )
@@ -134,7 +145,7 @@ pub async fn delete(
     let name = call
         .activity(
             &request.namespace,
-            "",
+            NO_WORKFLOW,
             &request.run_id,
             &request.activity_id,
         )
@@ -222,14 +233,28 @@ pub async fn cancel(
     call: &TemporalCall,
     request: rpc::RequestCancelActivityExecutionRequest,
 ) -> ApiResult<()> {
-    control_one!(call, request, "", request.reason, ActivityAction::Cancel).map(drop)
+    control_one!(
+        call,
+        request,
+        NO_WORKFLOW,
+        request.reason,
+        ActivityAction::Cancel
+    )
+    .map(drop)
 }
 
 pub async fn terminate(
     call: &TemporalCall,
     request: rpc::TerminateActivityExecutionRequest,
 ) -> ApiResult<()> {
-    control_one!(call, request, "", request.reason, ActivityAction::Terminate).map(drop)
+    control_one!(
+        call,
+        request,
+        NO_WORKFLOW,
+        request.reason,
+        ActivityAction::Terminate
+    )
+    .map(drop)
 }
 
 pub async fn pause(

@@ -444,19 +444,21 @@ impl Deployment {
         )
     }
 
-    /// Removes a version, if it exists. Fails if it is still needed. It is removed even then, but
-    /// [`Deployments::changed`] works on a copy of the deployment, which it drops after an error.
+    /// Removes a version, if it exists. Fails if it is still needed.
     fn delete_version(
         &mut self,
         build_id: &str,
         skips_drainage: bool,
         has_pollers: bool,
     ) -> ApiResult<()> {
-        let reason = match self.versions.remove(build_id) {
+        let reason = match self.versions.get(build_id) {
             Some(_) if self.is_routed(build_id) => "is current or ramping",
             Some(version) if version.is_in_use() && !skips_drainage => "is draining",
             Some(_) if has_pollers => "has active pollers",
-            _ => return Ok(()),
+            _ => {
+                self.versions.remove(build_id);
+                return Ok(());
+            }
         };
         Err(ApiError::precondition(format!(
             "version '{}:{build_id}' cannot be deleted since it {reason}",

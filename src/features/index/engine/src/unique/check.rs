@@ -37,6 +37,26 @@ impl WriteCheck for UniqueCheck {
     }
 }
 
+/// What is known about the rows that were stored before the transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ExistingRows {
+    /// The index is complete, so no two rows have the same value.
+    Unique,
+    /// The index is being built, or its build is blocked by a duplicate that it has found.
+    MayHaveDuplicates,
+}
+
+/// A transaction's writes to the keys that the index covers.
+#[derive(Default)]
+struct CoveredWrites<'a> {
+    /// The new content of each key: see [`new_value`].
+    contents: BTreeMap<&'a Bytes, Option<Bytes>>,
+    /// The owner rows for the unique values in the new content of each key.
+    owner_rows: ValuesByKey,
+    /// The keys whose stored content the check depends on. The transaction must read them.
+    reads: Vec<Bytes>,
+}
+
 /// Returns the reads and writes that a unique index adds to a commit. Fails if the commit would create a duplicate. `rule`
 /// is the key of the index version's state.
 async fn check_commit(
@@ -51,10 +71,12 @@ async fn check_commit(
 
     let state = read_state(store, id, at, deadline).await?;
     recovery::check_writable(store, id, state.as_ref(), at, deadline).await?;
-    let is_complete = match state {
+    let existing = match state {
         None | Some(UniqueState::Ended) => return Ok(TxnPart::default()),
-        Some(UniqueState::Scanning { .. } | UniqueState::Blocked(_)) => false,
-        Some(UniqueState::Complete { .. }) => true,
+        Some(UniqueState::Scanning { .. } | UniqueState::Blocked(_)) => {
+            ExistingRows::MayHaveDuplicates
+        }
+        Some(UniqueState::Complete { .. }) => ExistingRows::Unique,
     };
 
     let definition = store.definition(id, ReadAt::Snapshot(at), deadline).await?;
@@ -64,7 +86,7 @@ async fn check_commit(
         at,
         deadline,
     };
-    let mut added = check_part(&snapshot, &commit.part, is_complete).await?;
+    let mut added = check_part(&snapshot, &commit.part, existing).await?;
     if bugs::on(Bug::UniqueOwnerNotValidated) {
         added.reads.clear();
     }
@@ -72,21 +94,53 @@ async fn check_commit(
 }
 
 /// Returns the reads and writes of owner rows for the writes in `part`. Fails if they would create a duplicate.
-///
-/// `is_complete` says whether the existing rows are known to have no duplicates. It is false while the index is being
-/// built, and while that build is *blocked* by a duplicate that it has found.
 async fn check_part(
     snapshot: &UniqueSnapshot<'_>,
     part: &TxnPart,
-    is_complete: bool,
+    existing: ExistingRows,
 ) -> Result<TxnPart> {
-    let covered = keyspace::user_range(&snapshot.definition.spec().keys());
+    let CoveredWrites {
+        contents,
+        owner_rows,
+        mut reads,
+    } = covered_writes(snapshot, part).await?;
+    let (mut added, duplicates) = snapshot.assign(owner_rows, &part.deletions).await?;
 
-    // The new content of each written key, and the owner rows of its unique values.
-    let mut values = BTreeMap::new();
-    let mut written = ValuesByKey::new();
-    let mut reads = Vec::new();
-    let is_partial = !snapshot.definition.spec().filter.is_empty();
+    // Each duplicate is a written key that wants a value which another key has. The duplicates of a key are adjacent.
+    let by_key: Vec<&[DuplicateKeys]> = duplicates.chunk_by(|a, b| a.key == b.key).collect();
+    for duplicates_of_key in by_key {
+        let key = &duplicates_of_key[0].key;
+
+        // While the stored rows may contain duplicates, a key may keep the values that it already has. Applications could
+        // otherwise no longer update such rows.
+        let mut tolerated = BTreeSet::new();
+        if existing == ExistingRows::MayHaveDuplicates {
+            tolerated = snapshot.owner_rows(key, snapshot.get(key).await?).await;
+            reads.push(key.clone());
+        }
+
+        for duplicate in duplicates_of_key {
+            if tolerated.contains(&duplicate.row) {
+                continue;
+            }
+            let content = contents.get(key).cloned().flatten();
+            let value = snapshot.duplicate_value(duplicate, content).await;
+            let index = snapshot.definition.name();
+            return Err(duplicate_error(index, value.as_ref(), duplicate));
+        }
+    }
+    added.reads.extend(reads);
+    Ok(added)
+}
+
+/// Finds the unique values of the writes in `part`. Fails if a row can't be indexed, or if there are too many values.
+async fn covered_writes<'a>(
+    snapshot: &UniqueSnapshot<'_>,
+    part: &'a TxnPart,
+) -> Result<CoveredWrites<'a>> {
+    let covered = keyspace::user_range(&snapshot.definition.spec().keys());
+    let mut writes = CoveredWrites::default();
+    let has_filter = !snapshot.definition.spec().filter.is_empty();
     let mut value_count = 0;
     for write in &part.writes {
         let key = write.key();
@@ -109,43 +163,14 @@ async fn check_part(
         // that number, the check is outdated, so this transaction must read the key. There is one exception: the index
         // has no filter, and the sum has no unique value. No other number has one then, so the check holds for any sum,
         // and concurrent additions needn't conflict.
-        let depends_on_stored = is_partial || !rows.is_empty() || value.is_none();
+        let depends_on_stored = has_filter || !rows.is_empty() || value.is_none();
         if matches!(write, TxnWrite::Add { .. }) && depends_on_stored {
-            reads.push(key.clone());
+            writes.reads.push(key.clone());
         }
-        values.insert(key, value);
-        written.insert(key.clone(), rows);
+        writes.contents.insert(key, value);
+        writes.owner_rows.insert(key.clone(), rows);
     }
-
-    let (mut added, duplicates) = snapshot.assign(written, &part.deletions).await?;
-
-    // Each duplicate is a written key that wants a value which another key has. `stored_rows` caches the owner rows for
-    // the stored content of `loaded_key`. One key suffices, because the duplicates of a key are adjacent.
-    let mut loaded_key = Bytes::new();
-    let mut stored_rows = BTreeSet::new();
-    for duplicate in duplicates {
-        let key = &duplicate.key;
-
-        // Until the index is complete, the stored rows may contain duplicates. A key that already had the value may keep
-        // it, because applications could otherwise no longer update such rows.
-        if !is_complete {
-            if loaded_key != *key {
-                loaded_key = key.clone();
-                stored_rows = snapshot.owner_rows(key, snapshot.get(key).await?).await;
-                reads.push(key.clone());
-            }
-            if stored_rows.contains(&duplicate.row) {
-                continue;
-            }
-        }
-
-        let new_row = values.get(key).cloned().flatten();
-        let value = snapshot.duplicate_value(&duplicate, new_row).await;
-        let index = snapshot.definition.name();
-        return Err(duplicate_error(index, value.as_ref(), &duplicate));
-    }
-    added.reads.extend(reads);
-    Ok(added)
+    Ok(writes)
 }
 
 /// Returns the content of a row after a write. `None` for a deletion, and for an addition that the shard will refuse.
