@@ -11,6 +11,10 @@
 //! ```
 //!
 //! The driver also inserts the entries that it writes, such as 9. So nothing is read while the list fits into memory.
+//!
+//! A read has three steps: `begin_read` chooses the cursors, `read_pages` does the I/O, and `finish_read` adds the result.
+//! The window may change between these steps.
+//!
 //! An entry may be outdated, or be returned twice: the state of its process decides.
 
 use std::collections::BTreeMap;
@@ -96,8 +100,13 @@ impl PrefetchWindow {
 
     /// Changes the cursors, but keeps them at or before the dropped entries.
     fn change_cursors(&mut self, change: impl FnOnce(&mut PartitionCursors)) {
+        change(Arc::make_mut(&mut self.cursors));
+        self.rewind_to_dropped();
+    }
+
+    /// Moves each cursor back to the first dropped entry of its partition, and updates `first_cursor`.
+    fn rewind_to_dropped(&mut self) {
         let cursors = Arc::make_mut(&mut self.cursors);
-        change(cursors);
         for (partition, position) in &self.dropped {
             lower(cursors, *partition, position);
         }
@@ -184,11 +193,11 @@ impl PrefetchWindow {
             self.remove(&position);
             lower(&mut self.dropped, partition, &position);
 
-            // The row must be read again, so its partition's cursor must move back to it. `change_cursors` does this for
-            // all dropped entries, even with an empty change. It copies shared cursors, so call it only if necessary.
+            // The row must be read again, so its partition's cursor must move back to it. Rewinding copies the
+            // cursors if they are shared, so do it only if necessary.
             let cursor = self.cursors.get(&partition);
             if cursor.is_none_or(|cursor| position < cursor) {
-                self.change_cursors(|_| {});
+                self.rewind_to_dropped();
             }
         }
     }

@@ -61,6 +61,7 @@ pub fn check_space(node: &PlacementNode, shard: &PlacementShard) -> Result<()> {
     }
 }
 
+/// Returns why the node is too full for a new replica of the shard, or `None` if the replica fits.
 pub(super) fn space_obstacle(node: &PlacementNode, shard: &PlacementShard) -> Option<String> {
     if percent_with(node, node.store_bytes, shard) <= FULL_PERCENT {
         return None;
@@ -103,12 +104,14 @@ pub fn rebuild_obstacle(
     // the largest replica arrives last.
     shards.sort_by_key(|shard| shard.replica_bytes());
     for shard in shards {
-        let fits = |other: &&mut PlacementNode| {
-            !shard.voters.contains(&other.id) && space_obstacle(other, shard).is_none()
-        };
         let Some(obstacle) = space_obstacle(&emptied, shard) else {
             emptied.store_bytes += shard.replica_bytes();
             continue;
+        };
+
+        // The emptied node is too full, so look for a node that has space, and no replica of this shard yet.
+        let fits = |other: &&mut PlacementNode| {
+            !shard.voters.contains(&other.id) && space_obstacle(other, shard).is_none()
         };
         let Some(other) = others.iter_mut().find(fits) else {
             return Some(format!(

@@ -103,7 +103,7 @@ fn recompute_results(
         })?;
     }
     Ok(match execute_steps(context, commit_ts, &stored, steps)? {
-        Ok((_, results)) => Outcome::Batch {
+        Ok(ExecutedSteps { results, .. }) => Outcome::Batch {
             commit_ts,
             succeeded,
             results,
@@ -146,10 +146,11 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
     }
 
     // Execute the steps in memory, so that a refusal leaves nothing to undo.
-    let (executor, results) = match execute_steps(context, context.timestamp, &stored, steps)? {
-        Ok(executed) => executed,
-        Err(refusal) => return Ok(Outcome::Refused(refusal)),
-    };
+    let ExecutedSteps { executor, results } =
+        match execute_steps(context, context.timestamp, &stored, steps)? {
+            Ok(executed) => executed,
+            Err(refusal) => return Ok(Outcome::Refused(refusal)),
+        };
     // A write constraint, such as a unique index, must check the new value first, which needs a transaction.
     if executor.writes_value(|key| context.state.constraints.covers(key)) {
         return Ok(Outcome::Refused(Refusal::Constrained {
@@ -224,13 +225,23 @@ fn read_once<'s>(
     })
 }
 
+struct ExecutedSteps {
+    /// Holds the state of each key after the last step.
+    executor: BatchExecutor,
+    /// One result for each step.
+    results: Vec<BatchResult>,
+}
+
 /// Executes the steps without writing. A large value is read only if a step returns it.
+///
+/// The inner error is the refusal of a step, which becomes the outcome of the batch.
 fn execute_steps(
     context: &CommandContext<'_, '_>,
     commit_ts: Timestamp,
     stored: &StoredVersions,
     steps: &[BatchStep],
-) -> Result<Result<(BatchExecutor, Vec<BatchResult>), Refusal>> {
+) -> Result<Result<ExecutedSteps, Refusal>> {
+    // A large value is not stored in its version row. Its record begins with an empty value instead.
     let record = |row: &VersionRow| {
         Some(Record {
             value: row.inline_value().cloned().unwrap_or_default(),
@@ -253,7 +264,8 @@ fn execute_steps(
             context
                 .meter
                 .count(BudgetKind::ReturnedBytes, row.value_bytes())?;
-            if value.len() != row.value_bytes() {
+            let is_loaded = value.len() == row.value_bytes();
+            if !is_loaded {
                 *value = row.load(context.view(), key)?.value.unwrap_or_default();
             }
         }
@@ -262,5 +274,5 @@ fn execute_steps(
             Err(refusal) => return Ok(Err(refusal)),
         }
     }
-    Ok(Ok((executor, results)))
+    Ok(Ok(ExecutedSteps { executor, results }))
 }

@@ -64,8 +64,12 @@ impl DeadLetters {
         let change = &event.change;
         let refused = convert::printable(&change.key);
         let is_new = self.client.get(&key).await?.is_none();
-        let seems_full = self.status.lock().dead_letters >= MAX_DEAD_LETTERS;
-        if is_new && seems_full && self.count().await? >= MAX_DEAD_LETTERS {
+        let mut count = self.status.lock().dead_letters;
+        if is_new && count >= MAX_DEAD_LETTERS {
+            // Users may have deleted dead letters since the last count, so count again before giving up.
+            count = self.count().await?;
+        }
+        if is_new && count >= MAX_DEAD_LETTERS {
             return Err(Error::invalid(format!(
                 "the target refuses the key {refused}: {reason}. The sink has {MAX_DEAD_LETTERS} dead letters, which is \
                  the limit: process and delete the keys with the prefix {}, and run the sink again",

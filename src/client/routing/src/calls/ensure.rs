@@ -46,6 +46,14 @@ enum EnsureAction {
     Nothing,
 }
 
+/// The result of an attempt to withdraw a build.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Withdrawal {
+    Done,
+    /// Only an operator may end the build: it is on hold, or is all that remains of an index that was in use.
+    NeedsOperator,
+}
+
 /// The status of an index that [`Connection::ensure_index_step`] creates or rebuilds.
 #[derive(Clone, PartialEq, Debug)]
 pub enum EnsureStatus {
@@ -231,20 +239,35 @@ impl Connection {
             _ => {
                 let status =
                     "an index of this name was dropped, and its rows are still being deleted";
-                return Ok(pending(found, false, status));
+                return Ok(blocked(found, status));
             }
         };
+        self.start_build(spec, &action, change).await
+    }
+
+    /// Sends `change`, which is the request for the action `Create` or `Rebuild`.
+    async fn start_build(
+        &self,
+        spec: &IndexSpec,
+        action: &EnsureAction,
+        change: CatalogueRequest,
+    ) -> Result<EnsureStatus> {
         match self.change_index(change).await {
-            Ok(changed) => Ok(pending(Some(changed), true, "the build is starting")),
+            Ok(changed) => Ok(EnsureStatus::Pending {
+                record: Some(Box::new(changed)),
+                is_building: true,
+                status: "the build is starting".to_owned(),
+                progress: None,
+            }),
             Err(error) if error.kind == ErrorKind::Invalid => {
                 // Either the request is really invalid, or it was based on an outdated record. If the current record
                 // leads to the same action, it is the former.
                 let now = self.find_index(&spec.name).await?;
-                if next_action(now.as_ref(), spec)? == action {
+                if next_action(now.as_ref(), spec)? == *action {
                     return Err(error);
                 }
                 // Another program has changed the index in the meantime.
-                Ok(pending(now, false, "another program is changing the index"))
+                Ok(blocked(now, "another program is changing the index"))
             }
             Err(error) => Err(error),
         }
@@ -299,14 +322,13 @@ impl Connection {
         if is_wanted && !error.is_duplicate() {
             return Err(error);
         }
-        let is_withdrawn = self.withdraw(record, halted.version).await?;
-        if !is_withdrawn {
+        let withdrawal = self.withdraw(record, halted.version).await?;
+        if withdrawal == Withdrawal::NeedsOperator {
             return Err(error);
         }
         if !is_wanted {
-            return Ok(pending(
+            return Ok(blocked(
                 None,
-                false,
                 "a halted build with another definition was cancelled",
             ));
         }
@@ -329,9 +351,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Cancels a build, and waits briefly until it no longer checks writes. Returns `false` if only an operator may end it: it
-    /// is on hold, or is all that remains of an index that was in use.
-    async fn withdraw(&self, record: &IndexRecord, version: u32) -> Result<bool> {
+    /// Withdraws a build if a program may do so, and waits briefly until it no longer checks writes.
+    async fn withdraw(&self, record: &IndexRecord, version: u32) -> Result<Withdrawal> {
         let build = v1::IndexVersionRef {
             name: record.name.clone(),
             id: record.id,
@@ -344,10 +365,15 @@ impl Connection {
         let request = match record.active {
             Some(_) if record.swap_when_built => CatalogueRequest::Cancel(build),
             None if version == 1 => CatalogueRequest::Drop(build),
-            _ => return Ok(false),
+            _ => return Ok(Withdrawal::NeedsOperator),
         };
         self.index_catalogue_request(request).await?;
+        self.wait_for_deletion(record, version).await;
+        Ok(Withdrawal::Done)
+    }
 
+    /// Waits until a withdrawn version is deleted, for at most [`WITHDRAWAL_POLLS`] polls.
+    async fn wait_for_deletion(&self, record: &IndexRecord, version: u32) {
         for _ in 0..WITHDRAWAL_POLLS {
             // The build checks writes until its version is deleted. The withdrawal itself has already succeeded, so an
             // error here, such as an expired deadline, only ends the wait.
@@ -359,14 +385,14 @@ impl Connection {
             }
             sleep(POLL_INTERVAL).await;
         }
-        Ok(true)
     }
 }
 
-fn pending(record: Option<IndexRecord>, is_building: bool, status: &str) -> EnsureStatus {
+/// Returns the status of a step that could not start the wanted build. `status` says why.
+fn blocked(record: Option<IndexRecord>, status: &str) -> EnsureStatus {
     EnsureStatus::Pending {
         record: record.map(Box::new),
-        is_building,
+        is_building: false,
         status: status.to_owned(),
         progress: None,
     }

@@ -6,6 +6,11 @@
 //! ```text
 //! length | header, more, count | kvs | kvs | kvs ...
 //! ```
+//!
+//! The *summary* is the response without its keys: `header`, `more` and `count`. It is sent first, with the length.
+//!
+//! `respond` buffers the keys until `choose_delivery` decides to stream them. `measure` then finishes the first read, and
+//! `pieces` makes the second one.
 
 use bytes::Bytes;
 use prost::Message;
@@ -22,6 +27,24 @@ use kvorum_memory::Purpose;
 /// The limit for the keys in a message. It leaves room for the other fields.
 const MAX_KEYS_BYTES: usize = MAX_FRAME_BYTES - 1024;
 
+/// How a response is sent.
+enum Delivery {
+    /// It is built in memory, and sent as one buffer.
+    Buffered,
+    /// It is measured, and then sent in pieces.
+    Streamed,
+}
+
+/// The result of the first read.
+struct Measurement {
+    summary: RangeResponse,
+    /// The number and the encoded size of the keys in the response.
+    key_count: i64,
+    keys_bytes: usize,
+    /// The timestamps of the first read. The second read uses them too, so that it sees the same keys.
+    times: RangeTimes,
+}
+
 /// Reads a range, and returns the response as one buffer if it is small, and otherwise in pieces.
 ///
 /// Pieces are impossible for JSON, and if the keys must be sorted in another order than they are read. Such a response
@@ -35,18 +58,13 @@ pub async fn respond(
     let allows_pieces = reader.collector.is_in_key_order() && !call.is_json();
     while reader.read_step().await? {
         let size_bytes = reader.collector.size_bytes();
-        if !allows_pieces || size_bytes < CHUNK_BYTES {
-            check_response(size_bytes, call.api.max_response_bytes)?;
-            call.reserve_response(size_bytes)?;
-            continue;
-        }
-
-        // Switch to pieces well below the limit, so that a few concurrent reads don't use up the memory of their user.
-        // Otherwise, reserve the memory for the response so far, and switch only if that fails.
-        let is_large = size_bytes > call.api.max_response_bytes / 4;
-        if is_large || call.reserve_response(size_bytes).is_err() {
-            let pieces = measure(call, request, reader).await?;
-            return Ok(GrpcReplies::Pieces(pieces));
+        match choose_delivery(call, size_bytes, allows_pieces)? {
+            Delivery::Buffered => {}
+            Delivery::Streamed => {
+                let measurement = measure(call, request, reader).await?;
+                let stream = pieces(call.clone(), request, measurement);
+                return Ok(GrpcReplies::Pieces(stream));
+            }
         }
     }
 
@@ -55,6 +73,32 @@ pub async fn respond(
         .map(GrpcReplies::One)
 }
 
+/// Decides whether a response that has grown to `size_bytes` stays in memory. If it does, reserves that memory.
+fn choose_delivery(
+    call: &EtcdCall,
+    size_bytes: usize,
+    allows_pieces: bool,
+) -> Result<Delivery, Status> {
+    let must_buffer = !allows_pieces || size_bytes < CHUNK_BYTES;
+    if must_buffer {
+        check_response(size_bytes, call.api.max_response_bytes)?;
+        call.reserve_response(size_bytes)?;
+        return Ok(Delivery::Buffered);
+    }
+
+    // Switch to pieces well below the limit, so that a few concurrent reads don't use up the memory of their user.
+    if size_bytes > call.api.max_response_bytes / 4 {
+        return Ok(Delivery::Streamed);
+    }
+
+    // A response of medium size is buffered as long as there is memory for it.
+    match call.reserve_response(size_bytes) {
+        Ok(()) => Ok(Delivery::Buffered),
+        Err(_) => Ok(Delivery::Streamed),
+    }
+}
+
+/// Removes the keys that the reader has collected, and returns them as a response without any other field.
 fn take_keys(reader: &mut RangeReader<'_>) -> RangeResponse {
     RangeResponse {
         kvs: reader.collector.take_ready(),
@@ -62,33 +106,36 @@ fn take_keys(reader: &mut RangeReader<'_>) -> RangeResponse {
     }
 }
 
-/// Reads the rest of the range without keeping it, and returns the pieces of the response.
+/// Reads the rest of the range without keeping its keys.
 async fn measure(
     call: &EtcdCall,
     request: &RangeRequest,
     mut reader: RangeReader<'_>,
-) -> Result<MessageStream<Bytes>, Status> {
-    // The number and the encoded size of the keys in the response.
+) -> Result<Measurement, Status> {
     let mut key_count = 0;
     let mut keys_bytes = 0;
-    let at = reader.at;
-    let now = reader.now;
+    // These differ if the request asks for an old revision: the header always reports the current one.
+    let read_ts = reader.at;
+    let header_ts = reader.now;
 
-    // The summary is the response without its keys.
     let summary = loop {
         let keys = take_keys(&mut reader);
         let more_keys = keys.kvs.len() as i64;
         let size_bytes = keys_bytes + keys.encoded_len();
-        drop((keys, call.take_response_memory()));
+
+        // The second read fetches these keys again. So free them, and the memory that was reserved for buffering them.
+        let reservation = call.take_response_memory();
+        drop(keys);
+        drop(reservation);
 
         // With these keys, the response would exceed the maximum size of a gRPC message. A client that has set a limit
         // reads in pages, so it can be given only the keys before them, with `more` set. Without a limit, the call fails.
         if size_bytes > MAX_KEYS_BYTES && request.limit > 0 {
-            let count = count(call, call.prefix().requested(request), at)
+            let count = count(call, call.prefix().requested(request), read_ts)
                 .await?
                 .cast_signed();
             break RangeResponse {
-                header: call.header(now),
+                header: call.header(header_ts),
                 kvs: Vec::new(),
                 more: true,
                 count,
@@ -102,33 +149,39 @@ async fn measure(
         )?;
         key_count += more_keys;
         keys_bytes = size_bytes;
-        if !reader.read_step().await? {
+
+        let has_read = reader.read_step().await?;
+        if !has_read {
+            // All keys have been taken from the reader above, so its response has none.
             break reader.finish().await?;
         }
     };
 
+    Ok(Measurement {
+        summary,
+        key_count,
+        keys_bytes,
+        times: (read_ts, header_ts),
+    })
+}
+
+/// Sends the summary, and then reads and sends the keys.
+fn pieces(
+    call: EtcdCall,
+    request: &RangeRequest,
+    measurement: Measurement,
+) -> MessageStream<Bytes> {
+    let Measurement {
+        summary,
+        key_count,
+        keys_bytes,
+        times,
+    } = measurement;
     // The second read must return exactly the keys that were measured.
     let request = RangeRequest {
         limit: key_count,
         ..request.clone()
     };
-    Ok(pieces(
-        call.clone(),
-        request,
-        (at, now),
-        summary,
-        keys_bytes,
-    ))
-}
-
-/// Sends the summary, and then reads the keys again. `keys_bytes` is their size from the first read.
-fn pieces(
-    call: EtcdCall,
-    request: RangeRequest,
-    times: RangeTimes,
-    summary: RangeResponse,
-    keys_bytes: usize,
-) -> MessageStream<Bytes> {
     let first = first_piece(&summary, keys_bytes);
     let differs = || {
         Status::data_loss(

@@ -72,7 +72,8 @@ impl<'a> RangeCollector<'a> {
             && self.request.sort_order() != SortOrder::Descend
     }
 
-    /// Returns how many keys must be added at most. All further keys only have to be counted.
+    /// Returns how many keys must be added at most. All further keys only have to be counted. `None` means
+    /// that no such number is known in advance.
     pub fn max_needed(&self) -> Option<usize> {
         // Without a sort order, etcd sorts only the first `limit + 1` keys.
         let needs_only_first =
@@ -88,8 +89,12 @@ impl<'a> RangeCollector<'a> {
 
     /// Whether another key could still change the response, apart from its count.
     pub fn needs_more(&self) -> bool {
-        self.max_needed().is_none_or(|max| self.seen < max)
-            && !(self.is_in_key_order() && self.matching > self.limit())
+        if self.max_needed().is_some_and(|max| self.seen >= max) {
+            return false;
+        }
+        // In key order, later keys can't replace earlier ones. One match beyond the limit is enough to set `more`.
+        let is_complete = self.is_in_key_order() && self.matching > self.limit();
+        !is_complete
     }
 
     pub fn needs_values(&self) -> bool {
@@ -131,8 +136,11 @@ impl<'a> RangeCollector<'a> {
             return;
         }
 
-        // In any other order, keep the keys that sort first. At the limit, the new key replaces the last one, or is
-        // dropped.
+        self.insert_sorted(kv, keep);
+    }
+
+    /// Keeps the keys that sort first. At the limit, the new key replaces the last one, or is dropped.
+    fn insert_sorted(&mut self, kv: KeyValue, keep: fn(&KeyValue) -> KeyValue) {
         let is_descending = self.request.sort_order() == SortOrder::Descend;
         let new = SortedKey {
             kv,

@@ -15,6 +15,8 @@ use kvorum_protocol::v1::saga_catalogue_request::What;
 use kvorum_saga_core::{Definition, StepDefinition, StepKind, TaskDefinition};
 use kvorum_types::{Error, Result};
 
+/// The version number with which a caller asks for the newest version. Real versions start at 1.
+const NEWEST: u32 = 0;
 /// How long the cache keeps the number of a definition's newest version.
 const NEWEST_TTL: Duration = Duration::from_secs(1);
 /// The limits for the definitions that stay in memory although no saga uses them.
@@ -59,14 +61,13 @@ pub fn share_bytes(definition: &Arc<Definition>) -> usize {
 /// The name and the version of a definition.
 type DefinitionKey = (String, u32);
 
-/// Returns the definitions that the steps start as child sagas. Version 0 stands for the newest one, as in
-/// [`DefinitionCache::get`].
+/// Returns the definitions that the steps start as child sagas. A step without a version gets [`NEWEST`].
 fn children(definition: &Definition) -> impl Iterator<Item = DefinitionKey> {
     definition
         .steps()
         .iter()
         .filter_map(|step| match &step.kind {
-            StepKind::Child { saga, version } => Some((saga.clone(), version.unwrap_or_default())),
+            StepKind::Child { saga, version } => Some((saga.clone(), version.unwrap_or(NEWEST))),
             StepKind::Task(_) | StepKind::Sleep { .. } | StepKind::Signal { .. } => None,
         })
 }
@@ -155,7 +156,7 @@ impl DefinitionCache {
     /// on.
     pub async fn get(&self, client: &Client, name: &str, version: u32) -> Result<Arc<Definition>> {
         let cached = || match version {
-            0 => self.known(name, self.known_newest(name)?),
+            NEWEST => self.known(name, self.known_newest(name)?),
             _ => self.known(name, version),
         };
         if let Some(known) = cached() {
@@ -177,6 +178,16 @@ impl DefinitionCache {
             return Ok(known);
         }
 
+        self.read_catalogue(client, name, version).await
+    }
+
+    /// Reads all versions of a definition, and caches the requested one and the number of the newest one.
+    async fn read_catalogue(
+        &self,
+        client: &Client,
+        name: &str,
+        version: u32,
+    ) -> Result<Arc<Definition>> {
         let requested_at = Instant::now();
         let reply = client
             .connection()
@@ -193,8 +204,9 @@ impl DefinitionCache {
                 .insert(name.to_owned(), (newest, requested_at));
         }
 
-        let wanted = if version == 0 {
-            newest.unwrap_or_default()
+        let wanted = if version == NEWEST {
+            // If the catalogue has no version at all, the lookups below find nothing.
+            newest.unwrap_or(NEWEST)
         } else {
             version
         };
@@ -207,7 +219,7 @@ impl DefinitionCache {
             .find(|definition| definition.version == wanted)
         else {
             let problem = match version {
-                0 => format!("there is no saga definition {name}"),
+                NEWEST => format!("there is no saga definition {name}"),
                 _ => format!("saga definition {name} has no version {version}"),
             };
             return Err(Error::invalid(format!(
@@ -242,7 +254,8 @@ impl DefinitionCache {
                     error
                 })?;
             for key in children(&child) {
-                if seen.len() < MAX_CHECKED_CHILDREN && seen.insert(key.clone()) {
+                if seen.len() < MAX_CHECKED_CHILDREN && !seen.contains(&key) {
+                    seen.insert(key.clone());
                     unchecked.insert(key);
                 }
             }

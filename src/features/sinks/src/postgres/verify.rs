@@ -111,15 +111,10 @@ fn digest(document: &[u8]) -> Option<Digest> {
         match first {
             b'[' | b'{' => starts.push(items.len()),
             b']' | b'}' => {
-                let mut content: Vec<Digest> = items.drain(starts.pop()?..).collect();
+                let start = starts.pop()?;
+                let mut content: Vec<Digest> = items.drain(start..).collect();
                 if first == b'}' {
-                    // Sort the members. Of several with the same name, the last one counts.
-                    let mut members = BTreeMap::<Digest, Digest>::new();
-                    members.extend(content.into_iter().tuples::<(_, _)>());
-                    content = members
-                        .into_iter()
-                        .flat_map(|(name, value)| [name, value])
-                        .collect();
+                    content = canonical_members(content);
                 }
                 items.push(hash(first, content.as_flattened()));
             }
@@ -139,16 +134,31 @@ fn digest(document: &[u8]) -> Option<Digest> {
     items.pop()
 }
 
+/// Sorts the members of an object. Of several with the same name, only the last one is kept. In the argument and in the
+/// result, the digests of names and values alternate.
+fn canonical_members(content: Vec<Digest>) -> Vec<Digest> {
+    let mut members = BTreeMap::<Digest, Digest>::new();
+    for (name, value) in content.into_iter().tuples::<(_, _)>() {
+        members.insert(name, value);
+    }
+    members
+        .into_iter()
+        .flat_map(|(name, value)| [name, value])
+        .collect()
+}
+
 fn scalar_digest(token: &str) -> Option<Digest> {
     Some(match token.bytes().next()? {
         b'"' => hash(b'"', serde_json::from_str::<String>(token).ok()?.as_bytes()),
         literal @ (b't' | b'f' | b'n') => hash(literal, &[]),
         _ => {
-            let (is_negative, digits, exponent) = decimal(token)?;
-            hash(
-                if is_negative { b'-' } else { b'+' },
-                format!("{digits}e{exponent}").as_bytes(),
-            )
+            let Decimal {
+                is_negative,
+                digits,
+                exponent,
+            } = decimal(token)?;
+            let sign = if is_negative { b'-' } else { b'+' };
+            hash(sign, format!("{digits}e{exponent}").as_bytes())
         }
     })
 }
@@ -157,20 +167,36 @@ fn hash(kind: u8, content: &[u8]) -> Digest {
     xxh3_128(&[&[kind], content].concat()).to_be_bytes()
 }
 
-/// Returns whether a JSON number is negative, its significant digits, and the exponent of the last one. For example,
-/// `-1.50e3` is negative, with the digits 15 and the exponent 2.
-fn decimal(number: &str) -> Option<(bool, String, i64)> {
+/// A number in a form that doesn't depend on how it was written. For example, `-1.50e3` and `-1500` are both negative,
+/// with the digits 15 and the exponent 2. The default value is zero.
+#[derive(Default)]
+struct Decimal {
+    is_negative: bool,
+    /// The digits without leading and trailing zeros.
+    digits: String,
+    /// The power of ten of the last digit.
+    exponent: i64,
+}
+
+/// Parses a JSON number. Returns `None` if its exponent is out of range.
+fn decimal(number: &str) -> Option<Decimal> {
     let (mantissa, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
     let digits = [whole.trim_start_matches('-'), fraction].concat();
-    let zeros = digits.len() - digits.trim_end_matches('0').len();
+
+    // Leaving out the decimal point lowers the exponent, and leaving out the trailing zeros raises it.
+    let trailing_zeros = digits.len() - digits.trim_end_matches('0').len();
     let exponent = exponent
         .parse::<i64>()
         .ok()?
-        .checked_add(zeros as i64 - fraction.len() as i64)?;
+        .checked_add(trailing_zeros as i64 - fraction.len() as i64)?;
     match digits.trim_matches('0') {
-        "" => Some((false, String::new(), 0)),
-        digits => Some((whole.starts_with('-'), digits.to_owned(), exponent)),
+        "" => Some(Decimal::default()),
+        digits => Some(Decimal {
+            is_negative: whole.starts_with('-'),
+            digits: digits.to_owned(),
+            exponent,
+        }),
     }
 }
 

@@ -170,7 +170,8 @@ async fn print_pages(
             .await?;
 
         // All pages have the same plan, so show it only before the first.
-        if args.explain && remaining == args.limit {
+        let is_before_first_result = remaining == args.limit;
+        if args.explain && is_before_first_result {
             for line in &page.explain {
                 match context.output {
                     OutputFormat::Text => output::note(line),
@@ -187,6 +188,7 @@ async fn print_pages(
         if remaining > 0
             && let Some(next) = &page.next
         {
+            // The token fixes the timestamp of all further pages, and can't be combined with `at_least`. Zero unsets it.
             query = query.page_token(next.clone()).at_least(Timestamp::ZERO);
             continue;
         }

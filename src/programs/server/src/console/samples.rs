@@ -49,17 +49,20 @@ impl Feature for ConsoleFeature {
     fn run(&self, stopping: CancellationToken) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let mut timer = AlignedTimer::new(Duration::from_millis(INTERVAL_MS));
-            let mut last = None;
+            let mut last: Option<(Instant, Duration)> = None;
             while stopping.run_until_cancelled(timer.tick()).await.is_some() {
                 let Some(used) = usage::cpu_time() else {
                     return;
                 };
-                if let Some((since, used_before)) = last.replace((Instant::now(), used)) {
+                let measured_at = Instant::now();
+                // The number of busy cores is the CPU time per elapsed time, so it needs two measurements.
+                if let Some((since, used_before)) = last {
                     let cores = used
                         .saturating_sub(used_before)
                         .div_duration_f64(since.elapsed());
                     self.0.cpu_cores.send_replace(Some(cores));
                 }
+                last = Some((measured_at, used));
             }
         })
     }

@@ -23,7 +23,9 @@
 
 use std::mem::take;
 
-use super::record::{MAX_WAITING_ACTIONS, PlannedStart, ScheduleRecord, WaitingAction};
+use super::record::{
+    MAX_WAITING_ACTIONS, PendingBackfill, PlannedStart, ScheduleRecord, WaitingAction,
+};
 use kvorum_temporal_workflow::api::enums::ScheduleOverlapPolicy::{
     AllowAll, BufferAll, BufferOne, CancelOther, TerminateOther,
 };
@@ -39,6 +41,12 @@ const MAX_TIMES_PER_STEP: usize = 100;
 const MAX_WAITING_FOR_BACKFILLS: usize = MAX_WAITING_ACTIONS / 2;
 /// How long a schedule is kept after its last change or action, if it has no more times.
 const FINISHED_RETENTION_MS: u64 = 7 * 24 * 3_600_000;
+
+enum BackfillProgress {
+    Finished,
+    /// A later call must continue the backfill.
+    Unfinished,
+}
 
 impl ScheduleRecord {
     /// Handles the times up to `now_ms`. One call does a limited amount of work: if there is more,
@@ -192,23 +200,35 @@ impl ScheduleRecord {
             return;
         };
 
+        match self.continue_backfill(&mut backfill) {
+            BackfillProgress::Finished => {}
+            BackfillProgress::Unfinished => self.backfills.push_front(backfill),
+        }
+    }
+
+    /// Enqueues the next actions of a backfill, and moves its position past them.
+    fn continue_backfill(&mut self, backfill: &mut PendingBackfill) -> BackfillProgress {
         let compiled_spec = self.compiled_spec();
         let mut times = compiled_spec.after(backfill.handled_until_ms);
-        for _ in self.waiting.len()..MAX_WAITING_FOR_BACKFILLS {
-            match (times.next(), times.interrupted_at_ms()) {
-                (Some(time), _) if time.due_ms <= backfill.end_ms => {
-                    backfill.handled_until_ms = time.nominal_ms;
-                    self.enqueue(WaitingAction::manual(time, backfill.overlap_policy));
-                }
-                (None, Some(searched_ms)) if searched_ms < backfill.end_ms => {
+        let free_places = MAX_WAITING_FOR_BACKFILLS.saturating_sub(self.waiting.len());
+        for _ in 0..free_places {
+            let Some(time) = times.next() else {
+                // Either the specification has no more times, or the search was interrupted.
+                if let Some(searched_ms) = times.interrupted_at_ms()
+                    && searched_ms < backfill.end_ms
+                {
                     backfill.handled_until_ms = searched_ms;
-                    break;
+                    return BackfillProgress::Unfinished;
                 }
-                // The backfill is finished.
-                _ => return,
+                return BackfillProgress::Finished;
+            };
+            if time.due_ms > backfill.end_ms {
+                return BackfillProgress::Finished;
             }
+            backfill.handled_until_ms = time.nominal_ms;
+            self.enqueue(WaitingAction::manual(time, backfill.overlap_policy));
         }
-        self.backfills.push_front(backfill);
+        BackfillProgress::Unfinished
     }
 
     /// Decides for each waiting action whether it starts now, keeps waiting, or is skipped.
@@ -245,6 +265,7 @@ impl ScheduleRecord {
                     is_one_waiting = true;
                     self.waiting.push(action);
                 }
+                // The policy `Skip`: another workflow is running, or is about to start.
                 _ => self.counters.skipped += 1,
             }
         }

@@ -66,7 +66,12 @@ impl ScheduleRecord {
             handled_until_ms: now_ms,
             ..Self::default()
         };
-        record.patch(request.initial_patch.unwrap_or_default(), "", now_ms)?;
+        let no_request_id = "";
+        record.patch(
+            request.initial_patch.unwrap_or_default(),
+            no_request_id,
+            now_ms,
+        )?;
         Ok(record)
     }
 
@@ -98,21 +103,7 @@ impl ScheduleRecord {
         check_labels(&request.memo, &mut request.search_attributes, namespace)?;
         let definition = definition(request.schedule.unwrap_or_default(), namespace)?;
 
-        // If the specification changes, or the schedule was inactive, its past times are skipped. The actions that are
-        // due under the old definition are enqueued first.
-        let has_new_times = definition.spec != self.definition.spec || !self.is_active();
-        if has_new_times && !definition.state.paused {
-            self.check_overdue_actions_fit(now_ms)?;
-        }
-        if has_new_times || definition.state.paused {
-            // After an outage, actions can be overdue.
-            self.enqueue_due_times(now_ms);
-        }
-
-        self.definition = definition;
-        if has_new_times {
-            self.skip_past_times(now_ms);
-        }
+        self.replace_definition(definition, now_ms)?;
         if let Some(memo) = request.memo {
             self.memo = Some(Proto(memo));
         }
@@ -122,6 +113,31 @@ impl ScheduleRecord {
         self.updated_ms = Some(now_ms);
         self.revision += 1;
         self.remember(&request.request_id);
+        Ok(())
+    }
+
+    /// Replaces the definition, and decides what becomes of the times that have passed but have not been handled.
+    fn replace_definition(&mut self, definition: ScheduleDefinition, now_ms: u64) -> ApiResult<()> {
+        let will_be_paused = definition.state.paused;
+        let keeps_times = definition.spec == self.definition.spec && self.is_active();
+        if keeps_times {
+            // The overdue actions stay valid. But an unpause would skip them, so enqueue them before a pause.
+            if will_be_paused {
+                self.enqueue_due_times(now_ms);
+            }
+            self.definition = definition;
+            return Ok(());
+        }
+
+        // The specification is new, or the schedule was inactive. In both cases, its past times must cause no actions.
+        // Before they are skipped, enqueue the actions that are overdue under the old definition. Only an update that
+        // pauses the schedule may lose some of these.
+        if !will_be_paused {
+            self.check_overdue_actions_fit(now_ms)?;
+        }
+        self.enqueue_due_times(now_ms);
+        self.definition = definition;
+        self.skip_past_times(now_ms);
         Ok(())
     }
 

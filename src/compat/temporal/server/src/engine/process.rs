@@ -101,6 +101,7 @@ impl ProcessEngine for WorkflowEngine {
         Box::pin(async move {
             let mut workflow = Workflow::new(ObjectName::from_key(key)?);
             let mut memory = WorkflowMemory::default();
+            // The keys of the workflow's further rows that have not been read. A workflow without a head has none.
             let mut parts = None;
             if let Some(head) = head {
                 loaded.add(REQUEST_COPIES * head.len())?;
@@ -155,10 +156,13 @@ impl ProcessEngine for WorkflowEngine {
         Box::pin(async move {
             let name = ObjectName::from_key(key)?;
             let ticked = self.advance(&name, |transition| transition.tick()).await;
-            // Each operation checks the copy in memory anyway. But the waiting calls must learn of changes by others.
+            // The driver asks for `Checked` if the copy in memory may be outdated. `advance` needs no help with that: a
+            // commit from an outdated copy fails with a conflict. But the waiting calls were not notified of the changes
+            // that the copy has missed, which may include the close. So wake all of them.
             if freshness == Freshness::Checked {
+                let may_have_closed = true;
                 self.waiters
-                    .notify(key, true, &ChangeNotification::default());
+                    .notify(key, may_have_closed, &ChangeNotification::default());
             }
             ticked.map_err(for_driver)
         })
@@ -179,7 +183,8 @@ impl ProcessEngine for WorkflowEngine {
 
     fn take_back(&self, task: DispatchedTask) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            let token = WorkerToken::decode(task.token(), "").map_err(for_driver)?;
+            let any_namespace = "";
+            let token = WorkerToken::decode(task.token(), any_namespace).map_err(for_driver)?;
             drop(task);
             self.return_task(&token).await.map_err(for_driver)
         })
@@ -216,6 +221,7 @@ impl ProcessEngine for WorkflowEngine {
     fn tick_record<'a>(&'a self, key: &'a Bytes) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let name = ObjectName::from_key(key)?;
+            // A key begins with three bytes: the keyspace, the partition, and the kind of the row.
             let ticked = match key[..] {
                 [_, _, WORKFLOW_SCHEDULE, ..] => self.tick_schedule(&name).await,
                 [_, _, WORKFLOW_BATCH, ..] => self.tick_batch(&name).await,

@@ -74,6 +74,7 @@ pub fn ready_task(workflow: &Workflow, task: WorkflowTaskId) -> Option<ReadyTask
         preferred_queue: ready
             .sticky_queue
             .map(|name| queue_key(namespace, QueueKind::Sticky, name)),
+        // Temporal dispatches lower keys first, and the driver higher priorities.
         priority: u8::MAX - ready.priority_key,
         ready_ms: ready.ready_ms,
         size_bytes: 0,
@@ -237,7 +238,7 @@ impl WorkflowEngine {
         effects.error = transition.enforce_limits();
         transition.route_tasks();
         for task in transition.changed_tasks() {
-            if let Some(sync_match) = self.place(&mut transition, task) {
+            if let Some(sync_match) = self.match_or_tag(&mut transition, task) {
                 effects.sync_matches.push(sync_match);
             }
         }
@@ -270,26 +271,24 @@ impl WorkflowEngine {
 
     /// Hands a ready task to a waiting worker, which saves a commit and the rows of its queue. If there is none, a task
     /// with a fairness key gets its finish tag, which is its place in the queue's fair order.
-    fn place(
+    fn match_or_tag(
         &self,
         transition: &mut WorkflowTransition<'_>,
         task: WorkflowTaskId,
     ) -> Option<SyncMatch> {
         let ready = ready_task(transition.workflow(), task)?;
         let queue = self.driver.queue_of(&ready);
-        if let Some(offer) = self.driver.queues.waiting_offer(queue, 0) {
+        if let Some(offer) = self.driver.queues.waiting_offer(queue, ready.size_bytes) {
             let (ready, task) = start(transition, task, &offer)?;
             return Some(SyncMatch { ready, task, offer });
         }
 
-        if let Some(fairness) = transition.workflow().fairness(task)
-            && fairness.finish_tag.is_none()
-            && !is_sticky(queue)
-            && let Some(finish_tag) =
-                self.driver
-                    .queues
-                    .assign_finish_tag(&ready, fairness.key_hash, fairness.weight)
-        {
+        let fairness = transition.workflow().fairness(task)?;
+        let needs_tag = fairness.finish_tag.is_none() && !is_sticky(queue);
+        if needs_tag {
+            let queues = &self.driver.queues;
+            let finish_tag =
+                queues.assign_finish_tag(&ready, fairness.key_hash, fairness.weight)?;
             transition.set_finish_tag(task, finish_tag.number);
         }
         None
@@ -361,11 +360,13 @@ impl WorkflowEngine {
     /// Makes a task ready again, because it didn't reach its worker.
     pub(super) async fn return_task(&self, token: &WorkerToken) -> ApiResult<()> {
         match token.task {
-            TokenTask::Query(id) => self.offer_query(&token.workflow, id, false),
+            TokenTask::Query(id) => {
+                let may_be_sticky = false;
+                self.offer_query(&token.workflow, id, may_be_sticky);
+            }
             _ => {
                 self.change(&token.workflow, |transition| transition.return_task(token))
-                    .await?
-                    .0
+                    .await?;
             }
         }
         Ok(())
@@ -388,16 +389,14 @@ fn snapshot(process: &CachedProcess<CachedWorkflow>) -> RunSnapshot {
 fn trim(recent: &mut Vec<Arc<HistoryEvent>>) {
     const MAX_RECENT_EVENTS: usize = 32;
     let mut size_bytes = 0;
-    let fits = |event: &&Arc<HistoryEvent>| {
+    let mut kept = 0;
+    for event in recent.iter().rev().take(MAX_RECENT_EVENTS) {
         size_bytes += event.encoded_len();
-        size_bytes <= MAX_RECENT_BYTES
-    };
-    let kept = recent
-        .iter()
-        .rev()
-        .take(MAX_RECENT_EVENTS)
-        .take_while(fits)
-        .count();
+        if size_bytes > MAX_RECENT_BYTES {
+            break;
+        }
+        kept += 1;
+    }
     recent.drain(..recent.len() - kept);
     recent.shrink_to(MAX_RECENT_EVENTS);
 }

@@ -1,4 +1,8 @@
 //! Serves the answers of handlers, callbacks, and the calls about standalone operations.
+//!
+//! *Nexus* is Temporal's protocol for calls between services. A *handler* is the worker that executes such a call, an
+//! *operation*. It answers at once, or later through a *callback*. A *standalone* operation is started by a client, not
+//! by a workflow.
 
 use bytes::Bytes;
 
@@ -74,7 +78,8 @@ impl WorkflowEngine {
         run: &RunSnapshot,
         task: &mut PollNexusTaskQueueResponse,
     ) -> ApiResult<()> {
-        let token = WorkerToken::decode(&task.task_token, "")?;
+        let any_namespace = "";
+        let token = WorkerToken::decode(&task.task_token, any_namespace)?;
         let TokenTask::Nexus { scheduled_id, .. } = token.task else {
             return Ok(());
         };
@@ -108,7 +113,8 @@ impl WorkflowEngine {
         limit: &WaitDeadline,
     ) -> ApiResult<Option<Proto<DescribeNexusOperationExecutionResponse>>> {
         // Subscribe before the first read, so that no change is missed.
-        let mut changes = self.waiters.subscribe(workflow_key(name), false);
+        let only_close = false;
+        let mut changes = self.waiters.subscribe(workflow_key(name), only_close);
         let (description, run) = loop {
             let (description, run) = self
                 .change(name, |transition| Ok(transition.workflow().describe()))
@@ -133,7 +139,8 @@ impl WorkflowEngine {
             }
             // Keep waiting for this run, even if a later one starts.
             run_id = run.run.id;
-            if changes.next(limit).await?.is_empty() {
+            let has_timed_out = changes.next(limit).await?.is_empty();
+            if has_timed_out {
                 return Ok(None);
             }
         };

@@ -142,35 +142,34 @@ impl WorkflowEngine {
             .driver
             .load_record::<Namespace>(namespace_key(&name.namespace))
             .await?;
-        let undeleted = loaded
-            .value
-            .take_if(|namespace| namespace.deleted_ms.is_none());
-        if let Some(namespace) = undeleted {
-            // The next step reserves the record's memory again.
-            drop(loaded);
-            return self.tick_deployments(&namespace).await;
-        }
-
-        let Some(namespace) = &loaded.value else {
+        let Some(namespace) = loaded.value.take() else {
             return Ok(());
         };
         let Some(deleted_ms) = namespace.deleted_ms else {
-            return Ok(());
+            // Release the memory that `loaded` has reserved for the record, because the next step reserves it again.
+            drop(loaded);
+            return self.tick_deployments(&namespace).await;
         };
 
-        // The row is removed once a pass finds nothing left to delete.
         let due_ms = deleted_ms + DELETION_DELAY_MS;
-        if due_ms <= self.clock.now_ms() && self.delete_contents(namespace).await? == 0 {
-            loaded.value = None;
-            return Ok(self.driver.save_record(&mut loaded).await?);
+        if due_ms <= self.clock.now_ms() {
+            let found_entries = self.delete_contents(&namespace).await?;
+            if found_entries == 0 {
+                // The namespace is empty. Saving a record without a value removes its row.
+                loaded.value = None;
+                return Ok(self.driver.save_record(&mut loaded).await?);
+            }
         }
+
+        // Continue when the delay ends, or at once if it has ended.
         self.driver
             .wake_record(&namespace_key(&name.namespace), due_ms);
         Ok(())
     }
 
-    /// Deletes one page of each list, and returns the number of entries. Runs come last, because schedules and
-    /// batch operations can create them.
+    /// Deletes one page of each list, and returns the number of entries, plus 1 for each list of runs that has further
+    /// pages. So 0 means that the namespace is empty. Runs come last, because schedules and batch operations can create
+    /// them.
     async fn delete_contents(&self, namespace: &Namespace) -> ApiResult<usize> {
         let scan = |kind| ListScan::new(kind, namespace, "");
         let name = |id: &str| ObjectName::new(&namespace.name, id);

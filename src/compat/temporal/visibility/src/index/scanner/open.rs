@@ -39,6 +39,16 @@ const MAX_RANGE_RUNS: usize = 256;
 /// A status is preferred to the terms of attributes if fewer than one in this number of runs have it.
 const VERY_RARE: i64 = 256;
 
+/// How the runs are read that neither the rare statuses nor the lookups find.
+enum RemainingRuns {
+    /// There are no such runs.
+    Nothing,
+    /// Through the postings of these groups.
+    Groups(Vec<u8>),
+    /// Through the listing rows.
+    Listing,
+}
+
 impl<'q, S: ListSnapshot> ListScanner<'q, S> {
     /// Queues the steps for the runs of a partition that follow the position `after`. If the totals can answer a count,
     /// returns that count instead. Otherwise the result is empty.
@@ -151,12 +161,10 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         let ages_ms = totals.0.keys().filter_map(|group| max_age_ms(*group));
         let oldest_ms = ages_ms.max().unwrap_or(0);
 
-        // Way 1. `rest` is the part of the list that the rare statuses don't cover. A count prefers the terms of
-        // attributes, because it then needs no listing rows. So for a count, a status is never rare enough: only a half
-        // without any possible run is left out of `rest`.
-        // A rarity of N means that at most one in N runs of a half has a status that can match.
-        let rarity = if self.is_count { i64::MAX } else { VERY_RARE };
-        let (mut rare_status_groups, mut rest) = self.plan.rare_statuses(totals, rarity);
+        // Way 1. `rest` has the sort keys of the halves that this way doesn't cover.
+        let (very_rare_groups, rest) = self
+            .plan
+            .rare_statuses(totals, self.rarity_before_lookups());
 
         // Way 2. It is given up if a range of values has too many postings. Partitions resemble each other, so
         // `uses_lookups` then stays false for the remaining ones.
@@ -165,26 +173,55 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
             self.uses_lookups = self.add_lookups(part, &spans).await?;
         }
 
-        // Choose the groups to read in `rest`, or `None` for its listing rows.
-        let groups = if !self.uses_lookups {
-            // Ways 3 and 4.
-            (rare_status_groups, rest) = self.plan.rare_statuses(totals, self.plan.useful_rarity());
-            self.plan.groups(totals)
-        } else if totals.of(UNINDEXED_RUNS) > 0 {
+        if self.uses_lookups {
             // The lookups miss the runs whose attributes are not indexed, so read those too.
-            Some(vec![UNINDEXED_RUNS])
-        } else {
-            // The lookups find all runs in `rest`.
-            Some(Vec::new())
-        };
-
-        // A status occurs in only one half, so its postings need no bounds.
-        self.add_groups(part, &rare_status_groups, &ALL_SORT_KEYS, oldest_ms);
-        match groups {
-            Some(groups) => self.add_groups(part, &groups, &rest, oldest_ms),
-            None => self.add_listing(part.partition, rest),
+            let remaining = if totals.of(UNINDEXED_RUNS) > 0 {
+                RemainingRuns::Groups(vec![UNINDEXED_RUNS])
+            } else {
+                RemainingRuns::Nothing
+            };
+            self.add_statuses(part, &very_rare_groups, oldest_ms);
+            self.add_remaining(part, remaining, rest, oldest_ms);
+            return Ok(());
         }
+
+        // Way 3 replaces the result of way 1, for which no steps have been added. Way 4 reads the other halves.
+        let (rare_groups, rest) = self.plan.rare_statuses(totals, self.plan.useful_rarity());
+        let remaining = match self.plan.groups(totals) {
+            Some(groups) => RemainingRuns::Groups(groups),
+            None => RemainingRuns::Listing,
+        };
+        self.add_statuses(part, &rare_groups, oldest_ms);
+        self.add_remaining(part, remaining, rest, oldest_ms);
         Ok(())
+    }
+
+    /// Returns how rare statuses must be to be preferred to the lookups. A rarity of N means that at most one in N runs
+    /// of a half has a status that can match.
+    fn rarity_before_lookups(&self) -> i64 {
+        // A count prefers the lookups, because it then needs no listing rows. With the largest rarity, they are skipped
+        // only for a half in which no run can match.
+        if self.is_count { i64::MAX } else { VERY_RARE }
+    }
+
+    /// Adds the steps for the groups of statuses. A status occurs in only one half, so its postings need no bounds.
+    fn add_statuses(&mut self, part: ListPartition<'_>, groups: &[u8], oldest_ms: u64) {
+        self.add_groups(part, groups, &ALL_SORT_KEYS, oldest_ms);
+    }
+
+    /// Adds the steps for the remaining runs whose sort keys are in `within`.
+    fn add_remaining(
+        &mut self,
+        part: ListPartition<'_>,
+        remaining: RemainingRuns,
+        within: Range<SortKey>,
+        oldest_ms: u64,
+    ) {
+        match remaining {
+            RemainingRuns::Nothing => {}
+            RemainingRuns::Groups(groups) => self.add_groups(part, &groups, &within, oldest_ms),
+            RemainingRuns::Listing => self.add_listing(part.partition, within),
+        }
     }
 
     /// Adds the steps for the postings of groups. `oldest_ms` is the largest age of a run in the partition.

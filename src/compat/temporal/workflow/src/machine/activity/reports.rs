@@ -1,6 +1,7 @@
 //! Applies the reports of workers about activities, and takes back the tasks that didn't reach their workers.
 //!
-//! Here, `id` is the id of the event that has scheduled the activity. A *standalone* activity has no workflow.
+//! Here, `id` is the id of the event that has scheduled the activity, and the *activity id* is the text by which clients
+//! name it. A *standalone* activity has no workflow.
 
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -33,6 +34,16 @@ pub struct ActivityStatus {
     pub is_cancel_requested: bool,
     pub is_paused: bool,
     pub is_reset: bool,
+}
+
+/// The state that an activity must have for a report.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RequiredState {
+    /// A worker is running an attempt.
+    Running,
+    /// If the report names the activity by its activity id, it may also be waiting for an attempt. With the token of an
+    /// attempt, it must still be running.
+    RunningOrWaiting,
 }
 
 impl ActivityReport {
@@ -78,8 +89,12 @@ impl WorkflowTransition<'_> {
         identity: &str,
         report: ActivityReport,
     ) -> ApiResult<ActivityStatus> {
-        let may_be_waiting = matches!(report, ActivityReport::Completed(_));
-        let (id, activity) = self.activity_of(token, may_be_waiting)?;
+        // A client may complete an activity that no worker has started. All other reports are about a running attempt.
+        let required = match report {
+            ActivityReport::Completed(_) => RequiredState::RunningOrWaiting,
+            _ => RequiredState::Running,
+        };
+        let (id, activity) = self.activity_of(token, required)?;
         let cancel_event_id = activity.cancel_event_id;
         let identity = identity.to_owned();
         let mut status = ActivityStatus {
@@ -122,14 +137,15 @@ impl WorkflowTransition<'_> {
         Ok(status)
     }
 
-    /// Finds the running activity to which a token belongs. With `may_be_waiting`, an activity that is identified by its
-    /// id doesn't have to be running.
+    /// Finds the activity to which a token belongs. Returns the id of its scheduled event, and its state.
     fn activity_of(
         &self,
         token: &WorkerToken,
-        may_be_waiting: bool,
+        required: RequiredState,
     ) -> ApiResult<(i64, &PendingActivity)> {
-        if let Err(error) = self.check_running(&token.run_id, "") {
+        let may_be_waiting = required == RequiredState::RunningOrWaiting;
+        let any_first_run = "";
+        if let Err(error) = self.check_running(&token.run_id, any_first_run) {
             // A client that completes a closed standalone activity by its id gets a different error.
             let is_by_id = matches!(token.task, TokenTask::ActivityId(_));
             if may_be_waiting
@@ -234,9 +250,10 @@ impl WorkflowTransition<'_> {
 
     fn return_activity(&mut self, token: &WorkerToken) -> ApiResult<()> {
         // The activity never ran, so it is cancelled at once if that was requested, and otherwise keeps its attempt.
-        let (id, activity) = self.activity_of(token, false)?;
+        let (id, activity) = self.activity_of(token, RequiredState::Running)?;
         if activity.cancel_event_id > 0 {
-            self.report_activity(token, "", ActivityReport::Canceled(None))?;
+            let no_worker = "";
+            self.report_activity(token, no_worker, ActivityReport::Canceled(None))?;
             return Ok(());
         }
 

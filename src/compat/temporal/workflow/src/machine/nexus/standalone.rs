@@ -31,8 +31,18 @@ use crate::time::{duration, duration_ms, timestamp, unix_ms};
 
 /// The id of the event that schedules the operation.
 const SCHEDULED_ID: i64 = 2;
+/// Takes the place of the workflow task that has issued a command, because a standalone operation has no such task.
+const NO_WORKFLOW_TASK: i64 = 0;
 /// The search attributes by which lists find an operation's endpoint and service.
 const HIDDEN_ATTRIBUTES: [&str; 2] = ["Endpoint", "Service"];
+
+/// Whether a request to cancel or terminate the operation must be applied.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Admission {
+    New,
+    /// A request with the same id has already been applied.
+    Repeated,
+}
 
 impl WorkflowTransition<'_> {
     pub fn start_standalone_operation(
@@ -67,9 +77,9 @@ impl WorkflowTransition<'_> {
         };
 
         // Schedule the operation only if this has created a run.
-        let runs = self.workflow.head.runs;
+        let runs_before = self.workflow.head.runs;
         let run_id = self.start(&start, None)?.run_id;
-        let started = self.workflow.head.runs != runs;
+        let started = self.workflow.head.runs != runs_before;
         if started {
             let command = ScheduleNexusOperationCommandAttributes {
                 endpoint: request.endpoint,
@@ -81,20 +91,21 @@ impl WorkflowTransition<'_> {
                 schedule_to_start_timeout: request.schedule_to_start_timeout,
                 start_to_close_timeout: request.start_to_close_timeout,
             };
-            let scheduled = self.schedule_operation(command, 0)?;
+            let scheduled = self.schedule_operation(command, NO_WORKFLOW_TASK)?;
             self.record(scheduled);
         }
         Ok(rpc::StartNexusOperationExecutionResponse { run_id, started })
     }
 
-    /// Checks that the operation is running, and remembers the request. Returns false for a repeated request.
-    fn admit_operation_request(&mut self, run_id: &str, request_id: &str) -> ApiResult<bool> {
+    /// Checks that the operation is running, and remembers the request.
+    fn admit_operation_request(&mut self, run_id: &str, request_id: &str) -> ApiResult<Admission> {
         if self.knows_request(request_id) {
-            return Ok(false);
+            return Ok(Admission::Repeated);
         }
-        self.check_running(run_id, "")?;
+        let any_first_run = "";
+        self.check_running(run_id, any_first_run)?;
         self.record_request(request_id)?;
-        Ok(true)
+        Ok(Admission::New)
     }
 
     pub fn cancel_standalone_operation(
@@ -102,11 +113,12 @@ impl WorkflowTransition<'_> {
         request: &rpc::RequestCancelNexusOperationExecutionRequest,
     ) -> ApiResult<()> {
         let request_id = format!("cancel {}", request.request_id);
-        if !self.admit_operation_request(&request.run_id, &request_id)? {
+        let admission = self.admit_operation_request(&request.run_id, &request_id)?;
+        if admission == Admission::Repeated {
             return Ok(());
         }
 
-        let Ok(cancel) = self.cancel_operation(SCHEDULED_ID, 0) else {
+        let Ok(cancel) = self.cancel_operation(SCHEDULED_ID, NO_WORKFLOW_TASK) else {
             return Err(ApiError::precondition("cancellation already requested"));
         };
         self.record(history::WorkflowExecutionCancelRequestedEventAttributes {
@@ -122,7 +134,8 @@ impl WorkflowTransition<'_> {
         request: &rpc::TerminateNexusOperationExecutionRequest,
     ) -> ApiResult<()> {
         let request_id = format!("terminate {}", request.request_id);
-        if self.admit_operation_request(&request.run_id, &request_id)? {
+        let admission = self.admit_operation_request(&request.run_id, &request_id)?;
+        if admission == Admission::New {
             let terminated = self.terminated_event(&request.reason, &request.identity);
             self.close_standalone_operation(Status::Terminated, terminated);
         }
@@ -134,7 +147,8 @@ impl WorkflowTransition<'_> {
             Some((id, operation)) => operation.info(*id),
             None => PendingNexusOperationInfo::default(),
         };
-        last.state = 0;
+        // This becomes the marker. A closed operation has no pending state, and no next attempt.
+        last.state = PendingNexusOperationState::Unspecified as i32;
         last.next_attempt_schedule_time = None;
         self.close_standalone(status, event, last.encode_to_vec());
     }

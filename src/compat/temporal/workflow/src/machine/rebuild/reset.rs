@@ -196,30 +196,39 @@ impl WorkflowTransition<'_> {
 
         // Add the later events that the new run must not miss.
         for event in later {
-            self.copy_operation_result(event);
-            if let Some(event) = reapplied(request, event).or_else(|| self.awaited_answer(event))
-                && !self.is_known_update(&event)
-            {
-                let worker_may_ignore = matches!(
-                    event,
-                    Event::WorkflowExecutionOptionsUpdatedEventAttributes(_)
-                );
-                self.append(HistoryEvent {
-                    worker_may_ignore,
-                    ..self.event(event)
-                });
-            }
+            self.carry_over(request, event);
         }
 
         self.adopt_callbacks(callbacks);
         // A child may have sent its result to the base run after that run had closed, so that no event records it. Ask
         // the children that have closed at any time to send their results again.
         if !base.is_running() {
-            self.ask_children(0);
+            let closed_since_ms = 0;
+            self.ask_children(closed_since_ms);
         }
         self.apply_post_reset_operations(request)?;
         self.schedule_task();
         Ok(Some(new_run_id))
+    }
+
+    /// Gives the new run its copy of an event from after the reset point, if it needs one.
+    fn carry_over(&mut self, request: &ResetWorkflowExecutionRequest, event: &HistoryEvent) {
+        self.copy_operation_result(event);
+        let Some(copy) = reapplied(request, event).or_else(|| self.awaited_answer(event)) else {
+            return;
+        };
+        if self.is_known_update(&copy) {
+            return;
+        }
+
+        let worker_may_ignore = matches!(
+            copy,
+            Event::WorkflowExecutionOptionsUpdatedEventAttributes(_)
+        );
+        self.append(HistoryEvent {
+            worker_may_ignore,
+            ..self.event(copy)
+        });
     }
 
     /// Ends the workflow task that is pending at the reset point.
@@ -272,7 +281,8 @@ impl WorkflowTransition<'_> {
         // Otherwise, the event may close a child. It must then refer to the child's start event in the new run.
         let (initiated_id, started_id) = start_reference(&mut answer)?;
         let child = self.workflow.children.get(&initiated_id)?;
-        if child.started_id <= 0 {
+        let has_started = child.started_id > 0;
+        if !has_started {
             return None;
         }
         *started_id = child.started_id;
