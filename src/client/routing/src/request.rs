@@ -61,6 +61,40 @@ pub fn unexpected_reply() -> Error {
     Error::undetermined("the type of the node's reply does not match the request")
 }
 
+/// The kinds of requests that differ in the time limit of an attempt, or in the timestamp of the reply.
+#[derive(Clone, Copy)]
+enum RequestKind {
+    /// A read of the latest data, which any replica can serve.
+    LatestRead,
+    /// Any other read that any replica can serve, such as one of a snapshot.
+    OtherReplicaRead,
+    /// A request with an id, other than a commit.
+    Write,
+    Commit,
+    /// A request to the leader that has no id.
+    WithoutId,
+}
+
+impl RequestKind {
+    fn of(read: Option<&ReadRouting<'_>>, id: Option<RequestId>, is_commit: bool) -> Self {
+        match read {
+            Some(routing) if routing.is_latest => Self::LatestRead,
+            Some(_) => Self::OtherReplicaRead,
+            None if id.is_none() => Self::WithoutId,
+            None if is_commit => Self::Commit,
+            None => Self::Write,
+        }
+    }
+
+    /// Whether the timestamp in the reply has just been issued. The timestamps in other replies may be old.
+    fn returns_new_timestamp(self) -> bool {
+        match self {
+            Self::LatestRead | Self::Write | Self::Commit => true,
+            Self::OtherReplicaRead | Self::WithoutId => false,
+        }
+    }
+}
+
 impl Connection {
     /// Sends a request, and retries it until the client's deadline.
     pub async fn send(
@@ -189,28 +223,35 @@ impl ConnectionState {
             };
             // The load balancer may ask for a copy of the read to go to an ejected node, to see whether it has recovered.
             if let Some(probe) = &chosen.probe {
-                self.send_probe(probe, &|header| match read {
-                    Some(routing) if !routing.is_long_poll => build(header, probe).ok(),
-                    _ => None,
+                let can_be_copied = read.is_some_and(|routing| !routing.is_long_poll);
+                self.send_probe(probe, &|header| {
+                    if can_be_copied {
+                        build(header, probe).ok()
+                    } else {
+                        None
+                    }
                 });
             }
 
+            let kind = RequestKind::of(read, id, attempts.is_commit());
             // Reads and single writes leave time for another attempt at another node.
-            let attempt_until = match read {
-                Some(_) => attempt_until(now, attempts_made, until),
-                None if id.is_some() && !attempts.is_commit() => until.min(now + write_limit),
-                None => until,
+            let soft_deadline = match kind {
+                RequestKind::LatestRead | RequestKind::OtherReplicaRead => {
+                    attempt_until(now, attempts_made, until)
+                }
+                RequestKind::Write => until.min(now + write_limit),
+                RequestKind::Commit | RequestKind::WithoutId => until,
             };
             // The attempt ends at the soft deadline, unless its stream is still transferring data.
             let limit = AttemptDeadline {
-                soft: attempt_until,
+                soft: soft_deadline,
                 hard: until,
             };
             attempts_made += 1;
 
             // Send the request, and wait for its result.
             let mut target = chosen.target;
-            let header = self.header(id, attempt_until - now);
+            let header = self.header(id, soft_deadline - now);
             let request =
                 build(Some(header), &target).map_err(|error| attempts.final_error(error))?;
             let result = match (read, &self.replicas.hedging) {
@@ -249,13 +290,8 @@ impl ConnectionState {
 
             let failure = match self.classify(&target, result) {
                 Ok(reply) => {
-                    // Reads of the latest data and requests with an id return a timestamp that has just been issued. The
-                    // timestamps in other replies may be old.
-                    let has_new_timestamp = match read {
-                        Some(routing) => routing.is_latest,
-                        None => id.is_some(),
-                    };
-                    self.observed.observe_reply(&reply, has_new_timestamp);
+                    self.observed
+                        .observe_reply(&reply, kind.returns_new_timestamp());
                     return Ok(reply);
                 }
                 Err(failure) => failure,
@@ -279,11 +315,12 @@ impl ConnectionState {
 
             // After a failed read, try another replica immediately. But wait after an overload, because the
             // other replicas may soon be overloaded too. `tried` can't tell whether a replica is left, because some
-            // failures don't add to it. For requests to the leader, `chosen.replicas` is 0, so they always wait.
-            let has_other_replica = (attempts_made as usize) < chosen.replicas && !is_overload;
+            // failures don't add to it. So count the attempts instead.
+            let has_untried_replica = read.is_some() && (attempts_made as usize) < chosen.replicas;
+            let skips_backoff = has_untried_replica && !is_overload;
             match attempts.on_failure(failure, kvorum_pacing::jitter()) {
                 RetryDecision::Now => {}
-                RetryDecision::After(_) if has_other_replica => {}
+                RetryDecision::After(_) if skips_backoff => {}
                 RetryDecision::After(wait) => sleep_until((Instant::now() + wait).min(until)).await,
                 RetryDecision::RenewId => {
                     self.observed.invalidate();

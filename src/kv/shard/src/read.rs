@@ -373,27 +373,21 @@ pub(super) fn scan_page_examining(
         ));
     }
 
-    let max_rows = request.max_rows.min(limits::MAX_PAGE_ROWS);
-    let max_bytes = request.max_bytes.min(limits::MAX_PAGE_BYTES);
+    let mut budget = PageBudget::new(request, max_examined);
     let mut page = ScanPage::default();
     let mut locks: Vec<Lock> = Vec::new();
-    // `rows` and `bytes` count towards the page's limits. They include locked keys, which are not in `page.rows`.
-    let mut rows = 0;
-    let mut bytes = 0;
     // A reverse scan continues below the last examined key. If that key was added to the page, this is `None`, and the
     // key is taken from the page, which saves a clone for each row.
     let mut skipped = None;
-    // An expired key stays stored until it is deleted. It is left out of the page, but reading its value is work, so
-    // `expired_bytes` has a limit too.
     let hides_expired = !request.with_expired && request.at != Timestamp::MAX;
-    let mut expired_bytes = 0;
-    for (examined, next) in examine(view, counts, request, resolved).enumerate() {
-        let (key, raw, effect) = next?;
+    for next in examine(view, counts, request, resolved) {
+        let ExaminedKey {
+            key,
+            version,
+            effect,
+        } = next?;
 
-        // End the page at one of its limits.
-        let is_full = rows > 0 && (rows >= max_rows || bytes >= max_bytes);
-        let has_worked_enough = examined >= max_examined || expired_bytes > limits::MAX_PAGE_BYTES;
-        if is_full || has_worked_enough || locks.len() >= MAX_PAGE_LOCKS {
+        if budget.is_exhausted() || locks.len() >= MAX_PAGE_LOCKS {
             // A forward scan continues at `key`, the first key that was not examined. A reverse scan
             // continues below the last key that was examined.
             page.next = match request.direction {
@@ -405,8 +399,10 @@ pub(super) fn scan_page_examining(
             break;
         }
 
+        budget.examined += 1;
+
         // Find the record of the key, or the lock that hides it.
-        let read = match (effect, raw) {
+        let read = match (effect, version) {
             (Some(effect), raw) => {
                 let row = raw.map(VersionRow::decode).transpose()?;
                 effect.read(row, |row| Ok(row.load(view, &key)?.into_record()))?
@@ -421,15 +417,13 @@ pub(super) fn scan_page_examining(
                 if hides_expired && record.expiry.has_passed(request.at) =>
             {
                 page.last_expiry = page.last_expiry.max(record.expiry.timestamp());
-                // Its value has been read, although it is not returned.
-                expired_bytes += record.value.len();
+                budget.expired_bytes += record.value.len();
             }
             KeyRead::Known(Some(mut record)) => {
                 if request.keys_only {
                     record.value = Bytes::new();
                 }
-                rows += 1;
-                bytes += key.len() + record.value.len();
+                budget.add_row(key.len() + record.value.len());
                 // Once a lock has been found, the caller must read the page again. The remaining rows are
                 // therefore only counted, and not returned.
                 if locks.is_empty() {
@@ -441,8 +435,7 @@ pub(super) fn scan_page_examining(
             KeyRead::Known(None) => {}
             KeyRead::Locked(lock) => {
                 // A locked key counts as a row, because its staged value may turn out to be visible.
-                rows += 1;
-                bytes += key.len();
+                budget.add_row(key.len());
                 if locks.iter().all(|known| known.txn != lock.txn) {
                     locks.push(lock);
                 }
@@ -458,8 +451,53 @@ pub(super) fn scan_page_examining(
     })
 }
 
-/// A key with its encoded version at the read timestamp, and the effect of its lock unless the read ignores it.
-type ExaminedKey = (Bytes, Option<Bytes>, Option<Box<LockEffect>>);
+/// The limits of a page, and how much of them a scan has used.
+#[derive(Default)]
+struct PageBudget {
+    max_rows: usize,
+    max_bytes: usize,
+    max_examined: usize,
+    /// The number of rows. This includes locked keys, although they are not returned.
+    rows: usize,
+    bytes: usize,
+    /// The number of keys that were examined, whether or not they became rows.
+    examined: usize,
+    /// The size of the values of expired keys. They are left out of the page, but reading them is still work.
+    expired_bytes: usize,
+}
+
+impl PageBudget {
+    fn new(request: &PageRequest, max_examined: usize) -> Self {
+        Self {
+            max_rows: request.max_rows.min(limits::MAX_PAGE_ROWS),
+            max_bytes: request.max_bytes.min(limits::MAX_PAGE_BYTES),
+            max_examined,
+            ..Self::default()
+        }
+    }
+
+    fn add_row(&mut self, size_bytes: usize) {
+        self.rows += 1;
+        self.bytes += size_bytes;
+    }
+
+    /// Whether the page must end. An empty page is never full, but it can still end because of its work.
+    fn is_exhausted(&self) -> bool {
+        let is_full = self.rows > 0 && (self.rows >= self.max_rows || self.bytes >= self.max_bytes);
+        let has_worked_enough =
+            self.examined >= self.max_examined || self.expired_bytes > limits::MAX_PAGE_BYTES;
+        is_full || has_worked_enough
+    }
+}
+
+/// A key that a scan has found. It has a version, a lock, or both.
+struct ExaminedKey {
+    key: Bytes,
+    /// The encoded version at the read timestamp.
+    version: Option<Bytes>,
+    /// The effect of the key's lock. `None` if there is no lock, or if the read ignores it.
+    effect: Option<Box<LockEffect>>,
+}
 
 /// Returns the keys of the page's range that have a version or a write lock.
 fn examine<'v>(
@@ -470,8 +508,12 @@ fn examine<'v>(
 ) -> Box<dyn Iterator<Item = Result<ExaminedKey>> + 'v> {
     let at = request.at;
     let direction = request.direction;
-    let versions = mvcc::scan_encoded(view, &request.range, direction, at)
-        .map_ok(|(key, raw)| -> ExaminedKey { (key, raw, None) });
+    let versions =
+        mvcc::scan_encoded(view, &request.range, direction, at).map_ok(|(key, raw)| ExaminedKey {
+            key,
+            version: Some(raw),
+            effect: None,
+        });
     if counts.write_locks() == 0 || request.range.is_empty() {
         return Box::new(versions);
     }
@@ -484,23 +526,27 @@ fn examine<'v>(
     // Only the locks that affect this read are merged with the versions.
     let locks = lock::scan(view, &request.range, direction)
         .filter_ok(|held| !held.is_deletion())
-        .map_ok(move |held| (held.key.clone(), effect_of(held)))
-        .filter_ok(|(_, effect)| effect.is_some());
+        .map_ok(move |held| ExaminedKey {
+            key: held.key.clone(),
+            version: None,
+            effect: effect_of(held),
+        })
+        .filter_ok(|locked| locked.effect.is_some());
     let deletions = match lock::deletions(view, counts, &request.range) {
         Ok(deletions) => deletions,
         Err(error) => return Box::new(std::iter::once(Err(error))),
     };
 
     // The lock of a deleted range applies to each key in it that has a version.
-    let with_deletion = move |(key, row, mut effect): ExaminedKey| {
-        let started = deletions.partition_point(|held| held.key <= key);
-        if row.is_some()
+    let with_deletion = move |mut examined: ExaminedKey| {
+        let started = deletions.partition_point(|held| held.key <= examined.key);
+        if examined.version.is_some()
             && let Some(held) = deletions[..started].last()
-            && held.range().contains(&key)
+            && held.range().contains(&examined.key)
         {
-            effect = effect_of(held.clone());
+            examined.effect = effect_of(held.clone());
         }
-        (key, row, effect)
+        examined
     };
 
     // An error sorts first, so that it is returned immediately.
@@ -508,17 +554,17 @@ fn examine<'v>(
         match (version, lock, direction) {
             (Err(_), ..) => Ordering::Less,
             (_, Err(_), _) => Ordering::Greater,
-            (Ok((key, ..)), Ok((locked, _)), Direction::Forward) => key.cmp(locked),
-            (Ok((key, ..)), Ok((locked, _)), Direction::Reverse) => locked.cmp(key),
+            (Ok(stored), Ok(locked), Direction::Forward) => Ord::cmp(&stored.key, &locked.key),
+            (Ok(stored), Ok(locked), Direction::Reverse) => Ord::cmp(&locked.key, &stored.key),
         }
     });
     let keys = merged.map(|sides| match sides {
         EitherOrBoth::Left(version) => version,
-        EitherOrBoth::Right(lock) => lock.map(|(key, effect)| (key, None, effect)),
+        EitherOrBoth::Right(lock) => lock,
         EitherOrBoth::Both(version, lock) => {
-            let (key, row, _) = version?;
-            let (_, effect) = lock?;
-            Ok((key, row, effect))
+            let mut examined = version?;
+            examined.effect = lock?.effect;
+            Ok(examined)
         }
     });
     Box::new(keys.map_ok(with_deletion))

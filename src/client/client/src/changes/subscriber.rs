@@ -144,14 +144,6 @@ impl Subscriber {
         let mut long_polls = LongPolls::default();
         loop {
             let now = self.retry(|| self.client.timestamp()).await?;
-            // If progress up to a future timestamp is requested, remember the timestamp, so that the request
-            // doesn't interrupt the next wait. The regular progress events will reach that timestamp.
-            let requested_ts = *self.progress_target.borrow();
-            self.future_target = if requested_ts > now {
-                requested_ts
-            } else {
-                Timestamp::ZERO
-            };
             if after > now {
                 return Err(Error::invalid(format!(
                     "timestamp {after} is in the future; the newest one is {now}. Start at \
@@ -159,15 +151,11 @@ impl Subscriber {
                 )));
             }
 
-            // If progress up to a timestamp was requested, read only up to this timestamp. The round then
-            // doesn't wait for concurrent writes with later timestamps.
-            let is_requested = requested_ts > merger.watermark() && requested_ts <= now;
-            let up_to = if is_requested { requested_ts } else { now };
-            let has_changes = self.fetch_up_to(merger, up_to).await?;
+            let round_end = self.begin_round(merger.watermark(), now);
+            let has_changes = self.fetch_up_to(merger, round_end).await?;
 
             // While several shards have changes, one round follows another.
-            let requests = merger.next_requests(usize::MAX);
-            let shards = self.split_by_shard(requests.into_iter()).len();
+            let shards = self.request_for_each_shard(merger).len();
             if has_changes && shards > 1 {
                 let shards = u32::try_from(shards).unwrap_or(u32::MAX);
                 sleep(ROUND_PAUSE.max(ROUND_PAUSE_PER_SHARD * shards)).await;
@@ -178,6 +166,23 @@ impl Subscriber {
         }
     }
 
+    /// Updates `future_target`, and returns the timestamp up to which the new round reads.
+    fn begin_round(&mut self, watermark: Timestamp, now: Timestamp) -> Timestamp {
+        let requested_ts = *self.progress_target.borrow();
+        if requested_ts > now {
+            // No round can reach this target yet. The regular progress events will reach it later.
+            self.future_target = requested_ts;
+            return now;
+        }
+
+        self.future_target = Timestamp::ZERO;
+        if requested_ts > watermark {
+            // The application waits for this timestamp. End there, so as not to wait for writes with later ones.
+            return requested_ts;
+        }
+        now
+    }
+
     /// Delivers the results of long polls. Returns when the next round must start.
     async fn follow_long_polls(
         &mut self,
@@ -186,7 +191,7 @@ impl Subscriber {
     ) -> Result<()> {
         loop {
             let before = merger.watermark();
-            match self.wait(merger, long_polls).await? {
+            match self.wait_for_long_polls(merger, long_polls).await? {
                 // The long poll has returned the changes itself.
                 WaitOutcome::NewChanges(available_ts) if available_ts <= merger.watermark() => {
                     self.deliver(merger).await?;
@@ -346,7 +351,7 @@ impl Subscriber {
 
     /// Waits until a shard has changes, progress is requested, or the time limit [`WAIT_MS`] is reached. Long
     /// polls that have not ended are kept for the next call, because they can't be cancelled at the node.
-    async fn wait(
+    async fn wait_for_long_polls(
         &mut self,
         merger: &mut ChangelogMerger,
         long_polls: &mut LongPolls,
@@ -392,24 +397,30 @@ impl Subscriber {
 
     /// Starts a long poll for every key range that doesn't have one in progress.
     fn start_long_polls(&self, merger: &ChangelogMerger, long_polls: &mut LongPolls) {
-        let requests = self.split_by_shard(merger.next_requests(usize::MAX).into_iter());
+        let requests = self.request_for_each_shard(merger);
         // With a single shard, the long poll returns the changes themselves. With several, it only reports that there
         // are some, and the next round reads them.
         let new_changes = requests.len() == 1;
         for request in requests {
-            let had_no_poll = long_polls.waiting_ranges.insert(request.range.clone());
-            if had_no_poll {
+            if !long_polls.waiting_ranges.contains(&request.range) {
+                long_polls.waiting_ranges.insert(request.range.clone());
                 let wait = v1::ChangesPageRequest {
                     wait_ms: WAIT_MS,
                     new_changes,
                     before_images: self.before_images,
                     ..changes_request(request.range.clone(), request.after)
                 };
-                waits
+                long_polls
                     .in_progress
                     .push(wait_for_changes(self.client.clone(), request, wait));
             }
         }
+    }
+
+    /// Returns the next request for each shard, however many of its changes are already buffered.
+    fn request_for_each_shard(&self, merger: &ChangelogMerger) -> Vec<ChangelogRequest> {
+        let no_buffer_limit = usize::MAX;
+        self.split_by_shard(merger.next_requests(no_buffer_limit).into_iter())
     }
 
     /// Splits requests at the shard boundaries in the cached map. If the map is outdated, a reply may cover

@@ -32,6 +32,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_millis(limits::LOCK_TTL_MS / 3
 /// How long a key counts as contended after a transaction had to wait in order to write it.
 const CONTENTION_MEMORY: Duration = Duration::from_secs(1);
 const MAX_CONTENDED_KEYS: usize = 256;
+const FIRST_ROUND: u32 = 1;
 
 /// The keys for which a transaction of this client has recently had to wait, each with the time of its commit. A
 /// transaction normally locks a key only after repeated conflicts. These keys are likely to conflict, so it locks them
@@ -82,10 +83,27 @@ struct HeldLockState {
     /// The keys at which another transaction was in the way. Those that the commit writes become [`ContendedKeys`].
     waited_for: BTreeSet<Bytes>,
     renewal: Option<AbortHandle>,
-    /// The number of releases so far. The current round is `releases + 1`.
+    /// The number of rounds that have ended.
     releases: u32,
     /// Whether the transaction has ended. A clone of its handle may still try to lock keys.
     is_closed: bool,
+}
+
+impl HeldLockState {
+    /// Returns the number of the current round.
+    fn round(&self) -> u32 {
+        FIRST_ROUND + self.releases
+    }
+
+    /// Begins the next round, without locks. Returns the state of the round that has ended.
+    fn end_round(&mut self) -> Self {
+        let next = Self {
+            releases: self.releases + 1,
+            is_closed: self.is_closed,
+            ..Self::default()
+        };
+        std::mem::replace(self, next)
+    }
 }
 
 /// The locks of a transaction. A retry may keep them.
@@ -128,7 +146,7 @@ impl HeldLocks {
             }
             v1::LockRequest {
                 holds_others,
-                ..self.request(keys, Action::Acquire, state.releases)
+                ..self.request(keys, Action::Acquire, state.round())
             }
         };
         request.allow_provisional = options.allow_provisional;
@@ -222,7 +240,8 @@ impl HeldLocks {
             while locks.connection.deadline.until().is_ok() {
                 ticks.tick().await;
                 let keys = locks.state.lock().keys.clone();
-                locks.notify(&keys, Action::Renew, 0).await;
+                // A renewal acquires nothing, so its round doesn't matter.
+                locks.notify(&keys, Action::Renew, FIRST_ROUND).await;
             }
         };
         let mut state = self.state.lock();
@@ -255,19 +274,9 @@ impl HeldLocks {
 
     /// Releases all locks in the background.
     pub fn release(self: &Arc<Self>) {
-        let mut state = self.state.lock();
-        let next = HeldLockState {
-            releases: state.releases + 1,
-            is_closed: state.is_closed,
-            ..Default::default()
-        };
-        let HeldLockState {
-            keys,
-            renewal,
-            releases,
-            ..
-        } = std::mem::replace(&mut *state, next);
-        drop(state);
+        let ended = self.state.lock().end_round();
+        let round = ended.round();
+        let HeldLockState { keys, renewal, .. } = ended;
         if let Some(renewal) = renewal {
             renewal.abort();
         }
@@ -276,18 +285,18 @@ impl HeldLocks {
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let locks = self.clone();
-            runtime.spawn(async move { locks.notify(&keys, Action::Release, releases).await });
+            runtime.spawn(async move { locks.notify(&keys, Action::Release, round).await });
         }
     }
 
     /// Renews or releases locks, with one request for each key. Errors are only logged, because locks expire.
-    /// For a release, `releases` is the number of earlier releases, which identifies the round that ends.
-    async fn notify(&self, keys: &BTreeSet<Bytes>, action: Action, releases: u32) {
+    /// For a release, `round` is the round that ends.
+    async fn notify(&self, keys: &BTreeSet<Bytes>, action: Action, round: u32) {
         let connection = &self.connection.with_deadline(RENEWAL_INTERVAL);
         let mut calls = Vec::new();
         for key in keys {
             calls.push(async move {
-                let request = self.request(std::slice::from_ref(key), action, releases);
+                let request = self.request(std::slice::from_ref(key), action, round);
                 if let Err(error) = send(connection, &request).await {
                     tracing::debug!(?action, %error, "a request for a lock has failed; the lock may expire");
                 }
@@ -296,13 +305,13 @@ impl HeldLocks {
         futures::future::join_all(calls).await;
     }
 
-    fn request(&self, keys: &[Bytes], action: Action, releases: u32) -> v1::LockRequest {
+    fn request(&self, keys: &[Bytes], action: Action, round: u32) -> v1::LockRequest {
         let owner = Bytes::copy_from_slice(&self.owner.to_be_bytes());
         v1::LockRequest {
             keys: keys.to_vec(),
             owner,
             action: action.into(),
-            round: releases + 1,
+            round,
             ..v1::LockRequest::default()
         }
     }

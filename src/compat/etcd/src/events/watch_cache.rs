@@ -57,17 +57,24 @@ struct StreamCursor {
 }
 
 impl StreamCursor {
-    fn set_indexed(&mut self, id: StreamId, index: &mut RangeIndex<StreamId>, is_indexed: bool) {
-        if self.is_indexed == is_indexed {
+    /// Lets new revisions with the stream's keys wake it.
+    fn add_to_index(&mut self, id: StreamId, index: &mut RangeIndex<StreamId>) {
+        if self.is_indexed {
             return;
         }
-        self.is_indexed = is_indexed;
+        self.is_indexed = true;
         for range in self.keys.ranges() {
-            if is_indexed {
-                index.insert(id, &range);
-            } else {
-                index.remove(id, &range);
-            }
+            index.insert(id, &range);
+        }
+    }
+
+    fn remove_from_index(&mut self, id: StreamId, index: &mut RangeIndex<StreamId>) {
+        if !self.is_indexed {
+            return;
+        }
+        self.is_indexed = false;
+        for range in self.keys.ranges() {
+            index.remove(id, &range);
         }
     }
 }
@@ -114,7 +121,7 @@ impl WatchCache {
     pub fn leave(&mut self, stream: StreamId) {
         self.waiting.remove(&stream);
         if let Some(mut cursor) = self.streams.remove(&stream) {
-            cursor.set_indexed(stream, &mut self.index, false);
+            cursor.remove_from_index(stream, &mut self.index);
         }
     }
 
@@ -133,7 +140,7 @@ impl WatchCache {
         };
         if cursor.keys != *keys {
             // The next call of `take` adds the stream to the index again.
-            cursor.set_indexed(stream, &mut self.index, false);
+            cursor.remove_from_index(stream, &mut self.index);
             cursor.keys = keys.clone();
         }
         // Only move the cursor back: the watchers that were attached before may still need earlier revisions.
@@ -188,21 +195,22 @@ impl WatchCache {
         let Some(cursor) = self.streams.get_mut(&stream) else {
             return WatchCacheRead::UpToDate(0);
         };
-        // This marks the stream as up to date. The loop below sets `next` again if it leaves revisions for later.
-        let Some(next) = cursor.next.take() else {
+        let Some(next) = cursor.next else {
             return up_to_date;
         };
         cursor.ignored_revisions = 0;
 
         // The stream's next revision has left the cache. All its watchers fall behind, so it has no keys any more.
         if next <= self.start {
-            cursor.set_indexed(stream, &mut self.index, false);
+            cursor.remove_from_index(stream, &mut self.index);
             cursor.keys = RangeSet::default();
+            cursor.next = None;
             return WatchCacheRead::Behind(next - 1);
         }
 
         let mut batch = Vec::new();
         let mut size_bytes = 0;
+        let mut left_for_later = None;
         let first = self
             .revisions
             .partition_point(|events| events.revision < next);
@@ -211,16 +219,17 @@ impl WatchCache {
                 || batch.len() >= max_revisions
                 || revision.revision > through
             {
-                cursor.next = Some(revision.revision);
+                left_for_later = Some(revision.revision);
                 break;
             }
             size_bytes += revision.size_bytes;
             batch.push(revision.clone());
         }
 
-        // The stream is up to date, so the next revision with its keys must wake it.
-        if cursor.next.is_none() {
-            cursor.set_indexed(stream, &mut self.index, true);
+        cursor.next = left_for_later;
+        if left_for_later.is_none() {
+            // The stream is up to date, so the next revision with its keys must wake it.
+            cursor.add_to_index(stream, &mut self.index);
         }
         if batch.is_empty() {
             up_to_date
@@ -270,7 +279,7 @@ impl WatchCache {
             }
             cursor.ignored_revisions += 1;
             if cursor.ignored_revisions > MAX_IGNORED_REVISIONS {
-                cursor.set_indexed(stream, &mut self.index, false);
+                cursor.remove_from_index(stream, &mut self.index);
             }
         }
 

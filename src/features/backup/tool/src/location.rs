@@ -76,7 +76,8 @@ impl BackupLocation {
             return Ok(Self::new(BackupMedium::Archive(archive), key));
         }
 
-        if !directory.contains("://") {
+        let is_url = directory.contains("://");
+        if !is_url {
             let exists = if create {
                 DirBuilder::new()
                     .recursive(true)
@@ -207,36 +208,45 @@ impl BackupLocation {
         let Some(file) = self.get(id, name).await? else {
             return Ok(Ok(ManifestFile::Missing));
         };
-        let content =
-            unseal(file, &format!("{id}/{name}"), self.key.as_ref()).and_then(|content| {
-                if content == DISCARDED {
-                    return Ok(ManifestFile::Discarded);
-                }
-                let manifest = Manifest::decode(&content)?;
-                let is_complete = manifest.resume.is_none();
-                if manifest.id() == id && (name == PROGRESS || is_complete) {
-                    Ok(ManifestFile::Present(manifest))
-                } else {
-                    Err(damaged("it describes another backup, or an unfinished one"))
-                }
-            });
-        Ok(content.map_err(about(id, name)))
+        Ok(self
+            .unseal_manifest(id, name, file)
+            .map_err(about(id, name)))
     }
 
-    /// Returns a file with a manifest. Without one, the file marks the backup as discarded.
-    fn seal_manifest(&self, id: &str, name: &str, manifest: Option<&Manifest>) -> Result<Bytes> {
-        let content = manifest.map_or(Ok(DISCARDED.to_vec()), Manifest::encode)?;
-        seal(&content, &format!("{id}/{name}"), self.key.as_ref())
+    fn unseal_manifest(&self, id: &str, name: &str, file: Bytes) -> FileContent<ManifestFile> {
+        let content = unseal(file, &format!("{id}/{name}"), self.key.as_ref())?;
+        if content == DISCARDED {
+            return Ok(ManifestFile::Discarded);
+        }
+
+        // Only the file `PROGRESS` may describe an unfinished backup.
+        let manifest = Manifest::decode(&content)?;
+        let is_complete = manifest.resume.is_none();
+        if manifest.id() == id && (name == PROGRESS || is_complete) {
+            Ok(ManifestFile::Present(manifest))
+        } else {
+            Err(damaged("it describes another backup, or an unfinished one"))
+        }
+    }
+
+    /// Returns the content of the file `name`, with a manifest.
+    fn seal_manifest(&self, id: &str, name: &str, manifest: &Manifest) -> Result<Bytes> {
+        seal(
+            &manifest.encode()?,
+            &format!("{id}/{name}"),
+            self.key.as_ref(),
+        )
+    }
+
+    /// Returns the content of the file [`MANIFEST`] for a discarded backup.
+    fn seal_discarded(&self, id: &str) -> Result<Bytes> {
+        seal(DISCARDED, &format!("{id}/{MANIFEST}"), self.key.as_ref())
     }
 
     pub(crate) async fn write_progress(&self, manifest: &Manifest) -> Result<()> {
         let id = manifest.id();
-        self.put(
-            &id,
-            PROGRESS,
-            self.seal_manifest(&id, PROGRESS, Some(manifest))?,
-        )
-        .await
+        self.put(&id, PROGRESS, self.seal_manifest(&id, PROGRESS, manifest)?)
+            .await
     }
 
     /// Decides the fate of a backup, unless another command already has. `Some` proposes to complete the backup with this
@@ -250,7 +260,10 @@ impl BackupLocation {
     ) -> Result<Option<Manifest>> {
         // `PutMode::Create` should fail if the file exists, but some stores overwrite it. So check for the file first.
         if self.get(id, MANIFEST).await?.is_none() {
-            let file = self.seal_manifest(id, MANIFEST, proposed)?;
+            let file = match proposed {
+                Some(manifest) => self.seal_manifest(id, MANIFEST, manifest)?,
+                None => self.seal_discarded(id)?,
+            };
             match self
                 .store()?
                 .put_opts(
@@ -354,20 +367,20 @@ impl BackupLocation {
     /// Deletes a backup, even a complete one. It is first marked as discarded, so that it seems neither complete nor
     /// damaged if the deletion is interrupted.
     pub(crate) async fn delete_backup(&self, id: &str) -> Result<()> {
-        self.put(id, MANIFEST, self.seal_manifest(id, MANIFEST, None)?)
-            .await?;
+        self.put(id, MANIFEST, self.seal_discarded(id)?).await?;
         self.delete_files_except(id, &[]).await?;
         self.delete(&self.path(id, MANIFEST)).await?;
+
         // After a crash, a directory can contain temporary files, which object_store doesn't list.
-        match self
-            .directory
-            .as_ref()
-            .map(|directory| std::fs::remove_dir_all(directory.join(id)))
-        {
-            Some(Err(error)) if error.kind() != std::io::ErrorKind::NotFound => Err(
-                Error::unavailable(format!("can't delete the directory of {id}: {error}")),
-            ),
-            _ => Ok(()),
+        let Some(directory) = &self.directory else {
+            return Ok(());
+        };
+        match std::fs::remove_dir_all(directory.join(id)) {
+            Ok(()) => Ok(()),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(Error::unavailable(format!(
+                "can't delete the directory of {id}: {error}"
+            ))),
         }
     }
 

@@ -25,6 +25,16 @@ const COALESCING_WAIT: Duration = Duration::from_millis(900);
 /// The size of the values of a large transaction that are in memory at a time.
 const LOADED_BYTES: usize = 128 * 1024;
 
+/// How much of an event a batch has taken. Unless it is the whole event, the next batch must receive it again.
+#[derive(PartialEq, Eq)]
+enum EventFit {
+    Whole,
+    /// Nothing: the transaction doesn't fit next to the batch's other events, but may fit into an empty batch.
+    Deferred,
+    /// One part of a transaction that doesn't even fit into an empty batch.
+    Part,
+}
+
 /// Collects the events for one batch.
 pub(super) struct BatchCollector<'a> {
     pub client: &'a Client,
@@ -51,8 +61,11 @@ impl BatchCollector<'_> {
         let mut last_added = None;
         let mut pending = None;
         while let Some(delivery) = next {
-            batch.provide(self.extraction.deltas(&delivery, stream).await);
-            if !self.add_to_batch(batch, &delivery).await? {
+            // Other nodes may already have computed the index changes for this event.
+            let deltas = self.extraction.deltas(&delivery, stream).await;
+            batch.provide(deltas);
+            let fit = self.add_to_batch(batch, &delivery).await?;
+            if fit != EventFit::Whole {
                 pending = Some(delivery);
                 break;
             }
@@ -105,8 +118,12 @@ impl BatchCollector<'_> {
         }
     }
 
-    /// Adds an event. Returns false if it doesn't fit completely, so that the next batch must receive it again.
-    async fn add_to_batch(&self, batch: &mut ProjectionBatch, delivery: &Delivery) -> Result<bool> {
+    /// Adds as much of an event as fits.
+    async fn add_to_batch(
+        &self,
+        batch: &mut ProjectionBatch,
+        delivery: &Delivery,
+    ) -> Result<EventFit> {
         match &delivery.event {
             ChangeEvent::Row(row) => {
                 let at = match delivery.cursor().state() {
@@ -137,15 +154,11 @@ impl BatchCollector<'_> {
             }
             ChangeEvent::Progress(ts) => batch.advance_watermark(*ts),
         }
-        Ok(true)
+        Ok(EventFit::Whole)
     }
 
-    /// Stages the remaining changes of a transaction, as far as the batch has room. There are three outcomes:
-    ///
-    /// - All changes fit: adds them, and returns true.
-    /// - They don't fit, and the batch has other events: adds nothing, and returns false.
-    /// - They don't even fit into this empty batch: adds the staged ones as a part, and returns false.
-    async fn add_large(&self, batch: &mut ProjectionBatch, changes: &Changes) -> Result<bool> {
+    /// Stages the remaining changes of a transaction as far as the batch has room, and adds them unless they are deferred.
+    async fn add_large(&self, batch: &mut ProjectionBatch, changes: &Changes) -> Result<EventFit> {
         while batch.has_capacity() && !unstaged(batch, changes).is_empty() {
             let loaded = self
                 .load_first(changes.commit_ts, unstaged(batch, changes))
@@ -159,16 +172,16 @@ impl BatchCollector<'_> {
         let rest = unstaged(batch, changes);
         if rest.is_empty() {
             batch.add_staged(changes.commit_ts);
-            return Ok(true);
+            return Ok(EventFit::Whole);
         }
         if !batch.is_empty() {
-            // The transaction may fit into the next batch.
-            return Ok(false);
+            return Ok(EventFit::Deferred);
         }
 
         // An index that halted between two parts would be left with half a transaction. So before the first part is
-        // written, check whether any later change would halt it. `is_partial` means that a part has been written already.
-        if !batch.is_partial() {
+        // written, check whether any later change would halt it.
+        let is_first_part = !batch.is_partial();
+        if is_first_part {
             for change in rest {
                 let check = || batch.check_later_change(change);
                 self.store.parse(change.size_bytes(), check).await;
@@ -177,7 +190,7 @@ impl BatchCollector<'_> {
         }
         let now = self.client.timestamp().await?;
         batch.add_staged_part(changes.commit_ts, now);
-        Ok(false)
+        Ok(EventFit::Part)
     }
 
     /// Returns the first changes, of about [`LOADED_BYTES`]. Events omit previous values that are too large,

@@ -258,6 +258,32 @@ pub(crate) fn event_bytes(delivery: &Delivery) -> usize {
         }
 }
 
+/// Where a projector gets its events from.
+///
+/// ```text
+/// Own ── has caught up ──> Feed ── has missed batches, or the feed has ended ──> [Detached] ──> Own
+/// ```
+enum EventSource {
+    /// The projector's own subscription.
+    Own {
+        stream: ChangeStream,
+        /// Set once the projector is close to the feed. The feed's batches wait here until `stream` has reached them.
+        joined: Option<FeedReceiver>,
+    },
+    Feed(FeedReceiver),
+    /// The feed can't provide the next events, and [`ProjectorStream::next`] has not subscribed again yet.
+    Detached,
+}
+
+impl EventSource {
+    fn own(stream: ChangeStream) -> Self {
+        Self::Own {
+            stream,
+            joined: None,
+        }
+    }
+}
+
 /// The events for one projector. They come from its own subscription or from the feed.
 pub struct ProjectorStream {
     client: Client,
@@ -265,10 +291,9 @@ pub struct ProjectorStream {
     prefix: Bytes,
     /// All events up to this timestamp have been returned. Zero during the initial scan.
     position: Timestamp,
-    /// The projector's own subscription. `None` while the projector uses the feed.
-    own: Option<ChangeStream>,
+    source: EventSource,
+    /// Keeps the feed running, even while the projector doesn't read from it. `None` until the first attempt to join.
     feed: Option<Arc<ChangeFeed>>,
-    joined: Option<FeedReceiver>,
     /// The received events of the feed that have not been returned yet.
     received: VecDeque<Arc<Delivery>>,
     /// The events that `read_ahead` has taken. They count as returned in `position`.
@@ -291,9 +316,8 @@ impl ProjectorStream {
             feeds,
             prefix,
             position: Timestamp::ZERO,
-            own: Some(own),
+            source: EventSource::own(own),
             feed: None,
-            joined: None,
             received: VecDeque::new(),
             ahead: VecDeque::new(),
             progress_target: Timestamp::ZERO,
@@ -310,13 +334,13 @@ impl ProjectorStream {
             if let Some(delivery) = self.try_next() {
                 return delivery;
             }
-            if let Some(own) = &mut self.own {
-                let delivery = own.recv().await?;
-                return Ok(self.returned(Arc::new(delivery)));
-            }
-            let received = match &mut self.joined {
-                Some(joined) => joined.batches.recv().await.ok(),
-                None => None,
+            let received = match &mut self.source {
+                EventSource::Own { stream, .. } => {
+                    let delivery = stream.recv().await?;
+                    return Ok(self.returned(Arc::new(delivery)));
+                }
+                EventSource::Feed(receiver) => receiver.batches.recv().await.ok(),
+                EventSource::Detached => None,
             };
             match received {
                 Some(batch) => self.receive(&batch),
@@ -356,18 +380,20 @@ impl ProjectorStream {
 
     fn take_received(&mut self) -> Option<Result<Arc<Delivery>>> {
         self.switch_to_feed();
-        if let Some(own) = &mut self.own {
-            let received = own.try_recv()?;
+        if let EventSource::Own { stream, .. } = &mut self.source {
+            let received = stream.try_recv()?;
             return Some(received.map(|delivery| self.returned(Arc::new(delivery))));
         }
         while self.received.is_empty()
-            && let Some(joined) = &mut self.joined
+            && let EventSource::Feed(receiver) = &mut self.source
         {
-            match joined.batches.try_recv() {
+            match receiver.batches.try_recv() {
                 Ok(batch) => self.receive(&batch),
                 Err(TryRecvError::Empty) => break,
                 // Some events are missing, so don't receive the next ones. `next` subscribes again.
-                Err(TryRecvError::Lagged(_) | TryRecvError::Closed) => self.joined = None,
+                Err(TryRecvError::Lagged(_) | TryRecvError::Closed) => {
+                    self.source = EventSource::Detached
+                }
             }
         }
         self.received
@@ -378,10 +404,10 @@ impl ProjectorStream {
     /// Requests a progress event for `ts`, as [`ChangeStream::request_progress`] does.
     pub fn request_progress(&mut self, ts: Timestamp) {
         self.progress_target = ts;
-        match (&self.own, &self.feed) {
-            (Some(own), _) => own.request_progress(ts),
-            (None, Some(feed)) => raise(&feed.progress_target, ts),
-            (None, None) => {}
+        if let EventSource::Own { stream, .. } = &self.source {
+            stream.request_progress(ts);
+        } else if let Some(feed) = &self.feed {
+            raise(&feed.progress_target, ts);
         }
     }
 
@@ -401,31 +427,35 @@ impl ProjectorStream {
     /// Ends the projector's own subscription if the shared feed provides all events after the projector's
     /// position.
     fn switch_to_feed(&mut self) {
-        if self.own.is_none() || self.position == Timestamp::ZERO {
+        let EventSource::Own { joined, .. } = &mut self.source else {
+            return;
+        };
+        let is_scanning = self.position == Timestamp::ZERO;
+        if is_scanning {
             return;
         }
-        if self.joined.is_none() {
+
+        if joined.is_none() {
             let running = self.feed.take().filter(|feed| feed.is_running());
             let feed = running.unwrap_or_else(|| self.feeds.feed(&self.client, &self.prefix));
-            self.joined = feed.join(self.position);
+            *joined = feed.join(self.position);
             self.feed = Some(feed);
         }
-        if let Some(joined) = &self.joined
-            && joined.after <= self.position
-        {
-            self.own = None;
+
+        let caught_up = joined.take_if(|receiver| receiver.after <= self.position);
+        if let Some(receiver) = caught_up {
+            self.source = EventSource::Feed(receiver);
             self.request_progress(self.progress_target);
         }
     }
 
     /// Continues with a subscription of its own, because the feed has ended or is too far ahead.
     fn leave_feed(&mut self) -> Result<()> {
-        self.own = Some(self.feeds.subscribe(
+        self.source = EventSource::own(self.feeds.subscribe(
             &self.client,
             &self.prefix,
             Since::Timestamp(self.position),
         )?);
-        self.joined = None;
         self.request_progress(self.progress_target);
         Ok(())
     }
@@ -437,6 +467,10 @@ mod tests {
     use super::*;
     // This is the compiled library. With this crate's own type, the whole node would be compiled again.
     use kvorum::testing::TestStore;
+
+    fn has_own_subscription(stream: &ProjectorStream) -> bool {
+        matches!(stream.source, EventSource::Own { .. })
+    }
 
     /// Reads a stream up to a timestamp. Returns the timestamps of all transactions.
     async fn read_until(stream: &mut ProjectorStream, until: Timestamp) -> Vec<Timestamp> {
@@ -479,7 +513,7 @@ mod tests {
         let mut all = Vec::new();
         let mut by_fast = Vec::new();
         let mut by_slow = Vec::new();
-        while fast.own.is_some() || slow.own.is_some() {
+        while has_own_subscription(&fast) || has_own_subscription(&slow) {
             all.extend(write(&client, 1).await);
             by_fast.extend(read_until(&mut fast, all[all.len() - 1]).await);
             by_slow.extend(read_until(&mut slow, all[all.len() - 1]).await);
@@ -494,7 +528,7 @@ mod tests {
             by_fast.extend(read_until(&mut fast, all[all.len() - 1]).await);
         }
         assert!(
-            fast.own.is_none(),
+            !has_own_subscription(&fast),
             "the slow projector does not affect the other one"
         );
         by_slow.extend(read_until(&mut slow, all[all.len() - 1]).await);

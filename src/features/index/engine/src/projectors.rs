@@ -103,40 +103,36 @@ impl Projectors {
             .stored_checkpoint(ReadAt::Latest)
             .await?;
         }
-        // A projector can advance only to the current time. Its regular updates then reach `ts`.
-        let now = self.store.at_most_now(ts).await?;
+
+        // A projector can advance only to the current time. If `ts` is later, its regular updates will reach it.
+        let reachable_ts = self.store.at_most_now(ts).await?;
         let mut status = {
             let running = self.running.get(&id).ok_or_else(not_running)?;
-            raise(&running.target, now);
+            raise(&running.target, reachable_ts);
             running.status.clone()
         };
         let ends_wait = |status: &ProjectorStatus| {
             let is_built = status.watermark > Timestamp::ZERO;
             (is_built && status.watermark >= ts) || status.halted.is_some()
         };
-        let waited = tokio::time::timeout_at(deadline, status.wait_for(ends_wait)).await;
         // Copy the status, to release the channel's lock.
-        match waited.map(|changed| changed.map(|status| status.clone())) {
-            Ok(Ok(status)) if status.watermark >= ts => Ok(status),
-            Ok(Ok(status)) => Err(Error::invalid(format!(
-                "the index can't reach timestamp {ts}: {}; see `kvorum index status`",
-                status.halted.as_deref().unwrap_or_default()
-            ))),
-            Ok(Err(_closed)) => Err(not_running()),
-            Err(_elapsed) => {
-                let status = status.borrow();
-                let failing = status
-                    .failing
-                    .as_ref()
-                    .map(|why| format!(" ({why})"))
-                    .unwrap_or_default();
-                Err(Error::unavailable(format!(
-                    "the index has only reached timestamp {}, not {ts}, before the deadline{failing}; use a \
-                     longer deadline, or allow stale results",
-                    status.watermark
-                )))
-            }
+        let waited = tokio::time::timeout_at(deadline, status.wait_for(ends_wait))
+            .await
+            .map(|changed| changed.map(|status| status.clone()));
+        let last_status = match waited {
+            Ok(Ok(status)) => status,
+            Ok(Err(_closed)) => return Err(not_running()),
+            Err(_elapsed) => return Err(too_slow(&status.borrow(), ts)),
+        };
+
+        // The wait has ended because the index has reached `ts`, or because it has halted.
+        if last_status.watermark >= ts {
+            return Ok(last_status);
         }
+        Err(Error::invalid(format!(
+            "the index can't reach timestamp {ts}: {}; see `kvorum index status`",
+            last_status.halted.as_deref().unwrap_or_default()
+        )))
     }
 
     /// Sends a command to a projector, and waits for the result.
@@ -326,6 +322,19 @@ impl Projectors {
             .record(source, now_unix_ms(), seconds, entries);
         Ok(())
     }
+}
+
+/// Returns the error for an index that has not reached `ts` before the deadline.
+fn too_slow(status: &ProjectorStatus, ts: Timestamp) -> Error {
+    let failing = match &status.failing {
+        Some(why) => format!(" ({why})"),
+        None => String::new(),
+    };
+    Error::unavailable(format!(
+        "the index has only reached timestamp {}, not {ts}, before the deadline{failing}; use a \
+         longer deadline, or allow stale results",
+        status.watermark
+    ))
 }
 
 fn not_running() -> Error {

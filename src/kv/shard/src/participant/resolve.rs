@@ -72,34 +72,51 @@ pub fn release(
     span: &KeyRange,
     decision: Decision,
 ) -> Result<ReleasedLocks> {
-    let mut released = ReleasedLocks::default();
     if context.state.counts.locks == 0 {
-        return Ok(released);
+        return Ok(ReleasedLocks::default());
     }
-
     let locks = lock::own_locks_in(context.view(), span, context.id)?;
+    match decision {
+        Decision::Committed { commit_ts } => release_committed(context, locks, commit_ts),
+        Decision::Aborted => Ok(release_aborted(context, locks)),
+    }
+}
+
+/// Removes all `locks`, and discards their staged values.
+fn release_aborted(context: &mut CommandContext<'_, '_>, locks: Vec<StoredLock>) -> ReleasedLocks {
+    let mut released = ReleasedLocks::default();
+    for held in locks {
+        lock::remove(context, &held);
+        released.first.get_or_insert(held.key);
+    }
+    released
+}
+
+/// Removes `locks` and turns their staged values into versions, until the log entry is full.
+fn release_committed(
+    context: &mut CommandContext<'_, '_>,
+    locks: Vec<StoredLock>,
+    commit_ts: Timestamp,
+) -> Result<ReleasedLocks> {
+    let mut released = ReleasedLocks::default();
     let has_several_prepares = has_several_prepares(&locks, context.state.range_since);
     let mut previous_key: Option<Bytes> = None;
     for held in locks {
-        if let Decision::Committed { commit_ts } = decision {
-            // Stop only between two keys, so that the next command can continue at a key.
-            let is_next_key = previous_key.is_some_and(|key| key != held.key);
-            if is_next_key && context.is_full() {
-                released.rest = Some(held.key);
-                break;
-            }
-            previous_key = Some(held.key.clone());
+        // A key can have several locks. Stop only between two keys, so that the next command can continue at a key.
+        let is_next_key = previous_key.is_some_and(|key| key != held.key);
+        if is_next_key && context.is_full() {
+            released.rest = Some(held.key);
+            break;
+        }
+        previous_key = Some(held.key.clone());
 
-            // This lock may come from a prepare that has only read, and so leaves no version that proves the commit.
-            if has_several_prepares && !held.is_write() {
-                record_commit(context, &held.key, commit_ts)?;
-            }
+        // This lock may come from a prepare that has only read, and so leaves no version that proves the commit.
+        if has_several_prepares && !held.is_write() {
+            record_commit(context, &held.key, commit_ts)?;
         }
 
         lock::remove(context, &held);
-        if let Decision::Committed { commit_ts } = decision
-            && let LockKind::Write { value, metadata } = &held.kind
-        {
+        if let LockKind::Write { value, metadata } = &held.kind {
             // A transaction is never committed below its prepare timestamps. So if this lock's prepare
             // timestamp is above the commit timestamp, the lock belongs to another transaction, for which the
             // client has used the same id. The value in the lock is then not part of this commit.

@@ -86,17 +86,7 @@ impl TargetArgs {
                 )));
             }
             (GrantScope::Keys | GrantScope::Tuple, Some(prefix)) => {
-                let prefix = crate::input::prefix(prefix.as_ref(), context.hex)?;
-                let scope = if prefix.is_tuple {
-                    GrantScope::Tuple.name().to_owned()
-                } else {
-                    self.scope
-                };
-                return Ok(v1::Grant {
-                    level,
-                    scope,
-                    target: prefix.bytes,
-                });
+                return prefix_grant(context, level, self.scope, &prefix);
             }
             (GrantScope::Range | GrantScope::WriteOnlyRange, Some(text)) => {
                 match tuple_range(&text)? {
@@ -112,6 +102,26 @@ impl TargetArgs {
             target: target.into(),
         })
     }
+}
+
+/// Returns the grant for a key prefix. If the prefix is written as a tuple, the grant gets the scope for tuples.
+fn prefix_grant(
+    context: &CliContext,
+    level: String,
+    scope: String,
+    prefix: &str,
+) -> Result<v1::Grant> {
+    let prefix = crate::input::prefix(prefix.as_ref(), context.hex)?;
+    let scope = if prefix.is_tuple {
+        GrantScope::Tuple.name().to_owned()
+    } else {
+        scope
+    };
+    Ok(v1::Grant {
+        level,
+        scope,
+        target: prefix.bytes,
+    })
 }
 
 /// Parses `KEY`, `START..END`, `START..` or `..END`, if the keys are tuples.
@@ -174,7 +184,9 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
             super::change(context, name, What::Grant(grant), done).await
         }
         Command::Revoke { name, target } => {
-            let grant = target.grant(context, String::new())?;
+            // The scope and the target identify the permission.
+            let no_level = String::new();
+            let grant = target.grant(context, no_level)?;
             let done = format!("revoked from role {name}:{}", grant_text(context, &grant));
             super::change(context, name, What::Revoke(grant), done).await
         }

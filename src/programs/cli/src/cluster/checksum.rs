@@ -132,15 +132,16 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     // Read the shards again until each has a final result. With --wait, errors are also retried.
     let mut shards = ShardChecksums::new();
     loop {
+        // `compare_remaining` reads the shards that are missing from `shards`.
         shards.retain(|_, shard| is_final(shard));
         let map = admin::get_map(context).await?;
         let compared = compare_remaining(context, &map, &mut shards, deadline).await;
-        let is_done = match &compared {
-            Ok(()) => shards.values().all(is_final),
-            Err(_) => args.wait.is_none(),
-        };
-        if is_done || Instant::now() >= deadline {
-            break compared?;
+        let has_time = Instant::now() < deadline;
+        match compared {
+            Ok(()) if has_time && !shards.values().all(is_final) => {}
+            Ok(()) => break,
+            Err(_) if has_time && args.wait.is_some() => {}
+            Err(error) => return Err(error.into()),
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }

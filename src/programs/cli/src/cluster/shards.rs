@@ -176,15 +176,13 @@ pub async fn move_replica(context: &CliContext, args: MoveArgs) -> Result<Exit, 
         to,
         options,
     } = args;
-    let has_moved = |_: &PlacedShard, now: &[PlacedShard]| {
-        now[0].voters.contains(&to) && !now[0].voters.contains(&from)
-    };
+    let what = What::MoveReplica(MoveReplica { shard, from, to });
     change_shard(
         context,
         shard,
-        What::MoveReplica(MoveReplica { shard, from, to }),
+        what,
         &options,
-        has_moved,
+        ShardGoal::Moved { from, to },
     )
     .await
 }
@@ -194,27 +192,48 @@ pub async fn split(context: &CliContext, args: SplitArgs) -> Result<Exit, CliErr
         .key
         .map(|key| input::key(&key, context.hex))
         .transpose()?;
-    // The split is complete when the shard has shrunk, and a new shard with a leader begins where it now ends.
-    let is_split = |before: &PlacedShard, now: &[PlacedShard]| match now {
-        [old, new, ..] => {
-            ends_before(old, before) && old.end.as_ref() == Some(&new.start) && new.leader != 0
-        }
-        _ => false,
-    };
     let what = What::SplitShard(SplitShard {
         shard: args.shard,
         at,
     });
-    change_shard(context, args.shard, what, &args.options, is_split).await
+    change_shard(context, args.shard, what, &args.options, ShardGoal::Split).await
 }
 
 pub async fn merge(context: &CliContext, args: MergeArgs) -> Result<Exit, CliError> {
     let what = What::MergeShard(MergeShard { shard: args.shard });
-    // The merge is complete when the shard has grown.
-    change_shard(context, args.shard, what, &args.options, |before, now| {
-        ends_before(before, &now[0])
-    })
-    .await
+    change_shard(context, args.shard, what, &args.options, ShardGoal::Merged).await
+}
+
+/// The result of a change of one shard, for which a command waits.
+#[derive(Clone, Copy)]
+enum ShardGoal {
+    /// The shard has a voter on the node `to`, and none on the node `from`.
+    Moved { from: u64, to: u64 },
+    /// The shard has shrunk, and a new shard with a leader begins where it now ends.
+    Split,
+    /// The shard has grown.
+    Merged,
+}
+
+impl ShardGoal {
+    /// Compares a shard as it was `before` the change with its state in `placement`.
+    fn is_reached(self, before: &PlacedShard, placement: &GetPlacementReply) -> bool {
+        let Some([shard, following @ ..]) = shards_from(placement, before.id) else {
+            return false;
+        };
+        match self {
+            Self::Moved { from, to } => shard.voters.contains(&to) && !shard.voters.contains(&from),
+            Self::Split => {
+                let Some(new) = following.first() else {
+                    return false;
+                };
+                ends_before(shard, before)
+                    && shard.end.as_ref() == Some(&new.start)
+                    && new.leader != 0
+            }
+            Self::Merged => ends_before(before, shard),
+        }
+    }
 }
 
 /// Returns whether the range of `a` ends at a lower key than the range of `b`.
@@ -232,16 +251,13 @@ fn shards_from(placement: &GetPlacementReply, id: u64) -> Option<&[PlacedShard]>
     Some(&placement.shards[position..])
 }
 
-/// Starts a change of the shard `id`, and waits until it is complete.
-///
-/// `is_complete(before, now)` is called after each poll. `before` is the shard as it was before the change. `now[0]` is the
-/// same shard as it is now, and the shards with higher keys follow it.
+/// Starts a change of the shard `id`, and waits until it has reached `goal`.
 async fn change_shard(
     context: &CliContext,
     id: u64,
     what: What,
     options: &ChangeOptions,
-    is_complete: impl Fn(&PlacedShard, &[PlacedShard]) -> bool,
+    goal: ShardGoal,
 ) -> Result<Exit, CliError> {
     let before = get(context).await?;
     let next = change(context, what, options.dry_run).await?;
@@ -253,7 +269,7 @@ async fn change_shard(
     };
 
     wait(context, step, |placement| {
-        shards_from(placement, id).is_some_and(|now| is_complete(shard_before, now))
+        goal.is_reached(shard_before, placement)
     })
     .await?;
     let text = format!("done: shard {}: {}", step.shard, step.action);

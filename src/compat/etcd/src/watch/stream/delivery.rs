@@ -33,13 +33,42 @@ use crate::watch::progress::RequestedProgress;
 use crate::watch::watcher::{EtcdWatcher, FRAGMENT_BYTES, UnsentEvents};
 use kvorum_gateway::LIGHT_WORK_BYTES;
 
+/// How far all groups of a stream have delivered their events.
+#[derive(Clone, Copy)]
+enum DeliveryProgress {
+    /// The stream has no watchers, so no events are missing at any revision.
+    NoGroups,
+    /// All groups are up to date, at least up to this revision.
+    Through(i64),
+    /// A group has more events to deliver.
+    Unfinished,
+}
+
+impl DeliveryProgress {
+    /// Includes another group, which is up to date at `position`.
+    fn with_group_at(self, position: i64) -> Self {
+        match self {
+            Self::NoGroups => Self::Through(position),
+            Self::Through(lowest) => Self::Through(lowest.min(position)),
+            Self::Unfinished => Self::Unfinished,
+        }
+    }
+
+    /// Returns the revision up to which the stream is known to have all events.
+    fn revision(self) -> i64 {
+        match self {
+            Self::NoGroups => i64::MAX,
+            Self::Through(revision) => revision,
+            Self::Unfinished => 0,
+        }
+    }
+}
+
 impl WatchStream {
     /// Fills the outbox with the next events up to `through`, and with the progress notifications that are due.
     pub(super) fn take_from_feeds(&mut self, through: i64) {
         let requested = self.requested_progress.map(|progress| progress.newest);
-        // The revision up to which all groups have delivered their events. If a group has more to deliver, this is
-        // unknown. It is then set to 0, which is below any requested revision, so no progress request is answered.
-        let mut reached = i64::MAX;
+        let mut delivered = DeliveryProgress::NoGroups;
         let mut notifications = Vec::new();
         for group in self.watchers.groups.values_mut() {
             match group.take(requested, through) {
@@ -47,7 +76,7 @@ impl WatchStream {
                     for id in group.take_notifications(position) {
                         notifications.push((id, position));
                     }
-                    reached = reached.min(position);
+                    delivered = delivered.with_group_at(position);
                     continue;
                 }
                 WatchCacheRead::Revisions(revisions) => {
@@ -57,33 +86,37 @@ impl WatchStream {
             }
 
             // This group has more events to deliver.
-            reached = 0;
+            delivered = DeliveryProgress::Unfinished;
             self.watchers.wake.notify_one();
         }
 
-        // Answer a progress request once all groups have reached its revision.
-        if let Some(progress) = self.requested_progress
-            && progress.is_reached(reached, &self.watchers)
-        {
-            // Without watchers, `reached` is still `i64::MAX`, and the newest request can be answered.
-            let position = if self.watchers.groups.is_empty() {
-                progress.newest
-            } else {
-                reached
-            };
-
-            // A later request needs another answer if this one doesn't reach its revision.
-            self.requested_progress = if progress.newest > position {
-                Some(RequestedProgress::new(progress.newest))
-            } else {
-                None
-            };
+        if let Some(position) = self.complete_progress_request(delivered) {
             notifications.push((NO_WATCHER, position));
         }
-
         for (id, position) in notifications {
             self.respond(self.response(id, position));
         }
+    }
+
+    /// If all groups have reached the revision of the client's progress request, removes the request, and returns the
+    /// revision with which to answer it.
+    fn complete_progress_request(&mut self, delivered: DeliveryProgress) -> Option<i64> {
+        let progress = self.requested_progress?;
+        if !progress.is_reached(delivered.revision(), &self.watchers) {
+            return None;
+        }
+        let position = match delivered {
+            DeliveryProgress::NoGroups => progress.newest,
+            _ => delivered.revision(),
+        };
+
+        // A later request needs another answer if this one doesn't reach its revision.
+        self.requested_progress = if progress.newest > position {
+            Some(RequestedProgress::new(progress.newest))
+        } else {
+            None
+        };
+        Some(position)
     }
 
     /// Selects the events for the next response of a watcher, and puts them at the front of the outbox. If they have left
@@ -105,7 +138,7 @@ impl WatchStream {
         let seen = revisions.partition_point(|(revision, _)| *revision <= watcher.after);
         let due = &revisions[seen..];
         let ResponseSize {
-            revisions: count,
+            revisions: selected,
             size_bytes,
             examined_events,
         } = measure(watcher, due);
@@ -127,7 +160,7 @@ impl WatchStream {
         let memory = self.call.take_response_memory();
 
         // The cache may have dropped the revisions during the wait.
-        let batch: Option<RevisionBatch> = due[..count]
+        let batch: Option<RevisionBatch> = due[..selected]
             .iter()
             .map(|(_, events)| events.upgrade())
             .collect();
@@ -158,7 +191,7 @@ impl WatchStream {
 
         // Up to three entries are added at the front of the outbox, so the last one is added first. They are sent in this
         // order: the selected events, a revision whose events were too many for the cache, and the remaining revisions.
-        if count < due.len() {
+        if selected < due.len() {
             self.outbox.push_front(PendingResponse::Events {
                 id,
                 revisions: revisions.clone(),

@@ -27,7 +27,7 @@ use crate::events::revision::event_bytes;
 use crate::watch::catch_up::{self, ReservedRevisions};
 use crate::watch::unchanged::{self, UnchangedKey};
 use crate::watch::watcher::UnsentEvents;
-use kvorum_types::ErrorKind;
+use kvorum_types::{Error, ErrorKind};
 
 impl WatchStream {
     /// Starts a step for the group of watchers that is furthest behind. Skips groups whose shards are unavailable.
@@ -76,8 +76,7 @@ impl WatchStream {
         // Ignore the watchers that no longer need the step.
         step.watchers.retain(|id| group.behind.contains(id));
 
-        // `failing_since` measures how long the shards have been unavailable. It is cleared here, and only the last arm
-        // below, for unavailable shards, sets it again. So any other result ends the measurement.
+        // Any result other than unavailable shards ends the measurement of an outage.
         let failing_since = self.failing_since.take().unwrap_or_else(Instant::now);
         match result {
             Ok(reserved) => {
@@ -90,39 +89,46 @@ impl WatchStream {
                     reserved,
                 });
             }
-            // The changelog has been truncated. The watchers that needed that part are checked one by one.
-            Err(error) if error.kind == ErrorKind::TooOld => {
-                // The changelog has only the changes after `oldest`. If the error doesn't say where that is, at least
-                // the first revision of the step is missing.
-                let reported = error.oldest.map_or(0, |oldest| oldest.0.cast_signed());
-                let oldest = reported.max(step.after + 1);
-                for id in step.watchers {
-                    if let Some(watcher) = self.watchers.get(id)
-                        && watcher.after < oldest
-                    {
-                        self.outbox
-                            .push_back(PendingResponse::Truncated { id, oldest });
-                    }
-                }
-            }
+            Err(error) if error.kind == ErrorKind::TooOld => self.queue_truncated(&step, &error),
             Err(error) if error.overloaded => return Err(errors::to_status(error)),
-            // Retrying won't help, so cancel the watchers of the step.
-            Err(error) if error.kind != ErrorKind::Unavailable => {
-                let reason = format!(
-                    "kvorum: can't read the events after revision {}: {}",
-                    step.after, error.message
-                );
-                for id in step.watchers {
-                    self.cancel_because(id, reason.clone());
+            Err(error) if error.kind == ErrorKind::Unavailable => {
+                // Further steps retry, until the outage has lasted too long.
+                if failing_since.elapsed() >= MAX_SILENCE {
+                    return Err(interrupted(&error.message));
                 }
+                self.failing_since = Some(failing_since);
             }
-            // The shards are unavailable. Further steps retry, until this has lasted too long.
-            Err(error) if failing_since.elapsed() >= MAX_SILENCE => {
-                return Err(interrupted(&error.message));
-            }
-            Err(_) => self.failing_since = Some(failing_since),
+            Err(error) => self.cancel_watchers_of(&step, &error),
         }
         Ok(())
+    }
+
+    /// Adds a `Truncated` entry to the outbox for each watcher of the step that needs a truncated part of the changelog.
+    fn queue_truncated(&mut self, step: &CatchUpStep, error: &Error) {
+        // The changelog has only the changes after `oldest`. If the error doesn't say where that is, at least the first
+        // revision of the step is missing.
+        let first_revision = step.after + 1;
+        let reported = error.oldest.map_or(0, |oldest| oldest.0.cast_signed());
+        let oldest = reported.max(first_revision);
+        for &id in &step.watchers {
+            if let Some(watcher) = self.watchers.get(id)
+                && watcher.after < oldest
+            {
+                self.outbox
+                    .push_back(PendingResponse::Truncated { id, oldest });
+            }
+        }
+    }
+
+    /// Cancels the watchers of a step after an error that a retry can't avoid.
+    fn cancel_watchers_of(&mut self, step: &CatchUpStep, error: &Error) {
+        let reason = format!(
+            "kvorum: can't read the events after revision {}: {}",
+            step.after, error.message
+        );
+        for &id in &step.watchers {
+            self.cancel_because(id, reason.clone());
+        }
     }
 
     /// Records that the watchers of a step have their events up to `through`, and attaches those that have reached the

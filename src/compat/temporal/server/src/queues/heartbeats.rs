@@ -26,10 +26,15 @@ const SYSTEM_QUEUE_PREFIX: &str = "temporal-sys-";
 /// The name of a namespace and the id of its registration, so that a new namespace doesn't inherit workers.
 type RegisteredName = (String, u128);
 
+struct LastHeartbeat {
+    encoded: Bytes,
+    arrived_at: Instant,
+}
+
 #[derive(Default)]
 struct NamespaceWorkers {
-    /// The encoded heartbeats and the times of their arrival, by the key of the worker.
-    workers: HashMap<String, (Bytes, Instant)>,
+    /// By the key of the worker.
+    workers: HashMap<String, LastHeartbeat>,
     size_bytes: usize,
 }
 
@@ -64,7 +69,7 @@ impl WorkerRegistry {
     fn describe(&self, namespace: &RegisteredName, key: &str) -> ApiResult<Bytes> {
         let all = self.0.lock();
         match all.get(namespace).and_then(|own| own.workers.get(key)) {
-            Some((heartbeat, _)) => Ok(heartbeat.clone()),
+            Some(heartbeat) => Ok(heartbeat.encoded.clone()),
             None => Err(ApiError::not_found(format!("Worker {key} not found"))),
         }
     }
@@ -86,8 +91,8 @@ impl WorkerRegistry {
             let encoded = heartbeat.encode_to_vec();
 
             // The previous heartbeat is removed even if the new one is not kept.
-            if let Some((old, _)) = own.workers.remove(key) {
-                own.size_bytes -= entry_bytes(key, &old);
+            if let Some(old) = own.workers.remove(key) {
+                own.size_bytes -= entry_bytes(key, &old.encoded);
             }
             if heartbeat.status() == WorkerStatus::Shutdown {
                 continue;
@@ -97,8 +102,13 @@ impl WorkerRegistry {
                 continue;
             }
             own.size_bytes += entry_bytes(key, &encoded);
-            own.workers
-                .insert(key.clone(), (encoded.into(), Instant::now()));
+            own.workers.insert(
+                key.clone(),
+                LastHeartbeat {
+                    encoded: encoded.into(),
+                    arrived_at: Instant::now(),
+                },
+            );
         }
 
         if refused == 0 {
@@ -121,14 +131,18 @@ impl WorkerRegistry {
         let query = ListQuery::for_workers(&scan.query)?;
 
         // Copy the heartbeats, so that the query is evaluated without the lock.
-        let heartbeats: Vec<(Bytes, Instant)> = match self.0.lock().get(namespace) {
-            Some(own) => own.workers.values().cloned().collect(),
+        let heartbeats: Vec<Bytes> = match self.0.lock().get(namespace) {
+            Some(own) => own
+                .workers
+                .values()
+                .map(|last| last.encoded.clone())
+                .collect(),
             None => Vec::new(),
         };
 
         let mut page = ListPage::new(scan.max_entries);
         let mut count = 0;
-        for (encoded, _) in heartbeats {
+        for encoded in heartbeats {
             tokio::task::coop::consume_budget().await;
             let worker = WorkerHeartbeat::decode(&encoded[..])
                 .map_err(|error| Error::corrupt(error.to_string()))?;
@@ -149,12 +163,11 @@ impl WorkerRegistry {
     /// Forgets the workers that have stopped sending heartbeats.
     pub fn sweep(&self, now: Instant) {
         self.0.lock().retain(|_, own| {
-            own.workers
-                .retain(|_, (_, arrived_at)| now < *arrived_at + LISTED);
+            own.workers.retain(|_, last| now < last.arrived_at + LISTED);
             own.size_bytes = own
                 .workers
                 .iter()
-                .map(|(key, (heartbeat, _))| entry_bytes(key, heartbeat))
+                .map(|(key, last)| entry_bytes(key, &last.encoded))
                 .sum();
             own.size_bytes > 0
         });

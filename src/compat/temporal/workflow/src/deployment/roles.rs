@@ -3,9 +3,6 @@
 //! New tasks go to the current version, except for a percentage that goes to the ramping one. A version that has lost
 //! its role *drains* until a count finds no open run that is pinned to it.
 //!
-//! A [`RoutingChange`] is one of two requests. Without `ramp_percent`, it makes its version current. With it, it makes
-//! the version ramping at this percentage. A ramp of 0% to the empty build id removes the ramp.
-//!
 //! A *deployment* is a group of workers, and each of its *versions* is identified by a *build id*. A version is *routed* while it
 //! is current or ramping. A run that is *pinned* to a version keeps using it after it has lost its role.
 
@@ -13,6 +10,25 @@ use super::changes::{DeploymentRequest, RoutingChange};
 use super::state::{Deployment, Drainage};
 use super::version::dotted_or_unversioned;
 use crate::error::{ApiError, ApiResult};
+
+/// The role that a [`RoutingChange`] asks for.
+#[derive(Clone, Copy)]
+enum RequestedRole {
+    Current,
+    /// A ramp of 0% to the empty build id removes the ramp.
+    Ramping {
+        percent: f32,
+    },
+}
+
+impl RequestedRole {
+    fn of(change: &RoutingChange) -> Self {
+        match change.ramp_percent {
+            None => Self::Current,
+            Some(percent) => Self::Ramping { percent },
+        }
+    }
+}
 
 /// The build ids of the versions that receive new tasks. The empty build id stands for workers without versioning.
 #[derive(Clone, PartialEq)]
@@ -23,11 +39,11 @@ struct VersionRoles {
 }
 
 impl VersionRoles {
-    /// Returns the roles after a version has become current, or ramping if `ramp_percent` is set.
-    fn after(&self, build_id: &str, ramp_percent: Option<f32>) -> Self {
+    /// Returns the roles after a version has taken `role`.
+    fn after(&self, build_id: &str, role: RequestedRole) -> Self {
         let mut roles = self.clone();
-        match ramp_percent {
-            None => {
+        match role {
+            RequestedRole::Current => {
                 roles.current = build_id.to_owned();
                 // A ramp ends when its version becomes current.
                 if self.ramping.as_deref() == Some(build_id) {
@@ -35,7 +51,7 @@ impl VersionRoles {
                     roles.ramp_percent = 0.0;
                 }
             }
-            Some(percent) => {
+            RequestedRole::Ramping { percent } => {
                 let removes_ramp = build_id.is_empty() && percent <= 0.0;
                 roles.ramping = if removes_ramp {
                     None
@@ -63,7 +79,7 @@ impl Deployment {
         // Each change invalidates the conflict token, so the retry of a successful request has an outdated one. It must
         // still succeed, so a request that changes nothing returns before its token is checked.
         let old = self.roles();
-        let new = old.after(build_id, change.ramp_percent);
+        let new = old.after(build_id, RequestedRole::of(change));
         if new == old {
             return Ok(());
         }
@@ -118,7 +134,7 @@ impl Deployment {
     /// Checks that a version may become current or ramping, and ends its drainage.
     fn activate(&mut self, build_id: &str, change: &RoutingChange, now_ms: u64) -> ApiResult<()> {
         let name = &self.name;
-        let is_current = change.ramp_percent.is_none();
+        let is_current = matches!(RequestedRole::of(change), RequestedRole::Current);
         // A version becomes known when its first worker polls. With `allows_no_pollers`, an unknown one is created below.
         let is_usable = change.allows_no_pollers || self.versions.contains_key(build_id);
         require!(
@@ -129,7 +145,8 @@ impl Deployment {
 
         // `lacks_queues` means that the current version has queues in use that this version doesn't poll. Such a version
         // can't get a new role. But if it is already ramping, it may still change its percentage.
-        if change.lacks_queues && (is_current || !self.is_ramping(build_id)) {
+        let gets_new_role = is_current || !self.is_ramping(build_id);
+        if change.lacks_queues && gets_new_role {
             let role = if is_current { "current" } else { "ramping" };
             return Err(ApiError::precondition(format!(
                 "proposed {role} version '{name}:{build_id}' is missing active task queues from the current version; these \

@@ -94,15 +94,7 @@ impl WorkflowTransition<'_> {
             return None;
         }
 
-        if task.kind == WorkflowTaskKind::Transient
-            && task.scheduled_id != self.run().last_event_id + 1
-        {
-            // A transient task expects the next event id for its scheduled event. That id is taken, so new events have
-            // arrived, and this is no longer a repetition of the failed task. Replace it with a recorded task.
-            self.run_mut().task = None;
-            self.run_mut().failed_tasks = 0;
-            self.schedule_task();
-        }
+        self.replace_outdated_retry();
 
         // A task that was taken from the normal queue ends the run's tie to its previous worker.
         if !is_sticky {
@@ -157,6 +149,22 @@ impl WorkflowTransition<'_> {
             messages,
             ..Default::default()
         })
+    }
+
+    /// Replaces a transient task with a recorded one if new events have arrived since it was scheduled. With these
+    /// events, it would no longer be a repetition of the failed task.
+    fn replace_outdated_retry(&mut self) {
+        let run = self.run();
+        let Some(task) = &run.task else {
+            return;
+        };
+        // A transient task expects the next event id for its scheduled event. A new event takes this id.
+        let has_new_events = task.scheduled_id != run.last_event_id + 1;
+        if task.kind == WorkflowTaskKind::Transient && has_new_events {
+            self.run_mut().task = None;
+            self.run_mut().failed_tasks = 0;
+            self.schedule_task();
+        }
     }
 
     /// Records the reasons why the run should continue as new. The event that starts the task tells them to the worker.
@@ -324,7 +332,8 @@ impl WorkflowTransition<'_> {
         let run = self.run_mut();
 
         // A failure on a sticky queue doesn't count, because the worker's cache may be its cause.
-        run.failed_tasks = if is_repeated && run.sticky.is_none() {
+        let counts_as_failure = run.sticky.is_none();
+        run.failed_tasks = if is_repeated && counts_as_failure {
             task.attempt
         } else {
             0

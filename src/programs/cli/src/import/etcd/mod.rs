@@ -56,6 +56,24 @@ struct EtcdImportStats {
     repeats: u32,
 }
 
+/// How long an import applies etcd's changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FollowPhase {
+    /// Until the user asks to switch over.
+    Following,
+    /// The user has asked to switch over, when etcd was at `last_revision`. The changes up to it are still applied.
+    Draining { last_revision: u64 },
+}
+
+impl FollowPhase {
+    fn needs_changes_after(self, revision: u64) -> bool {
+        match self {
+            Self::Following => true,
+            Self::Draining { last_revision } => revision < last_revision,
+        }
+    }
+}
+
 struct EtcdImport<'a> {
     source: EtcdSource,
     target: ImportTarget<'a>,
@@ -104,7 +122,8 @@ pub async fn run(
     copied
         .unwrap_or_else(|| Err(Error::unavailable("a signal has stopped the copy")))
         .map_err(|error| import.unfinished(&error))?;
-    // Apply etcd's changes until `stop` is cancelled.
+
+    // `finish` applies etcd's changes until `stop` is cancelled. An import that doesn't follow cancels it right away.
     if follows {
         import.report(
             context,
@@ -214,16 +233,16 @@ impl EtcdImport<'_> {
 
     /// Applies the changes until `stop` is cancelled, and then up to etcd's revision at that time.
     async fn follow(&mut self, stop: &CancellationToken) -> Result<()> {
-        // The revision at which to end. It is known once `stop` is cancelled.
-        let mut last = None;
+        let mut phase = FollowPhase::Following;
         // The open watch. `None` before the first one, and after a watch has ended.
         let mut events = None;
         let status = progress::spinner(String::new());
         let mut lease_list = tokio::time::interval(LEASE_LIST_INTERVAL);
-        // `self.revision` advances only with events. It does reach `last`, because the watch covers all keys, and
+        // `self.revision` advances only with events. It does reach `last_revision`, because the watch covers all keys, and
         // therefore has an event for each revision.
-        while last.is_none_or(|last| self.revision < last) {
+        while phase.needs_changes_after(self.revision) {
             let EtcdSource::Running(etcd) = &mut self.source else {
+                // A snapshot file has no changes.
                 break;
             };
             let responses = match &mut events {
@@ -233,9 +252,9 @@ impl EtcdImport<'_> {
                 None => events.insert(etcd.watch(self.revision).await?),
             };
             tokio::select! {
-                () = stop.cancelled(), if last.is_none() => {
+                () = stop.cancelled(), if phase == FollowPhase::Following => {
                     let header = etcd.header().await?;
-                    last = Some(header.revision.cast_unsigned());
+                    phase = FollowPhase::Draining { last_revision: header.revision.cast_unsigned() };
                 }
                 _ = lease_list.tick() => {
                     self.copy_leases().await?;
