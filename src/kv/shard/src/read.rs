@@ -490,7 +490,7 @@ impl PageBudget {
     }
 }
 
-/// A key that a scan has found. It has a version, a lock, or both.
+/// A key that a scan has found. It may have neither a version at the read timestamp nor a lock.
 struct ExaminedKey {
     key: Bytes,
     /// The encoded version at the read timestamp.
@@ -511,7 +511,7 @@ fn examine<'v>(
     let versions =
         mvcc::scan_encoded(view, &request.range, direction, at).map_ok(|(key, raw)| ExaminedKey {
             key,
-            version: Some(raw),
+            version: raw,
             effect: None,
         });
     if counts.write_locks() == 0 || request.range.is_empty() {

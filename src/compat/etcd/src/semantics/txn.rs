@@ -243,7 +243,7 @@ impl ChosenBranch {
         }
     }
 
-    /// Returns the single keys whose current state the operations need. A *plain* put uses nothing of the key's old state.
+    /// Returns the single keys whose current state the operations need. A *plain* put has none of `prev_kv`, `ignore_value` and `ignore_lease`.
     /// Its key is needed only if it lies in a range that another operation reads or deletes.
     pub fn needed_keys(&self) -> Vec<NeededRange> {
         let mut keys = Vec::new();

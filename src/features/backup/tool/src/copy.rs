@@ -162,11 +162,9 @@ impl RowCopier<'_> {
             state.next_part += 1;
             drop(state);
 
-            loop {
-                match self.copy_next_file(shared, position, &mut buffer).await? {
-                    CopyStep::WroteFile => {}
-                    CopyStep::LeavePart => break,
-                }
+            let mut step = CopyStep::WroteFile;
+            while let CopyStep::WroteFile = step {
+                step = self.copy_next_file(shared, position, &mut buffer).await?;
             }
         }
     }
