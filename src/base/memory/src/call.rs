@@ -123,6 +123,8 @@ impl CallMemory {
         Some(change(&mut reserved))
     }
 
+    /// Returns the memory that the call has kept or charged. Each request for more memory passes this amount along. The
+    /// account's quota ignores it, so that a single call is never too large for the quota.
     fn size_bytes(&self) -> usize {
         self.with_reservations(|reserved| {
             reserved.request.size_bytes() + reserved.charged.size_bytes()
@@ -141,6 +143,7 @@ impl CallMemory {
     ///
     /// The errors of [`Reservation::grow`].
     pub fn charge(&self, size_bytes: usize) -> Result<()> {
+        // As in `size_bytes`, the quota ignores the call's own memory. `charged` already knows its part of it.
         let acquire = |reserved: &mut CallReservations| {
             reserved.charged.acquire(
                 ReservationMode::Normal,
@@ -213,9 +216,11 @@ impl CallMemory {
         Ok(memory)
     }
 
-    /// Reserves memory for the largest possible result of a read, and waits for it for up to `timeout`. An account
-    /// that uses little memory gets it even if large reservations are refused. So call
-    /// [`Reservation::keep_result`] as soon as the read has ended.
+    /// Reserves memory for the largest possible result of a read, and waits for it for up to `timeout`.
+    ///
+    /// An account that uses little memory may borrow it from the part of the pool that is meant for small reservations.
+    /// So call [`Reservation::keep_result`] as soon as the read has ended. That reduces the reservation to the actual
+    /// size of the result, and refuses a large result if the pool is nearly used up.
     ///
     /// # Errors
     ///

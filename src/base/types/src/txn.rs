@@ -1,5 +1,18 @@
 //! The commands of the commit protocol, and their outcomes.
 //!
+//! The coordinator commits a transaction in one of three ways. `ack` is its reply to the client:
+//!
+//! ```text
+//! one shard        Commit -> ack
+//! parallel commit  Prepare to each shard -> ack -> Decide -> ResolveLocks -> Forget
+//! primary last     Prepare to the other shards -> CommitPrimary -> ack -> ResolveLocks -> Forget
+//! ```
+//!
+//! One written key is the *primary key*, at which the transaction's *record* is stored. A `Prepare` locks the keys in
+//! one shard, and *stages* the new values with the locks. In a parallel commit, it also writes a STAGING record at the
+//! primary key, which lists all keys. The transaction is committed once all of them are locked. To abort it, recovery
+//! must therefore first prevent one of these locks with `WriteRollbackMarker`, and then send `Abort`.
+//!
 //! A transaction is identified by the request id of its commit, so a retried commit is recognised as the same
 //! transaction (rules R7 and R8 in docs/architecture/rules.md). The `seen_ts` of this id is the start timestamp of
 //! the transaction. All effects of the transaction have later timestamps. All keys are internal keys, which
@@ -170,7 +183,9 @@ pub struct TxnPart {
     /// The expected states of keys, just before the commit. Each key must be written or read, so that a lock protects
     /// it. If it is only read, its condition replaces the check against the start timestamp.
     pub conditions: Vec<Condition>,
-    /// Whether a later attempt would lock the keys. If not, the commit may overtake locking reads.
+    /// Whether the client's next attempt would lock the keys as it reads them. This matters if the commit has waited
+    /// too long for the locking reads of other transactions. If set, the commit is rolled back, and the next attempt
+    /// takes its turn. Otherwise it might never succeed, so it may overtake them.
     pub can_lock: bool,
 }
 

@@ -319,6 +319,8 @@ fn parse(grant: &v1::Grant) -> Option<Grant> {
 /// Returns the stored keys of a permission, unless it has none.
 fn permitted_keys(call: &EtcdCall, key: &Bytes, range_end: &Bytes) -> Option<KeyRange> {
     let keys = selected(key, range_end).intersect(&all_keys())?;
+    // etcd's keys are never empty, so `all_keys` begins at a zero byte. Include the empty key, so that the result is
+    // the whole prefix of the stored keys, and can be granted as a prefix.
     if keys == all_keys() {
         return Some(call.prefix().stored_range(&KeyRange::all()));
     }

@@ -198,7 +198,9 @@ impl EtcdPort {
                 ))
             }
             (_, Some("livez")) => {
-                // A node must not be restarted for lack of memory, or because it waits for its cluster.
+                // A failed liveness probe gets the node restarted. So skip `admit`, which can fail if the node lacks
+                // memory or waits for its cluster. `admit` would also assign the call to a memory account, so do that
+                // here, with an empty reservation, which can't fail.
                 let node = &self.grpc.node;
                 CallMemory::current()
                     .open(node.memory().node_account().reservation(Purpose::Requests));

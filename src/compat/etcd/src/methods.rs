@@ -44,7 +44,7 @@ pub static DIALECT: GrpcDialect = GrpcDialect {
         _ => GrpcDialect::larger_than_max(size_bytes, MAX_MESSAGE_BYTES),
     },
     unknown_method: |path| Status::unimplemented(format!("unknown method {path}")),
-    // See `decode_txn`.
+    // The gateway reserves no memory for decoding. Only a transaction needs much, and `decode_txn` reserves it.
     decoded_bytes: |_, _| Ok(0),
     // etcd's clients wouldn't open their streams again.
     expiry_ends_calls: false,
@@ -117,6 +117,8 @@ async fn decode<T: Message + Default + 'static>(
 /// Decodes a transaction. It is the only request with a list of messages, which need far more memory than their encoding.
 async fn decode_txn(call: &EtcdCall, message: Bytes) -> Result<pb::TxnRequest, Status> {
     let memory = call.memory.clone();
+    // `work` uses the size only to decide whether to run the closure here or on a thread that may block. A transaction
+    // counts eightfold, so it moves to such a thread sooner than other requests.
     call.work(8 * message.len(), move || {
         let size_bytes = semantics::count_operations(&message)? * TXN_OPERATION_BYTES;
         memory.keep(memory.reserve(Purpose::Requests, size_bytes).or_status()?);

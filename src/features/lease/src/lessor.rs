@@ -1,7 +1,15 @@
 //! Handles requests about leases on the leader of the system shard, the *lessor*.
 //!
-//! A new lessor first stores a random *epoch*. A former lessor that reads another epoch than its own knows that its
-//! timers are outdated.
+//! The record of a lease is stored, but its timer exists only in the lessor's memory. A former lessor may not know yet
+//! that it has been replaced. So each lessor first stores a random *epoch*, and checks it before it renews a lease:
+//!
+//! ```text
+//! node 1   stores epoch A, and keeps the timers
+//! node 2   becomes the leader, stores epoch B, and starts a timer with the full TTL for each lease that it sees
+//! node 1   receives a keep-alive, reads epoch B, discards its timers, and fails the request
+//! ```
+//!
+//! An *attachment* is a row that says that a key was written with a lease. It is *current* if the key still has it.
 
 use std::sync::Arc;
 
@@ -302,6 +310,9 @@ impl LessorCall<'_> {
         }
     }
 
+    /// Deletes the lease and its keys. Fails with `Denied` if it has a key that the request must not delete.
+    ///
+    /// Unlike an expiry, a revocation doesn't depend on the timers, so it needn't check the epoch.
     async fn revoke(&self, request: &v1::LeaseRequest) -> Result<v1::LeaseReply> {
         let protected = &protected_attachments(request)?;
         let at = match request.revoke_at_ts {

@@ -140,7 +140,8 @@ impl Feature for LeaseFeature {
             let Request::Lease(request) = request else {
                 return Err(unknown_request(self.name()));
             };
-            // Too many reads must not prevent renewals, because the leases would expire.
+            // `begin_wait` doesn't block: it counts this request against the node's limit for waiting requests. Reads
+            // have a separate limit, so too many of them can't prevent renewals and make leases expire.
             let _guard = self.node.in_flight.begin_wait()?;
             self.node.rows.system()?.check_leads()?;
             if matches!(request.what, Some(What::GrantTtlMs(_))) {
@@ -165,9 +166,20 @@ impl Feature for LeaseFeature {
     /// Adds the attachments to a transaction with leased keys. The transaction also reads the records of its leases, so
     /// that it can't commit after they have ended.
     ///
+    /// A lease must normally exist at the start timestamp. But a client may be granted one while its transaction is
+    /// running. It then sends a later timestamp in the put's `lease_ts`, which arrives here as `exists_at`:
+    ///
+    /// ```text
+    /// 10  the transaction starts
+    /// 20  the lease is granted, which writes its record
+    /// 30  the client gets a new timestamp, and commits with lease_ts = 30
+    ///     this function finds the record at 30, and adds the condition that its commit timestamp is still 20
+    /// ```
+    ///
     /// # Errors
     ///
-    /// `Invalid` if a lease doesn't exist at the start timestamp, or at a later `lease_ts`. All attempts of a commit get the same result.
+    /// `Invalid` if a lease doesn't exist at the later of the start timestamp and `lease_ts`. Both are part of the
+    /// request, so all attempts of a commit get the same result.
     fn before_commit(
         &self,
         mut commit: TxnCommit,
@@ -176,7 +188,7 @@ impl Feature for LeaseFeature {
         Box::pin(async move {
             let client = self.node.client_until(deadline).await?;
 
-            // Find the timestamp at which each lease must exist.
+            // Find the timestamp `at` at which each lease must exist. `exists_at` is zero if the put has no `lease_ts`.
             let mut leases = BTreeMap::new();
             for write in &commit.part.writes {
                 // The leases of restored keys are not checked.
@@ -198,7 +210,8 @@ impl Feature for LeaseFeature {
                     return Err(missing_lease_error(&client, lease, at).await);
                 }
                 let key = keyspace::lease_record(lease);
-                // The lease may be newer than the transaction, so also require exactly the record that was found.
+                // A read alone would abort the transaction if the record was written after the start timestamp. If the
+                // key also has a condition, the shard checks the condition instead, and the read only locks the key.
                 if at > commit.start_ts() {
                     let expect = Expect::CommitTs(Timestamp(reply.ts));
                     commit.part.conditions.push(Condition {

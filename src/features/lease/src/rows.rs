@@ -1,8 +1,11 @@
 //! Reads the rows of leases, and commits the transactions that delete them.
 //!
 //! An *attachment* is a row that says that a key was written with a lease. It is *current* if the key still has this
-//! lease. A `grant` tells apart leases that had the same id, and an `epoch` identifies the term of a *lessor*: the
-//! leader of the system shard, which expires leases. A lease's *record* is the row that describes the lease itself.
+//! lease. A later write without the lease doesn't remove the attachment, so only reading the key shows whether it is
+//! current.
+//!
+//! A `grant` tells apart leases that had the same id, and an `epoch` identifies the term of a *lessor*: the leader of
+//! the system shard, which expires leases. A lease's *record* is the row that describes the lease itself.
 //!
 //! A lease with many keys is deleted in several transactions:
 //!
@@ -300,6 +303,7 @@ impl LeaseRows<'_> {
             (DeletionReason::Revoked { grant, protected }, Some(record))
                 if record.grant == grant =>
             {
+                // A lease that is ending can get no new keys, and its deletion has already begun, so skip the check.
                 if !record.is_ending {
                     self.check_unused(protected, lease.at, permit).await?;
                     // Add the protected ranges to the read set, so that the commit fails if such a key is attached in
@@ -370,6 +374,9 @@ impl LeaseRows<'_> {
                 });
             }
         }
+
+        // The commit must fail if another key is attached in the meantime. This range has all attachments of the lease,
+        // so it can replace the protected ranges that `begin_deletion` has set.
         part.ranges = vec![range];
         match next {
             Some(_) => Ok(DeletionStep::Intermediate),

@@ -11,6 +11,18 @@
 //! | pinned | A process that must stay in memory, because its copy there has information that the rows lack. |
 //! | preferred queue | A queue that a task uses instead of its normal one while it has a worker, such as a sticky queue. |
 //! | skipping time | For tests, the clock can jump to the next timer whenever no process has work to do. |
+//!
+//! An engine changes a process by passing an operation to `Driver::change`, for example from `tick` or `dispatch`. For
+//! an operation that has writes, the driver then calls the engine in this order:
+//!
+//! ```text
+//! load -> resume         unless the copy in memory can be used
+//! refresh -> guards
+//! the operation          changes the state, and returns a ProcessChange
+//! timer, ready_tasks     the driver adds the writes for their rows
+//! extend_writes
+//! commit                 if a guard has changed, the driver starts over
+//! ```
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,8 +84,8 @@ pub trait ProcessEngine: Send + Sync + Sized + 'static {
     const RECORD_KINDS: &[u8] = &[];
     /// Whether a clock that skips waiting times also jumps to the timers of records.
     const SKIPS_TO_RECORDS: bool = false;
-    /// Whether tasks can have finish tags, for fair queuing. A new leader then reads the rows of all such tasks in the
-    /// background.
+    /// Whether tasks can have *finish tags*: numbers that give their order in a fair queue. A new leader then reads the
+    /// rows of all such tasks in the background.
     const HAS_FAIRNESS: bool = false;
     /// How long a commit may wait for others on a busy shard. This saves CPU time, but adds latency.
     const MAX_COMMIT_DELAY: Duration = Duration::ZERO;

@@ -1,5 +1,9 @@
 //! The task index: the rows that list timers and ready tasks in order.
 //!
+//! A *process* is a saga or a workflow, and its *head* is its main row. A *fairness key* names a group of tasks, such
+//! as those of one tenant. Within a priority, these groups take turns: when a task with such a key becomes ready, it
+//! gets a *finish tag*, a number above the previous tag of its key. The task with the lowest tag is dispatched first.
+//!
 //! ```text
 //! 03 PARTITION HEAD  NAME                                            the head of a process
 //! 03 PARTITION TIMER | TIME NAME                                     its next timer
@@ -62,7 +66,8 @@ impl ProcessTimer {
     }
 }
 
-/// The virtual finish time of a task, which orders it among those with a fairness key. Its process must store it.
+/// The finish tag of a task, with the hash of its fairness key. Both are part of the key of the task's row, so the
+/// process must store them to delete this row later.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FinishTag {
     pub key_hash: u64,

@@ -8,6 +8,15 @@
 //! - `Kvorum-Position`. After any failure, the sink reads this header from the last message, and continues after it. This
 //!   also works when the server has forgotten the ids. The header names the source cluster, so that the events of two
 //!   clusters are not mixed.
+//!
+//! The sink's checkpoint is stored in the source cluster, not in the stream, so the target is `Untracked`. After a
+//! failure, the stream can therefore be ahead of the checkpoint:
+//!
+//! ```text
+//! write   publishes events 1 to 3, and fails before the checkpoint is stored
+//! open    reads the position of event 3 from the last message, into `Session::stored`
+//! write   receives events 1 to 5, skips 1 to 3, and publishes 4 and 5
+//! ```
 
 use std::error::Error as StdError;
 use std::sync::{Arc, OnceLock};
@@ -313,6 +322,8 @@ impl Session {
             );
             return Err(PublishError::with_source(PublishErrorKind::Other, cause));
         }
+
+        // A duplicate adds no message. Its acknowledgement has the sequence number of the first copy.
         if !acknowledgement.duplicate {
             self.last_sequence = acknowledgement.sequence;
         }

@@ -1,6 +1,10 @@
 //! A webhook, signed as [Standard Webhooks](https://www.standardwebhooks.com).
 //!
 //! Each event is a request of its own. Batches can be divided differently after a failure, so they have no stable ids.
+//!
+//! The sink can't read a webhook, so the target is *untracked*: the source cluster stores the checkpoint. With it, it
+//! stores a *receipt*, which here is a hash of the URL. `open` fails if this hash has changed, because a new
+//! destination would lack the events before the checkpoint.
 
 use std::time::{Duration, SystemTime};
 
@@ -188,7 +192,8 @@ impl Target for Webhook {
                 }
                 let body = envelope.message(&batch.sink().name, event);
                 let response = self.post(batch.sink(), &event.id(), body).await?;
-                // 400 is not a refusal of this event, because many receivers also use it for a wrong signature.
+                // 413 and 422 *refuse* only this event, which becomes a dead letter if the sink has those enabled. 400
+                // doesn't count as a refusal, because many receivers also use it for a wrong signature.
                 if matches!(
                     response.status(),
                     StatusCode::PAYLOAD_TOO_LARGE | StatusCode::UNPROCESSABLE_ENTITY

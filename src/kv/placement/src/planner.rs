@@ -9,6 +9,10 @@
 //! A *move* replaces a replica. It is *unfinished* if it was interrupted, and a later plan must continue it. A *slice* is a
 //! part that is split off a shard so that it can move, when no whole shard can. To *align* two neighbours is to bring
 //! their replicas to the same nodes, which their merge requires.
+//!
+//! The *weight* of a replica is its size, except that all small shards count the same. The *gap* between two nodes is
+//! the difference between the total weights of their replicas. A shard is *stalled* if it has had no leader for much
+//! longer than an election takes.
 
 use std::cmp::Reverse;
 
@@ -53,7 +57,8 @@ pub fn plan(view: &ClusterView, policy: &PlacementPolicy) -> Vec<PlacementDecisi
         merge = boundaries::next_merge(&planner.cluster, view, &planner.stable_shards());
     }
 
-    // An urgent merge precedes balancing. Any other merge waits until there is nothing else to do.
+    // An urgent merge precedes balancing, which could otherwise reverse its alignment. Any other merge waits until
+    // there is nothing else to do.
     if let Some(merge) = &merge
         && merge.is_urgent
         && planner.is_idle(view)
@@ -304,6 +309,7 @@ impl<'a> Planner<'a> {
 
         let (shard, best) = moves.into_iter().min_by_key(|(shard, balancing)| {
             let moves_leader = balancing.change.remove == shard.leader;
+            // One node loses the shard's weight and the other gains it, so the gap changes by twice that weight.
             let gap_after = balancing
                 .gap_bytes
                 .abs_diff(2 * cluster.sizes.weight(shard));
@@ -419,7 +425,8 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns whether the change can begin now: the shard has no other decision, a majority of the new
-    /// voters is alive, and the limit of leadership transfers is not exceeded.
+    /// voters is alive, and the limit of leadership transfers is not exceeded. As in `can_get_decision`, the majority
+    /// is not checked in joint consensus, where the old and the new voters each have their own.
     fn is_possible(&self, shard: &PlacementShard, change: &ReplicaChange) -> bool {
         let staying = shard
             .voters

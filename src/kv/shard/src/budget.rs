@@ -9,6 +9,9 @@
 //! larger         from 1 MiB, eight times as much after each attempt
 //! largest        the limits of `BudgetKind`; a command that needs more is refused
 //! ```
+//!
+//! The *driver* is the code that submits commands to the shard. Commands that complete transactions or maintain the
+//! shard are never refused for their work: with the largest budget, they may read and write any amount.
 
 use std::cell::{Cell, RefCell};
 
@@ -64,7 +67,7 @@ impl CommandBudget {
 
     /// Returns the budget for the first attempt.
     pub fn initial(operation: &Operation) -> Self {
-        // Each item has this budget.
+        // A cleanup is a list of commands. Each of them is metered separately, with the budget of the list.
         if matches!(operation, Operation::Cleanup(_)) {
             return Self::SMALL;
         }
@@ -107,7 +110,7 @@ impl CommandBudget {
         self.written_bytes >= Self::LARGEST.written_bytes
     }
 
-    /// Returns this budget without limits, for commands that must never be refused.
+    /// Returns this budget without its limits on reading and writing, for work that must not be interrupted.
     pub(super) fn unlimited(self) -> Self {
         Self {
             read_rows: usize::MAX,
@@ -141,7 +144,8 @@ pub(super) struct CommandMeter<'v> {
     /// The amount of each `BudgetKind`.
     used: [Cell<usize>; 4],
     interruption: Cell<Option<Interruption>>,
-    /// The first error of the storage engine.
+    /// The first error of the storage engine, from which a leader learns that its files are damaged. A cache miss
+    /// doesn't count.
     pub engine_error: RefCell<Option<Error>>,
 }
 

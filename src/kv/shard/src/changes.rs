@@ -3,12 +3,19 @@
 //! A page contains all transactions of a time range, with all their changes in its key range. It ends at the
 //! *resolved* timestamp at the latest. No more transactions can be committed at or below this timestamp.
 //!
-//! If there are no write locks on the requested keys, the resolved timestamp is the closed timestamp.
-//! Otherwise, it is just below the oldest prepare timestamp of these locks, because a staged value may still
-//! be committed at that timestamp or later.
+//! The replica has applied all writes up to the request's `up_to`, as committed values or as locks. If there are no
+//! write locks on the requested keys, this is the resolved timestamp. Otherwise, it stays below the oldest prepare
+//! timestamp of these locks, because a staged value may still be committed at that timestamp or later.
 //!
 //! The deletion of a range can have any number of changes. Such a transaction gets its own page, which may cover only
-//! the first of the requested keys.
+//! a first part of the requested range. For example, if it was committed at 50:
+//!
+//! ```text
+//! request            page
+//! a..z after 10      the earlier transactions, through 49
+//! a..z after 49      its changes in a..m, through 50, with `rest` = m
+//! m..z after 49      its changes in m..z, through 50
+//! ```
 
 use std::collections::HashMap;
 
@@ -419,7 +426,7 @@ impl ChangesPagePlan {
 }
 
 /// Marks the deletions of expired keys, and removes those of missing keys. A transaction writes a tombstone even for
-/// a missing key (rule R6), but that is not a change.
+/// a missing key, because the tombstone can prove that it was committed. But such a tombstone is not a change.
 fn explain_deletions(view: &dyn View, transaction: &mut Changes, keys: &[LoggedKey]) -> Result<()> {
     if transaction
         .changes

@@ -1,4 +1,10 @@
 //! Executes one command: checks whether it is admissible, and then calls the function for its operation.
+//!
+//! A command can be sent several times with the same request id. The id contains `seen_ts`, the newest timestamp that
+//! the client had received when it created the id. All effects of the command have later timestamps.
+//!
+//! A command also has a *budget*, which limits its reads and writes. If it needs more, it is undone, and submitted
+//! again with a larger budget, up to the largest one.
 
 use std::sync::Arc;
 
@@ -111,6 +117,8 @@ fn set_constraint(
     }
     let since = constraints.install(constraint, context.timestamp);
     let range = context.range().clone();
+    // A transaction that was prepared before the constraint can still commit. Report its locks, so that the caller
+    // repeats this command until they are gone.
     let oldest = lock::oldest_write_lock(context.view(), context.state.counts, &range)?;
     Ok(Outcome::ConstraintSet {
         range,
@@ -155,6 +163,7 @@ fn run_txn(context: &mut CommandContext<'_, '_>, command: &TxnCommand) -> Result
 /// range may have changed. The command still takes effect at most once, because the refused attempt had no
 /// effect.
 fn check_admissible(context: &CommandContext<'_, '_>, operation: &Operation) -> Option<Refusal> {
+    // A frozen shard waits to be absorbed by its left neighbour, which may already own its keys.
     let is_frozen = context.state.frozen.is_some() && !bugs::on(Bug::MergeWithoutFreeze);
     if is_frozen && !matches!(operation, Operation::Unfreeze { .. }) {
         return Some(Refusal::OutOfRange);

@@ -115,6 +115,8 @@ struct LeaderCaches {
     /// `None` until the locks are needed.
     range_locks: Option<RangeLocks>,
     validations: ActiveValidations,
+    /// The rows that were recently added to the `request` family, in which commands look for an earlier attempt of
+    /// their request. Its filter skips the reads of rows that can't exist.
     requests: Option<RecentRequests>,
 }
 
@@ -342,6 +344,7 @@ struct BatchEvaluation<'a> {
     meter: &'a CommandMeter<'a>,
     state: ShardState,
     shards: ShardChanges,
+    /// The written versions whose values come from the locks of earlier entries.
     staged: Vec<StagedVersion>,
     caches: &'a mut LeaderCaches,
     /// How much of their [share](BATCH_SHARE_BYTES) the commands with a small budget have used.

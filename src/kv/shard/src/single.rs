@@ -2,6 +2,9 @@
 //!
 //! A retry must return the outcome of the first attempt (rule R8 in docs/architecture/rules.md). If that attempt has
 //! written a version, the retry finds its request id there. An attempt without a version *records* its outcome instead.
+//!
+//! The work of a command is limited by a *budget*. A command that exceeds it is evaluated again with a larger one. If
+//! it exceeds the largest, it is evaluated a last time with `context.excess` set, only to record its refusal.
 
 use bytes::Bytes;
 
@@ -86,8 +89,8 @@ pub(super) fn compare_and_swap(
     let current = match check_key(context, key)? {
         KeyCheck::Duplicate(first) => return Ok(outcome::of_version(&first.version)),
         // A recorded mismatch lacks the value that the first attempt found, so a retry reads the key again at the
-        // timestamp of that attempt. `excess` is set if the command has already exceeded the largest budget. The retry
-        // then can't return the outcome.
+        // timestamp of that attempt. If this read has exceeded the largest budget, the retry can't return the outcome.
+        // It can't be refused either, because the first attempt was executed.
         KeyCheck::Answered(Outcome::NotMatched { .. }) if context.excess.is_some() => {
             return Err(outcome_too_costly());
         }
@@ -163,7 +166,8 @@ pub(super) fn write(
     lifetime: Lifetime,
 ) -> Result<Outcome> {
     let version = match value {
-        // A unique index must check the value first, which needs a transaction.
+        // A unique index must check the value first, so this refusal tells the node to execute the command as a
+        // transaction. `succeeded` means that the command's condition, if it has one, was met.
         Some(_) if context.state.constraints.covers(key) => {
             let constrained = Refusal::Constrained {
                 at: context.timestamp,

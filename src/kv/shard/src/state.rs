@@ -146,7 +146,9 @@ impl ShardState {
 
     /// Returns the parts of the store in which a replica with this state may have rows.
     pub fn spans(&self) -> ReplicaSpans {
-        // No other shard has written these keys since the range last changed.
+        // A history that is no longer in `inherited` may still contain rows of these keys. The last argument is an
+        // upper bound for their timestamps, for which there are two limits. A history leaves the list only when the
+        // safe point has passed its end. And no other shard has written these keys since the range last changed.
         ReplicaSpans::new(
             self.stored_range().clone(),
             self.histories(),

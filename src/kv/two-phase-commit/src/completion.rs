@@ -157,7 +157,8 @@ impl Completion {
     }
 
     /// Writes the ABORTED record. `certain` means that the transaction cannot be committed because a
-    /// participant refused its prepare or has a rollback marker, or because its window is empty.
+    /// participant refused its prepare or has a rollback marker, or because its window is empty. Only a certain abort
+    /// may replace a STAGING record. Otherwise, the shard replies `StillStaging`, and the stage `Marking` follows.
     pub(super) fn abort(&mut self, certain: bool, actions: &mut Vec<TxnAction>) {
         self.calls.clear();
         self.stage = CompletionStage::Aborting;
@@ -232,10 +233,13 @@ impl Completion {
         let spans = if decision == Decision::Aborted {
             let mut spans = split(&self.lock_spans);
             spans.retain(|span| !self.unlocked.iter().any(|unlocked| unlocked.covers(span)));
-            // Each `ResolveLocks` leaves a marker at its first key, where a delayed prepare looks for it.
+            // Each `ResolveLocks` leaves a marker at its first key, where a delayed prepare looks for it. Deleted
+            // ranges have their own prepares, so they are not merged with the other spans.
             [spans, split(&self.deletions)].concat()
         } else {
-            // The locks of a prepare must be released in the order of their keys, so spans must not overlap.
+            // A delayed prepare recognises the commit by the version at its first written key, so the locks of a
+            // prepare must be released in the order of their keys. With overlapping spans, one command could release
+            // a later key before another has released the first, so merge them.
             let all = [&self.lock_spans[..], &self.deletions[..]].concat();
             split(&KeyRange::merge(all))
         };

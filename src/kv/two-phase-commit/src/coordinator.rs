@@ -1,8 +1,12 @@
 //! The coordinator of two-phase commit, which executes the commit of one transaction.
 //!
-//! As in CockroachDB's [parallel commits], a STAGING record lists the keys, so the client waits for only one
-//! round of consensus. Here, the list also has the keys that were read, and the commit timestamp is not
-//! chosen in advance: it is the largest prepare timestamp.
+//! One written key is the *primary key*, at which the transaction's record is stored. A `Prepare` locks the keys in one
+//! shard. As in CockroachDB's [parallel commits], the prepare of the primary key also writes a STAGING record that
+//! lists the keys. The transaction is committed once all of them are locked, so the client waits for only one round of
+//! consensus. `Decide` then records the result, `ResolveLocks` releases the locks, and `Forget` deletes the record.
+//!
+//! Unlike in CockroachDB, the list also has the keys that were read, and the commit timestamp is not chosen in advance:
+//! it is the largest prepare timestamp.
 //!
 //! ```text
 //! one shard        Commit -> acknowledge
@@ -17,6 +21,8 @@
 //!
 //! A *part* is the reads and writes of the transaction in one shard. A prepared shard replies with a *window*: the
 //! commit timestamps that it allows, from its prepare timestamp until the first expiry of a key that was read.
+//! A *rollback marker* is a row that makes a later prepare of its key fail. The numbered rules, such as R7, are in
+//! docs/architecture/rules.md.
 //!
 //! [parallel commits]: https://www.cockroachlabs.com/blog/parallel-commits/
 

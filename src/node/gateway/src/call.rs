@@ -9,6 +9,10 @@
 //!
 //! A *route* says who may make a call, and which limit counts it. A call is *relayed* if another node has passed it on
 //! for its client. `GatewayNode` is the interface through which all ports reach the node.
+//!
+//! A call's *principal* is who the caller is, and its `user` has the rights. Each call begins as `Anonymous` with the
+//! rights of root. Without TLS, it stays so, because there are no users. With TLS, `authenticate` replaces both, with
+//! two exceptions: a login is not authenticated, and a route for nodes checks only the principal.
 
 use std::sync::Arc;
 
@@ -163,7 +167,8 @@ pub async fn admit(
         return Err(rejection);
     }
 
-    // Count the connection and the request towards the user's quotas.
+    // Count the connection and the request towards the user's quotas. A `Routing` call is not counted as a request. It
+    // opens a session, whose requests are counted one by one, or fetches the shard map, which clients need to retry.
     if call.is_restricted() {
         let count = || node.count_connection(&call.user);
         call.head.connection.count_once(&call.user.name, count)?;

@@ -75,7 +75,10 @@ pub fn announced_bytes(compressed: &[u8]) -> usize {
     }
 }
 
-/// Decompresses a request to at most its announced size. `memory` grows to cover its copies.
+/// Decompresses a request. Fails unless it has exactly its announced size, which the caller must have limited.
+///
+/// Executing a request needs memory for `REQUEST_COPIES` copies of it. At first, `memory` covers the copies of the
+/// compressed request. During the call, it covers those of both forms, and afterwards only the decompressed ones.
 pub async fn decompress(
     call: &CallMemory,
     compressed: Bytes,

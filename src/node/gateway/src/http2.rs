@@ -41,7 +41,8 @@ const PROTOCOL_ERROR: u8 = 1;
 /// Follows the frames in both directions of a connection. Leaves HTTP/1 connections unchanged.
 #[derive(Default)]
 pub struct Http2Filter {
-    /// Counts the first bytes up to the length of the preface. HTTP/1 counts too, or its connections would time out.
+    /// The number of received bytes, up to the length of the preface. The connection times out unless it reaches this
+    /// length in time. So the bytes of an HTTP/1 connection count too, although it sends no preface.
     pub preface_bytes: usize,
     is_http1: bool,
     received: FrameCursor,

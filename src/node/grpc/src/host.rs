@@ -119,6 +119,8 @@ impl GatewayNode for GatewayHost {
                     let admission = self.core.admission()?;
                     admission.rules.rights(principal, freshness).await
                 }
+                // Without TLS, every caller is anonymous and has full access. With TLS, the gateway rejects a caller
+                // without credentials before it asks for its rights, and only lets it log in.
                 Principal::Anonymous | Principal::Node | Principal::Root => {
                     Ok(UserPermissions::root())
                 }

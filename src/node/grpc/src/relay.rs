@@ -112,7 +112,8 @@ async fn forward(core: &NodeLifecycle, call: AdmittedCall, body: Body) -> Result
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE)
         .initial_stream_window_size(WINDOW_BYTES)
-        // h2 derives its limit for unread small frames from this. The stream's window limits the bytes.
+        // The h2 crate derives its limit for unread small frames from the connection's window, so make that large.
+        // The connection has only one stream, whose window still limits the buffered bytes.
         .initial_connection_window_size(64 * WINDOW_BYTES);
     let memory = call.reserve_connection_buffers(MEMORY_BYTES)?;
 
@@ -129,11 +130,14 @@ async fn forward(core: &NodeLifecycle, call: AdmittedCall, body: Body) -> Result
     let response = channel.clone().oneshot(request).await;
     let mut response = response
         .map_err(|error| Error::undetermined(failed(kvorum_tls::connection_error(&error))))?;
+
+    // Tell the client that its call was relayed. In a response, only the presence of this header matters.
     response
         .headers_mut()
         .insert(RELAYED_HEADER, HeaderValue::from_static("1"));
 
-    // An error without a body must remain a single frame.
+    // A status in the headers is gRPC's "trailers-only" response. Its one frame must also end the stream, so it needs a
+    // body that is known to be empty.
     if response.headers().contains_key(Status::GRPC_STATUS) {
         return Ok(response.map(|_| Body::empty()));
     }

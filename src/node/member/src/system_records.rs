@@ -44,7 +44,8 @@ impl SystemRecords<'_> {
         self.reads.replica.read_timestamp(Timestamp::ZERO).await
     }
 
-    /// Returns the time with which deadlines are compared, given that `ts` was issued.
+    /// Returns the issued timestamp `ts`, or an estimate of the oracle's clock if that is earlier. A new oracle can
+    /// issue timestamps ahead of its clock, so compare deadlines with this time. Otherwise, they could pass early.
     pub fn reached(&self, ts: Timestamp) -> Timestamp {
         self.reads.replica.context.timestamps.reached(ts)
     }

@@ -142,6 +142,8 @@ impl Group {
     /// Whether this replica needs a snapshot that fits on the disk only without the replica's rows. The replica must then
     /// be removed from the group, and added again.
     pub fn is_crowded(&self) -> bool {
+        // `crowded_at` is the applied index at which such a snapshot was refused. If the replica has applied more since
+        // then, it is making progress again, and the refusal no longer counts.
         let refused_at = *self.crowded_at.lock();
         refused_at.is_some_and(|index| index == self.applied_index())
     }
@@ -156,6 +158,8 @@ impl Group {
         Box::pin(async move {
             self.mark_used();
             self.reach_majority_after_wake().await;
+
+            // `false`: don't wait until the learner has caught up. `lag_of` shows its progress.
             let added = self
                 .core()
                 .raft
@@ -203,6 +207,8 @@ impl Group {
         Box::pin(async move {
             self.mark_used();
             self.reach_majority_after_wake().await;
+
+            // `false`: removed voters leave the group, instead of becoming learners.
             let changed = self.core().raft.change_membership(change, false).await;
             changed.map(drop).map_err(|error| self.change_error(error))
         })

@@ -11,6 +11,10 @@
 //! ```
 //!
 //! In a merge, the left shard *absorbs* its right neighbour: it takes over the rows, and the neighbour's group ends.
+//!
+//! A removed replica leaves a Raft *vote* in the log, which names a term and its leader. The node may later get a new
+//! replica of the same shard. The vote keeps that replica from following or electing leaders from before the removal,
+//! which may still count the old replica as a voter.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -271,11 +275,15 @@ impl MultiRaft {
     /// Removes this node's replica of a shard if the node is not a member of the shard's group. The rows of
     /// the replica are then deleted in the background. Returns whether the replica was removed.
     ///
-    /// `is_removed` must return the result of [`Group::removal_vote`] at the shard's leader, which is a vote
-    /// if the node is not a member. `is_removed` is called twice: before the replica stops, and afterwards.
-    /// In between, the node may have been added to the group again. If the second call doesn't return a vote,
-    /// the replica is therefore started again. If the node is added after the second call, no acknowledged
-    /// entry is lost, because a stopped replica acknowledges nothing.
+    /// `is_removed` must return the result of [`Group::removal_vote`] at the shard's leader: the leader's own vote
+    /// if this node is not a member, and otherwise `None`. The node may be added to the group again at any time:
+    ///
+    /// ```text
+    /// ask the leader     still a member: keep the replica
+    /// stop the replica   from now on, it acknowledges no entry
+    /// ask again          added in the meantime: start the replica again
+    /// delete the log     if the node is added only now, no acknowledged entry is lost
+    /// ```
     ///
     /// # Errors
     ///

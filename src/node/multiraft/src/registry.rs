@@ -9,6 +9,9 @@
 //! Call                                     an encoded `CallId`       the node's `CallHandler`
 //! ```
 //!
+//! `Append` carries only heartbeats. Log entries arrive in streams (`AppendOpen`, `AppendItem`), which `handle` doesn't
+//! serve.
+//!
 //! A *call* is a request of a higher layer, for example for timestamps. It belongs to no group.
 
 use std::collections::BTreeMap;
@@ -156,6 +159,8 @@ impl GroupRegistry {
         {
             group.report_missing_entry(acknowledged);
         }
+
+        // That report quarantines the node. A quarantined node must not take part in Raft, so withhold the reply.
         group.env.check_quarantine()?;
 
         let is_from_former_leader = matches!(answer, Err(AppendError::HigherVote(_)));

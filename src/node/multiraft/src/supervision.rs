@@ -48,7 +48,7 @@ async fn supervise(_ended: DropGuard, group: Arc<Group>) {
             () = group.closing.cancelled() => break,
         };
 
-        // The next core starts with running timers.
+        // The next core starts with its election timer running, so the group must not count as hibernating.
         group.wake();
         group.publish(Leadership::Stopped {
             fault: fault.clone(),
@@ -70,12 +70,13 @@ async fn supervise(_ended: DropGuard, group: Arc<Group>) {
         }
     }
 
-    // The group is closing.
+    // The group is closing. If the node is *quarantined*, its data is damaged, and it must not take part in the cluster
+    // although its process keeps running.
     let fault = match env.check_quarantine() {
         Ok(()) => "the node is shutting down, or the replica was removed".to_string(),
         Err(quarantine) => {
             group.replica().close();
-            // Otherwise, this node would keep sending heartbeats for the group.
+            // End any hibernation. Otherwise, this node would keep sending heartbeats for the group.
             group.wake();
             quarantine.message
         }
@@ -91,6 +92,8 @@ async fn restart(group: &Arc<Group>, backoff: &mut Backoff) -> bool {
         if pause.is_none() {
             return false;
         }
+
+        // `true` starts the core's election timer at once.
         match RaftCore::start(&group.env, group.id(), true).await {
             Ok(core) => {
                 tracing::info!(shard = %group.id(), "the replica has been restarted");

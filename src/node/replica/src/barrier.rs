@@ -98,7 +98,8 @@ impl ReadBarrier {
     }
 
     /// Returns the oldest open batch whose timestamps are at or above `ts`, if any. Once the log entry of that batch is
-    /// applied, `ts` is *closed*: the replica has all changes up to `ts`.
+    /// applied, `ts` is *closed*: the replica has all changes up to `ts`. A caller that needs such a state can wait for
+    /// this batch, instead of asking a majority.
     pub fn closing(&self, ts: Timestamp) -> BarrierWait {
         let open = self.open.lock();
         let at_or_above = open
@@ -110,7 +111,10 @@ impl ReadBarrier {
         }
     }
 
-    /// Returns the newest timestamp that was read or closed through this barrier. All later batches must be above it.
+    /// Returns the newest timestamp that was passed to `before_snapshot`. All later batches must be above it.
+    ///
+    /// The oracle ensures this, unless the system shard takes timestamps without confirming its leadership: a read may
+    /// have brought a larger timestamp from a newer leader. So the sequencer compares such timestamps with this one.
     pub fn newest_read(&self) -> Timestamp {
         Timestamp(self.newest_read.load(Ordering::SeqCst))
     }

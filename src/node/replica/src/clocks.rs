@@ -6,6 +6,10 @@
 //! A *sample* is one reading of a node's clock. The *majority's time* is the latest time that the clocks of a majority have
 //! reached, so a minority of clocks that run ahead can't move it. The *cluster's time* is the time in the timestamps of the
 //! *oracle*, which runs on the leader of the system shard.
+//!
+//! A sample has two values: the wall clock, and a *steady* clock that ignores large jumps. Problems are reported
+//! relative to the median of the wall clocks. An even number of clocks has two medians, so the comparison also takes
+//! the cluster's time, and chooses the median that is closer to it.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

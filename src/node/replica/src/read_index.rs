@@ -1,8 +1,12 @@
 //! Read indexes allow followers to serve linearizable reads. A follower requests the read index from the
 //! leader, and serves the read when it has applied its log up to this index.
 //!
-//! The protocol is from section 6.4 of [Ongaro's dissertation]. Here, the follower counts towards the
-//! majority that confirms the leader (see [`LeaderReply`]), and the leader also waits for batches that are not committed yet.
+//! The protocol is from section 6.4 of [Ongaro's dissertation]. It has two changes here:
+//!
+//! - The follower counts towards the majority that confirms the leader. The leader counts it without asking, and names
+//!   its own term in the [`LeaderReply`]. The follower uses the reply only if it is still in that term.
+//! - The leader also waits for *open batches*: groups of writes that it has begun to process, and whose outcome is not
+//!   known yet. They may have timestamps below that of the read, although they are not in the log yet.
 //!
 //! ```text
 //! follower   receives a read of "a", and sends a query
@@ -10,8 +14,7 @@
 //! follower   checks that it is still in the same term, applies its log up to 81, and serves the read
 //! ```
 //!
-//! Before it replies, the leader waits for all batches that the read must see (rule R1 in
-//! docs/architecture/rules.md), and then confirms that it is still the leader. Queries of concurrent reads are
+//! A `ReadRequirement` selects the batches to wait for (rule R1 in docs/architecture/rules.md). Concurrent queries are
 //! combined into one message. Each message is sent after its reads have arrived, and its reply is never used
 //! for later reads. A query that would hold up its message is sent again in a slower [`RetryTier`].
 //!

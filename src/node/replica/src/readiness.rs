@@ -76,7 +76,8 @@ impl Replica {
     }
 
     /// Like [`ready`](Self::ready) for the newest version of a key, but returns `None` instead of waiting. The checks
-    /// and their order are those of [`confirm_leadership`](Self::confirm_leadership).
+    /// and their order are those of [`confirm_leadership`](Self::confirm_leadership): this replica leads, no batch at
+    /// the barrier must be waited for, and the leadership is still valid.
     pub(crate) fn ready_now(&self, key: &Bytes) -> Option<ReadSource> {
         let token = self.group.leadership().token()?;
         self.group.mark_used();
@@ -151,7 +152,9 @@ impl Replica {
             });
         }
 
-        // If the oracle has certainly issued `at`, no later write can get a timestamp at or below it.
+        // Closing `at` affects other reads too, so don't rely on the caller's promise that it is not in the future.
+        // If this node has seen a timestamp at or above `at`, no later write can get one at or below it. Check this
+        // before the wait, which covers only the writes that began before it.
         let is_issued = at <= self.context.timestamps.newest_seen();
         let source = self.ready(ReadRequirement::Snapshot(at), deadline).await?;
         if is_issued {
@@ -234,8 +237,9 @@ impl Replica {
         let token = self.leader_token()?;
         self.batches_needed_by(need).wait(deadline).await?;
 
-        // Determine the index after the wait, so that it includes the batches that were waited for. Limit the time,
-        // because the reply shares a message with those of other shards.
+        // Determine the index after the wait, so that it includes the batches that were waited for. Allow some
+        // additional time for other replicas to confirm the leadership. It is limited, because the reply shares a
+        // message with those of other shards, and would delay them.
         let deadline = deadline + MAJORITY_TIMEOUT;
         let read_index = self.group.read_index(token, Some(from));
         let reply = match tokio::time::timeout_at(deadline, read_index).await {

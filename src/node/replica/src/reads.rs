@@ -3,6 +3,15 @@
 //!
 //! A *hold* keeps garbage collection from removing the versions that a read needs. Locks are only returned here: the caller
 //! resolves them, and passes the outcomes of their transactions to the next attempt as `resolved`.
+//!
+//! A read at a timestamp checks the safe point in two states, because a Raft snapshot can replace the data meanwhile:
+//!
+//! ```text
+//! 1. the read at 20 takes the shard's state    its safe point is 10, so this state allows the read
+//! 2. a Raft snapshot is installed              its safe point is 30, so it may lack the versions at 20
+//! 3. the read creates its view of the rows     the view has the rows of the snapshot
+//! 4. the read takes the current state          20 is below its safe point, so the read fails with `TooOld`
+//! ```
 
 use std::sync::Arc;
 
@@ -193,7 +202,7 @@ impl Replica {
             let history_hold = watermarks.protect(replica.group(), history_start);
 
             let (state, view) = replica.state_and_view(|shard| shard.covers(&range))?;
-            // A snapshot from the leader may have replaced the data before the view was created.
+            // A Raft snapshot may have replaced the data since `state` was taken; see the module's header.
             let current = replica.state();
             shard::check_readable(&current, at)?;
 
@@ -233,8 +242,7 @@ fn view_for_page<'r>(
 ) -> Result<(TxnCounts, Box<dyn View + 'r>)> {
     let (state, view) = replica.state_and_view_of(tier, |range| range.covers(&request.range))?;
     shard::check_readable(&state, request.at)?;
-    // Check the current state as well: a snapshot from the leader may have replaced the data before the view
-    // was created.
+    // A Raft snapshot may have replaced the data since `state` was taken; see the module's header.
     shard::check_readable(&replica.state(), request.at)?;
     Ok((state.counts, view))
 }
@@ -257,8 +265,7 @@ fn read_keys(
     let (state, view) =
         replica.state_and_view_of(tier, |range| keys.iter().all(|key| range.contains(key)))?;
     shard::check_readable(&state, at)?;
-    // Check the current state as well: a snapshot from the leader may have replaced the data before the view
-    // was created.
+    // A Raft snapshot may have replaced the data since `state` was taken; see the module's header.
     shard::check_readable(&replica.state(), at)?;
 
     // Continue after a lock, so that the caller can resolve all locks of the page at once.

@@ -3,6 +3,16 @@
 //!
 //! A command can wait for two kinds of locks. [Unreplicated locks](UnreplicatedLocks) exist only in the leader's memory, and
 //! only prevent conflicts. The locks of prepared transactions are rows in the shard, and no command can pass them.
+//! A command meets them in this order:
+//!
+//! ```text
+//! wait_for_unreplicated_locks   waits for at most half of the time, and returns a permit if the command is admitted
+//! execute_unlocked              passes the command to the sequencer; if the lock of a prepared transaction is in
+//!                               the way, waits for its release and tries again
+//! permit.end                    releases the transaction's own unreplicated locks, if its writes are now stored
+//! ```
+//!
+//! The *permit* holds the command's place in the queue of unreplicated locks, if it has one, until it is dropped.
 //!
 //! A coordinator may defer the release of a transaction's locks, to save messages. If a request is waiting for such a lock,
 //! the replica *reports* it, and the coordinator then releases it at once.
@@ -256,6 +266,7 @@ impl Replica {
         operation: &Operation,
         deadline: Instant,
     ) -> Option<Result<Outcome>> {
+        // This is the queue of the commands that wait for locks of prepared transactions.
         if !self.sequencer.locks.is_empty() {
             return None;
         }

@@ -52,8 +52,11 @@ pub trait TimestampSource: Send + Sync + 'static {
         None
     }
 
-    /// Allocates one timestamp for another node, if the oracle is on this one. `witness` is that node, which must have
-    /// a replica of the system shard.
+    /// Allocates one timestamp for another node, if the oracle is on this one.
+    ///
+    /// Before the oracle replies, a majority of the system shard must confirm its leadership. `witness` is the
+    /// requesting node, which must have a replica of this shard. It counts towards the majority without being asked,
+    /// and checks the leader's term itself when it accepts the reply.
     fn allocate_for(&self, _witness: NodeId) -> BoxFuture<'_, Result<LeaderReply<Allocation>>> {
         Box::pin(std::future::ready(Err(Error::unavailable(
             "the timestamp oracle is not on this node",
@@ -153,9 +156,11 @@ impl TimestampBatcher {
         receiver.await.map_err(|_| stopping())?
     }
 
-    /// Like [`take`](Self::take), for a batch of the system shard under the leadership `token`. No majority is asked,
-    /// because the batch confirms this leadership anyway before its results are released. Returns `None` if the oracle
-    /// on this node can't allocate the timestamps immediately.
+    /// Like [`take`](Self::take), for a batch of commands in the system shard, under the leadership `token`.
+    ///
+    /// The oracle normally asks a majority to confirm its leadership. Here it doesn't, because the batch confirms the
+    /// same leadership before its results are released. Returns `None` if the oracle on this node can't allocate the
+    /// timestamps immediately.
     pub(crate) fn take_unconfirmed(
         &self,
         token: LeaderToken,

@@ -14,7 +14,14 @@ use crate::{POLL_INTERVAL, Process, reserve_address};
 /// PostgreSQL refuses to run as root, so root runs it as the user `nobody`.
 const NOBODY: u32 = 65534;
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Runs its arguments, and sends them SIGQUIT when standard input is closed.
+/// A shell script that runs the server, and sends it SIGQUIT when standard input is closed. Standard input is a pipe
+/// from this process, so the server also stops if this process dies.
+///
+/// ```text
+/// exec 3<&0                 copy standard input, because a background job gets /dev/null instead
+/// (read ...; kill ...) &    in the background, wait until the pipe is closed, and then signal the shell's pid
+/// exec "$@"                 replace the shell with the server, which keeps that pid
+/// ```
 const QUIT_WITH_STDIN: &str = r#"exec 3<&0; (read -r line <&3; kill -QUIT $$) & exec "$@""#;
 
 /// A PostgreSQL server on a free port that trusts all users. Dropping it stops the server and deletes its data.
@@ -122,7 +129,7 @@ impl Postgres {
         let Some(mut process) = self.process.take() else {
             return;
         };
-        // SIGKILL would leave the server's child processes and shared memory behind.
+        // This makes `QUIT_WITH_STDIN` send SIGQUIT. SIGKILL would leave child processes and shared memory behind.
         process.close_stdin();
         let deadline = Instant::now() + TIMEOUT;
         while matches!(process.try_wait(), Ok(None)) && Instant::now() < deadline {

@@ -2,6 +2,9 @@
 //!
 //! A new segment is written under a temporary name, synced, and then renamed. So a crash never leaves half of one.
 //!
+//! A sync is cheapest if the file neither grows nor gets new blocks. So the log *recycles* the file of an unused
+//! segment for the next one, or *pads* a new file with zeros. Appends then overwrite bytes that are already there.
+//!
 //! A *sync mark* beside the directory records how far the log was synced. With it, recovery can tell a lost end from a
 //! write that a crash has interrupted.
 
@@ -35,6 +38,9 @@ pub trait SegmentDirectory: Send + Sync + 'static {
     fn create(&self, number: u64, contents: &[u8]) -> Result<Arc<dyn SegmentFile>>;
 
     /// Truncates a segment to `contents`, with which it already begins, and writes them to the disk again.
+    ///
+    /// The log does this to its last segment when it is opened. After a failed sync, the bytes that recovery has read
+    /// may exist only in the page cache.
     fn rewrite(&self, number: u64, contents: &[u8]) -> Result<Arc<dyn SegmentFile>> {
         self.create(number, contents)
     }

@@ -73,6 +73,7 @@ impl LogIndex {
                 self.release(removed.into_values());
             }
             LogChange::Commit { group, upto } => self.group(group).committed = Some(upto),
+            // Recovery collects these changes itself, and passes them to `check`.
             LogChange::Reached { .. } => {}
             LogChange::Forget { group } => {
                 if let Some(removed) = self.groups.remove(&group) {
@@ -149,7 +150,9 @@ impl LogIndex {
     }
 
     /// Checks that no entry is missing between the purge position and the last entry of each group, and that the log of
-    /// each group in `reached` extends at least to the index given there.
+    /// each group in `reached` extends at least to the index given there. These indexes come from the `Reached` changes
+    /// at the start of a segment. They reveal the loss of an earlier segment with a group's last entries, which leaves
+    /// no gap.
     ///
     /// # Errors
     ///

@@ -1,6 +1,13 @@
 //! JSON values whose numbers keep all digits.
 //!
-//! [`ExtractedNumbers`] keeps the digits while a text is parsed.
+//! `serde_json` rounds numbers while it parses. So [`ExtractedNumbers`] first moves them to a list, and leaves a
+//! *skeleton* in which each number is replaced by its index. `ValueBuilder` parses the skeleton, and puts them back:
+//!
+//! ```text
+//! text       {"id": 89490200001234567890, "price": 0.10}
+//! skeleton   {"id": 0, "price": 1}
+//! numbers    ["89490200001234567890", "0.10"]
+//! ```
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -153,6 +160,7 @@ impl<'de> Visitor<'de> for ValueBuilder<'_> {
     }
 
     fn visit_u64<E>(self, index: u64) -> Result<JsonValue, E> {
+        // Every number in a skeleton is an index, so no method for negative numbers or floats is needed.
         Ok(JsonValue::number(&self.numbers[index as usize]))
     }
 

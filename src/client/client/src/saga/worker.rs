@@ -1,4 +1,14 @@
 //! Saga workers: poll tasks from a queue, execute them, and report their results.
+//!
+//! A *task* is the action of a step, its compensation, or a *check* of whether the action took effect. An *attempt* is
+//! one execution of a task. The cluster accepts its result only during its *lease*, which lasts `lease_ms`. A
+//! worker has `concurrency` *slots*, and each attempt occupies one.
+//!
+//! ```text
+//! poll loop       take free slots -> poll for that many tasks -> spawn each task with a slot, and free the others
+//! spawned task    run the handler, and send heartbeats -> report the result -> the reply may contain the next task
+//! stopping        `stop` ends the polls -> wait up to `grace` -> `abort` drops the handlers, and reports failures
+//! ```
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -3,6 +3,15 @@
 //! A *delivery* is what the subscription returns: a row of the snapshot, a whole transaction, or a progress report. An
 //! *event* is what the target receives: a row, or the change of one key. A transaction that is too large is delivered
 //! without its changes, which the batch then reads from the source in parts.
+//!
+//! A sink can *omit* fields of JSON values, such as password hashes. An event is *unreadable* if its value may contain
+//! such a field, but can't be parsed. The events pass through three functions:
+//!
+//! ```text
+//! read_events        converts the deliveries to events, or reads the next part of a large transaction
+//! next_json_events   removes the omitted fields, and empties the value of each unreadable event
+//! next_events        passes the unreadable events to `refuse`, and returns the others
+//! ```
 
 use std::sync::Arc;
 
@@ -124,8 +133,9 @@ impl SinkBatch<'_> {
         Ok(None)
     }
 
-    /// Like [`next_events`](Self::next_events), for a target that refuses all values that are not JSON. If fields can't be
-    /// omitted from a value, the target receives an empty one, so that it can remove the key's outdated row.
+    /// Like [`next_events`](Self::next_events), but also returns the unreadable events, with empty values. This is for
+    /// a target that accepts only JSON. An empty value is not JSON, so the target refuses the event itself, and can
+    /// also remove the row with the key's old value.
     #[doc(hidden)]
     pub async fn next_json_events(&mut self) -> Result<Option<Vec<SinkEvent>>> {
         let Some(mut events) = self.read_events().await? else {
@@ -230,6 +240,7 @@ impl SinkBatch<'_> {
     /// `Invalid`, with the key and the reason, if there is no list or it is full. Also the errors of a write to the source.
     /// Roll back, and return them unchanged.
     pub async fn refuse(&self, event: &SinkEvent, reason: &str) -> Result<()> {
+        // The target has seen only the empty value of an unreadable event, so its reason would be misleading.
         let reason = event.unreadable.as_deref().unwrap_or(reason);
         let Some(dead_letters) = self.dead_letters else {
             return Err(Error::invalid(format!(

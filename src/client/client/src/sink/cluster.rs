@@ -210,6 +210,9 @@ impl TargetTxn {
                 }
                 events.insert(event.change.key.clone(), event);
             }
+
+            // Give up early to bound the memory. This limit is higher than the one in the message, which `commit`
+            // enforces, because ranges may still replace some of these events.
             if is_oversized && events.len() > limits::MAX_INTERNAL_TXN_KEYS {
                 return Err(does_not_fit(
                     batch,
@@ -324,6 +327,8 @@ fn write(key: &Bytes, value: Option<Bytes>, expiry: Expiry) -> v1::Write {
     v1::Write { write: Some(write) }
 }
 
+/// Returns the error for a source transaction that can't be copied atomically. For a sink, `TooOld` means that it must
+/// stop, and that the target needs a rebuild.
 fn does_not_fit(batch: &SinkBatch<'_>, reason: &str) -> Error {
     let message = format!(
         "the transaction at {} doesn't fit into a transaction of the target ({reason})",
@@ -332,7 +337,8 @@ fn does_not_fit(batch: &SinkBatch<'_>, reason: &str) -> Error {
     Error::new(ErrorKind::TooOld, message)
 }
 
-/// Names the cluster that an error came from. An outdated timestamp of the target only requires another attempt.
+/// Names the cluster that an error came from. `TooOld` becomes `Unavailable`: an outdated timestamp of the target only
+/// requires another attempt, and not a rebuild.
 fn of_target(error: Error) -> Error {
     let kind = if error.kind == ErrorKind::TooOld {
         ErrorKind::Unavailable

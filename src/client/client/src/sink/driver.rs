@@ -12,6 +12,14 @@
 //! After any temporary failure, the driver reads the checkpoint again and continues there. This one rule covers lost
 //! replies, takeovers and restored targets. A failure also halves the size of batches, and a success doubles it.
 //!
+//! ```text
+//! open: read the stored checkpoint, and write the first one of this run
+//! loop, depending on the checkpoint's position:
+//!     Clearing     clear:  empty the target, and write a checkpoint at the start position
+//!     At(cursor)   follow: subscribe at the cursor, and for each batch: process_queue -> apply -> write -> adopt
+//! after a temporary error, recover: wait, and open again
+//! ```
+//!
 //! Terms:
 //!
 //! - A *run* is the work of one process on a target. Each checkpoint names the run that has written it, its *owner*.
@@ -19,6 +27,8 @@
 //! - A *rebuild* clears the target, and then starts over.
 //! - The *registration* of a sink is its record and lease in the source cluster. A projection has none.
 //! - An *untracked* target can't store a checkpoint, so the registration stores it instead.
+//! - A *receipt* describes an untracked target after a write, for example with a sequence number. It is stored with the
+//!   checkpoint, so that the target can later detect that it has lost data.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -201,6 +211,8 @@ impl Driver {
         };
         let state = self.target.open(&self.sink).await?;
 
+        // An untracked target has no checkpoint with which to reject the writes of another process. So if a rebuild has
+        // replaced a process, wait until its lease has expired.
         self.is_untracked = state == TargetState::Untracked;
         if self.is_untracked
             && let Some(registration) = &self.registration
@@ -485,6 +497,8 @@ impl Driver {
     async fn adopt(&mut self, checkpoint: Checkpoint) -> Result<()> {
         if let Some(registration) = &self.registration {
             registration.set_position(&self.sink, &checkpoint.position);
+            // `Registration::save` changes only the memory. This call stores the checkpoint in the source cluster, and
+            // fails if another process has taken over.
             if self.is_untracked {
                 registration.confirm().await?;
             }

@@ -4,6 +4,17 @@
 //! far it has come. A *named consumer* is a record in the source. A *rebuild* starts the copy again from the beginning.
 //!
 //! The other processes that run the same sink are *standbys*. The active one renews its lease by sending *reports*.
+//! Each process runs this loop, in the module `supervisor`. The *driver* is the task that writes to the target.
+//!
+//! ```text
+//! loop:
+//!     if `acquire` obtains the lease, until one of these two ends:
+//!         `renew`      sends a report in each `interval`, and ends when the lease is lost
+//!         the driver   opens the target; for an untracked one, `wait_for_replaced`; continues at the checkpoint
+//!                      after each batch: `save`, `set_position`, and for an untracked target, `confirm`
+//!     sleep for `interval`
+//! after a permanent error: `release`
+//! ```
 //!
 //! For a target with transactions, the lease only keeps processes from interrupting each other: the checkpoint
 //! protects the data. An *untracked* target can't store a checkpoint. The consumer then stores it, and the lease keeps the
@@ -56,7 +67,8 @@ struct OwnRecord {
     cursor: Bytes,
     /// The checkpoint of an untracked target. Empty if there is none yet, or if the target stores its own.
     checkpoint: Bytes,
-    /// The state that an untracked target had at `checkpoint`.
+    /// Describes the state of an untracked target at `checkpoint`, such as its sequence number. With it, the target can
+    /// detect at the next start that it has lost data.
     receipt: Bytes,
     /// The end of the lease that a rebuild has taken away from another process. That process may not have noticed, and
     /// may send events until this time. `None` if there is no such lease, or if it had ended when this one began.

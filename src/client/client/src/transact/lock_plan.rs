@@ -135,9 +135,11 @@ impl LockPlan {
         }
         has_grown |= self.add_keys(locked.into_iter().chain(suspects));
 
-        // The locks are held under a unique number, their *owner*. This number is also the unique part of the commit's
-        // id, and each commit needs a new id. So the next attempt can keep the owner and its locks only if this attempt
-        // has sent no commit, because one of its reads has already asked for a restart.
+        // The locks are held under a unique number, their *owner*. The next attempt keeps the owner and its locks if:
+        // - The plan has grown. Otherwise, a backoff follows, during which the locks would block others.
+        // - This attempt has sent no commit, because a read has asked for a restart. The owner is also the unique part
+        //   of the commit's id, and each commit needs a new id.
+        // - The restart is for a changed key. After a deadlock, the reader has already released all locks.
         let ended_before_commit = restart.is_some();
         let keeps_locks =
             has_grown && ended_before_commit && cause.reason == Some(ConflictReason::Changed);

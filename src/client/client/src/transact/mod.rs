@@ -309,7 +309,9 @@ impl TransactionBuilder {
                     }
                     Err(error) => error,
                 },
-                // The closure's error is final, unless abandoning the attempt fails too.
+                // The closure's error is final only if its reads were valid. `abandon` fails if the closure may have
+                // seen a wrong value, such as one from another transaction whose commit has then failed. In that case,
+                // the closure's error is dropped, and the attempt is treated like a failed commit.
                 Err(rejection) => match txn.abandon().await {
                     Ok(()) => return Err(rejection),
                     Err(error) => error,

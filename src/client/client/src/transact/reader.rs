@@ -1,5 +1,7 @@
 //! The reads of one attempt from the store: chooses the start timestamp, and locks keys.
 //!
+//! A transaction runs the user's *closure*, and runs it again after a conflict. Each run is an *attempt*.
+//!
 //! A *provisional* value is one that the previous holder of its lock is still committing. The *planned* keys are those
 //! that the attempt locks before its first read, because of earlier attempts.
 //!
@@ -166,6 +168,9 @@ impl TxnReader {
     }
 
     /// Reads keys at the start timestamp.
+    ///
+    /// `may_write` is false in a read-only transaction. If it is true, the first read may lock contended keys, and may
+    /// go to the likely coordinator of the commit, which then needs no round trip to check the start timestamp.
     pub(super) async fn read(
         &self,
         keys: &[Bytes],

@@ -232,8 +232,8 @@ impl Txn {
         }
     }
 
-    /// Like [`put`](Self::put), but the key is deleted when the lease with the id `lease` ends. The lease must have
-    /// been granted before the transaction's first read.
+    /// Like [`put`](Self::put), but the key is deleted when the lease with the id `lease` ends. The lease may also
+    /// be granted during the transaction.
     ///
     /// # Errors
     /// As for [`put`](Self::put). If the lease doesn't exist, the commit fails with `Invalid`.
@@ -341,7 +341,8 @@ impl Txn {
             .map(|(key, _)| key)
     }
 
-    /// Ends the transaction without a commit. Fails if the closure's result may depend on a wrong value.
+    /// Ends the transaction without a commit. Fails if the closure's result may depend on a wrong value, such as one
+    /// from a locking read that the previous holder of the lock has failed to commit.
     pub(super) async fn abandon(&self) -> Result<()> {
         self.inner.buffer.lock().end();
         self.inner.reader.end(None, &[]).await.map(drop)
@@ -372,6 +373,9 @@ impl Txn {
             .iter()
             .map(|range| KeyRange::new(range.start.clone(), range.end.clone()))
             .collect();
+
+        // Retries of the commit are recognised by this id. `owner` is the unique number under which the attempt holds
+        // its locks. After a commit, the next attempt gets a new owner, and thus a new id.
         let id = RequestId {
             seen_ts: Timestamp(commit.start_ts),
             unique: reader.locks.owner,

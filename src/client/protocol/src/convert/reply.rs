@@ -326,6 +326,9 @@ fn compare_and_swap_outcome(swap: v1::CompareAndSwapReply) -> Outcome {
 }
 
 /// Converts the record at an internal key to a row of a backup.
+///
+/// The record's commit timestamp becomes `original_ts`, which a user key keeps when it is restored. The row's own
+/// `commit_ts` is 0, because only the changes in incremental backups have one.
 pub fn backup_row(key: Bytes, record: Record) -> v1::BackupRow {
     let Record {
         value,

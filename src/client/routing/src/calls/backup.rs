@@ -75,7 +75,7 @@ impl Connection {
     }
 
     /// Writes rows atomically. They must be sorted by key, and their keys must be unique. Fails with `Conflict`
-    /// if the record at `guard` has changed since `start_ts`.
+    /// if the restore's own record, whose key is `guard`, has changed since `start_ts`.
     pub async fn write_for_restore(
         &self,
         rows: &[v1::BackupRow],
@@ -141,6 +141,8 @@ impl Connection {
 
     /// Like [`discard_history`](Self::discard_history), but skips the shards whose history starts after `ts`.
     pub async fn discard_history_through(&self, ts: Timestamp) -> Result<()> {
+        // `ts` is sent in the request id. A shard that discards its history restarts it at the current time, which is
+        // after `ts`. So a retry skips that shard, and doesn't discard the history that it has gained since.
         let mode = SendMode::IdempotentAs(RequestId {
             seen_ts: ts,
             unique: rand::random(),

@@ -16,8 +16,11 @@
 //! The cache knows only which keys a stream may need, in a few ranges, and not its watchers. So neither the memory for
 //! a stream nor the work for a revision depends on the number of watchers, or on how far a stream lags.
 //!
-//! An *index* of these ranges finds the streams that a new revision must wake. The cache also passes on *announced
-//! lists*: each says that a client waits until its watcher of a prefix reaches a revision.
+//! An *index* of these ranges finds the streams that a new revision must wake.
+//!
+//! The cache also passes on *announced lists*. Before Kubernetes lists a prefix from its own cache, it reads the
+//! current revision, and waits until its watcher of the prefix has reached it. The node that serves this read announces
+//! the prefix and the revision, so that the watcher gets a progress notification even if it has no events.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;

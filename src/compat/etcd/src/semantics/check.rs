@@ -1,4 +1,14 @@
 //! Checks requests before they are executed.
+//!
+//! A transaction has a list of comparisons, and two *branches* of operations, `success` and `failure`. An operation
+//! can be a nested transaction. If one operation of a branch may put a key, no other may put or delete that key:
+//!
+//! ```text
+//! success: put a, delete a..c                 refused as a duplicate key
+//! success: put a, txn { failure: put a }      refused, whichever branch the nested transaction would take
+//! success: delete a..c, delete b..d           allowed
+//! success: put a    failure: put a            allowed, because only one branch is executed
+//! ```
 
 use std::collections::BTreeSet;
 
@@ -144,6 +154,7 @@ impl PossibleWrites {
     }
 }
 
+/// Checks a transaction whose lists may have up to `max_operations` items. Returns the writes of both branches.
 fn check_nested(txn: &TxnRequest, max_operations: usize) -> Result<PossibleWrites, Status> {
     let longest = txn
         .compare
@@ -171,6 +182,8 @@ fn check_nested(txn: &TxnRequest, max_operations: usize) -> Result<PossibleWrite
     Ok(writes)
 }
 
+/// Checks each operation, and compares its writes with those of the earlier ones. Returns the writes of all of them.
+/// `max_nested` limits the lists of nested transactions.
 fn check_branch(operations: &[RequestOp], max_nested: usize) -> Result<PossibleWrites, Status> {
     let mut all = PossibleWrites::default();
     for operation in operations {

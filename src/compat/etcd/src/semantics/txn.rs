@@ -7,6 +7,10 @@
 //! As in etcd, all comparisons see the state before the transaction, even those of nested transactions.
 //!
 //! A large range is not read completely. Its keys that the response can't contain are *omitted*: they are only counted.
+//! A large deletion also omits keys. They are missing from the writes, because the caller deletes the range as a whole.
+//!
+//! The response contains the commit's revision, which is not known in advance. So the caller runs `execute` twice: with
+//! a placeholder revision to find the writes, and after the commit with the real one to build the response.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -353,8 +357,10 @@ impl ChosenBranch {
     }
 
     /// Executes the operations. `kvs` must contain the keys of [`needed_keys`](Self::needed_keys), and those that the
-    /// [`range_scans`](Self::range_scans) select. The writes don't include omitted keys. They get
-    /// the revision `revision`, and don't depend on it otherwise.
+    /// [`range_scans`](Self::range_scans) select.
+    ///
+    /// `revision` is that of the commit, or of the snapshot if nothing is written. It doesn't affect which keys and
+    /// values are written.
     pub fn execute(
         &self,
         kvs: &KeyValues,

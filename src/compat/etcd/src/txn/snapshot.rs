@@ -1,8 +1,21 @@
 //! The keys that an attempt of a transaction has read, and the budgets for them.
 //!
-//! Comparisons and single keys are read first, and the commit *validates* them: it fails if they have changed. The
-//! ranges of the operations are *scanned* after a savepoint, so that they can be read again at the commit timestamp. A
-//! scan keeps only the keys that the response may contain. The others are *omitted*, and only counted.
+//! The module `attempts` makes these calls:
+//!
+//! ```text
+//! read                 the compared keys, and then the single keys of the chosen branch
+//! set_savepoint
+//! read_scans           the ranges that the operations return or delete
+//! execute              finds the writes, and the size of the response
+//! (the commit)         fails if a key in `validated` has changed
+//! roll_back_and_move   only if a scan was not validated: forgets the scans,
+//! read_scans           and repeats them just before the commit timestamp
+//! count_omitted
+//! execute              builds the response
+//! ```
+//!
+//! A range that is only returned can't affect the writes. It is read again instead of being validated, so it causes no
+//! conflicts. A scan keeps only the keys that the response may contain. The others are *omitted*, and only counted.
 //!
 //! A *selection* is a `RangeRequest` whose limit, order and filters say which keys of a range a scan must keep.
 //!
@@ -361,7 +374,7 @@ impl TxnSnapshot {
     }
 
     /// Adds the keys that the response may contain, and decides how the ranges are deleted. At least one key of each
-    /// deleted range is added, unless it is empty.
+    /// deleted range is added, unless it is empty, because a commit needs a written key that stores its outcome.
     pub async fn read_scans(&mut self, call: &EtcdCall, scans: &[RangeScan]) -> Result<(), Status> {
         // The number of keys that the transaction may still delete one by one.
         let mut listable_keys = MAX_LISTED_DELETIONS;

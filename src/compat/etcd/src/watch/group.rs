@@ -16,6 +16,18 @@
 //! a new watcher with after = 40     is behind; once its steps have reached 100, it can be attached
 //! ```
 //!
+//! The stream drives the group as follows:
+//!
+//! ```text
+//! whenever its outbox is empty, it calls `take`, which returns one of:
+//!     Revisions   `due` selects the attached watchers that have events in them; the stream sends these events
+//!     UpToDate    `take_notifications` selects the watchers to notify of this position
+//!     Behind      the cache has dropped revisions that the stream has not taken, so watchers must catch up
+//! for a step, it reads the changelog, and then:
+//!     `due` selects those of the step's watchers that have events; the stream sends these events
+//!     the stream advances the step's watchers, and `attach` attaches those that have reached the cache
+//! ```
+//!
 //! The group also schedules *progress notifications*, which tell a client that a watcher has all events up to a
 //! revision. Idle watchers get them periodically. An *announced list* causes them too: it says that a client has listed
 //! a prefix at some revision, and waits until its watcher of this prefix has reached that revision.
@@ -133,7 +145,9 @@ impl WatcherGroup {
     }
 
     /// Returns the feed's next revisions, up to `through`. If they have left its cache, all watchers fall behind.
-    /// `requested` is the revision that the stream's progress requests must reach.
+    ///
+    /// `requested` is the revision that the stream's progress requests must reach. One revision answers such a request
+    /// for all feeds, so the stream briefly holds back later events with `through`, while its other feeds catch up.
     pub fn take(&mut self, requested: Option<i64>, through: i64) -> WatchCacheRead {
         self.notify_lists();
         let target = self.notifications.values().copied().chain(requested).max();

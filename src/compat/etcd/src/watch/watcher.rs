@@ -1,4 +1,8 @@
 //! One watcher of a stream, and its responses.
+//!
+//! A watcher can ask for the *previous value* of each changed key. If the changelog has omitted this value, the event's
+//! `prev_kv` is a placeholder, which `lacks_previous` recognizes. The value is read only when the response is built, at
+//! the revision before the event. The event of a new key has no `prev_kv`, and needs no read.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,4 +1,15 @@
-//! Finds the state that Temporal doesn't reveal, or that has no meaning in kvorum. The state machine checks the rest.
+//! Checks whether an open workflow run can be moved from Temporal to kvorum.
+//!
+//! The import sees only a run's history and its *description*, which is the reply to `DescribeWorkflowExecution`. This
+//! module looks in both for features that kvorum lacks, and for signs of state that Temporal doesn't reveal. kvorum's
+//! workflow state machine checks the rest when it imports the events.
+//!
+//! ```text
+//! check_description(run)     fails with Unmovable, or with Unsettled if a later attempt may succeed
+//! for each event of the run:
+//!     inspection.add(event)
+//! inspection.finish(run)     fails with Unmovable, or returns the warnings for the operator
+//! ```
 
 use std::collections::BTreeSet;
 
@@ -10,7 +21,7 @@ use kvorum_temporal_workflow::api::enums::{EventType, PendingWorkflowTaskState};
 use kvorum_temporal_workflow::api::history::{HistoryEvent, history_event::Attributes as Event};
 use kvorum_temporal_workflow::time::unix_ms;
 
-/// A description must fit into one request.
+/// A description must fit into the request that sends it to kvorum.
 const MAX_DESCRIPTION_BYTES: usize = 8 * 1024 * 1024;
 
 /// Checks the description of an open run.
@@ -124,7 +135,8 @@ impl HistoryInspection {
             return unmovable("it has a child in another namespace, which kvorum doesn't support");
         }
 
-        // A pending task that no event explains may be a speculative one, which delivers an update.
+        // Temporal delivers an update in a *speculative* workflow task, without writing an event. So a pending task
+        // that no event needs may carry an update, which the import can't copy.
         let mut warnings = Vec::new();
         if description.pending_workflow_task.is_some() && !self.needs_task {
             warnings.push(
@@ -147,6 +159,8 @@ impl HistoryInspection {
 }
 
 /// Whether a client or a worker has caused an event, rather than a timer or a schedule.
+///
+/// After copying, the import looks for new events in Temporal. If one is of this kind, the namespace is still in use.
 pub fn shows_use(event: &HistoryEvent) -> bool {
     use EventType::*;
     let is_client = |identity: &str| {

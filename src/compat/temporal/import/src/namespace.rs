@@ -8,6 +8,16 @@
 //! The *source* is the Temporal server, and the *target* is kvorum. To *visit* something is to check it or, from the
 //! copy on, to copy it. Copies are *held*, and do nothing, until the release. An *obstacle* is the reason why something
 //! can't be moved.
+//!
+//! A command completes each step for all its namespaces before it begins the next:
+//!
+//! 1. `check` visits as a *trial*: it rebuilds the open runs only in memory, to find their obstacles.
+//! 2. `copy` stores the settings, and copies the workflows. They may still change in the source.
+//! 3. `compare` visits the workflows again, until a pass finds no change by a client or a worker. It then copies the
+//!    schedules, and deletes the held copies that must not be released.
+//! 4. `release` stores the deployments, and lets the held copies run.
+//!
+//! After an interruption, the next command begins at step 1. If the stored phase is "releasing", only step 4 is left.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -102,7 +112,7 @@ pub struct NamespaceImport<'p> {
     workflows: BTreeMap<String, KnownWorkflow>,
     schedules: BTreeMap<String, ScheduleOutcome>,
     deployments: Vec<DeploymentRequest>,
-    /// The report without the workflows and the schedules.
+    /// The report about the settings and the work that are not copied. `report` adds the workflows and the schedules.
     skipped: ImportedNamespace,
 }
 
@@ -307,7 +317,8 @@ impl<'p> NamespaceImport<'p> {
         let mut listed = 0_usize;
         let label = format!("{name}: listing runs");
 
-        // A list of only the open runs can miss a workflow that continues as new between two pages.
+        // The empty query lists all runs. A list of only the open ones could miss a workflow that continues as new
+        // between two pages.
         let listing = copier.source.visit_runs("", |run| {
             let id = run.execution.clone().unwrap_or_default().workflow_id;
             workflows.entry(id).or_default().add(run);

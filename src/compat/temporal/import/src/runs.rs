@@ -4,6 +4,19 @@
 //! in *parts* of its history. The target *holds* an open run, which does nothing until it is released. A *trial*
 //! rebuilds the run in memory instead. A workflow is *unsettled* while the source is in the middle of changing it.
 //!
+//! The caller makes one pass over a namespace like this, and repeats the copy while the source is still in use:
+//!
+//! ```text
+//! list all runs of the source, and add each to the `known` of its workflow id
+//! visit each workflow id that needs it:
+//!     add the source's latest run, and those of its predecessors that the list has missed
+//!     read the target's `progress`
+//!     copy each unfinished run, or in a trial, rebuild only the open one
+//!     if the workflow can't be moved, store the reason in `known.obstacle`
+//! spread the obstacles between parents and children, which must stay on the same server
+//! the source is in use if a client or a worker has caused a newly copied event (`known.shows_use`)
+//! ```
+//!
 //! Two values describe a workflow id during the copy:
 //!
 //! - `known` is what this command has learned about its runs in the source. A run is *finished* once it has closed and

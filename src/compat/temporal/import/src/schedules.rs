@@ -4,6 +4,16 @@
 //! described the original. So the target needs exactly the workflows that were started before that moment. Schedules are
 //! therefore copied last, each with its latest workflows.
 //!
+//! ```text
+//! 1. list the workflows that the schedule has started recently
+//! 2. describe the schedule                  the copy continues from this moment
+//! 3. copy the workflows from step 1, and those that the description names
+//! 4. copy the schedule                      skipped in a trial, which only checks
+//! ```
+//!
+//! The list comes first, so that it can't contain a workflow that was started after the description. The description
+//! names the latest actions, which the list may lack.
+//!
 //! An *action* is one start of a workflow by a schedule.
 
 use std::collections::{BTreeMap, BTreeSet};

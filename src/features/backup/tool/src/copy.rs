@@ -1,5 +1,10 @@
 //! Copies the rows of a backup to data files, and stores where to continue after an interruption.
 //!
+//! A backup has up to two phases:
+//!
+//! 1. An incremental backup first copies the *changes* of user keys since the previous backup, as a single stream.
+//! 2. Every backup copies a *snapshot* at its timestamp: system records and sagas, and in a full backup all user keys.
+//!
 //! The snapshot is divided into parts, and several workers each copy one part at a time:
 //!
 //! ```text
@@ -8,8 +13,8 @@
 //! ```
 //!
 //! The *progress* is the manifest of the unfinished backup. It lists the files that have been written, and the *rest* of
-//! each part: the range of keys that are not in a file yet. An incremental backup first copies the changes since the
-//! previous backup, as a single stream. During that phase, the progress has the timestamp that the stream has reached.
+//! each part: the range of keys that are not in a file yet. During the first phase, it has the timestamp that the
+//! stream has reached instead.
 //!
 //! An interruption loses each worker's current file, and the files that the stored progress doesn't list yet. Both are
 //! limited to a share of the backup.
@@ -304,6 +309,7 @@ impl RowCopier<'_> {
 }
 
 fn row_of(change: Change, commit_ts: Timestamp) -> BackupRow {
+    // The deletion of an expired key carries the key's expiry. The backup stores it as an ordinary deletion.
     let expiry = if change.is_expiry() {
         None
     } else {

@@ -1,5 +1,17 @@
 //! The cluster's side of an import from etcd. An import is recorded like the restore of a prefix, so `kvorum status`
 //! reports it, only one command can write for it, and it can be abandoned.
+//!
+//! A *command* is one run of `kvorum import`. It uses an `ImportTarget` like this:
+//!
+//! ```text
+//! begin                                    creates the record, or takes it over from an earlier command
+//! for each page of etcd's keys: replace    writes only the differences
+//! for each batch of etcd's changes: apply
+//! finish                                   deletes the record
+//! ```
+//!
+//! Each write requires that the record is unchanged, so an earlier command can't write after a takeover. An imported
+//! key keeps the revision of its last change in etcd, in the field `original_ts` of its row.
 
 use std::collections::BTreeMap;
 
@@ -41,6 +53,8 @@ impl<'a> ImportTarget<'a> {
             ..Default::default()
         };
         let state = RestoreProgress::new(client, source, IMPORT.into(), options);
+        // Take this timestamp before the checks. Creating the record fails if another command has written it since
+        // then, because that command may have filled the prefix, and deleted the record again.
         let checked_ts = client.timestamp().await?;
         let mut target = Self {
             writer: RestoreWriter::open(client, Some(&prefix)).await?,

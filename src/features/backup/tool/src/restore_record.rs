@@ -1,7 +1,17 @@
 //! The record of an unfinished restore. It is stored in the cluster, and names the command that may write.
 //!
-//! Each transaction of a restore checks the record. So a command that stalls can't overwrite anything after another
-//! one has finished or abandoned the restore.
+//! A *command* is one run of a restore, of an import, or of `abandon-restore`. Each of its transactions requires that
+//! the record is as the command has last seen it. So a command that stalls can't overwrite anything after another one
+//! has taken over:
+//!
+//! ```text
+//! command A             command B          the record
+//! open, begin                              (A, progress)
+//! write, store, ...                        (A, more progress)
+//! stalls                open, store        (B, the same progress)
+//! write: `Conflict`     write, store, ...  (B, more progress)
+//!                       finish             deleted
+//! ```
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
@@ -232,8 +242,10 @@ impl<'a> RestoreWriter<'a> {
     }
 }
 
-/// Divides rows into transactions. The rows of each saga partition get their own transactions, because a node stops
-/// only the saga engine of the shard that contains the transaction's first row.
+/// Divides rows into transactions. The rows of each saga partition get their own transactions.
+///
+/// A running saga engine must not see half of a restored saga, so a node stops the engine before it writes restored
+/// rows. But it stops only the engine of the shard that contains the transaction's first row.
 fn batches(rows: &[BackupRow]) -> Vec<&[BackupRow]> {
     let partition = |row: &BackupRow| {
         row.key

@@ -3,6 +3,9 @@
 //! A user row's *contribution* is what the index stores for it: entries, a text document, or its share of a group's count
 //! and sum. A [`Delta`] is the contribution before and after one change.
 //!
+//! If an indexed field is a list, the contribution can be `Several`, whose *parts* are the entries or groups for the
+//! elements. Any other contribution has a single part: itself.
+//!
 //! A [`CombinedDeltas`] holds a *batch*: the changes that will be written together. It keeps only the first and the last
 //! state of each user row, so the states in between are never written:
 //!

@@ -13,6 +13,16 @@
 //!
 //! An index row is either an *entry*, which stands for one user row, or has the count and sum of several. A query with
 //! aggregates combines adjacent index rows into *groups*. The *measure* is the field whose sum, minimum or maximum it returns.
+//!
+//! The reader cuts keys at the offsets in `row.ends`. For an entry with two fields in `on`, and a measure:
+//!
+//! ```text
+//! header | team    | city    | measure | user key
+//!        ends[0]   ends[1]   ends[2]   ends[3]
+//! ```
+//!
+//! If a query groups by `team`, the rows of a group share the key up to `ends[1]`. Entries that share the key up to
+//! `ends[2]` are sorted by their measure.
 
 use bytes::Bytes;
 

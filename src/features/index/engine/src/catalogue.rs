@@ -212,7 +212,8 @@ fn change_existing(
     let reason: String = version.reason.chars().take(MAX_REASON).collect();
     match event {
         IndexEvent::Drop => {
-            // A drop that names a version applies only if no version is active.
+            // A client's `ensure` names a version to withdraw the first build of a new index. That build may have
+            // become active in the meantime, so such a drop applies only if no version is active.
             let names_version = version.version != 0;
             if !names_version || index.active.is_none() {
                 index.mark_dropped();

@@ -1,10 +1,23 @@
 //! Combines changes into batches. The projector of an index writes each batch in one transaction.
 //!
-//! An *event* is a row of the initial scan, a transaction, or the progress of the stream. The changes of a transaction are
-//! first *staged*, and then added to the batch all at once.
+//! An *event* is a row of the initial scan, a transaction, or the progress of the stream. The projector runs this
+//! loop:
 //!
-//! A transaction that doesn't even fit into an empty batch is written in *parts*, one in each batch. An index *halts* at a
-//! row that it can't index, if its definition says so. Its *watermark* is the timestamp up to which it is complete.
+//! ```text
+//! first     = left_over, or else the next event of the stream
+//! batch     = an empty batch at the current checkpoint
+//! left_over = collect(batch, first, stream)
+//! write the batch with its checkpoint
+//! ```
+//!
+//! The changes of a transaction are first *staged*: the batch computes their index rows, but keeps them apart. They are
+//! then added all at once. If they don't fit, the staged rows are not written, and the next batch starts them again.
+//!
+//! A transaction that doesn't even fit into an empty batch is written in *parts*, one in each batch. The cursor
+//! stays before it until the last part, and the checkpoint counts the changes that are done, which `unstaged` skips.
+//!
+//! An index *halts* at a row that it can't index, if its definition says so. Its *watermark* is the timestamp up to
+//! which it is complete.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -188,6 +201,8 @@ impl BatchCollector<'_> {
                 tokio::task::coop::consume_budget().await;
             }
         }
+
+        // Until the last part is written, queries read the index at the `now` of the first part, so they see no part.
         let now = self.client.timestamp().await?;
         batch.add_staged_part(changes.commit_ts, now);
         Ok(EventFit::Part)

@@ -1,5 +1,8 @@
 //! Registers indexes with a node, and serves its requests: those for the catalogue, and those for one version of an
 //! index, such as queries, progress, and an operator's commands.
+//!
+//! The *catalogue* is the list of indexes and their versions, in the system shard. Each version has a *projector*,
+//! which applies the changes of the indexed rows to it, and runs on the leader of the version's first shard.
 
 use std::sync::{Arc, Weak};
 
@@ -112,7 +115,9 @@ impl Feature for IndexFeature {
         _deadline: Instant,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            // A transaction that has found no row with a unique value must conflict if a row takes that value.
+            // A transaction that has found no row with a unique value must conflict if a row takes that value. So add
+            // two internal keys to its reads: the one that records the value's owner, and the index's definition. With
+            // these keys, the commit may exceed the limits for users, so the internal limits apply instead.
             let absent = std::mem::take(&mut builder.operations.absent_values);
             if !absent.is_empty() {
                 builder.has_internal_limits = true;

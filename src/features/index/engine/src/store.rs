@@ -238,6 +238,9 @@ impl IndexStore {
     }
 
     /// Returns the other nodes that lead a shard of an index version. Any replica stands in for an unknown leader.
+    ///
+    /// The task that updates the index shares its work with these nodes. An index with one shard has none. Fails with
+    /// `Moved` if this node has no replica of the version's first shard.
     pub async fn other_leaders(&self, id: IndexVersionId) -> Result<Vec<NodeId>> {
         let range = keyspace::index_version_range(id.0, id.1);
         let has_one_shard = {

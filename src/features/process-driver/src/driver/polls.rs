@@ -1,4 +1,17 @@
 //! Gives the tasks of a queue to the workers that poll it.
+//!
+//! A *process* is a saga or a workflow. To *dispatch* one of its tasks is to start the task for a worker, which is a
+//! transition of the process. The task reaches the poll through a channel:
+//!
+//! ```text
+//! poll        takes ready tasks from the queue, and spawns `dispatch` for each; or, if there are none, waits
+//!             in the queue until the driver's `run_matching` spawns `dispatch` for a new task
+//! dispatch    passes the task to the engine, with an offer: the worker's name and the channel to its poll
+//! the engine  starts the task if it is still ready, and calls `send_task`
+//! poll        receives from the channel until its dispatches have ended, and returns the tasks
+//! ```
+//!
+//! If the worker disconnects in between, `return_task` makes its dispatched tasks ready again.
 
 use std::sync::Arc;
 

@@ -179,6 +179,8 @@ impl<E: ProcessEngine> Driver<E> {
         } else {
             E::receiver(&key)
         };
+        // `key` is now the head of the process. Another writer may have changed its rows, so the tick must compare the
+        // copy in memory with them. The tick for a timer trusts this copy: if it is outdated, the commit conflicts.
         self.background
             .spawn(self.clone().tick(key, Freshness::Checked))
             .await;

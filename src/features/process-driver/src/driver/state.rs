@@ -1,7 +1,9 @@
 //! The state of a driver, and how it is created, connected to its engine, and stopped.
 //!
-//! A *driver* runs the processes of one shard: its sagas or its workflows. Its *engine* computes their transitions. The
-//! terms *head*, *input* and *record* are defined in `engine.rs`.
+//! A *driver* runs the processes of one shard: its sagas or its workflows. Its *engine* computes their transitions.
+//!
+//! The *head* of a process is the row that each transition reads and writes. An *input* is a row that another writer
+//! leaves for a process. A *record* is a single row with background work, such as a schedule.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock, Weak};
@@ -58,7 +60,8 @@ pub struct Driver<E: ProcessEngine> {
     pub(super) own_writes: OwnWrites,
     /// The processes whose outbox is being delivered.
     pub(super) delivering: Mutex<HashSet<Bytes>>,
-    /// The processes that have work to do now. Only tracked if the clock skips waiting times.
+    /// The processes that have work to do now. Only tracked for tests in which the clock jumps to the next timer
+    /// whenever no process has work.
     pub(super) busy: Mutex<HashSet<Bytes>>,
     /// The changed keys of open heads, inputs and records, each with true if it was deleted. `run` takes the stream.
     pub(super) changes: Mutex<Option<BoxStream<'static, (Bytes, bool)>>>,

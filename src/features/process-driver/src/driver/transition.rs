@@ -154,7 +154,8 @@ impl<E: ProcessEngine> Driver<E> {
             .extend_writes(&process.state, &mut writes)
             .await?;
 
-        // The driver is notified of each write of an open head. It must not mistake its own for another writer's.
+        // The head is stored at `key` while the process is open, and at another key once it is closed. The driver is
+        // notified of each write to `key`. It counts its own writes, so that it doesn't take them for another writer's.
         let is_watched = writes.iter().any(|write| write.key() == key);
         if is_watched {
             self.own_writes.begin(key);

@@ -7,7 +7,19 @@
 //! | the worker, at an empty queue | `waiting_offer` lets a new task skip the queue. |
 //!
 //! If the queue has a rate limit, each task also needs a *permit*. A *watcher* waits until a task is available, but
-//! doesn't take it.
+//! doesn't take it. `M` is the message that delivers a task to a worker.
+//!
+//! Only the first tasks of a queue are in memory. So a queue may need a *read* before it can continue: `read_next`
+//! loads further stored tasks, and reserves permits. Until then, `ready.first()` can be `None` although
+//! `ready.may_have_tasks()` is true. The driver calls `next_matches` in a loop, and dispatches the pairs:
+//!
+//! ```text
+//! loop:
+//!     match_pollers: pair the tasks in memory with pollers, and list the queues that need a read
+//!     start these reads in the background; each notifies match_possible when it ends
+//!     if there are pairs, return them
+//!     wait for match_possible, or until a permit or the retry of a read is due
+//! ```
 
 use std::sync::Arc;
 

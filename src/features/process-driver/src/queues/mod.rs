@@ -12,6 +12,10 @@
 //!  push(c, 0) ------------------------- match_pollers pairs them ----------------+
 //! ```
 //!
+//! A task belongs to a *process*, which is a saga or a workflow. It is identified by the key of that process and by a
+//! number within it. A task may also have a *preferred* queue, which is used instead of its own while it has a worker.
+//! An example is the queue of the worker that has cached a workflow.
+//!
 //! The stored tasks of a queue form two *subqueues*: those with a fairness key, and those without. A *window* holds the
 //! first tasks of a subqueue in memory. A *watcher* waits until a task is available, but doesn't take it.
 //!
@@ -275,8 +279,8 @@ impl<M> TaskQueues<M> {
 
     /// Adds or removes tasks. Returns whether the number of tasks in memory has changed.
     ///
-    /// `is_stored` says whether these tasks have rows in this queue. A task can wait in several queues, but has a row
-    /// only in `task.queue`.
+    /// `is_stored` says whether these tasks have rows in this queue. A task has a row only in `task.queue`, even while
+    /// it waits in its preferred queue.
     fn change_tasks(
         &self,
         name: &str,

@@ -81,7 +81,8 @@ impl BacklogScan {
 }
 
 impl<M> TaskQueues<M> {
-    /// Returns pages with the keys in `ranges`. Each has its own timestamp, so that a scan may take any time.
+    /// Returns pages with the keys in `ranges`. Each page is read at a new timestamp, so that a long scan doesn't
+    /// depend on an old snapshot.
     fn scan(&self, mut ranges: Vec<KeyRange>) -> BoxStream<'static, Result<Vec<Bytes>>> {
         // `ranges` is a stack, with the next range on top.
         ranges.reverse();
@@ -111,8 +112,8 @@ impl<M> TaskQueues<M> {
 
     /// Returns pages with the keys of a queue's rows.
     pub(crate) fn scan_queue(&self, name: &str) -> BoxStream<'static, Result<Vec<Bytes>>> {
-        // Read the unkeyed rows even if memory shows no such tasks. A task can wait in another queue that it prefers,
-        // while its row is stored under this queue.
+        // Read the unkeyed rows even if memory shows no such tasks. A task with a *preferred queue*, such as a sticky
+        // queue, waits there in memory while that queue has a worker. Its row is still stored under this queue.
         let unkeyed_list = self.rows.queue_list(name, Subqueue::Unkeyed);
         let mut ranges = self.shard.ranges(&unkeyed_list);
 

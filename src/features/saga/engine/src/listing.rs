@@ -75,6 +75,8 @@ impl SagaReader<'_> {
             0 => self.rows.now().await?,
             at => Timestamp(at),
         };
+        // The summaries use the engine's clock, so advance it to the time of the read. `at` can come from the client,
+        // which must not be able to move the clock into the future.
         self.clock.observe(self.rows.at_most_now(at).await?);
         let (unread, next_shard) = self.rest_of_shard(start_key)?;
         let page = v1::SagaPage {
@@ -356,6 +358,8 @@ impl SagaListFilter {
     /// Returns the key prefixes to scan for all matching sagas of a partition (see
     /// [`keyspace::saga_partition`]), in key order.
     fn prefixes(&self, partition: u8) -> Vec<Bytes> {
+        // The index rows of any one attribute list all matching sagas. Choose the smallest name, so that all pages
+        // scan the same rows, whatever the order of the map.
         if let Some((attribute, value)) = self.request.attributes.iter().min() {
             return vec![by_attribute_prefix(partition, attribute, value)];
         }

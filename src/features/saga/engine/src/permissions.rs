@@ -1,4 +1,11 @@
 //! The permissions that requests for sagas need. Grants refer to the name of a saga's definition.
+//!
+//! Each check fails unless the user has a permission:
+//!
+//! - `named`: a grant for this definition or queue.
+//! - `any_in`: a grant for at least one definition, or for at least one queue. If the name must first be read or
+//!   parsed, this check comes before that work.
+//! - `unrestricted`: full access to the cluster. It applies to malformed requests, and to those that only nodes send.
 
 use crate::definition_cache::worker_tasks;
 use kvorum_access::AccessLevel::{self, Admin, Read, Write};

@@ -5,6 +5,7 @@
 //!
 //! The driver caches each saga as an `Option<CachedSaga>`, where `None` means that no saga has this id. A saga's *outbox*
 //! has its undelivered messages to other sagas. A saga is *settled* once it has ended and its outbox is empty.
+//! Its head then moves from its *open key* to its *closed key*. The driver always identifies a saga by its open key.
 //!
 //! A running task has a *lease*: the time by which its worker must report. Heartbeats extend leases only in memory, which
 //! saves a commit for each of them. So the cached copy can know more than the rows, and `cache_policy`, `shrink` and
@@ -130,8 +131,10 @@ impl ProcessEngine for SagaEngine {
         }
     }
 
-    /// Returns the keys whose change makes the commit of a transition fail. For an unsettled saga, these are its head and the
-    /// rows that its running `txn` steps would write. Otherwise, they are both keys that a head can have.
+    /// Returns the keys whose change makes the commit of a transition fail.
+    ///
+    /// For an unsettled saga, these are its head and the input rows of its running `txn` steps, which users complete in
+    /// their own transactions. For a settled or missing saga, they are the open key and the closed key.
     fn guards(key: &Bytes, saga: &Self::State) -> Vec<Bytes> {
         match saga {
             Some(saga) if !saga.state.is_settled() => {
@@ -247,6 +250,8 @@ impl ProcessEngine for SagaEngine {
         })
     }
 
+    /// Reserves permits of a queue's rate limit. All shards share the limit, so they all call the same shard: the one
+    /// that would contain a saga with the limit's name as its id. The key only routes the call.
     fn reserve_permits(&self, rate: QueueRate) -> BoxFuture<'_, Result<Duration>> {
         Box::pin(async move {
             let key = saga_row(&rate.name, SAGA_ROWS.open, &[]);

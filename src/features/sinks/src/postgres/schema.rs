@@ -2,7 +2,17 @@
 //!
 //! The table `kvorum_sinks` has a row for each sink, with its checkpoint and its *layout*: the names of its tables and
 //! their key ranges. If the layout has changed, or a table is missing, the sink needs a *rebuild*, which copies all rows
-//! again.
+//! again. Each step of such a rebuild commits separately:
+//!
+//! ```text
+//! step                                                             stored layout afterwards
+//! 1. `prepare` tests that the tables can be cleared                null
+//! 2. the sink stores a checkpoint that marks the rebuild           null
+//! 3. `clear` deletes all rows, and adds the missing columns        the new one, which its caller stores
+//! 4. the sink copies the rows                                      the new one
+//! ```
+//!
+//! A null layout matches no tables. So after a crash before step 3, the sink refuses to start without another rebuild.
 
 use kvorum_client::sink::{SinkInfo, TargetState};
 use kvorum_types::{Error, Result};
@@ -44,8 +54,7 @@ pub async fn prepare(
             .await?;
     }
 
-    // Only a rebuild can repair damage. Until it has cleared the tables, the stored layout is null, so that the old
-    // checkpoint is still rejected if the sink restarts in between.
+    // Only a rebuild can repair damage. It begins by storing a null layout.
     let description = match damage {
         Some(reason) if !sink.rebuild => return Err(errors::needs_rebuild(reason)),
         Some(_) => None,

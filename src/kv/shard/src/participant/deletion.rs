@@ -50,7 +50,8 @@ pub(super) fn prepare(
 
     let mut missing = Vec::new();
     for range in ranges {
-        // The command has exceeded the largest budget.
+        // An earlier evaluation of this command has exceeded the largest budget. Record the abort at the first range,
+        // so that a delayed copy of the prepare can't succeed (rule R8).
         if let Some(excess) = context.excess {
             return abort(context, range, AbortReason::OverBudget(excess));
         }
@@ -131,7 +132,7 @@ pub(super) fn release(
         let Some(part) = held.range().intersect(span) else {
             continue;
         };
-        // A command writes tombstones for at most one lock.
+        // The limits in `delete_first_keys` apply to each call, so a command writes tombstones for at most one lock.
         if has_deleted {
             return Ok(Some(part.start));
         }

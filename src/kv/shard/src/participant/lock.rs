@@ -13,7 +13,8 @@
 //! | write lock on a key | conflict | conflict | conflict if the key is in the range |
 //! | lock on a range | | conflict if the key is in the range | |
 //!
-//! A deletion lock is like a write lock on every key of its range, including the keys that don't exist.
+//! A deletion lock is like a write lock on every key of its range, including the keys that don't exist. It never
+//! overlaps a write lock, not even one of its own transaction: `deletions_from` relies on this.
 //!
 //! The rows of the family `lock` start with the encoded key, or the start of the range, followed by one byte
 //! for the kind. Locks are therefore sorted like their keys. A key has at most one write lock, whose row key
@@ -330,7 +331,8 @@ fn range_read_conflict(
         .cloned())
 }
 
-/// Searches for a write lock, then for a read lock, and then for a lock on a range.
+/// Searches for a write lock, then for a read lock, and then for a lock on a range. A deletion lock conflicts even if
+/// it belongs to the same transaction, because it must not overlap a write lock.
 fn write_conflict(context: &CommandContext<'_, '_>, key: &[u8]) -> Result<Option<StoredLock>> {
     let view = context.view();
     let counts = context.state.counts;
@@ -382,7 +384,8 @@ pub fn find(
 /// Acquires `part`, the locks that a transaction needs in this shard. If the transaction already holds one of the
 /// locks, that lock is replaced and not counted again.
 pub fn acquire_all(context: &mut CommandContext<'_, '_>, mut part: Vec<StoredLock>) -> Result<()> {
-    // The first lock lists the others, so that they can be released without a search: see `own_locks_in`.
+    // The first lock lists the others, so that they can be released without a search: see `own_locks_in`. That
+    // function looks up only write locks and read locks by their key, so it would not find a list in a range lock.
     part.sort_by_cached_key(row_of);
     let others = part.iter().skip(1).map(row_of).collect();
     if let Some(first) = part.first_mut()
@@ -480,7 +483,8 @@ pub fn split_range_locks(overlay: &mut Overlay<'_>, before: &KeyRange, at: &Byte
     }
 
     // The first lock of each transaction in `divided` lists row keys that no longer exist. Remove this list,
-    // so that the locks are found by a search.
+    // so that the locks are found by a search. Only write locks and read locks have a list, so this loop never
+    // restores a lock that was divided above.
     for mut held in locks {
         if held.others.is_some() && divided.contains(&held.txn) {
             held.others = None;

@@ -9,6 +9,16 @@
 //! | was committed, and has written keys | the new versions, which contain the transaction's id |
 //! | was committed, but the prepare has only read keys, or has written index entries | a row that records the commit |
 //! | was aborted | a row that records the abort |
+//!
+//! A late prepare looks for the proof only at its own keys: for a version at its first written key, and for a row at
+//! each key. So one proof per shard is not enough if the shard has the locks of several prepares, as after a merge:
+//!
+//! ```text
+//! 1. Shard A prepares a write of `a`. Shard B prepares a read of `b`.
+//! 2. B is merged into A.
+//! 3. One command releases both locks, and writes a version of `a`.
+//! 4. A delayed copy of B's prepare arrives. It doesn't look at `a`, so step 3 must also record the commit at `b`.
+//! ```
 
 use bytes::Bytes;
 
@@ -24,11 +34,7 @@ use kvorum_types::{
 };
 
 /// Resolves the transaction's locks in the part of `span` that belongs to this shard.
-///
-/// A prepare that arrives later must find the decision, so that it does not lock the keys again (rule R8 in
-/// docs/architecture/rules.md). Usually, a version that the transaction wrote proves the commit. If the transaction
-/// released locks without writing a version, or if it was aborted, the decision is recorded in a separate
-/// row.
+/// Leaves a proof of the decision for late prepares (rule R8 in docs/architecture/rules.md).
 pub fn resolve_locks(
     context: &mut CommandContext<'_, '_>,
     span: &KeyRange,
@@ -169,10 +175,8 @@ fn refer_to_lock(
     }
 }
 
-/// Returns whether the locks may come from several `Prepare` commands. This is possible after a merge. The commit
-/// is then recorded at each key that was only read, because a command that has locked keys only for reading leaves
-/// no version that proves the commit. If this command is repeated later, it finds the record instead. Locks from
-/// before the last split or merge may always come from several commands.
+/// Returns whether the locks may come from several `Prepare` commands: their prepare timestamps differ, or one of them
+/// precedes `range_since`, the shard's last split or merge. Such a lock may have been acquired in another shard.
 fn has_several_prepares(locks: &[StoredLock], range_since: Timestamp) -> bool {
     locks
         .iter()

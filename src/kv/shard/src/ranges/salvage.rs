@@ -112,6 +112,9 @@ type RangeViews<'r, 'v> = [(&'r KeyRange, &'v dyn View)];
 /// Ends the transactions that hold write locks in the given ranges. A transaction is completed if any range proves its
 /// commit. Unlike in a running cluster, the range with the primary key may be older than the others, or missing.
 ///
+/// The result has only the versions of the completed transactions. The others are rolled back by writing nothing for
+/// them. No lock is deleted here.
+///
 /// # Errors
 ///
 /// Errors of the engine, and `Corrupt` if a row is malformed.
@@ -274,6 +277,7 @@ fn write_range_deletions(
         let Some(&commit_ts) = committed.get(&held.txn) else {
             continue;
         };
+        // A lock that is newer than the commit comes from a delayed copy of the prepare, and deletes nothing.
         if !held.deletes_at(commit_ts) {
             continue;
         }

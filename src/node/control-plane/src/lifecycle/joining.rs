@@ -43,6 +43,8 @@ impl NodeLifecycle {
         let plan = BootstrapPlan::single(self.own.clone());
         self.adopt(plan.own_assignment(self.own.store)?).await?;
 
+        // This may be a member of another cluster that has lost its data. If that cluster's nodes call soon, the health
+        // checks report them until this node stops.
         let member = self.member()?;
         let conflicts = member.multiraft().peers().identity_conflicts();
         conflicts.record_founding();
@@ -215,6 +217,9 @@ impl NodeLifecycle {
         let mut others = assignment.peers.clone();
         others.retain(|peer| peer.id != assignment.node);
         raft::AddressBook::open(self.store.engine.clone(), assignment.node, &others)?;
+
+        // A node that joins without replicas may replace a lost one. It is marked as *new*, which keeps it from being
+        // ready until it has seen all shards complete.
         let joins_existing_cluster = assignment.shards.is_empty();
         placement::redundancy::set_new_node(&*self.store.engine, joins_existing_cluster)
     }

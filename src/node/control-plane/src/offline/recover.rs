@@ -194,6 +194,9 @@ impl SurvivingData {
             }
             kvorum_multiraft::put_group(&mut batch, state);
         }
+
+        // Nodes of the old cluster may still call this address. Record its ID, so that they don't count as a sign that
+        // this node has taken another cluster's address by mistake.
         kvorum_multiraft::AddressBook::put_predecessor(&mut batch, self.cluster);
         batch
     }

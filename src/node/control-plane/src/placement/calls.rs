@@ -1,8 +1,20 @@
 //! The calls between nodes about the placement of replicas.
 //!
 //! The *placement driver* runs on the leader of the system shard. It combines a report from each node into a *cluster
-//! report*, and sends commands to the leaders of shards. A merge has two steps: the right shard is *frozen*, and its left
-//! neighbour then *absorbs* it.
+//! report*, and sends commands to the leaders of shards.
+//!
+//! In a merge, the right shard is *frozen*, so that it refuses all requests, and its left neighbour then *absorbs* it.
+//! The leader of the right shard takes these steps:
+//!
+//! ```text
+//! 1. PREPARE_FREEZE to each replica    it catches up and syncs its rows, so that the freeze is short
+//! 2. freeze the shard
+//! 3. CONFIRM_FREEZE to each replica    it has applied the freeze, and serves no request even after a crash
+//! 4. ABSORB to the neighbour's leader  if step 3 fails or the neighbour refuses, the shard is unfrozen
+//! ```
+//!
+//! If the merge is interrupted, the shard stays frozen. After the deadline of the merge, the nodes with a frozen
+//! replica learn the outcome with `FIND_MERGE`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

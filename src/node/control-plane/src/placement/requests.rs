@@ -1,5 +1,8 @@
 //! Requests of operators about the placement of replicas. The leader of the system shard answers them.
 //!
+//! The *driver* changes the placement in periodic *rounds*. A request gets a round of its own, which is a handle with a
+//! deadline for reading the stored *record* (the policy, the nodes' states, and events) and for calling the nodes.
+//!
 //! Each change is checked against a new [`ClusterReport`]. Its reply lists the next *steps*: the commands that were sent, or
 //! that the driver will send. A *dry run* returns these steps, and changes nothing.
 
@@ -72,7 +75,8 @@ impl PlacementDriver {
             _ => None,
         };
         let mut cluster_report = round.collect_report(&record).await?;
-        // Don't wait for the next round, so that a new cluster can use all features immediately.
+        // Raise the cluster version if all nodes support a newer one, and wake the driver. A regular round would raise
+        // it too, but this way a new cluster can use all features immediately.
         if !request.dry_run {
             round.raise_version(&record, &mut cluster_report).await;
             self.changed.notify_one();
@@ -236,8 +240,9 @@ fn check_split(cluster_report: &ClusterReport, wanted: v1::SplitShard) -> Result
             "the cluster already has {MAX_SHARDS} shards, which is the limit"
         ));
     }
-    // The size is 0 if all rows are still in memory. It then doesn't show whether the shard has grown since
-    // the last search for a split key.
+    // Without `split_at`, the leader searches for a key. After a search has found none, `can_split` is false until the
+    // shard's size has doubled. But the size is 0 while all rows are still in memory, so it can't show any growth. In
+    // that case, let the leader search again.
     if split_at.is_none() && !shard.can_split && shard.bytes > 0 {
         return refuse(format!(
             "shard {} has no key at which it can be split, because all of its rows must stay together",

@@ -246,7 +246,8 @@ async fn scan_replica(
     let applied = applied_record(&*view, group.id())?;
     let mut request = PageRequest::new(user_part(applied.state.stored_range()), Timestamp::MAX);
     loop {
-        // Ignore locks: the values that they contain may not be committed yet.
+        // Ignore locks: the values that they contain may not be committed yet. Counts of zero make the scan assume that
+        // the shard has no locks, so it doesn't look for any, and `unlocked` succeeds.
         let page = shard::scan_page(&*view, TxnCounts::default(), &request, &ResolvedTxns::new())?
             .unlocked()?;
         let rows = page

@@ -1,4 +1,4 @@
-//! This node's copy of the users and roles.
+//! This node's copy of the *rules*: all users and roles. The cache also verifies tokens against them.
 //!
 //! A change must take effect within a second, even on a node that is cut off from the others. So the copy may be used
 //! only for a short time after it was read. While requests arrive, it is refreshed in the background. An idle node
@@ -10,10 +10,9 @@
 //!                              a refresh               fails if there is none
 //! ```
 //!
-//! Only requests for the status and the metrics fall back to the *last known* rules: the newer of this copy and the record
-//! in the node's own replica.
-//!
-//! The *rules* are all users and roles. The cache also verifies tokens against them, and keeps the renewals of tokens.
+//! The status and the metrics are needed most when the cluster is down. So requests for them, and for the cluster map
+//! and the caller's own permissions, fall back to the *last known* rules: the newer of this copy and the record in the
+//! node's own replica. These rules may be outdated, and admit only users who may read the status of the cluster.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -122,6 +121,8 @@ impl RulesCache {
             None => verify(&*self.latest().await?).ok_or_else(invalid_token)?,
         };
 
+        // The lifetime of some tokens restarts when they are used. The signed expiry can't change, so this node keeps
+        // the later expiry in memory, and uses it instead.
         if let Some(lifetime_s) = claim.renewal_s {
             let signed_unix_s = claim.token.expires_unix_s;
             let mut renewed = self.renewed.lock();

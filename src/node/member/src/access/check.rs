@@ -42,6 +42,7 @@ impl RequestAuthorizer<'_> {
             Request::Consumer(request) => self.consumer(request.what.as_ref()),
             Request::Backup(request) => self.backup(request.what.as_ref()),
             Request::Timestamp(_) | Request::Empty(_) => self.any_grant(),
+            // A feature authorises its own requests, so these get here only if no feature has claimed them.
             Request::IndexCatalogue(_)
             | Request::IndexVersion(_)
             | Request::SagaCatalogue(_)
@@ -150,6 +151,7 @@ impl RequestAuthorizer<'_> {
 
     fn batch(self, batch: &v1::BatchRequest) -> Result<()> {
         use v1::step::Step;
+        // Even a batch that names no key requires a grant for some keys.
         self.any_in(Read, GrantScope::Keys)?;
         for condition in &batch.conditions {
             self.key(Read, &condition.key)?;
@@ -226,6 +228,7 @@ impl RequestAuthorizer<'_> {
 
         // A change needs the permission for the protection's owner, which has the form `KIND/NAME`, such as `sink/orders`.
         let (kind, name) = request.owner.split_once('/').unwrap_or_default();
+        // `Read` is enough for backups, because it is the level that allows creating them.
         match OwnerKind::from_name(kind) {
             Some(OwnerKind::Backup | OwnerKind::Schedule) => self.any_in(Read, GrantScope::Backup),
             Some(OwnerKind::Sink) => self.named(Write, GrantScope::Consumer, name),

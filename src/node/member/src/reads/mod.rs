@@ -187,6 +187,7 @@ impl ReplicaReader<'_> {
         let Some(expires_at) = record.and_then(|record| record.expiry.timestamp()) else {
             return Ok(false);
         };
+        // Passing zero requests a new timestamp from the oracle.
         let now = Box::pin(self.replica.read_timestamp(Timestamp::ZERO)).await?;
         Ok(expires_at <= now)
     }
@@ -296,7 +297,8 @@ impl ReplicaReader<'_> {
                 Ok(ReadPlan::linearizable(fresh.at, fresh.source))
             }
             ReadAt::Snapshot(mut at) => {
-                // A closed timestamp is never in the future, so it needs no check with the oracle.
+                // A closed timestamp is never in the future, so it needs no check. `read_timestamp` rejects any other
+            // timestamp if it is in the future, and otherwise returns it unchanged.
                 if at > self.replica.closed_ts() {
                     at = self.replica.read_timestamp(at).await?;
                 }
@@ -311,7 +313,7 @@ impl ReplicaReader<'_> {
             return Ok(ReadPlan::bounded(at, Staleness { max_ms, age_ms }));
         }
 
-        // No closed timestamp of this replica is recent enough, so read at a new timestamp.
+        // No closed timestamp of this replica is recent enough, so read at a new timestamp. Passing zero requests one.
         let fresh = self.replica.read_timestamp(Timestamp::ZERO);
         match tokio::time::timeout(FRESH_TIMEOUT, fresh).await {
             Ok(Ok(now)) => Ok(ReadPlan::bounded(now, Staleness { max_ms, age_ms: 0 })),

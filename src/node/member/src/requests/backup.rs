@@ -33,6 +33,7 @@ const LAST_BACKUP_RECORD: &str = "the record of the last backup";
 const MAX_PARTS_PER_SHARD: u64 = 16;
 /// The maximum total size of the start and the end of a range in `divide`.
 const MAX_DIVIDED_BOUNDS_BYTES: usize = 4 * limits::MAX_KEY_BYTES;
+/// The number of marks that are kept. Each backup stores two: one before it copies the rows, and one afterwards.
 const MAX_MARKS: usize = 2048;
 
 /// Reads a page of rows.

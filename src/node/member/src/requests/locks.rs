@@ -5,6 +5,15 @@
 //!
 //! The locks exist only in the leader's memory. A value is *provisional* if the previous owner is still committing it.
 //! A *round* numbers an owner's locks between two releases, so that a delayed request can't take a released lock again.
+//!
+//! A request to acquire takes the locks one by one, and then reads the keys. Its reply tells the client what to do:
+//!
+//! ```text
+//! Granted       the reply has the records: continue
+//! Provisional   the previous owner's commit may still fail: make the value a condition of the commit, or ask again
+//! Waiting       send the request again; the owner keeps its place in the queue
+//! Deadlock      release all locks, and start again with another owner
+//! ```
 
 use std::time::Duration;
 
@@ -191,6 +200,7 @@ impl LockAcquirer<'_> {
     }
 
     /// Returns the range of the request if it has one, and otherwise the range that contains only `key`.
+    /// A request with a range has exactly one key, which is in the range and selects the shard.
     fn range_to_lock(&self, key: &Bytes) -> KeyRange {
         match self.request.range.clone() {
             Some(range) => KeyRange::new(range.start, range.end),
@@ -225,6 +235,9 @@ impl LockAcquirer<'_> {
 }
 
 /// Reads a page without the keys that others have locked, and locks its keys, like SQL's `FOR UPDATE SKIP LOCKED`.
+///
+/// The page is read before its keys are locked, so a row may change in between. The client therefore uses only the
+/// keys, and reads their rows again.
 pub async fn scan(
     reader: &ReplicaReader<'_>,
     owner: u128,

@@ -9,7 +9,7 @@
 //! ```text
 //! protect   the owner creates it at a timestamp, or renews it
 //! advance   the owner renews it, and moves it forward, because it no longer needs the earlier history
-//! release   the owner deletes it
+//! release   the owner deletes it, unless its later work has moved it past the timestamp in the request
 //! revoke    a node lacks the space for the history: the protection is still listed, but no longer keeps anything
 //! ```
 

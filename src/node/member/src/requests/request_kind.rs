@@ -75,6 +75,7 @@ impl RequestKind {
             Request::IndexCatalogue(_) | Request::IndexVersion(_) => Self::Index,
             Request::Lease(_) => Self::Lease,
             Request::SagaCatalogue(_) | Request::Saga(_) => Self::Saga,
+            // `is_wait` has already matched these. A feature's request is opaque here, so it is assumed to wait.
             Request::Lock(_) | Request::Feature(_) => Self::Wait,
         }
     }
@@ -117,7 +118,8 @@ pub fn is_wait(request: &Request) -> bool {
     }
 }
 
-/// Whether a request writes keys.
+/// Whether a request is a write of the key-value API, to which the limit for writes in progress applies. The requests
+/// of consumers, features and restores don't count, even if they change data.
 pub fn is_write(request: &Request) -> bool {
     match request {
         Request::Put(_)

@@ -68,9 +68,9 @@ pub async fn commit(
 /// Like [`commit`], for a single command, such as a put, whose keys have a constraint, such as a unique index. The node
 /// turns such a command into a transaction, so that the constraint's reads and writes can be added to it.
 ///
-/// There are two differences. The transaction needn't be normalised, as long as its writes are sorted. And if a
-/// constraint rejects it, [`commit`] checks the rejection again at a new timestamp, whereas this function returns it as
-/// it is. All attempts of the command therefore agree on whether it has a conflict or a duplicate value.
+/// There are two differences. The transaction needn't be normalised, as long as its writes are sorted. And constraints
+/// are checked only at the start timestamp, so all attempts of the command get the same result from them. [`commit`]
+/// checks a duplicate value again at a new timestamp, and reports an ordinary conflict if it has been deleted since.
 pub async fn commit_command(
     router: &TxnRouter,
     commit: TxnCommit,
@@ -188,6 +188,7 @@ fn start_coordinator(
     let host = router.host().map_err(|_| unknown_outcome())?;
     let txn = commit.id;
 
+    // The *cleanup* releases the locks after the commit. Deferring it lets it share log entries with other commands.
     // A large commit should free its memory soon, so it doesn't defer its cleanup.
     let is_large = !transfer_time(&commit.part).is_zero();
     let defers_cleanup =
@@ -272,7 +273,8 @@ struct CoordinatorResources {
     _large_commit: Option<LargeCommit>,
 }
 
-/// An entry in [`TxnHost::large_commits`], which is removed when this value is dropped.
+/// An entry in [`TxnHost::large_commits`], which is removed when this value is dropped. The locks of a large commit may
+/// expire while its data is still being sent. The entry keeps recovery from treating the commit as abandoned.
 struct LargeCommit {
     host: Weak<TxnHost>,
     txn: TxnId,

@@ -141,6 +141,7 @@ impl TxnRouter {
     pub(super) fn state_including(&self, key: &Bytes, ts: Timestamp) -> Option<Arc<ShardState>> {
         let replica = self.local_replica(key)?;
         let group = replica.group();
+        // A replica has all changes up to its *closed timestamp*.
         let state = if ts <= replica.closed_ts() {
             group.state()
         } else if group.id() == ShardId::SYSTEM {
@@ -157,8 +158,9 @@ impl TxnRouter {
         if owns_key { Some(state) } else { None }
     }
 
-    /// Like [`state_including`](Self::state_including), but first waits for a batch of writes in flight with which the
-    /// replica catches up to `ts`. In a busy shard, this takes no longer than asking a majority, and needs no message.
+    /// Like [`state_including`](Self::state_including), but first waits for the oldest batch of writes in flight whose
+    /// timestamps are at or above `ts`, if there is one. Applying that batch closes `ts`. The batch is being replicated
+    /// anyway, so waiting for it needs no additional message.
     pub(super) async fn next_state_including(
         &self,
         key: &Bytes,

@@ -1,8 +1,18 @@
 //! The messages of transactions between nodes, and their execution at the leader of a shard (`serve`). Besides the
 //! commit protocol, they cover unreplicated locks and write constraints. Clients never send them.
 //!
-//! A *list* is one message with the commands of many transactions. The *owner* of an unreplicated lock is the `unique`
-//! part of its transaction's id.
+//! A *list* is one message with the commands of many transactions. A command can't wait in a list. If a lock refuses
+//! it there, the coordinator can send it again as a single `Command`, which can wait.
+//!
+//! An *unreplicated lock* exists only in the leader's memory, and only makes conflicts less likely. Its *owner* is the
+//! `unique` part of its transaction's id, which stays the same when the transaction is retried:
+//!
+//! ```text
+//! Lock(ranges)      to the leader of the keys         Done, or LockedByOther(holder) after a wait
+//! WaitFor(holder)   to the system shard's leader      Done, or Deadlock if the waits form a cycle
+//! Lock(ranges)      again, unless it was a deadlock
+//! Unlock            to the leader of the keys         when the transaction has ended
+//! ```
 
 use std::sync::Arc;
 use std::time::Duration;

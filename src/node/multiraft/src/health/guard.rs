@@ -3,9 +3,17 @@
 //!
 //! Only lost or copied data can break them. A replica that has committed an entry which its leader lacks has *forked*.
 //!
-//! Snapshots and removals of replicas are checked for forks, too. A violation *quarantines* the node: it stops all its
-//! replicas. Appends must also fit into the disk budget, and leaders record their commit index for the checks after a
-//! crash.
+//! A violation *quarantines* the node: it stops all its replicas.
+//!
+//! ```text
+//! when                                  method                  purpose
+//! before Raft sees an append request    check_append            detects a fork; enforces the disk budget
+//! at the first request of a stream      has_other_entry         keeps the evidence of a possible fork
+//! after Raft has rejected a heartbeat   report_missing_entry    reports the loss of an acknowledged entry
+//! before a snapshot is installed        check_snapshot          detects a fork
+//! before a replica is deleted           check_removal           detects a fork
+//! regularly, on a leader                note_commit             stores the commit index for checks after a crash
+//! ```
 //!
 //! An append request names entries of the leader's log, which can be compared with this replica's. A snapshot or a removal
 //! has a *lineage* instead: the first entry of each recent leader in the sender's log. It shows which leader wrote each
@@ -167,6 +175,9 @@ impl Group {
 
     /// Whether this replica has a different, unapplied entry at the index of `probed`. That is the entry which, according
     /// to the leader's first request on a stream, precedes the entries that it sends.
+    ///
+    /// If so, openraft would truncate the log, so the caller replaces the request with one that deletes nothing. The
+    /// leader's search for the last common entry may still reveal a fork, and these entries may be the only copies.
     pub(crate) fn has_other_entry(&self, probed: LogId) -> bool {
         let core = self.core();
         let Some(own) = core.log.id_at(probed.index) else {

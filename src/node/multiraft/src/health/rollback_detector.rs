@@ -13,8 +13,15 @@
 //! The marks travel in the *Hello*, the first message of each connection, and in the heartbeats of the nodes.
 //!
 //! If the longer log was seen at another address, it may belong to a copy that runs beside the original. The connection
-//! is then refused. Only the node that has opened the connection takes such a refusal as proof of its own loss, so a
-//! copy can't stop the nodes that it calls.
+//! is then refused. When node A opens a connection, and sends its Hello to node B:
+//!
+//! ```text
+//! who knows a longer log          B's `check` returns   who reports its own loss
+//! B, of A at another address      TooOld                A, when it receives the refusal
+//! A, of B at another address      Denied                neither, so that a copy can't stop the nodes that it calls
+//! A, of B at the same address     Ok                    B
+//! B, of A at the same address     Ok                    neither yet: A does when it receives a Hello from B
+//! ```
 //!
 //! A node that has lost a part of its log may have forgotten votes and entries that it has acknowledged. It records this
 //! as *damage*, and is usually *quarantined*, which means that it stops its replicas.

@@ -1,7 +1,23 @@
 //! The messages that a node sends to the followers of its hibernating groups.
 //!
-//! It first asks them to hibernate, too. After that, each of their nodes regularly gets one heartbeat for all groups. The
-//! heartbeat contains a digest of these groups, which shows whether both nodes still agree on them.
+//! A *hibernating* group is idle: it runs no timers, and sends no Raft heartbeats. Instead, each node with followers
+//! regularly gets one heartbeat for all groups. Its *digest* summarizes the groups that should hibernate on that node.
+//!
+//! ```text
+//! this node                             the followers' node
+//! Hibernate(4, 7)       ──▶
+//!                       ◀──             Hibernating(4, 7)   a group that is missing here would be woken
+//! Heartbeat(digest)     ──▶
+//!                       ◀──             Ok
+//!                                       restarts
+//! Heartbeat(digest)     ──▶
+//!                       ◀──             Different(the groups that hibernate there)
+//! Hibernate(4, 7)       ──▶             for the groups that hibernate only here
+//! Wake(...)             ──▶             for the groups that hibernate only there, if any
+//! ```
+//!
+//! Each exchange holds the lock of its node in `node_locks` until the reply has been processed. Otherwise, a heartbeat
+//! could overlap with a request to hibernate, and its digest would be compared with groups that have changed since.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -79,7 +95,7 @@ async fn ask_and_record(env: &Env, node: NodeId, groups: Vec<IdleGroup>) -> Hash
 pub fn send_heartbeats(registry: &Arc<GroupRegistry>, calls: &task::SharedTask) {
     let nodes = registry.env.hibernation.table.lock().led.nodes();
     for node in nodes {
-        // A message that is still being sent also shows that this node is running.
+        // Skip a node whose lock is held: the message in progress already shows it that this node is running.
         let Some(guard) = registry.env.hibernation.node_locks.try_lock(node) else {
             continue;
         };

@@ -85,7 +85,10 @@ pub(super) async fn run(registry: Arc<GroupRegistry>) {
         let passed = last_round.elapsed().min(interval * 2);
         last_round = Instant::now();
         check_leaders(&registry, passed);
-        // After a pause, an operation on the disk needs a moment to return. It must not count as overdue.
+
+        // Hand the leaderships over to healthier nodes if this node's disk is slow or full. This check belongs in the
+        // task that sends the heartbeats: if it hangs, they stop too. It counts at most one interval, because after a
+        // pause, an operation on the disk needs a moment to return, and must not count as overdue.
         give_way.check(&registry, passed.min(interval));
 
         // These leaders turned off their timers in the previous round. By now, the followers have received

@@ -1,6 +1,18 @@
 //! The hibernating replicas of a node, and the nodes on which the other replicas of their groups hibernate.
 //!
-//! The table also lists the *active* replicas, which periodic tasks must check even if they hibernate.
+//! A leader's node and a follower's node each record which of their common groups hibernate. Heartbeats compare the two
+//! sets by their digests, so that the sets themselves are sent only if they differ:
+//!
+//! ```text
+//! node 1: `led` has {4, 7} for node 2                node 2: `followed` has {4, 9} for node 1
+//! heartbeat with the digest of {4, 7}         ──▶    its own digest differs
+//! `compare` finds the differences             ◀──    replies with {4, 9}
+//! only here: asks again whether 7 may hibernate
+//! only there: tells node 2 to wake 9
+//! ```
+//!
+//! The table also lists the *active* replicas, which periodic tasks must check: those that are awake, serve reads, lack
+//! a leader or are frozen. A replica also stays active for a short time after it has begun to hibernate.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -128,6 +140,7 @@ impl HibernationTable {
         }
     }
 
+    /// Records that a replica hibernates. This also marks it as active, so that periodic tasks see its last changes.
     pub fn insert(&mut self, shard: ShardId, role: HibernatingRole) {
         self.remove(shard);
         self.roles.insert(shard, role);

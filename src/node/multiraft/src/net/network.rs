@@ -106,7 +106,8 @@ impl PeerNetwork {
             .call(self.target, kind, self.local.group.0, body, timeout)
             .await;
 
-        // The handshake for this very call may have shown that this node must not be elected.
+        // The handshake of the connection for this call may have revealed that this node has lost data. The node is
+        // then quarantined, and must not be elected. So discard the response, which could be a vote.
         let damage = &transport.identity.rollback_detector.damage;
         match answer {
             Ok(_) if damage.is_quarantined() => Err(unreachable("this node has damaged data")),
@@ -216,7 +217,8 @@ impl PeerNetwork {
     /// Waits for `delay` if `answer` reports the same conflict as the previous one.
     ///
     /// If a follower has lost an acknowledged entry, openraft repeats the same request without a pause. It also sends
-    /// no heartbeat while it gets responses, but only a heartbeat tells the follower about its loss.
+    /// no heartbeat while it gets responses. But only a heartbeat tells the follower about its loss, because it names
+    /// the last entry that the follower has acknowledged. The delay gives openraft time to send one.
     async fn delay_repeated_conflict(&mut self, answer: &AppendResult, delay: Duration) {
         let Ok(Err(AppendError::Conflict {
             log_id: missing, ..

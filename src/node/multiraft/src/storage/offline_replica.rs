@@ -4,6 +4,15 @@
 //!
 //! In a merge, a shard *absorbs* its right neighbour, which is *frozen* beforehand. If the log contains a merge, the replica
 //! also owns the neighbour's rows on this node.
+//!
+//! The end of a log may not be committed, so replicas can make conflicting claims to a range. Each claim has an
+//! `OwnershipProof`. For the range of a frozen shard R with the left neighbour L, these are, from weakest to strongest:
+//!
+//! ```text
+//! Applied     R's state in the store has the range
+//! Absorbed    L's log absorbs R, but this entry may not be committed
+//! Unfrozen    R's log ends the freeze, which happens only if the merge has failed
+//! ```
 
 use super::records;
 use crate::keys::RecordKind;
@@ -72,9 +81,8 @@ impl OfflineReplica {
             LogContinuity::Gap(error) => gap = Some(error),
         }
 
-        // Besides the absorbed ranges, the replica has the range that is in the store. If that range was frozen, the
-        // replica of the left neighbour may claim it too, because of an uncommitted merge in its log. An entry that
-        // ends the freeze proves that this merge has failed, so `Unfrozen` overrules that claim.
+        // Besides the absorbed ranges, the replica has the range that is in the store. If the log has ended a freeze of
+        // this range, the claim must overrule that of the left neighbour.
         let is_unfrozen = stored.frozen.is_some() && stored.frozen != replay.state.frozen;
         let proof = if is_unfrozen {
             OwnershipProof::Unfrozen

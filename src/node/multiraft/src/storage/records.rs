@@ -6,6 +6,7 @@
 //! record             exists
 //! ReplicaRecord      from the creation of a replica until its removal begins
 //! AppliedRecord      once the replica has data, until its removal begins
+//! SnapshotRecord     once the replica has built or installed a snapshot
 //! InstallingRecord   while a snapshot replaces the replica's rows
 //! RemovingRecord     from the beginning of the removal until all rows are deleted
 //! ```
@@ -155,6 +156,8 @@ fn apply_membership(state: &mut ShardState, membership: &openraft::Membership<No
     if is_joint {
         kvorum_platform::reached("joint_voters_applied");
     }
+
+    // The shard can't be split or merged during joint consensus, or while the group has learners.
     state.replicas_changing = is_joint || membership.non_write_voter_ids().next().is_some();
 }
 

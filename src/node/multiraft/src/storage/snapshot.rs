@@ -7,7 +7,17 @@
 //!
 //! The receiver *stages* the [ranges](super::snapshot_ranges) of a snapshot next to its store. It *keeps* those in which its
 //! outdated replica [already has the same rows](super::kept_ranges). Together, they form a `ReceivedSnapshot`, which is then
-//! [installed](super::installation).
+//! [installed](super::installation). The receiver calls its methods in this order:
+//!
+//! ```text
+//! assemble      checks that the staged and the kept ranges are exactly those of the sender
+//! reserve       reserves the key range
+//! check_kept    fails early if the kept rows have changed since the comparison
+//!               (openraft queues the snapshot, and the replica may apply more entries)
+//! check         compares the snapshot with openraft's metadata
+//! check_kept    again, because of those entries
+//! into_record   returns the record with which a restart can complete the installation
+//! ```
 //!
 //! A *range* of a snapshot is thus a part of its rows. The *key range* is something else: all keys of the snapshot's shard.
 //! The receiver *reserves* the key range before the installation, so that it accepts no snapshot of an overlapping shard.

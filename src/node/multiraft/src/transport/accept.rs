@@ -109,6 +109,8 @@ pub async fn accept(
 /// Checks who has sent `hello`, and returns the id of that node if it may connect.
 async fn identify(transport: &Arc<Transport>, hello: Hello) -> Result<NodeId, Status> {
     let claimed = NodeId(hello.from_node);
+    // A process that runs on a copy of a data directory has the same ids as the original node. Refuse it if the
+    // original is still running.
     match transport.find_original(&hello).await {
         Ok(None) => {}
         Ok(Some(copy)) => return Err(Status::already_exists(copy.refusal().message)),
@@ -154,7 +156,8 @@ fn shutting_down() -> Status {
 /// Reads the frames of a connection. It never waits for a group, so that a slow group can't block the others.
 struct FrameReader {
     from: NodeId,
-    /// The process that has opened the connection; see `processes`.
+    /// The peer's process that has opened the connection. Once another process of that node has been accepted, for
+    /// example after a restart, the next message closes this connection.
     process: u64,
     link: Arc<PeerLink>,
     transport: Arc<Transport>,

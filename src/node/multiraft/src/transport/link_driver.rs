@@ -9,6 +9,10 @@
 //! Connecting or Up        the attempt or connection fails     Down
 //! Down                    the backoff ends                    Connecting
 //! ```
+//!
+//! A *link* is this node's way to one other node, and outlives its connections. A *relay* is a third node through which
+//! it connects. A *copy* is a process that was started from a copy of a node's data directory, and so has the same ids
+//! as the *original*. Handshakes refuse a copy while the original runs; the module `processes` has the rules.
 
 use std::pin::pin;
 use std::sync::Arc;

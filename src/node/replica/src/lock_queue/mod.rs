@@ -18,6 +18,22 @@
 //! holders that it has found.
 //!
 //! A command waits only for its *predecessor*: the nearest command before it with which it conflicts.
+//!
+//! A `TxnId` is a `RequestId`: the commands of a transaction have the transaction's id. So the ids of commands and of
+//! holders can be compared.
+//!
+//! The caller, in `lock_waits.rs`, uses a `LockWaiter` as follows:
+//!
+//! ```text
+//! waiter = join() if a lock has refused the command, otherwise join_others()
+//! loop:
+//!     if a lock has refused the command: await wait_for_holder(holder)
+//!     while wait_for_predecessor() returns a token: await it
+//!     if these waits were cut short because they may be part of a deadlock: reset_rank()
+//!     execute the command, and leave the loop unless a lock refuses it
+//! if the command has acquired locks and has_successors(): ask its coordinator to release the locks without delay
+//! drop the waiter, which wakes its successors
+//! ```
 
 mod access;
 #[cfg(test)]
@@ -304,6 +320,8 @@ impl LockWaiter<'_> {
         queue.set_holder(self.rank, Some(holder));
         let place = queue.place(self.rank);
         let wake = place.begin_wait();
+        // `skip_queue` may have been called before this wait began, so end the wait at once. The flag stays set,
+        // because the command must also skip its predecessors: `wait_for_predecessor` comes next, and clears it.
         if place.skips_queue {
             wake.cancel();
         }
@@ -329,6 +347,10 @@ impl LockWaiter<'_> {
     }
 
     /// Gives the command the rank of its own id again, so that it waits only for older commands.
+    ///
+    /// Called when a transaction that may hold locks in other shards gives up its brief wait for a younger holder. From
+    /// then on, the lock of a younger holder aborts the transaction instead of making it wait. So every wait is still
+    /// for a lower rank.
     pub fn reset_rank(&mut self) {
         let id = self.queue.0.lock().place(self.rank).id;
         self.move_to(Rank {

@@ -14,7 +14,14 @@
 //!
 //! The sequencer does a limited amount of work for each command. The caller's task waits for everything else: for
 //! the memory of a large command, and for the *validation* of long ranges, which checks that a transaction's range reads
-//! are still current.
+//! are still current. A command with such ranges needs at least three attempts:
+//!
+//! ```text
+//! attempt   the sequencer                                 result                 then the caller
+//! 1         finds that the ranges are too long            NeedsRangeValidation   begins a validation
+//! 2         begins to check new writes against them       NeedsRangeValidation   reads the ranges, page by page
+//! 3         executes or refuses the command               Outcome                ends the validation
+//! ```
 
 mod deadlocks;
 mod evaluation;
@@ -81,6 +88,7 @@ impl<'a> Submission<'a> {
 pub struct Sequencer {
     queue: mpsc::Sender<Submitted>,
     pipeline: watch::Receiver<in_flight::Pipeline>,
+    /// Limits the bytes that the large commands of all shards on this node write at the same time.
     row_allowance: ByteSemaphore,
     validations: RangeValidator,
     pub barrier: Arc<ReadBarrier>,
@@ -181,10 +189,10 @@ impl Sequencer {
                     return Ok(outcome);
                 }
                 CommandResult::Failed(error) => return Err(error),
+                // The batch was full, so submit the command again unchanged.
                 CommandResult::Deferred => {}
                 CommandResult::NeedsLargerBudget => budget = budget.larger(),
-                // This result comes twice. First, begin a validation, which the next attempt registers with the evaluator.
-                // Then read its ranges.
+                // This result comes twice: see the table at the top of this file.
                 CommandResult::NeedsRangeValidation => match &validation_permit {
                     None => {
                         let permit = self.validations.begin(id, operation, deadline).await?;
@@ -236,7 +244,7 @@ impl Sequencer {
             Ok(slot) => slot,
             Err(_) => Box::pin(self.wait_for_capacity(deadline)).await?,
         };
-        // The sequencer sets the timestamp.
+        // The sequencer sets the timestamp, and `lead_ms`: how far that timestamp is ahead of the cluster's clock.
         let command = ShardCommand {
             id,
             timestamp: Timestamp::ZERO,

@@ -169,6 +169,8 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
             };
             let created = if data.is_empty() {
                 let client = context.client().await?;
+                // The argument of `open` says whether to create a missing directory. An incremental backup needs an
+                // earlier backup, so its directory must exist.
                 let location = location.open(!incremental)?;
                 let source = BackupSource::Cluster(&client);
                 kvorum_backup_tool::create(source, &location, options, &progress_bars()).await?

@@ -256,6 +256,7 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
         }
         Command::Terminate(args) => {
             let changed = client.sagas().terminate(&args.id, &args.reason).await?;
+            // The last entry of the history records the saga's end, including the steps that were not compensated.
             let status = last_history_detail(&client, &args.id).await?;
             let text = format!("saga {} is {status}", args.id);
             print_update(context, &args.id, changed, &text)

@@ -3,6 +3,10 @@
 //! Reads below the safe point are rejected. Two kinds of rows are therefore no longer needed: versions that
 //! were superseded at or before the safe point, and tombstones that were written at or before it.
 //!
+//! The family `current` has the latest version of each key, which may be a tombstone. `history` has the superseded
+//! versions, and `request` leads from the id of a recent request to the superseded version that it wrote. The row keys
+//! of these two families contain a timestamp, so their rows can be dropped without decoding their values.
+//!
 //! Each replica deletes these rows when its engine compacts, so one replica may still have a row that another
 //! has deleted. Results must not depend on which replica leads. The state machine therefore treats these rows as
 //! missing, even if they still exist.

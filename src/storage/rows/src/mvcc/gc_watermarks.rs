@@ -18,13 +18,21 @@
 //!                         → rows that were superseded at or before 70 may be deleted
 //! ```
 //!
-//! A shard's *history* has the old versions, the requests and the changelog that it has written, under keys that begin
-//! with `shard | timestamp`. These families *mix* the rows of shards: a row belongs to the shard that now contains the key
-//! in its suffix, which need not be the shard that wrote it. One of them, `garbage`, lists the superseded large values.
+//! A shard's *history* is the rows that it has written to four families: `history` (old versions), `request`,
+//! `changelog`, and `garbage` (a list of superseded large values). Their keys have the form `shard | timestamp | key`,
+//! and `request` also has an id before `key`.
 //!
-//! Rows are deleted in two ways: one by one by the compaction filter (`filter_for`), and as whole files of old shard
-//! histories (`deletable`). After a split or merge, a shard *inherits* the history of another one, and is its *heir*.
-//! The parts that an heir needs are kept. An inherited history is *orphaned* if its own shard has no replica on this node.
+//! A split or merge copies none of these rows. The shard that takes over keys *inherits* the history of the other one,
+//! and is its *heir*. So a history can *mix* the rows of several shards: a row belongs to the shard that now contains
+//! `key`. An inherited history is *orphaned* if the shard that wrote it has no replica on this node.
+//!
+//! The watermarks are used in three ways:
+//!
+//! ```text
+//! filter_for       a compaction deletes single rows, each by the watermark of the shard that contains its key
+//! deletable        the engine deletes whole files of a history, except for the parts that an heir still needs
+//! garbage_ranges   the caller searches `garbage` for large values that may be deleted
+//! ```
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -78,8 +78,16 @@ fn visible(
 /// latest version.
 ///
 /// Goes back from the newest version. The commit timestamp of a version is also the time at which the
-/// previous version was superseded, so it is part of the key of the previous version's row. If the key has
-/// been written many times since `ts`, skip pointers reduce the number of rows to read.
+/// previous version was superseded, so it is part of the key of the previous version's row. A *skip pointer* is
+/// the commit timestamp of a version up to 64 writes earlier. The same shard has written that version, so the version
+/// before it is also in the history of `row.shard`. For writes at 1, 2, ... 100, and `ts` = 63:
+///
+/// ```text
+/// row   skip.to   step
+/// @100  65        65 is too new as well, so read the version that was superseded at 65
+/// @64   1         1 is not too new, so read the version that was superseded at 64
+/// @63             the result
+/// ```
 fn newest_at(
     view: &dyn View,
     key: &[u8],
@@ -88,7 +96,7 @@ fn newest_at(
 ) -> Result<Option<VersionRow>> {
     let mut row = newest;
     while row.version.commit_ts > ts {
-        // Jump to the target of the skip pointer if it is still too new. Then read the version before.
+        // `later` is the commit timestamp of the oldest version that is known to be too new.
         let later = if row.skip.to > ts {
             row.skip.to
         } else {

@@ -16,6 +16,11 @@
 //!
 //! A revision with too many events for the cache is *omitted*: the cache has its number, but no events. Such a revision,
 //! or one that exceeds the budget for a response, is sent as a *large* one, whose events are read from the changelog.
+//!
+//! A *progress notification* is a response without events, which says that all events up to its revision were sent.
+//! It is either for one watcher, or answers a client's *progress request* for the whole stream, with `NO_WATCHER` as
+//! its id. For example, requests arrive at the revisions 50 (`oldest`) and 60 (`newest`). Once the slowest group is
+//! up to date at 55, and no watcher is behind or past 55, the stream answers with 55. The request for 60 remains.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};

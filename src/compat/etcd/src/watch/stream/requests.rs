@@ -64,6 +64,7 @@ impl WatchStream {
                 self.cancel(cancel.watch_id, response);
             }
             Some(RequestUnion::ProgressRequest(_)) => {
+                // Only record the request. The stream answers once its watchers have reached the requested revision.
                 let now = self.call.now().await?.0.cast_signed();
                 let progress = self
                     .requested_progress
@@ -180,7 +181,8 @@ impl WatchStream {
             return;
         }
 
-        // The client may use the id again before the step has finished.
+        // A *step* reads old revisions in a separate task, for watchers that are behind. The client may reuse the id
+        // before the step has finished, and the new watcher must not receive the step's events.
         if let Some(step) = &mut self.step {
             step.watchers.remove(&id);
         }

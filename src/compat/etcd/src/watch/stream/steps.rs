@@ -144,8 +144,9 @@ impl WatchStream {
 
     /// Handles a watcher that needs revisions up to `oldest`, which have been truncated from the changelog.
     ///
-    /// If the stored row shows that the watched key has not changed in the lost revisions, the watcher has missed
-    /// nothing, and continues after them. Otherwise, it is cancelled as compacted.
+    /// A watcher of a single key can continue after the lost revisions, if the stored row shows that the key's last
+    /// write up to `oldest` is at the watcher's first revision or directly before it. In the first case, the event of
+    /// that write is rebuilt from the row and sent. Any other watcher is cancelled as compacted.
     pub(super) async fn skip_truncated(&mut self, id: i64, oldest: i64) -> Result<(), Status> {
         let Some(watcher) = self.watchers.get(id) else {
             return Ok(());
@@ -155,6 +156,7 @@ impl WatchStream {
             return Ok(());
         }
 
+        // Return the memory that the lookup charges to the call, because the call lasts as long as the stream.
         let mark = self.call.memory.mark();
         let lookup = unchanged::find(&self.call, watcher, oldest).await;
         self.call.memory.release_to(mark);

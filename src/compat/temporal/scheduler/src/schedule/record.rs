@@ -3,6 +3,13 @@
 //! An *action* is one start of the schedule's workflow. Its *nominal* time comes from the specification, and its *due*
 //! time adds the jitter. A *backfill* requests the actions of a range of times, and a *trigger* requests a single one.
 //! The *overlap policy* decides what happens to an action while an earlier workflow is still running.
+//!
+//! A schedule does no I/O. Its caller, the *driver*, stores the record, and then starts or stops the workflows. An
+//! action moves through these fields:
+//!
+//! ```text
+//! due ── enqueue ──> waiting ── overlap policy ──> starting ── the driver starts the workflow ──> running
+//! ```
 
 use std::collections::VecDeque;
 
@@ -119,7 +126,8 @@ pub(super) struct TrackedWorkflow {
     pub(super) first_run_id: String,
     /// The latest known run. Retries and continue-as-new create further runs.
     pub(super) run_id: String,
-    /// The policy for which the workflow has been canceled or terminated, if any.
+    /// A waiting action with the policy `CancelOther` or `TerminateOther` makes the driver stop this workflow. Once the
+    /// workflow has received that request, this field has the policy, so that the request is not sent again.
     pub(super) stopped_for: Option<i32>,
 }
 
@@ -182,7 +190,8 @@ impl ScheduleRecord {
     pub(super) fn enqueue(&mut self, action: WaitingAction) {
         if self.waiting.len() < MAX_WAITING_ACTIONS {
             self.waiting.push(action);
-            // As in Temporal, each new action repeats the request to stop. It may reach a later run.
+            // As in Temporal, each new action makes the driver repeat its request to cancel or terminate the running
+            // workflow, if a policy calls for one. The request may then reach a later run.
             if let Some(running) = &mut self.running {
                 running.stopped_for = None;
             }

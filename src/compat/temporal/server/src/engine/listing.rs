@@ -2,13 +2,24 @@
 //!
 //! The *position* of a run or a schedule in its list is the part of its key after the namespace.
 //!
-//! This file also counts runs. Both kinds of call have a time budget: they may stop early, and return the partition or
-//! the position at which the next call continues. A *step* is one row, or one step of the index's scanner. A *slow*
-//! query is so long that even a single row may take long, so its rows are evaluated outside of the async runtime.
-//!
 //! A shard has several *partitions*, and each contains entries from all over the list. So all partitions add their entries
 //! to one page, which keeps only the first ones. A page *covers* a position if an entry there would still belong on it.
 //! Once it is full or was ended early, it covers no position after its end.
+//!
+//! A call has a time budget, and can stop early in two ways. It can leave partitions to the next call, and it can end
+//! its page at an earlier position. The router (`crate::listing`) continues both:
+//!
+//! ```text
+//! until the client's page is full, the list has ended, or the time is up:
+//!     partition = 0
+//!     while there is a partition:
+//!         (page, partition) = list(partition, scan)
+//!         merge the page with the others; the earliest end applies to all
+//!     scan.after = the end of the merged page
+//! ```
+//!
+//! This file also counts runs, with the same kind of budget. A *step* is one row, or one step of the index's scanner. A
+//! *slow* query is so long that even one row may take long, so its rows are evaluated outside of the async runtime.
 //!
 //! The index of runs is updated in the background. A transaction that changes a run only leaves a *mark*: a row which says
 //! that this part of the index is outdated. The scanner then reads the runs' own rows, which is correct but slower. So

@@ -1,5 +1,17 @@
 //! Connects workflows to the driver, which caches them, commits their changes, fires their timers and queues their
 //! tasks. The driver calls a workflow a *process*. Schedules, batch operations and namespaces are its *records*.
+//!
+//! The driver calls the methods of `ProcessEngine` on these occasions:
+//!
+//! ```text
+//! a workflow must be read from its rows      load: decodes its main row, the head, and reads the other rows
+//! a transition is about to run               refresh: updates the workflow's copy of the namespace's settings
+//! a transition has produced writes           extend_writes: adds the writes that follow from changed listing rows
+//! the timer of a workflow or record fires    tick, tick_record
+//! a worker takes a task                      dispatch; take_back if the task doesn't reach the worker
+//! a workflow has messages in its outbox      delivery
+//! periodically                               delete_expired, sweep
+//! ```
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -238,22 +250,27 @@ impl ProcessEngine for WorkflowEngine {
             for partition in self.partitions_from(0) {
                 result = result.and(self.expire_partition(partition).await);
             }
+
+            // Make the next `sweep` update the index of listings in all partitions, even in those with few changes.
             self.index_soon(self.partitions_from(0));
             result.map_err(for_driver)
         })
     }
 
     fn sweep(&self) {
+        // Update the index of listings, in the partitions that have enough changes.
         if let Ok(engine) = self.driver.engine() {
             kvorum_process_driver::spawn(engine.index_lists());
         }
+
+        // Forget the workers that have stopped, and the limits of the queues that have no workers left.
         for queue in self.workers.sweep() {
             self.driver.queues.set_limit(&queue, None);
         }
         self.heartbeats.sweep(tokio::time::Instant::now());
     }
 
-    /// Time is only skipped while a client waits for a workflow.
+    /// A clock that skips waiting times may jump only while a client waits for a workflow, and no query is in progress.
     fn may_skip_time(&self) -> bool {
         !self.waiters.is_empty() && self.queries.lock().is_empty()
     }

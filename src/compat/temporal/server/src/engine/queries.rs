@@ -1,6 +1,15 @@
 //! Queries. A worker answers them from the workflow's code, and nothing is stored.
 //!
-//! A query first waits until a worker has processed all earlier events, so that its answer includes them.
+//! A query first waits until a worker has processed all earlier events, so that its answer includes them. Then the
+//! client's call and the worker's calls meet in the map `queries`:
+//!
+//! ```text
+//! client   `query` adds an entry to the map, and `ask_worker` puts a task with its id into a task queue
+//! worker   polls the queue: `query_task` builds the message from the entry
+//! worker   responds: `answer_query` removes the entry, and passes the answer to the waiting `query`
+//! ```
+//!
+//! A *sticky* queue is polled only by the worker that has the run in its cache.
 
 use std::time::Duration;
 
@@ -81,7 +90,8 @@ impl WorkflowEngine {
 
         let run = self.wait_for_earlier_events(run, limit).await?;
 
-        // The query is a task that exists only in memory, for as long as this call waits.
+        // The query is a task that exists only in memory, for as long as this call waits. Its number is also the
+        // query's id. The highest bit is set, which distinguishes it from the numbers of the workflow's other tasks.
         let number = rand::random::<u64>() | FIRST_QUERY_ID;
         let (answer, answered) = oneshot::channel();
         let id = number.into();

@@ -141,7 +141,8 @@ impl WorkflowEngine {
                 Box::pin(self.serve_workflow(&name, *call, &limit)).await
             }
             ShardCall::Poll(poll) => encode(self.poll(&poll, limit).await),
-            // The sender learns from the reply that there is another shard, which may have tasks.
+            // `end` is the partition at which the sender believes that this shard ends. If it ends earlier, it has been
+            // split. Report no tasks at once: the reply has the new boundaries, so the sender asks the new shard too.
             ShardCall::Peek(_, end) if self.partitions.end < end => encode(Ok(0_usize)),
             ShardCall::Peek(poll, _) => encode(self.peek(&poll, &limit).await),
             ShardCall::CancelPoll(id) => {
@@ -331,6 +332,9 @@ impl WorkflowEngine {
     }
 
     /// Applies an operation that is meant for the run `run_id`.
+    ///
+    /// The operation always receives the latest run, and must check the id itself. Here, `run_id` only corrects the
+    /// error: if the operation doesn't find the run, but an earlier run has this id, it is reported as completed.
     pub(super) async fn change_run<T: Send>(
         &self,
         name: &ObjectName,

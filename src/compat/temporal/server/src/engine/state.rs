@@ -45,7 +45,7 @@ pub const WORKFLOW_ROWS: ProcessRows = ProcessRows {
 };
 /// The ids of queries are random numbers from here up to `u64::MAX`.
 pub const FIRST_QUERY_ID: u64 = 1 << 63;
-/// The number of a Nexus task is this plus the id of its event.
+/// The number of a Nexus task is this plus the id of its event. Nexus is Temporal's protocol for calls to services.
 const FIRST_NEXUS_NUMBER: u64 = 1 << 62;
 
 /// Returns the key under which the driver knows a workflow.
@@ -108,6 +108,7 @@ impl WorkflowMemory {
     }
 }
 
+/// A client's query of a workflow's state, which waits for a worker's answer. Its task exists only in memory.
 pub struct WaitingQuery {
     pub run_id: String,
     pub query: WorkflowQuery,
@@ -172,7 +173,7 @@ pub struct WorkflowEngine {
     pub(super) unindexed_changes: [AtomicU32; codec::keyspace::SAGA_PARTITIONS],
     /// Held while the lists are being indexed, so that only one pass runs at a time.
     pub(super) indexer: tokio::sync::Mutex<()>,
-    /// Held while an endpoint changes, so that concurrent calls can't exceed the limit.
+    /// Held while a Nexus endpoint changes, so that concurrent calls can't exceed the limit for endpoints.
     pub(super) endpoint_changes: tokio::sync::Mutex<()>,
     pub(super) router: EngineRouter,
     /// By namespace.
@@ -180,12 +181,13 @@ pub struct WorkflowEngine {
     pub(super) waiters: ChangeWaiters<ChangeNotification>,
     /// The workers that have recently polled each queue of this shard.
     pub(super) workers: RecentWorkers,
+    /// The heartbeats that workers have sent about themselves, by namespace.
     pub(super) heartbeats: WorkerRegistry,
     pub(super) metrics: Arc<WorkflowMetrics>,
     pub(super) limits: Arc<EngineLimits>,
     /// The queries that wait for a worker's answer, by id.
     pub(super) queries: Mutex<HashMap<u128, WaitingQuery>>,
-    /// The waiting polls, by id.
+    /// The waiting polls by id, so that `CancelPoll` can end them.
     pub(super) polls: Mutex<HashMap<u128, CancellationToken>>,
 }
 

@@ -182,8 +182,11 @@ impl WorkflowEngine {
                 recorded = Some(version);
             };
 
-            // The transition is committed, so callers and workers may now see its effects.
+            // The transition is committed.
+            // If the deployments have changed meanwhile, its new tasks may be in the queue of the wrong version.
             self.recheck_routes(&process.state.workflow);
+
+            // Callers and workers may now see its effects.
             let run = match effects.change {
                 Some(change) => self.publish(&mut process, change),
                 None => snapshot(&process),
@@ -204,6 +207,7 @@ impl WorkflowEngine {
     }
 
     /// Applies an operation in memory. Returns the writes for the driver to commit, and what must follow the commit.
+    /// `recorded_pin` is the version whose pin was recorded after the previous attempt, so it needs no second record.
     fn compute(
         &self,
         cached: &mut CachedWorkflow,
@@ -221,6 +225,8 @@ impl WorkflowEngine {
             tasks: Some(Vec::new()),
             ..ProcessChange::default()
         };
+
+        // `check_hold` rejects changes of a run that is still being imported from Temporal.
         if let Err(error) = operation(&mut transition).and_then(|()| transition.check_hold()) {
             effects.error = Some(error);
             return (unchanged(), effects);
@@ -236,6 +242,8 @@ impl WorkflowEngine {
 
         // Exceeding a limit is an error for the caller, but its consequences are committed.
         effects.error = transition.enforce_limits();
+
+        // Choose the version of the workers for each waiting task, because it determines the task's queue.
         transition.route_tasks();
         for task in transition.changed_tasks() {
             if let Some(sync_match) = self.match_or_tag(&mut transition, task) {

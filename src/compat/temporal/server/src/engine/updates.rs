@@ -4,6 +4,18 @@
 //! admitted ── a worker accepts it ──> accepted ── its handler returns ──> completed
 //!     └────── a worker rejects it: the run forgets the update, and only a notification has the failure
 //! ```
+//!
+//! A *notification* tells the waiting calls about a change of the workflow. A call sends its update, and then reads the
+//! run after each change:
+//!
+//! ```text
+//! the run has the update                   reply if it has reached the wanted stage, otherwise wait
+//! it doesn't, and a rejection was seen     reply with the failure
+//! it doesn't, and no rejection was seen    send it again to the latest run, or fail if that isn't possible
+//! ```
+//!
+//! The last case occurs, for example, if the run has continued as a new run before a worker accepted the update.
+//! An *update with start* first starts the workflow if necessary. Temporal's API calls this a *multi-operation*.
 
 use super::history::RunSnapshot;
 use super::reads::is_run;

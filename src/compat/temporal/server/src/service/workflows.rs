@@ -1,4 +1,8 @@
 //! The calls with which clients start, change and inspect workflows.
+//!
+//! A handler authorizes the caller for the namespace (`call.namespace`, or `call.workflow`, which also checks the ids
+//! and returns the workflow's name). It then checks the request, fills in defaults, and sends a `WorkflowCall` to the
+//! workflow's shard, which does the work.
 
 use std::time::Duration;
 
@@ -41,6 +45,7 @@ pub async fn start(
     mut request: rpc::StartWorkflowExecutionRequest,
 ) -> ApiResult<Encoded> {
     let name = check_start(call, &mut request).await?;
+    // `None`: no signal accompanies this start.
     call.send(&name, WorkflowCall::Start(Proto(request), None))
         .await
 }
@@ -85,6 +90,7 @@ pub async fn cancel(
     let name = call
         .workflow(&request.namespace, &request.workflow_execution)
         .await?;
+    // The request has no callbacks, so this checks only its links.
     check_callbacks(&mut [], &request.links)?;
     call.send(&name, WorkflowCall::Cancel(Proto(request))).await
 }
@@ -257,7 +263,10 @@ pub async fn update(
     .await
 }
 
-/// As in Temporal, waits past a short deadline, so that the caller times out instead of retrying forever.
+/// Returns how long the shard may wait for an update to reach the requested stage.
+///
+/// `wait_ms` normally ends 1 s before the caller's deadline, and the caller then repeats the call. With 2 s more, the
+/// wait outlasts any deadline below `LONG_POLL`. As in Temporal, the caller then times out instead of retrying forever.
 fn update_wait_ms(call: &TemporalCall) -> u64 {
     (call.wait_ms(LONG_POLL) + 2_000).min(LONG_POLL.as_millis() as u64)
 }

@@ -2,12 +2,22 @@
 //!
 //! The index has a *posting*, a list of runs, for each *term*: a value of an attribute, or a *group* such as the runs
 //! with one status. A plan narrows the search in three ways: by the terms of attributes (*lookups*), by status, and by
-//! time (*spans* of sort keys). The *age* of a run is the distance between the time under which it is listed and its
-//! start or execution time.
+//! time (*spans* of sort keys).
 //!
 //! A *listing row* describes one run completely, whereas a posting has only its status and its times. The *sort key* of a
 //! run is its place in the list: the open runs form the first half and the closed ones the second, each with the newest
 //! run first. The *totals* are the number of runs in each group.
+//!
+//! An open run is listed under its start time, and a closed one under its close time. The *age* of a run is the larger
+//! of the distances from this time to its start time and to its execution time. An *age group* has the runs up to a
+//! maximum age. So for `StartTime` from 100 s to 110 s, a group with ages up to 4 s is only read from 96 s to 114 s.
+//!
+//! `ListScanner` searches each half of the list in the first of these ways that applies, and only within `spans`:
+//!
+//! 1. Through the groups from `rare_statuses`, if very few runs have a status that can match.
+//! 2. Through the `lookups`, if there are any, and they don't find too many postings.
+//! 3. Like 1, but with the lower threshold `useful_rarity`.
+//! 4. Through the `groups`, or else through the listing rows.
 //!
 //! A plan often evaluates the filter with only some of a run's attributes. The result is then an `Option<bool>`, in which
 //! `None` means that the known attributes don't decide it.

@@ -132,6 +132,7 @@ impl BucketPostings {
         let mut rest = Some(keys_in(&prefix, bucket..bucket + BUCKET_MS));
         while let Some(range) = rest {
             let (rows, next) = snapshot.page(range, READ_ROWS).await?;
+            // All kinds of runs share the prefix, so skip the rows of the other lists.
             for (key, row) in rows.iter().filter(|(key, _)| part.owns(key)) {
                 match decode_listing(row) {
                     Ok(run) if postings.totals.of(ALL_RUNS) < MAX_BUCKET_RUNS => {
@@ -148,6 +149,8 @@ impl BucketPostings {
     fn add(&mut self, sort_key: SortKey, run: &WorkflowExecutionInfo) {
         let offset_ms = (sort_key % BUCKET_MS) as u16;
         let (_, listed_ms) = split_sort_key(sort_key);
+        // A run is listed under its start time while it is open, and then under its close time. Its *ages* are the
+        // distances to this time. With them, a query can check the start and execution times without the listing row.
         let age_ms = |time| listed_ms.wrapping_sub(unix_ms(time)).cast_signed();
 
         // The ordinal distinguishes runs that are listed under the same millisecond.

@@ -1,6 +1,15 @@
 //! The result of a workflow task.
 //!
-//! The commands take effect together or not at all. If one of them is invalid, the task fails instead.
+//! A worker runs the workflow's code, and returns *commands*, such as "start a timer", and *messages*, which accept,
+//! reject or complete updates. Events that arrive meanwhile are *buffered*: they stay out of the history until the task
+//! ends. The result is applied in this order:
+//!
+//! 1. Record the task's completed event, or drop a speculative task.
+//! 2. Apply the commands and the messages. A command that closes the run comes last, and ends the processing.
+//! 3. Move the buffered events to the history, and schedule another task if one is needed.
+//! 4. Start the tasks that the same worker can take at once, and return them in the response.
+//!
+//! If a command or a message is invalid, steps 1 and 2 are undone, and the task fails instead.
 //!
 //! A *speculative* task only delivers updates, and is not in the history yet. If the worker rejects all of them, the
 //! task is *dropped*, and leaves no events. An *eager* activity goes to the same worker in the response.
@@ -43,7 +52,8 @@ pub struct CommandRejection(pub String);
 pub type TaskCompletion = ApiResult<RespondWorkflowTaskCompletedResponse>;
 
 impl WorkflowTransition<'_> {
-    /// Applies the result of a workflow task. This must be the first operation of the transition.
+    /// Applies the result of a workflow task. This must be the first operation of the transition, because an invalid
+    /// command undoes the whole transition.
     ///
     /// The caller must fill in the missing fields of the tasks in the response, as described for `start_task` and
     /// `start_activity`.
@@ -155,6 +165,7 @@ impl WorkflowTransition<'_> {
         start: &WorkflowTaskStart,
         request: &RespondWorkflowTaskCompletedRequest,
     ) {
+        // A worker forces a new task to continue its local activities, so it may still answer the updates of this task.
         if !request.force_create_new_workflow_task {
             self.reject_ignored_updates(&start.update_ids);
         }
@@ -191,6 +202,7 @@ impl WorkflowTransition<'_> {
                 .workflow
                 .may_keep_worker(request.force_create_new_workflow_task)
         {
+            // The task counts as sticky (`true`), so the run stays tied to this worker.
             response.workflow_task = self.start_task(&request.identity, true);
         }
     }
@@ -348,6 +360,8 @@ impl WorkflowTransition<'_> {
         for message in messages {
             self.apply_update_message(message).map_err(&bad_message)?;
         }
+
+        // Upserts may have made the memo or the search attributes too large.
         self.check_details()?;
 
         // A run must not close before its code has seen all events.

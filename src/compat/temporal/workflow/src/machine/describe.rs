@@ -56,6 +56,7 @@ impl WorkflowRun {
             search_attributes: Some(Default::default()),
             task_queue: self.queue.clone(),
             first_run_id: self.first_id.clone(),
+            // `false` omits a move to another worker version that a running task has begun. `describe` reports it.
             versioning_info: self.versions.describe(false),
             priority: unwrapped(&self.priority),
             ..Default::default()
@@ -196,6 +197,7 @@ impl Workflow {
             _ if activity.cancel_event_id > 0 => PendingActivityState::CancelRequested,
             (Some(_), true) => PendingActivityState::PauseRequested,
             (Some(_), false) => PendingActivityState::Started,
+            // Pausing an activity that isn't running moves it to `BackingOff`, where it stays until it is unpaused.
             (None, true) if activity.phase == ActivityPhase::BackingOff => {
                 PendingActivityState::Paused
             }

@@ -9,6 +9,16 @@
 //! sender     `confirm`: removes the message, and records the outcome
 //! ```
 //!
+//! A child sends `ChildClosed` to its parent when it closes. A run that was rebuilt by a reset or an import may have
+//! missed this message. So it sends `AskChild` to each started child, and the engine answers it instead of `receive`:
+//!
+//! ```text
+//! parent     sends `AskChild`
+//! engine     reads the child's last event from its history; does nothing more if the child is still open
+//! engine     `child_result`: builds a `ChildClosed`, unless the child has closed before `since_ms`
+//! parent     `receive`: records the child's end
+//! ```
+//!
 //! Every message names its sender in `from`. Despite its type `ParentRun`, this can be any run, including a child.
 //! `from.initiated_id` is the sender's event that has caused the message. In a child's message to its parent, it is the
 //! parent's event that has initiated the child.
@@ -49,7 +59,6 @@ impl OutboxMessage {
     }
 
     /// If the message asks for the result of a child, returns the child's first run and the earliest time of a result.
-    /// The engine answers such a message, because the result is in a history.
     pub fn asked_child(&self) -> Option<(&str, u64)> {
         let MessageBody::AskChild {
             first_run_id,
@@ -232,6 +241,7 @@ impl WorkflowTransition<'_> {
 
         // This message can arrive before the reply to the message that started the child. The history needs the child's
         // start before its end, so record the start now. Its header is in that message, which is still in the outbox.
+        // The key there is the number of the run, and the id of the initiating event.
         let start = self
             .workflow
             .outbox

@@ -4,6 +4,17 @@
 //!
 //! Clients repeat requests, so a workflow remembers request ids in two places. The run has the id of the request that
 //! started it (`is_repeated_start`). The workflow has the ids of later requests, such as signals (`knows_request`).
+//!
+//! A request adds an event to the history in one of three ways:
+//!
+//! ```text
+//! append    adds it at once
+//! deliver   adds it, or buffers it until the running workflow task has ended
+//! notify    delivers it, and calls `schedule_task`, so that the workflow's code handles it
+//! ```
+//!
+//! `schedule_task` does nothing while the run waits for its start delay. `schedule_task_of_kind` ends that delay. So a
+//! plain signal waits for the delay, but a cancellation, or a signal-with-start that finds an open run, doesn't.
 
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -81,6 +92,7 @@ impl WorkflowTransition<'_> {
         let mut eager_workflow_task = None;
         if self.workflow.accepts_eager_start(request) {
             self.route_workflow_task();
+            // `false`: the task doesn't come from a sticky queue.
             eager_workflow_task = self.start_task(&request.identity, false);
         }
         Ok(StartWorkflowExecutionResponse {

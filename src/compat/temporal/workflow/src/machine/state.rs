@@ -68,7 +68,7 @@ pub struct Workflow {
     pub(super) restart: TrackedMap<(), RestartAttributes>,
     /// Present until an imported run is released. Contains the id of its last event, or 0 while the run is incomplete.
     pub(super) hold: TrackedMap<(), u64>,
-    /// By the id of the event that has scheduled the task.
+    /// The worker version to which each activity was sent, by the id of the event that has scheduled the activity.
     pub(super) routes: TrackedMap<i64, TaskRoute>,
     /// By the id of the event that has scheduled the activity, or 0 for the workflow task.
     pub(super) finish_tags: TrackedMap<i64, StoredFinishTag>,
@@ -77,6 +77,7 @@ pub struct Workflow {
 /// The place of a waiting task in the fair order of its queue.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct StoredFinishTag {
+    /// The *finish tag*: a virtual time that orders the task among those with a fairness key.
     pub number: u64,
     /// A hash of the task's queue, priority, fairness key and time. If one of them changes, it needs a new tag.
     pub placement: u64,
@@ -335,6 +336,7 @@ pub enum MessageBody {
         first_run_id: String,
         event: Box<Proto<HistoryEvent>>,
     },
+    /// Sent by a parent that a reset or an import has rebuilt, and that may therefore have missed its child's result.
     /// If the child has closed at `since_ms` or later, it answers with `ChildClosed`.
     AskChild { first_run_id: String, since_ms: u64 },
     /// The engine finds the receivers, which may be in other namespaces.

@@ -36,8 +36,11 @@ use crate::proto::Proto;
 use crate::time::{duration_ms, unix_ms};
 
 impl Workflow {
-    /// Updates the state for an event. An event that arrives during a workflow task is *buffered*: it enters the history
-    /// only after this task, so its id is still 0.
+    /// Updates the state for an event.
+    ///
+    /// An event that arrives during a workflow task is *buffered*: it is tracked at once, but enters the history only
+    /// after this task, so its id is still 0. `flush_buffered` later assigns the id, and corrects the `started_id` of a
+    /// child. The events that the workflow's code causes, such as scheduling an activity, already have their ids.
     pub(super) fn track(&mut self, event: &HistoryEvent) {
         let Some(attributes) = &event.attributes else {
             return;
@@ -410,6 +413,7 @@ impl Workflow {
                     .as_ref()
                     .and_then(|request| request.meta.clone());
                 let id = meta.unwrap_or_default().update_id;
+                // The worker finds the request in this event, so the state needs no copy of it.
                 let progress = UpdateProgress::Admitted {
                     order: 0,
                     request: None,

@@ -34,7 +34,8 @@ use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
 pub struct BackupOptions {
     /// Whether the backup is full or incremental.
     pub kind: BackupKind,
-    /// The timestamp of the backup. `None` means now.
+    /// The timestamp of a new backup. `None` means now. An interrupted backup that is continued instead keeps its own
+    /// timestamp, which may be earlier.
     pub at: Option<Timestamp>,
     /// A data file ends when its rows reach this size. Small backups have smaller files.
     pub file_bytes: usize,
@@ -132,10 +133,22 @@ pub(crate) async fn create_protected(
 }
 
 /// Returns the partial manifest of the interrupted backup that a command with these options continues.
+///
+/// The only candidate is the newest backup of the requested kind at or before `options.at`. It is continued if it has a
+/// partial manifest, unless it is incremental and a complete full backup lies between it and `options.at`.
+///
+/// The candidate may be older than an explicit `at`, so that its work isn't lost. A caller that must reach `at` repeats
+/// the call, as the schedule does for incremental backups:
+///
+/// ```text
+/// location                   full at 10, interrupted incremental at 20
+/// incremental with at = 30   finishes the backup at 20
+/// the same call again        creates the backup from 20 to 30
+/// ```
 fn interrupted_backup(entries: &[BackupEntry], options: BackupOptions) -> Option<&Manifest> {
     let requested_ts = options.at.unwrap_or(Timestamp::MAX);
 
-    // The entries are sorted by timestamp and kind. Begin with the newest one.
+    // Begin with the newest entry. They are sorted by timestamp, and then incremental before full.
     for entry in entries.iter().rev() {
         let is_after_requested = (entry.ts, entry.kind) > (requested_ts, options.kind);
         if is_after_requested {
@@ -164,7 +177,9 @@ async fn new_manifest(
 ) -> Result<Manifest> {
     let series = series_of(entries).unwrap_or_else(rand::random);
 
-    // Protect the history before the timestamp is chosen, so that it can't be discarded in between.
+    // Protect the history before the timestamp is chosen, so that it can't be discarded in between. This covers
+    // only timestamps from now on, so it can't help a backup with an explicit `at`, or an incremental one, which needs
+    // the changes since its base. Every backup protects what it needs when its copy begins.
     if options.kind == BackupKind::Full
         && options.at.is_none()
         && let Some(mut protection) = source.protection(series, options.kind)
@@ -248,7 +263,10 @@ async fn unfinished_restore(
     Ok(None)
 }
 
-/// Checks that all backups in a location are of this cluster, and have the same key.
+/// Checks that all backups in a location are of this cluster, and match this command's encryption key.
+///
+/// A wrong, missing or superfluous key makes a backup unreadable with `Denied`, as does an unsupported version.
+/// Backups that are unreadable with another error, such as damaged ones, are ignored.
 pub(crate) fn check_location(entries: &[BackupEntry], cluster_id: &str) -> Result<()> {
     for entry in entries {
         if let BackupState::Unreadable(error) = &entry.state

@@ -10,6 +10,7 @@
 //! A *command* is one invocation of [`restore`]. If it is interrupted, a later one continues at the progress record. The
 //! cluster's *history* is the old versions of its keys, and its changelog. A restore takes many transactions, so reads
 //! at the timestamps in between would see only a part of the data. Discarding the history prevents such reads.
+//! The restore of a prefix keeps the history, unless the backup is of another cluster and the target has no other keys.
 
 mod files;
 mod plan;
@@ -80,12 +81,16 @@ pub async fn restore(
     progress: ReportProgress<'_>,
 ) -> Result<RestoreReport> {
     let entries = catalogue::list(location).await?;
+
+    // This timestamp precedes the check that the target is empty. With it, `begin` detects another restore that has
+    // run since then, even one that has already deleted its record.
     let checked_ts = client.timestamp().await?;
     let mut writer = RestoreWriter::open(client, options.prefix.as_ref()).await?;
     let plan = RestorePlan::choose(&writer, &entries, options, parallelism).await?;
     let files = files::needed_files(&plan)?;
 
-    // Take over the progress record, so that the writes of earlier commands fail.
+    // Take over the progress record, or create it. Each write of rows is conditional on the record's value, so the
+    // writes of earlier commands fail from now on.
     if plan.has_written_rows {
         writer.store(&plan.state).await?;
     } else {

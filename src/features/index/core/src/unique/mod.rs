@@ -127,8 +127,8 @@ impl<'d> UniqueValue<'d> {
     ///
     /// # Errors
     ///
-    /// If the value looks like a JSON object or array, but a field can't be indexed. A more
-    /// lenient parser might find a duplicate in it.
+    /// If `value` looks like a JSON object or array, but a field can't be indexed. Ignoring such a row would be unsafe,
+    /// because an application with a more lenient parser might find a duplicate in it.
     pub fn of(
         definition: &'d IndexDefinition,
         key: &[u8],
@@ -271,7 +271,17 @@ fn lookup_field(document: &JsonDocument, field: &Field, part: &Value) -> Result<
 /// The [owner rows](UniqueValue::owner_row) for the values of each key.
 pub type ValuesByKey = BTreeMap<Bytes, BTreeSet<Bytes>>;
 
-/// Assigns values to the keys of one transaction. All input must be from the snapshot at its start.
+/// Assigns values to the keys of one transaction. The caller does the reads, all from the snapshot at its start:
+///
+/// ```text
+/// written = the values of each key that the transaction writes
+/// owners  = read(owner_rows())                         which key took each of these values last?
+/// others  = values of read(other_owners(deletions))    does that key still have the value?
+/// assign(others)                                       the reads and writes to add, and the duplicates
+/// ```
+///
+/// A value is represented by the key of its owner row. An owner that the transaction deletes, and doesn't write, is in
+/// neither `written` nor `others`, so its values are free.
 pub struct OwnerAssignment {
     /// The values of the written keys after the transaction.
     pub written: ValuesByKey,

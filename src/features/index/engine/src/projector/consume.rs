@@ -3,6 +3,9 @@
 //! A batch that changes no index rows needn't be written at once. So [`CurrentCheckpoint`] has two checkpoints: `stored`
 //! is the last one that was written, and `checkpoint` also includes the batches that were skipped since. The *watermark*
 //! of a checkpoint is the timestamp up to which the index contains all changes.
+//!
+//! `Projector::target` is the highest timestamp that a caller waits for the index to reach. The projector asks the
+//! stream to report its progress up to there, so that the watermark reaches the target even if no row changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,7 +58,9 @@ impl Projector {
             self.request_progress(&mut stream);
 
             let mut batch = self.new_batch(&current);
+            // A batch that takes too long is rolled back, so each recent rollback halves the size of this one.
             batch.halve_limits(self.count_recent_rollbacks());
+            // The *helpers* are the leaders of the index's other shards. They compute a part of the index rows.
             extraction.find_helpers().await?;
             let mut collector = BatchCollector {
                 client: &self.client,
@@ -145,6 +150,7 @@ fn may_skip_write(current: &CurrentCheckpoint, batch: &ProjectionBatch) -> bool 
     } else {
         UNAFFECTED_CHECKPOINT_INTERVAL
     };
+    // `known_since` is when this node wrote or read the stored checkpoint.
     batch.is_empty() && stays_ready && current.known_since.elapsed() < interval
 }
 

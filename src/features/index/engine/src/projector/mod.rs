@@ -82,7 +82,8 @@ pub struct ProjectorStatus {
     /// The index contains all changes up to this timestamp if it is read at `checkpoint_ts` or later. 0 until
     /// the index is built.
     pub watermark: Timestamp,
-    /// The watermark in the stored checkpoint.
+    /// The watermark in the stored checkpoint. It can be behind `watermark`, which also includes the later batches that
+    /// had nothing to write.
     pub stored_watermark: Timestamp,
     /// Why the index has halted, and how to continue it.
     pub halted: Option<String>,
@@ -280,6 +281,8 @@ impl Projector {
         }
     }
 
+    /// `current.stored` is the checkpoint in the index. `current.checkpoint` also includes the later batches that had
+    /// nothing to write.
     fn publish_status(&self, current: &CurrentCheckpoint) {
         let mut watermark = current.checkpoint.watermark;
         if bugs::on(Bug::IndexWatermarkAhead) {

@@ -1,7 +1,19 @@
-//! Converts the rows of a backup to the transaction that restores them.
+//! Converts one batch of rows from a backup to the transaction that restores them.
 //!
 //! A *restore record* exists while a restore is unfinished. Its key is `RESTORE_PROGRESS`, with a suffix if only a
-//! prefix of the keys is restored. All keys in this module are internal: they begin with their keyspace byte.
+//! prefix of the keys is restored. The backup tool writes this record like any other row: it creates the record first,
+//! updates it between batches, and deletes it last.
+//!
+//! The record also fences off a stalled run of the tool, because a run that continues or abandons the restore changes
+//! it. For each batch:
+//!
+//! ```text
+//! tool   takes a start timestamp, reads the record at it, and stops unless it has the expected value
+//! tool   sends the rows, the start timestamp as id.seen_ts, and the record's key as the guard
+//! node   commits the rows, unless the record has changed since the start timestamp
+//! ```
+//!
+//! All keys in this module are internal: they begin with their keyspace byte.
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -32,7 +44,7 @@ pub async fn restore_transaction(
 ) -> Result<TxnCommit> {
     let mut part = TxnPart::default();
 
-    // The guard is the key of a restore record. The transaction reads it, and so fails if the record has changed.
+    // With the guard among its reads, the transaction fails if the record has changed.
     if let Some(guard) = restored.guard {
         if !guard.starts_with(keyspace::RESTORE_PROGRESS) {
             return Err(not_in_backups(&guard));
@@ -49,7 +61,8 @@ pub async fn restore_transaction(
             return Err(not_in_backups(&row.key));
         }
 
-        // Deleting the restore record ends the restore.
+        // Deleting the restore record ends the restore. Only the record without a suffix gets the final writes: the
+        // restore of a prefix doesn't suspend the expiry of leases.
         let ends_restore = row.key == keyspace::RESTORE_PROGRESS && row.value.is_none();
         if ends_restore {
             add_final_writes(&mut part);

@@ -1,6 +1,7 @@
 //! Brings one range of a snapshot's rows to the receiver, and sends as few rows as possible.
 //!
-//! The *base* is the rows that the receiver already has at the start of the range. It decides what is done:
+//! The *base* is the rows that the receiver already has at the start of the range. Its `OfferReply` names the base, and
+//! the *limit* at which the base ends. No range crosses this limit. The base decides what is done:
 //!
 //! ```text
 //! base                                                  action
@@ -119,7 +120,8 @@ impl RangeSender<'_, '_> {
         bounds: RangeBounds,
         earlier: &SnapshotRange,
     ) -> Result<RangeSummary> {
-        // Leave room for the range to have grown.
+        // `bounds` already has the start and the end of `earlier`, which is the base. Only `max_bytes` could end the
+        // range sooner, so raise it, with room for the range to have grown.
         let wide_bounds = RangeBounds {
             max_bytes: 2 * earlier.size_bytes.clamp(bounds.max_bytes, MAX_RANGE_BYTES),
             ..bounds.clone()

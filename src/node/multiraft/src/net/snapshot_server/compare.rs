@@ -1,5 +1,14 @@
 //! Answers the calls `Offer` and `Compare`, with which the sender of a snapshot finds out what it needn't send.
 //!
+//! A snapshot is sent in *ranges* of rows. A *position* is a place in the order of all rows. The calls are:
+//!
+//! ```text
+//! Offer     with a position            this node describes its base there
+//! Compare   with a range's digest      this node keeps its equal rows in place, or returns the hashes of its blocks
+//! Range     unless the range is kept   the sender sends the missing blocks, and this node stages the range
+//! Install   after the last range       the kept and staged ranges replace the replica
+//! ```
+//!
 //! The *base* is the rows that this node already has at a position of the snapshot. It is the first of these that exists:
 //!
 //! ```text
@@ -9,8 +18,7 @@
 //! nothing
 //! ```
 //!
-//! `Offer` describes the base. `Compare` keeps a range in place if the replica has the same rows. Otherwise, it returns
-//! the hashes of the base's [blocks](crate::storage::snapshot_delta), so that the sender can omit the equal ones.
+//! With the hashes of the base's [blocks](crate::storage::snapshot_delta), the sender can omit the equal ones.
 //!
 //! Between the calls, the group's `IncomingCopy` holds two lists in memory. A range that is kept is added to both:
 //!

@@ -11,6 +11,16 @@
 //!
 //! An entry can also split off new shards, or *absorb* the right neighbour in a merge. The same batch then creates or
 //! deletes the records of those replicas. A replica has *diverged* if its rows are known to differ from the other replicas'.
+//!
+//! In a merge, the right replica may still be applying a chunk of its own. Its *fence* keeps it from writing its
+//! records again after they were deleted:
+//!
+//! ```text
+//! left    `absorbed.begin`      waits for the right replica's current write, and closes its fence
+//! left    writes the batch      deletes the records of the right replica; the rows stay in place
+//! left    `absorbed.complete`   lets the node stop the right replica, and delete its log
+//! right   `fence.enter`         fails at any time after `begin`, so its chunk is dropped
+//! ```
 
 use std::io;
 use std::sync::Arc;

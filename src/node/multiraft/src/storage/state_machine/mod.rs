@@ -195,11 +195,13 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<GroupSnapshot, io::Error> {
         let replica = &self.replica;
         let snapshot = replica.snapshot();
+
+        // The record restores `has_snapshot` after a restart. Without this flag, openraft is given no snapshot.
         let mut batch = WriteBatch::new();
         let record = SnapshotRecord(snapshot.meta.last_log_id);
         records::put(&mut batch, replica.group, RecordKind::Snapshot, &record);
 
-        // An absorbed replica must not write records any more.
+        // Skip the record if a merge has made this replica a part of its neighbour, because it must write nothing more.
         if let Some(_permission) = self.fence.enter() {
             let written = replica.engine.write(batch, Durability::Buffered);
             written.map_err(io::Error::other)?;

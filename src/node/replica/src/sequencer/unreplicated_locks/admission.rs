@@ -1,5 +1,17 @@
-//! Lets commands pass the unreplicated locks. A command waits for the locks on its keys, and then holds a
-//! [`WritePermit`] until its outcome is known.
+//! Lets commands pass the unreplicated locks.
+//!
+//! These locks exist only in the leader's memory. They make transactions on a busy key take turns, instead of
+//! conflicting. Clients take them with *locking reads*, and etcd's API takes them when it retries a transaction.
+//!
+//! A command holds a [`WritePermit`] until its outcome is known. The replica runs a transaction's command as follows:
+//!
+//! ```text
+//! permit = admit()                  waits for the locks on the command's keys
+//! if the wait has timed out:
+//!     permit = overtake()           if this fails too, the command is not executed
+//! outcome = execute the command
+//! permit.end(outcome)               releases the transaction's locks if its writes are stored
+//! ```
 //!
 //! If a commit depends only on the value of one locked key, the lock is *handed on* before the commit is replicated.
 //! The next owner gets a *provisional* value, and makes it a condition of its own commit:

@@ -9,11 +9,22 @@
 //! write   Write, until its `WritePermit` is dropped
 //! ```
 //!
-//! The *owner* of an entry is its transaction. A lock is *granted* when no earlier entry blocks it any more.
+//! The *owner* of an entry is its transaction. To take a lock, `UnreplicatedLocks::acquire` calls `enter`, repeats
+//! `next_step` until the wait ends, and then marks the lock as `Granted`, unless the wait has timed out.
 //!
 //! Usually, the next owner waits until the commit of the previous one has been replicated. To save this time, an owner
 //! *hands on* its lock when it begins to commit: the next owner may then read the new value at once. That value is
-//! *provisional*, because the commit can still fail. If it does, all locks on the key become `Unconfirmed` again.
+//! *provisional*, because the commit can still fail. For example, with two transactions on one key:
+//!
+//! ```text
+//! event                                           lock of T1     lock of T2
+//! T1 reads 7, and T2 waits                        Granted        Unconfirmed
+//! T1 begins to commit 8 (`hand_on`), T2 gets 8    HandedOn(8)    Granted
+//! either T2 begins to commit "if 8, put 9"        removed        HandedOn(9)
+//! or T1's commit fails (`revoke_handover`)        Unconfirmed    Unconfirmed
+//! ```
+//!
+//! T2 makes the provisional value a condition of its own commit, so it can't write a wrong value if T1 fails.
 //!
 //! The entry of a write is its *place* in the queue. It locks nothing, but locks that arrive later must wait behind it, so
 //! that they can't starve the write.

@@ -81,7 +81,8 @@ impl<'v> SkippingScan<'v> {
         self.run_rows = 0;
     }
 
-    /// Whether all tombstones of a span are visible to this scan, and the span is true of its view.
+    /// Whether all tombstones of a span are visible to this scan, and the span existed when its view was created.
+    /// Spans are numbered by `generation`. The keys of a later span may still have values in this view.
     fn may_skip(&self, span: &DeletedSpan) -> bool {
         span.newest <= self.read_ts && span.generation <= self.view.generation
     }
@@ -133,6 +134,7 @@ impl<'v> SkippingScan<'v> {
     /// tombstone, and a span must not contain a live row.
     fn end_run(&mut self, key: Option<&Bytes>) -> Result<()> {
         if self.run_rows >= MIN_RUN_ROWS {
+            // Express the end of the run as the range of all keys after it, which works in both directions.
             let last_tombstone = only(&self.last_tombstone);
             if let Some(later_keys) = self.after(&KeyRange::all(), &last_tombstone) {
                 self.learn_run_before(&later_keys)?;
@@ -151,7 +153,8 @@ impl<'v> SkippingScan<'v> {
         Ok(())
     }
 
-    /// Learns the current run, which ends where the scan reaches `later`.
+    /// Learns the current run, which ends where the scan reaches `later`. Writes that this scan can't see do no harm:
+    /// `learn` checks the range again in a new view.
     fn learn_run_before(&mut self, later: &KeyRange) -> Result<()> {
         let Some(run) = self.run_before(later) else {
             return Ok(());

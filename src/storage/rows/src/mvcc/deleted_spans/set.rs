@@ -1,8 +1,15 @@
 //! A bounded set of *spans*: ranges of keys that contain only tombstones. Forgetting a span is always correct.
 //!
-//! Spans are numbered in the order of their insertion. This number is their *generation*. A view ignores the spans of
-//! later generations than its own, because their keys may not have been deleted yet when it was created. A span is
-//! *used* when a scan finds it, and *cut* when one of its keys is written.
+//! ```text
+//! a scan steps over the tombstones b, c, d    `claim` = [b, e), while the range is checked again
+//! no write has cancelled the claim            `insert` adds the span [b, e)
+//! a later scan reaches b                      `containing` *uses* the span, and the scan jumps to e
+//! a writer is about to put c                  `cut` leaves [b, c), and the part after c
+//! ```
+//!
+//! Spans are numbered in the order of their insertion. This number is their *generation*. A scan reads from a *view*, a
+//! snapshot of the store. It ignores the spans that were inserted after the view was created, because their keys may
+//! still have values in the view.
 //!
 //! A scan can skip a span only if it reads at or after the span's newest tombstone. Merging two adjacent spans keeps
 //! the later timestamp and the later generation, so fewer scans can skip the result. Adjacent spans are therefore

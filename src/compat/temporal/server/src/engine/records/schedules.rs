@@ -1,6 +1,10 @@
 //! Drives schedules: serves their calls, and starts and stops their workflows.
 //! [`kvorum_temporal_scheduler::schedule`] makes all decisions, and describes the steps.
 //!
+//! A *search* computes the next times at which a schedule is due. It can take much CPU time, so all code that may
+//! search waits for its turn: in `request_searches` to apply a call, and in `action_searches` to do the work that is
+//! due.
+//!
 //! A *held* schedule is being imported. It takes no actions, and rejects updates and patches.
 //!
 //! A schedule *tracks* the run that it has started, until that run closes. Its *overlap policy* says what happens if another
@@ -152,6 +156,7 @@ impl WorkflowEngine {
         while let Some(progress) = self.end_of_tracked_run(schedule).await? {
             schedule.observe(progress);
             if schedule.tracked_run().is_some() && began.elapsed() > TIME_SLICE {
+                // No timer is needed, because each write of a record makes the driver call `tick_schedule` again.
                 return Ok(self.driver.save_record(loaded).await?);
             }
         }

@@ -78,6 +78,7 @@ impl WorkflowEngine {
     }
 
     /// Adopts a revision of a namespace's deployments. Returns whether all waiting tasks have moved accordingly.
+    /// The tasks move in the background, so the namespace's shard repeats this call until all shards return true.
     pub(in crate::engine) async fn reroute(&self, name: &str, revision: u64) -> ApiResult<bool> {
         if self.routed_namespace(name).await?.deployments.revision < revision {
             self.read_routing(name).await?;
@@ -172,7 +173,14 @@ impl WorkflowEngine {
         false
     }
 
-    /// Call this after a commit. If the routing has changed meanwhile, `move_tasks` may have missed the new tasks.
+    /// Routes the tasks of a workflow again if its last transition used an outdated routing. Call this after a commit,
+    /// because `move_tasks` may have missed these tasks:
+    ///
+    /// ```text
+    /// transition   routes a new task with revision 4
+    /// move_tasks   wakes the queue for revision 5, but the task is not there yet
+    /// transition   commits, so the task waits for the wrong version
+    /// ```
     pub(in crate::engine) fn recheck_routes(&self, workflow: &Workflow) {
         let routings = self.routings.lock();
         let is_outdated = routings

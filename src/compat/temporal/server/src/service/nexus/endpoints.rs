@@ -1,5 +1,7 @@
-//! The calls about endpoints. Administrators of the cluster change them. Other users see an endpoint if they may read
-//! its target namespace.
+//! The calls about Nexus endpoints. An *endpoint* is a cluster-wide name for its *target*: the task queue in a
+//! namespace whose workers handle the endpoint's operations.
+//!
+//! Administrators of the cluster change endpoints. Other users see an endpoint if they may read its target namespace.
 
 use prost::Message;
 

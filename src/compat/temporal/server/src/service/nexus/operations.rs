@@ -73,6 +73,7 @@ pub async fn start(
         "input exceeds size limit"
     )?;
     ensure_id("request_id", &mut request.request_id)?;
+    // This checks only the links, because callbacks are not supported here.
     check_callbacks(&mut [], &request.links)?;
     if !request.completion_callbacks.is_empty() {
         return Err(ApiError::unimplemented(
@@ -83,6 +84,9 @@ pub async fn start(
     call.router
         .check_attributes(&namespace, &mut request.search_attributes)
         .await?;
+
+    // The state machine can't look up endpoints. So find this one by its name (the id is empty), and pass its id in a
+    // header.
     let endpoint = call
         .router
         .find_endpoint("", &request.endpoint)

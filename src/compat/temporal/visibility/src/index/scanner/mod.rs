@@ -2,6 +2,7 @@
 //!
 //! - A *listing row* describes one run. Its *position* in the list begins with a *sort key*: open runs come first,
 //!   and newer runs before older ones. A *span* is a range of sort keys, and a *bucket* a span of about 16 seconds.
+//! - A *partition* stores some of the workflows, and has its own listing rows and index. A list merges the partitions.
 //! - A *term* is a value of an attribute, or a *group*: all runs, those with one status, those of a similar age, or
 //!   those with unindexed attributes. A *posting* lists the runs of one bucket that have one term.
 //! - The *totals* are the number of indexed runs in each group of a partition.
@@ -17,8 +18,18 @@
 //! read postings ───> visit a sort key: read its listing rows, or count its runs
 //! ```
 //!
-//! The scan of a partition never returns to positions that it has passed. A marked bucket is read before its sort keys
-//! are visited, so its outdated postings have no effect. `open` chooses the first steps of each partition.
+//! The caller runs the scanner for a *list*, which returns a page of runs, or for a *count*, which only counts them:
+//!
+//! ```text
+//! open(partition)                  queues the first steps; a list opens all its partitions, a count one at a time
+//! while position() is Some, and the page may still change:
+//!     candidates = step()
+//!     evaluate the query for candidates.rows; a count also adds candidates.counted
+//! ```
+//!
+//! Outdated postings have no effect, for two reasons. At one sort key, marks and listing rows are read before the visit
+//! (`StepOrder`), so the rows of a marked bucket are returned first. And the scan of a partition never returns to rows
+//! that it has passed (`PartitionCursor::next_key`), so a later visit in this bucket finds nothing to read or count.
 
 mod open;
 

@@ -228,6 +228,8 @@ impl WorkflowTransition<'_> {
                 last_failure: unwrapped(&activity.last_failure),
                 ..Default::default()
             };
+            // The result refers to the start by its event id, which `deliver` assigns. While a workflow task is
+            // running, both events are buffered, and the id is still 0.
             let started_id = self.deliver(event_at(0, started_ms, started.into()));
             if let Some((_, field)) = start_reference(&mut result) {
                 *field = started_id;
@@ -322,7 +324,8 @@ fn next_attempt(
         return Err(RetryState::CancelRequested);
     }
     if is_standalone && activity.is_reset {
-        // An operator has reset the activity during this attempt, so it begins again at once.
+        // An operator has reset the activity during this attempt, so it begins again at once. In a workflow, the reset
+        // has already set `attempt` to 1, and the retry policy applies as usual.
         return Ok(NextAttempt {
             number: 1,
             delay_ms: 0,

@@ -3,6 +3,9 @@
 //! The event then changes the state in `tracking`. Throughout, `task_id` is the id of the `WorkflowTaskCompleted` event,
 //! to which the events of all commands refer.
 //!
+//! Events that arrive while a workflow task is running are *buffered*: they change the state at once, but enter the
+//! history only when the task ends. So a command may refer to an activity or a timer that has already finished.
+//!
 //! This file has the commands for activities, timers and markers. `others` has those that concern other workflows, and
 //! `ending` has those that close the run.
 
@@ -281,7 +284,8 @@ impl WorkflowTransition<'_> {
         match activity.map(|activity| activity.phase) {
             // The worker learns of the request from the response to a heartbeat.
             Some(ActivityPhase::Running(_)) => {}
-            // No worker has the activity, so it is cancelled at once.
+            // No worker has the activity, so it is cancelled at once. The cancellation is buffered, so that it follows
+            // the request in the history. The request is the event returned below, which gets the next event id.
             Some(ActivityPhase::Ready | ActivityPhase::BackingOff) => {
                 self.buffer(self.event(history::ActivityTaskCanceledEventAttributes {
                     details: Some(json_payload("ACTIVITY_ID_NOT_STARTED").into()),

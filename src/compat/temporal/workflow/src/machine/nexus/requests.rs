@@ -16,6 +16,17 @@
 //! namespace. This crate does no I/O, so it can't look an endpoint up itself. It puts a *message* into the workflow's
 //! *outbox*. The engine executes the message, and passes the result to one of the `confirm_` methods. The key of such a
 //! message is the number of the run and the operation's `id`.
+//!
+//! The engine calls these methods for an operation whose handler starts a workflow:
+//!
+//! ```text
+//! confirm_endpoint    the message `FindEndpoint` has found the handler's queue   Ready
+//! start_nexus_task    a worker of the handler takes the request                  Running
+//! answer_nexus_task   the worker answers that the operation has started          Idle
+//! receive_callback    the handler's workflow has ended                           closed
+//! ```
+//!
+//! A *standalone* operation is an execution of its own, and doesn't belong to a workflow.
 
 use std::collections::HashMap;
 
@@ -82,7 +93,8 @@ impl WorkflowTransition<'_> {
         }
     }
 
-    /// Applies the result of the message `SignalWithStart`.
+    /// Applies the result of the message `SignalWithStart`. This is the only operation of the endpoint
+    /// `__temporal_system`, which has no workers: the engine executes the operation itself, and provides the answer.
     pub fn confirm_system_operation(&mut self, key: MessageKey, answer: NexusAnswer) {
         let (_, id) = key;
         let is_awaited = self.take_message(key);
@@ -370,7 +382,8 @@ impl WorkflowTransition<'_> {
         }
     }
 
-    /// Applies the timeout of an operation or of its request, or begins the attempt that is due.
+    /// Applies the timeout of an operation or of its request, or begins the attempt that is due. Must only be called
+    /// once the operation's `due_ms` has passed: if the operation hasn't timed out, its current phase has expired.
     pub(crate) fn tick_operation(&mut self, id: i64) {
         let Some(operation) = self.workflow.operations.get(&id) else {
             return;
@@ -394,6 +407,7 @@ impl WorkflowTransition<'_> {
                 self.end_nexus_attempt(id, Some(&unanswered));
                 self.workflow.find_endpoint(id);
             }
+            // The backoff has ended. `Resolving` and `Idle` never expire.
             _ => self.workflow.find_endpoint(id),
         }
     }

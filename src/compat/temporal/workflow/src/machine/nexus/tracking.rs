@@ -1,5 +1,19 @@
 //! The effect of each event on the pending Nexus operations, the callbacks, and the ids of requests.
 //!
+//! An operation sends up to two requests to its handler: one to start it, and one to cancel it. Its *phase* is the
+//! progress of the current request. Events begin and end these requests:
+//!
+//! ```text
+//! Scheduled                               begins the start request: Resolving
+//! Started                                 ends the start request: Idle
+//! CancelRequested                         begins the cancel request, but not before Started: Resolving
+//! CancelRequestCompleted or -Failed       ends the cancel request: Idle
+//! Completed, Failed, Canceled, TimedOut   removes the operation, and its message in the outbox
+//! ```
+//!
+//! In between, `requests.rs` takes each attempt from `Resolving` (the endpoint is being looked up) to `Ready` (in the
+//! handler's task queue) and `Running`. These steps add no events.
+//!
 //! A *callback* is attached to a run or to one of its updates, and receives the outcome. An empty `update_id` stands
 //! for the run.
 

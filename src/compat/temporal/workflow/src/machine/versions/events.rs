@@ -56,6 +56,7 @@ impl Workflow {
             Event::WorkflowExecutionStartedEventAttributes(started) => {
                 *versions = RunVersions::at_start(started);
                 run.reset_points.0 = started.prev_auto_reset_points.clone().unwrap_or_default();
+                // Forget the versions to which the activities of the previous run were sent.
                 self.routes.clear();
             }
             Event::WorkflowTaskCompletedEventAttributes(task) => {
@@ -64,6 +65,8 @@ impl Workflow {
                     completed_by = task.deployment_version.as_ref().map(WorkerVersion::from);
                 }
                 versions.reported = completed_by.clone();
+                // This should be the version to which the task was sent, but the event has only the reported one. When
+                // a worker completes the task, `completion.rs` corrects it after recording the event.
                 versions.completed_route = completed_by.clone();
                 versions.is_reported_as_pinned = task.versioning_behavior() == Behavior::Pinned;
                 // A one-time override ends as soon as its version has completed a task.
@@ -121,6 +124,7 @@ impl Workflow {
             return;
         }
 
+        // A batch reset to a build id uses only *resettable* points: those without pending children or unsent messages.
         // The outbox can also contain messages of earlier runs. Runs are numbered, and `head.runs` is the current number.
         let has_unsent_messages = self
             .outbox
