@@ -298,7 +298,7 @@ impl ReplicaReader<'_> {
             }
             ReadAt::Snapshot(mut at) => {
                 // A closed timestamp is never in the future, so it needs no check. `read_timestamp` rejects any other
-            // timestamp if it is in the future, and otherwise returns it unchanged.
+                // timestamp if it is in the future, and otherwise returns it unchanged.
                 if at > self.replica.closed_ts() {
                     at = self.replica.read_timestamp(at).await?;
                 }
