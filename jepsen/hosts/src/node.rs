@@ -326,7 +326,8 @@ impl NodeHarness {
 
     pub(super) fn heal(&self) -> Result<()> {
         let mut state = self.state.lock();
-        (state.down, state.paused) = (0, 0);
+        state.down = 0;
+        state.paused = 0;
         self.disk.thaw();
         let power_restored = if std::mem::take(&mut state.has_no_power) {
             self.disk.restore_power(0)

@@ -126,7 +126,8 @@ impl Machine {
                 terminated,
                 cpu_time: Duration::ZERO,
             });
-            (state.exit, state.mode) = (None, MachineMode::Running);
+            state.exit = None;
+            state.mode = MachineMode::Running;
         });
     }
 

@@ -330,7 +330,8 @@ impl SeedPlan {
             ),
             ..self.run.parameters.clone()
         };
-        (self.settings, self.adds_crashes) = (ExtremeSettings::default(), false);
+        self.settings = ExtremeSettings::default();
+        self.adds_crashes = false;
         // Some bugs prevent the recovery, but that doesn't count as finding them.
         self.run.recovery_timeout = Duration::from_secs(10);
         self.probe_pause = (case.bug == "AlwaysReady").then_some(Duration::from_secs(1));

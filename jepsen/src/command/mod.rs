@@ -522,8 +522,12 @@ fn buggy_run(
         case.environment
             .map(|(name, value)| (name.to_owned(), value.to_owned())),
     );
-    (args.seconds, args.rate, args.clients) = (case.seconds, case.rate, case.clients);
-    (args.nodes, args.shards, args.deadline) = (case.nodes, case.shards, case.deadline_ms);
+    args.seconds = case.seconds;
+    args.rate = case.rate;
+    args.clients = case.clients;
+    args.nodes = case.nodes;
+    args.shards = case.shards;
+    args.deadline = case.deadline_ms;
     plan(&args, capabilities, case.workload, seed, directory)
 }
 

@@ -152,10 +152,8 @@ impl SimulatedHosts {
         config.listen = self.address(node);
         config.advertise = Some(self.address(node));
         config.join = self.addresses_with(*self.port.lock());
-        (config.etcd, config.temporal) = (
-            Some(machine.addr(ETCD_PORT)),
-            Some(machine.addr(TEMPORAL_PORT)),
-        );
+        config.etcd = Some(machine.addr(ETCD_PORT));
+        config.temporal = Some(machine.addr(TEMPORAL_PORT));
         config.etcd_progress_interval = Duration::from_secs(1);
         settings::configure(&self.settings, &mut config);
         machine.start_node(config);

@@ -124,7 +124,8 @@ fn add_results(summary: &mut SeedSummary, results: RunResults) {
         summary.add_anomaly(&anomaly.name, anomaly.explanation.clone());
     }
     summary.successful_operations = results.total().ok;
-    (summary.faults, summary.caveats) = (results.faults, results.caveats);
+    summary.faults = results.faults;
+    summary.caveats = results.caveats;
     if results.verdict.valid == Validity::Unknown {
         summary.caveats.push(format!(
             "the checker has no verdict. {}",
