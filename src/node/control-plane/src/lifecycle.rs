@@ -312,7 +312,7 @@ impl NodeLifecycle {
             error = rebuild::run(&self.security.connector, &self.config, member) => error,
             error = rebuild::rejoin_if_removed(&self.config, member) => error,
             error = disk_failed => self.write_failure(&error),
-            error = addresses::refused_as_duplicate(&self.config, member) => error,
+            error = addresses::refused_as_duplicate(&self.config, member.multiraft()) => error,
             error = foreign_cluster::detect(&self.security.connector, &self.config, member) => error,
         }
     }

@@ -30,8 +30,8 @@ pub fn problems(member: &Member) -> Vec<Problem> {
     problems.extend(protected_history::problems(member));
 
     problems.extend(member.disk.problems(member.record.id, member.multiraft()));
-    problems.extend(crate::placement::comparison::problem(member));
-    problems.extend(addresses::problem(member));
+    problems.extend(crate::placement::comparison::problem(member.replicas()));
+    problems.extend(addresses::problem(member.multiraft()));
     problems.extend(foreign_cluster::problem(member));
     problems.extend(member.clocks.problems());
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.kind.severity()));
@@ -67,7 +67,11 @@ fn problems_of_replicas(member: &Member) -> Vec<Problem> {
     // Report missing replicas only if the node is able to catch up. Without a quorum or with damaged data, it is not,
     // and those problems already show that the node is not ready.
     let can_catch_up = !lacks_quorum && health.damage.is_none();
-    let missing_replicas = redundancy::problem(member).filter(|_| can_catch_up);
+    let missing_replicas = if can_catch_up {
+        redundancy::problem(member)
+    } else {
+        None
+    };
 
     if let Some(mut unfinished) = rebuild.unfinished.clone() {
         // A rebuild ends when the missing replicas exist, so the advice for them applies to the rebuild too.

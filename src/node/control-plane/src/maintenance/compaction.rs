@@ -21,6 +21,7 @@ use tokio::sync::Mutex;
 
 use crate::store;
 use kvorum_health::disk_space::DiskLevel;
+use kvorum_member::disk_space::DiskSpace;
 use kvorum_member::member::Member;
 use kvorum_multiraft::{Group, MultiRaft, keys};
 use kvorum_platform::{AlignedTimer, task};
@@ -116,7 +117,7 @@ impl Compactor {
         member: &Member,
         trackers: &mut GarbageTrackers,
     ) -> Result<bool> {
-        let states = shard_states(member);
+        let states = shard_states(member.multiraft());
         let known = std::mem::take(trackers);
         let check = move |engine: &dyn Engine| Ok(check_garbage(engine, states, known));
         let checked = self.on_engine(check).await?;
@@ -128,7 +129,7 @@ impl Compactor {
         // The engine removes only rows below the published safe points.
         self.publish(member).await?;
         for state in checked.due {
-            let is_complete = self.compact_shard(member, &state).await?;
+            let is_complete = self.compact_shard(&member.disk, &state).await?;
             let tracker = trackers.0.entry(state.descriptor.id).or_default();
             tracker.record(is_complete);
         }
@@ -143,7 +144,7 @@ impl Compactor {
 
     /// Compacts the keys of a replica. Returns whether all of its expired data is gone. Otherwise, the compaction must be
     /// repeated: space was missing, or a snapshot or a long read has held back garbage collection.
-    async fn compact_shard(&self, member: &Member, state: &ShardState) -> Result<bool> {
+    async fn compact_shard(&self, disk: &DiskSpace, state: &ShardState) -> Result<bool> {
         let range = state.stored_range().clone();
         let safe_point = state.safe_point;
         tracing::info!(shard = %state.descriptor.id, "compacting a replica to free the space of expired data");
@@ -154,7 +155,7 @@ impl Compactor {
         let had_expired_values = self
             .on_engine(move |engine| has_expired_values(engine, &keys, safe_point))
             .await?;
-        let had_space = self.compact_keys(member, &range, 0).await?;
+        let had_space = self.compact_keys(disk, &range, 0).await?;
         if !had_space || had_expired_values {
             return Ok(false);
         }
@@ -179,7 +180,7 @@ impl Compactor {
             return Ok(());
         }
 
-        let ranges = unneeded_ranges(member, family);
+        let ranges = unneeded_ranges(member.multiraft(), family);
         let before_bytes = self.size_bytes(family, ranges.clone()).await?;
         let min_bytes = if shard_history::FAMILIES.contains(&family) && !is_eager {
             family_bytes / 2
@@ -191,7 +192,7 @@ impl Compactor {
         let is_due = reclaimable.is_due(before_bytes, min_bytes);
         if is_due {
             self.publish(member).await?;
-            self.compact_ranges(member, family, &ranges).await?;
+            self.compact_ranges(&member.disk, family, &ranges).await?;
             let after_bytes = self.size_bytes(family, ranges).await?;
             reclaimable.record(before_bytes, after_bytes);
         }
@@ -218,7 +219,8 @@ impl Compactor {
                 let Some(state) = member.multiraft().group(shard).map(|group| group.state()) else {
                     return Ok(());
                 };
-                self.compact_keys(member, state.stored_range(), 0).await?
+                self.compact_keys(&member.disk, state.stored_range(), 0)
+                    .await?
             }
             None => self.compact_leftovers(member).await?,
         };
@@ -240,8 +242,8 @@ impl Compactor {
 
         let mut had_space = true;
         for family in Family::SHARD_DATA {
-            let ranges = unneeded_ranges(member, family);
-            had_space &= self.compact_ranges(member, family, &ranges).await?;
+            let ranges = unneeded_ranges(member.multiraft(), family);
+            had_space &= self.compact_ranges(&member.disk, family, &ranges).await?;
         }
         Ok(had_space)
     }
@@ -292,7 +294,7 @@ impl Compactor {
     /// the new files.
     pub async fn compact_keys(
         &self,
-        member: &Member,
+        disk: &DiskSpace,
         range: &KeyRange,
         deleted_bytes: u64,
     ) -> Result<bool> {
@@ -303,7 +305,7 @@ impl Compactor {
 
         // Only one part at a time needs space. Allow for several, because its compaction also rewrites overlapping files.
         let kept_bytes = size_bytes.saturating_sub(deleted_bytes);
-        if !has_space(member, kept_bytes.min(4 * shard::PART_BYTES)) {
+        if !has_space(disk, kept_bytes.min(4 * shard::PART_BYTES)) {
             return Ok(false);
         }
 
@@ -325,7 +327,7 @@ impl Compactor {
     /// false if there is no space for the new files.
     async fn compact_ranges(
         &self,
-        member: &Member,
+        disk: &DiskSpace,
         family: Family,
         ranges: &[KeyRange],
     ) -> Result<bool> {
@@ -342,7 +344,7 @@ impl Compactor {
             if is_tiny {
                 continue;
             }
-            if !has_space(member, kept_bytes) {
+            if !has_space(disk, kept_bytes) {
                 return Ok(false);
             }
             self.compact(family, range.clone()).await?;
@@ -465,23 +467,22 @@ fn check_garbage(
     checked
 }
 
-fn shard_states(member: &Member) -> Vec<Arc<ShardState>> {
-    member
-        .multiraft()
+fn shard_states(multiraft: &MultiRaft) -> Vec<Arc<ShardState>> {
+    multiraft
         .groups()
         .iter()
         .map(|group| group.state())
         .collect()
 }
 
-fn unneeded_ranges(member: &Member, family: Family) -> Vec<KeyRange> {
-    reclaim::unneeded_ranges(family, shard_states(member).iter().map(|state| &**state))
+fn unneeded_ranges(multiraft: &MultiRaft, family: Family) -> Vec<KeyRange> {
+    reclaim::unneeded_ranges(family, shard_states(multiraft).iter().map(|state| &**state))
 }
 
 /// Whether a compaction that keeps `kept_bytes` fits on the disk.
 /// The engine compacts a few files at a time, so it never needs space for all of a large range.
-fn has_space(member: &Member, kept_bytes: u64) -> bool {
-    let Some(usage) = member.disk.own().usage else {
+fn has_space(disk: &DiskSpace, kept_bytes: u64) -> bool {
+    let Some(usage) = disk.own().usage else {
         return true;
     };
     let needed_bytes = kept_bytes.min(16 * usage.table_file_bytes());

@@ -20,7 +20,7 @@ use tokio::time::{Duration, Instant, sleep};
 
 use super::compaction::Compactor;
 use kvorum_health::disk_space::{DiskLevel, DiskUsage};
-use kvorum_member::disk_space::is_majority;
+use kvorum_member::disk_space::{DiskSpace, is_majority};
 use kvorum_member::member::Member;
 use kvorum_multiraft::Group;
 use kvorum_replica::peer_call::{CallKind, PeerCall};
@@ -142,7 +142,7 @@ impl DiskReclaimer {
     /// Frees space once; see the steps at the top of this file.
     async fn round(&mut self, member: &Member) -> Result<()> {
         shrink_log(member).await?;
-        let Some(usage) = self.usage_if_short(member) else {
+        let Some(usage) = self.usage_if_short(&member.disk) else {
             return Ok(());
         };
 
@@ -179,7 +179,7 @@ impl DiskReclaimer {
         if member.disk.own().level == DiskLevel::Full {
             self.follow_up_until = Instant::now() + FOLLOW_UP;
         }
-        if self.usage_if_short(member).is_some() {
+        if self.usage_if_short(&member.disk).is_some() {
             self.discard(member, histories).await?;
         }
         shrink_log(member).await
@@ -239,13 +239,13 @@ impl DiskReclaimer {
 
     /// Returns the usage of the disk if it is full, or if it is low on space during a follow-up. Otherwise returns `None`,
     /// and no history may be discarded.
-    fn usage_if_short(&self, member: &Member) -> Option<DiskUsage> {
+    fn usage_if_short(&self, disk: &DiskSpace) -> Option<DiskUsage> {
         let min_level = if self.is_following_up() {
             DiskLevel::Low
         } else {
             DiskLevel::Full
         };
-        let own = member.disk.own();
+        let own = disk.own();
         if own.level < min_level {
             return None;
         }
@@ -275,7 +275,7 @@ impl DiskReclaimer {
         }
         for ReplicaHistory { versions, .. } in histories {
             self.compactor
-                .compact_keys(member, &versions.span, versions.size_bytes)
+                .compact_keys(&member.disk, &versions.span, versions.size_bytes)
                 .await?;
         }
         results.into_iter().collect()
@@ -309,7 +309,7 @@ impl DiskReclaimer {
         self.sweep = Some(CompactionSweep { replicas, progress });
 
         self.compactor
-            .compact_keys(member, &KeyRange::new(start, end), 0)
+            .compact_keys(&member.disk, &KeyRange::new(start, end), 0)
             .await
             .map(drop)
     }

@@ -16,8 +16,10 @@ use super::gc::estimated_now;
 use kvorum_member::member::Member;
 use kvorum_platform::AlignedTimer;
 use kvorum_platform::task::run_blocking;
+use kvorum_replica::local_replicas::LocalReplicas;
 use kvorum_replica::lock_waits::LockDeadlines;
 use kvorum_replica::replica::Replica;
+use kvorum_replica::timestamps::TimestampBatcher;
 use kvorum_rows::engine::SharedEngine;
 use kvorum_rows::expiry_queue;
 use kvorum_types::{Error, Operation, Outcome, Refusal, RequestId, Result, ShardId};
@@ -110,14 +112,14 @@ impl Sweep {
             let engine = engine.clone();
             let read = move || expiry_queue::read_page(&*engine.view(), &range);
             let page = run_blocking("reading the expiry queue", read).await?;
-            let mut shards = self.group_keys_and_wake_late_shards(member, page.keys);
+            let mut shards = self.group_keys_and_wake_late_shards(member.replicas(), page.keys);
             // Skip the shards that have failed in this sweep, or that another node leads.
             shards.retain(|shard, due| {
                 !self.failed.contains(shard) && due.replica.check_leads().is_ok()
             });
             self.read_time += began.elapsed();
 
-            self.delete_in_shards(member, shards).await;
+            self.delete_in_shards(&member.timestamps, shards).await;
             rest = page.rest;
         }
 
@@ -129,9 +131,13 @@ impl Sweep {
     }
 
     /// Deletes the keys in all shards at once.
-    async fn delete_in_shards(&mut self, member: &Member, shards: BTreeMap<ShardId, DueKeys>) {
+    async fn delete_in_shards(
+        &mut self,
+        timestamps: &TimestampBatcher,
+        shards: BTreeMap<ShardId, DueKeys>,
+    ) {
         let deletions = shards.into_iter().map(|(shard, due)| async move {
-            let result = delete(member, &due.replica, due.keys).await;
+            let result = delete(timestamps, &due.replica, due.keys).await;
             (shard, result)
         });
         for (shard, result) in futures::future::join_all(deletions).await {
@@ -149,12 +155,12 @@ impl Sweep {
     /// then elect a leader.
     fn group_keys_and_wake_late_shards(
         &mut self,
-        member: &Member,
+        replicas: &LocalReplicas,
         due: Vec<(u64, Bytes)>,
     ) -> BTreeMap<ShardId, DueKeys> {
         let mut shards = BTreeMap::<ShardId, DueKeys>::new();
         for (due_unix_ms, key) in due {
-            let Some(replica) = member.replicas().containing(&key) else {
+            let Some(replica) = replicas.containing(&key) else {
                 continue;
             };
             if self.oldest_unix_ms.is_none() {
@@ -179,7 +185,11 @@ impl Sweep {
 }
 
 /// Deletes those of `keys` that have expired, and are not locked for too long.
-async fn delete(member: &Member, replica: &Replica, mut keys: Vec<Bytes>) -> Result<()> {
+async fn delete(
+    timestamps: &TimestampBatcher,
+    replica: &Replica,
+    mut keys: Vec<Bytes>,
+) -> Result<()> {
     keys.sort_unstable();
     let lock_deadline = Instant::now() + LOCK_TIMEOUT;
     let mut remaining = keys.len() as u64;
@@ -188,10 +198,10 @@ async fn delete(member: &Member, replica: &Replica, mut keys: Vec<Bytes>) -> Res
     // are deleted, or when a command deletes none.
     loop {
         let id = RequestId {
-            seen_ts: member.timestamps.take(1).await?,
+            seen_ts: timestamps.take(1).await?,
             unique: rand::random(),
         };
-        let now_unix_ms = member.timestamps.reached(id.seen_ts).unix_ms();
+        let now_unix_ms = timestamps.reached(id.seen_ts).unix_ms();
         let operation = Operation::Expire {
             keys: keys.clone(),
             now_unix_ms,

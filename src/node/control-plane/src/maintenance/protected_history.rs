@@ -13,8 +13,10 @@ use kvorum_changelog::protection::{ProtectedTimestamps, ScheduleGap};
 use kvorum_health::disk_space::DiskUsage;
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_member::config::ChangelogRetention;
+use kvorum_member::disk_space::DiskSpace;
 use kvorum_member::member::Member;
 use kvorum_member::requests::protections::{CALL, ProtectionsCall};
+use kvorum_multiraft::MultiRaft;
 use kvorum_platform::reached;
 use kvorum_platform::task::run_blocking;
 use kvorum_rows::engine::Family;
@@ -58,12 +60,12 @@ pub async fn revoke_oversized(
 ) -> Result<Option<Timestamp>> {
     let now = known.now;
     let mut protections = known.protections.clone();
-    let limit_bytes = history_limit_bytes(member, changelog.protected_bytes);
+    let limit_bytes = history_limit_bytes(&member.disk, changelog.protected_bytes);
 
     // Revoke the oldest protections until the history of the others fits into `limit_bytes`. A protection within the normal
     // retention of the changelog is never revoked, because its history would be kept even without it.
     while let Some(oldest) = protections.oldest(now) {
-        let size = history_after(member, oldest).await?;
+        let size = history_after(member.multiraft(), oldest).await?;
         let age = Duration::from_millis(now.ms().saturating_sub(oldest.ms()));
         let is_within_retention =
             age <= changelog.time && size.largest_changelog_bytes <= changelog.size_bytes;
@@ -99,8 +101,8 @@ pub async fn revoke_oversized(
 
 /// Returns the space that this node allows for protected history: the smaller of the limit for its disk and the configured
 /// one. A disk that has not been measured sets no limit.
-fn history_limit_bytes(member: &Member, configured_bytes: Option<u64>) -> u64 {
-    let disk_usage = member.disk.own().usage;
+fn history_limit_bytes(disk: &DiskSpace, configured_bytes: Option<u64>) -> u64 {
+    let disk_usage = disk.own().usage;
     let disk_limit_bytes = disk_usage.map_or(u64::MAX, DiskUsage::protected_bytes);
     disk_limit_bytes.min(configured_bytes.unwrap_or(u64::MAX))
 }
@@ -131,8 +133,8 @@ struct HistorySize {
 }
 
 /// Estimates the size of the history after `ts` in this node's replicas.
-async fn history_after(member: &Member, ts: Timestamp) -> Result<HistorySize> {
-    let groups = member.multiraft().groups();
+async fn history_after(multiraft: &MultiRaft, ts: Timestamp) -> Result<HistorySize> {
+    let groups = multiraft.groups();
     let measure = move || {
         // After a split, several replicas read the same history. Count it once, with the largest of their sizes.
         let mut histories = BTreeMap::<ShardId, u64>::new();

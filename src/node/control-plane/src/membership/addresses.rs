@@ -22,7 +22,7 @@ use crate::{identity, peer_client};
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_member::config::NodeConfig;
 use kvorum_member::member::Member;
-use kvorum_multiraft::{AddressBook, DuplicateNode};
+use kvorum_multiraft::{AddressBook, DuplicateNode, MultiRaft};
 use kvorum_pacing::Backoff;
 use kvorum_platform::fs::file_system;
 use kvorum_platform::task;
@@ -141,8 +141,8 @@ async fn runs_at_known_address(connector: &Connector, node: &NodeRecord) -> bool
 }
 
 /// Waits until another node refuses this process as a copy, and marks the data directory. Returns the refusal.
-pub async fn refused_as_duplicate(config: &NodeConfig, member: &Member) -> Error {
-    let conflicts = member.multiraft().peers().identity_conflicts();
+pub async fn refused_as_duplicate(config: &NodeConfig, multiraft: &MultiRaft) -> Error {
+    let conflicts = multiraft.peers().identity_conflicts();
     let refusal = conflicts.refused_as_duplicate().await;
     mark_as_copy(config, refusal)
 }
@@ -195,8 +195,8 @@ pub fn answer_probe(member: &Member, request: ProbeRequest, reply: ProbeReply) -
 }
 
 /// Returns a warning if this node has recently refused a copy of a node.
-pub fn problem(member: &Member) -> Option<Problem> {
-    let conflicts = member.multiraft().peers().identity_conflicts();
+pub fn problem(multiraft: &MultiRaft) -> Option<Problem> {
+    let conflicts = multiraft.peers().identity_conflicts();
     let copy = conflicts.recent_duplicate()?;
     Some(Problem::new(
         ProblemKind::DuplicateNode,

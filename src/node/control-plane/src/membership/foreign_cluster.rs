@@ -9,7 +9,7 @@ use kvorum_member::config::NodeConfig;
 use kvorum_member::member::Member;
 use kvorum_pacing::Backoff;
 use kvorum_tls::Connector;
-use kvorum_types::Error;
+use kvorum_types::{Error, NodeRecord};
 
 /// Returns a problem if this node has taken the place of a member of another cluster. For example, a node without
 /// `--join` creates a new cluster after its disk was replaced.
@@ -52,7 +52,7 @@ pub async fn detect(connector: &Connector, config: &NodeConfig, member: &Member)
     let peer_addresses: Vec<String> = peers.into_iter().map(|peer| peer.grpc_addr).collect();
     let lists_a_member = config.join.iter().any(|addr| peer_addresses.contains(addr));
     let has_other_members = lists_a_member
-        || clusters_at(connector, &peer_addresses, member)
+        || clusters_at(connector, &peer_addresses, &member.record)
             .await
             .known
             .contains(&cluster);
@@ -73,7 +73,7 @@ async fn foreign_cluster_in(
     let own_cluster = member.cluster.to_string();
     let mut backoff = Backoff::BACKGROUND;
     loop {
-        let clusters = clusters_at(connector, join, member).await;
+        let clusters = clusters_at(connector, join, &member.record).await;
         if clusters.known.contains(&own_cluster) {
             return None;
         }
@@ -98,9 +98,9 @@ struct ProbedClusters {
 async fn clusters_at(
     connector: &Connector,
     addresses: &[String],
-    member: &Member,
+    own: &NodeRecord,
 ) -> ProbedClusters {
-    let own_store = member.record.store.to_string();
+    let own_store = own.store.to_string();
     let probes = addresses
         .iter()
         .map(|addr| peer_client::probe(connector, addr));

@@ -25,7 +25,7 @@ use crate::{identity, leadership_transfer, peer_client, placement, replica_probl
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_member::config::NodeConfig;
 use kvorum_member::member::Member;
-use kvorum_multiraft::{DamageKind, NodeDamage};
+use kvorum_multiraft::{DamageKind, MultiRaft, NodeDamage};
 use kvorum_platform::fs::file_system;
 use kvorum_platform::sync_mark::SyncMark;
 use kvorum_platform::task;
@@ -256,7 +256,7 @@ pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member
 
         // Steps 1 and 2. The cluster refuses while a shard needs this node. The status shows why, and the next check asks again.
         leadership_transfer::transfer_all(member.multiraft()).await;
-        let join = peer_addresses(member);
+        let join = peer_addresses(member.multiraft());
         match begin(connector, &config.data_dir, &member.record, damage, join).await {
             Ok(RebuildBegun { stop_reason }) => return stop_reason,
             Err(refusal) => member.rebuild.lock().obstacle = Some(refusal.message),
@@ -277,8 +277,8 @@ async fn try_finish(config: &NodeConfig, member: &Arc<Member>) {
     }
 }
 
-fn peer_addresses(member: &Member) -> Vec<String> {
-    let peers = member.multiraft().peers().all();
+fn peer_addresses(multiraft: &MultiRaft) -> Vec<String> {
+    let peers = multiraft.peers().all();
     let addresses = peers.into_iter().map(|peer| peer.grpc_addr);
     addresses.filter(|address| !address.is_empty()).collect()
 }
@@ -304,7 +304,7 @@ pub async fn rejoin_if_removed(config: &NodeConfig, member: &Member) -> Error {
     let record = RebuildRecord {
         old_id,
         damage: None,
-        join: peer_addresses(member),
+        join: peer_addresses(member.multiraft()),
         has_moved_data: false,
     };
     match identity::write_atomically(&config.data_dir, FILE_NAME, &record) {

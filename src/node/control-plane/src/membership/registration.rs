@@ -7,6 +7,7 @@ use super::own_record::put_node;
 use crate::peer_client;
 use kvorum_member::cluster_map;
 use kvorum_member::member::Member;
+use kvorum_multiraft::MultiRaft;
 use kvorum_platform::task::run_blocking;
 use kvorum_protocol::internal::v1::JoinReply;
 use kvorum_tls::Connector;
@@ -51,7 +52,7 @@ pub async fn register(
                 "this node has no replica of the node registry",
             ));
         }
-        return pass_on(connector, member, &joining, accepted).await;
+        return pass_on(connector, member.multiraft(), &joining, accepted).await;
     };
     check_address(member, &peers, &joining)?;
 
@@ -100,7 +101,7 @@ fn existing_id(
 /// Passes a request on to the other nodes, until one of them can register the new node.
 async fn pass_on(
     connector: &Connector,
-    member: &Member,
+    multiraft: &MultiRaft,
     joining: &NodeRecord,
     accepted: ClusterVersion,
 ) -> Result<JoinReply> {
@@ -109,9 +110,9 @@ async fn pass_on(
     );
 
     // Try the connected nodes first.
-    let mut peers = member.multiraft().peers().all();
+    let mut peers = multiraft.peers().all();
     peers.retain(|peer| !peer.grpc_addr.is_empty());
-    peers.sort_by_cached_key(|peer| !member.multiraft().is_connected(peer.id));
+    peers.sort_by_cached_key(|peer| !multiraft.is_connected(peer.id));
     for peer in peers {
         let request = peer_client::join(connector, &peer.grpc_addr, joining, accepted, true);
         match tokio::time::timeout(PASS_ON_TIMEOUT, request).await {

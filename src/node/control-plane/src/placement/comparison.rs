@@ -25,7 +25,9 @@ use tokio::time::{Duration, Instant, MissedTickBehavior};
 use super::calls::{self, ComparedRecords};
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_member::member::Member;
+use kvorum_multiraft::MultiRaft;
 use kvorum_platform::task::run_blocking;
+use kvorum_replica::local_replicas::LocalReplicas;
 use kvorum_replica::replica::Replica;
 use kvorum_rows::mvcc;
 use kvorum_shard::{self as shard, RowsChecksum};
@@ -126,14 +128,14 @@ pub async fn run(member: Weak<Member>, interval: Duration) {
                 let first_at = Instant::now() + interval.mul_f64(rand::random());
                 ComparisonRound::new(Vec::new(), first_at)
             });
-            find_diverged(&member, &replica, round, interval).await;
+            find_diverged(member.multiraft(), &replica, round, interval).await;
         }
     }
 }
 
 /// Compares the parts of a shard that are due, and marks the replicas that have diverged.
 async fn find_diverged(
-    member: &Member,
+    multiraft: &MultiRaft,
     replica: &Replica,
     round: &mut ComparisonRound,
     interval: Duration,
@@ -161,7 +163,7 @@ async fn find_diverged(
         let Some(part) = part.intersect(&replica.group().state().descriptor.range) else {
             continue;
         };
-        match compare_part(member, replica, &part).await {
+        match compare_part(multiraft, replica, &part).await {
             // The replica will be replaced, so its other parts don't matter.
             Ok(PartVerdict::Diverged) => round.parts.clear(),
             Ok(PartVerdict::Equal | PartVerdict::Disputed) => round.failure = None,
@@ -190,9 +192,13 @@ async fn parts_of(replica: &Replica) -> Result<Vec<KeyRange>> {
 
 /// Compares the replicas in `range`, and marks those that differ from the majority. A dispute is recorded instead, so
 /// that the leader reports a [`problem`].
-async fn compare_part(member: &Member, replica: &Replica, range: &KeyRange) -> Result<PartVerdict> {
+async fn compare_part(
+    multiraft: &MultiRaft,
+    replica: &Replica,
+    range: &KeyRange,
+) -> Result<PartVerdict> {
     let shard = replica.group().id();
-    let first_checksums = checksums(member, replica, range).await?;
+    let first_checksums = checksums(multiraft, replica, range).await?;
     let outside_majority = diverged(&first_checksums);
     let is_disputed = outside_majority.is_none();
     record_dispute(replica, range, is_disputed);
@@ -204,14 +210,14 @@ async fn compare_part(member: &Member, replica: &Replica, range: &KeyRange) -> R
         return Ok(PartVerdict::Equal);
     }
 
-    let nodes = confirm_diverged(member, replica, range, suspects).await?;
+    let nodes = confirm_diverged(multiraft, replica, range, suspects).await?;
     if nodes.is_empty() {
         return Ok(PartVerdict::Equal);
     }
     for &node in &nodes {
         tracing::error!(%shard, %node, "a replica differs from the other replicas, and will be replaced");
         calls::DIVERGED
-            .send(member.multiraft(), node, &shard, MARK_TIMEOUT)
+            .send(multiraft, node, &shard, MARK_TIMEOUT)
             .await?;
     }
     Ok(PartVerdict::Diverged)
@@ -220,12 +226,12 @@ async fn compare_part(member: &Member, replica: &Replica, range: &KeyRange) -> R
 /// Compares `range` a second time, and returns the `suspects` that differ from the majority again. Only these are
 /// replaced. If no majority agrees this time, no suspect is confirmed.
 async fn confirm_diverged(
-    member: &Member,
+    multiraft: &MultiRaft,
     replica: &Replica,
     range: &KeyRange,
     mut suspects: Vec<NodeId>,
 ) -> Result<Vec<NodeId>> {
-    let second_checksums = checksums(member, replica, range).await?;
+    let second_checksums = checksums(multiraft, replica, range).await?;
     let Some(outside_majority) = diverged(&second_checksums) else {
         return Ok(Vec::new());
     };
@@ -253,11 +259,11 @@ fn record_dispute(replica: &Replica, compared: &KeyRange, is_disputed: bool) {
 }
 
 /// Returns a problem if this node leads a shard whose replicas differ without a majority.
-pub fn problem(member: &Member) -> Option<Problem> {
+pub fn problem(replicas: &LocalReplicas) -> Option<Problem> {
     let is_disputed = |replica: &Arc<Replica>| {
         !replica.disputed_ranges.lock().is_empty() && replica.check_leads().is_ok()
     };
-    let replica = member.replicas().all().into_iter().find(is_disputed)?;
+    let replica = replicas.all().into_iter().find(is_disputed)?;
     let shard = replica.group().id();
     let message = format!(
         "the replicas of shard {shard} differ, and no majority has the same data, so reads can be wrong"
@@ -289,7 +295,7 @@ fn diverged(checksums: &[(NodeId, RowsChecksum)]) -> Option<Vec<NodeId>> {
 
 /// Returns the checksums of all voters.
 async fn checksums(
-    member: &Member,
+    multiraft: &MultiRaft,
     replica: &Replica,
     range: &KeyRange,
 ) -> Result<Vec<(NodeId, RowsChecksum)>> {
@@ -306,7 +312,7 @@ async fn checksums(
     };
     let ask = async |node: NodeId| {
         let reply = calls::CHECKSUM
-            .send(member.multiraft(), node, &records, CHECKSUM_TIMEOUT)
+            .send(multiraft, node, &records, CHECKSUM_TIMEOUT)
             .await?;
         Ok::<_, Error>((node, reply))
     };

@@ -206,7 +206,7 @@ impl DriverRound<'_> {
         cluster_report: &mut ClusterReport,
     ) {
         let records = self.records(self.deadline);
-        version::raise(&self.member, &records, record, cluster_report).await;
+        version::raise(self.member.multiraft(), &records, record, cluster_report).await;
     }
 
     fn records(&self, deadline: Instant) -> SystemRecords<'_> {

@@ -25,7 +25,7 @@ use crate::replica_manager::ReplicaManager;
 use crate::store;
 use kvorum_member::candidates::{CallTimeout, Candidates};
 use kvorum_member::member::Member;
-use kvorum_multiraft::Group;
+use kvorum_multiraft::{Group, MultiRaft};
 use kvorum_platform::reached;
 use kvorum_protocol::convert;
 use kvorum_replica::read_index::ReadRequirement;
@@ -51,25 +51,25 @@ const BOUNDARY_TIMEOUT: Duration = Duration::from_secs(1);
 /// `Conflict` or `Unavailable` if the shards can't be merged now. `Undetermined` if they may have been merged.
 pub async fn merge(member: &Arc<Member>, replica: &Arc<Replica>, into: ShardId) -> Result<()> {
     let group = replica.group();
-    check_mergeable(member, group, into)?;
-    prepare_freeze(member, group).await?;
+    check_mergeable(member.multiraft(), group, into)?;
+    prepare_freeze(member.multiraft(), group).await?;
     reached("freeze_prepared");
 
     // The preparation can take long, so check again.
-    let neighbour = check_mergeable(member, group, into)?;
+    let neighbour = check_mergeable(member.multiraft(), group, into)?;
     let frozen_at = match execute(member, replica, Operation::Freeze { into }).await? {
         Outcome::Frozen { at } => at,
         other => return Err(unexpected(&other)),
     };
     reached("shard_frozen");
 
-    if let Err(error) = confirm_freeze(member, group, frozen_at).await {
+    if let Err(error) = confirm_freeze(member.multiraft(), group, frozen_at).await {
         unfreeze_after_refusal(member, replica, frozen_at).await?;
         return Err(error);
     }
 
     // This fails if the outcome is unknown. The shard then stays frozen until `settle` finds out.
-    match ask_to_absorb(member, group, &neighbour, frozen_at).await? {
+    match ask_to_absorb(member.multiraft(), group, &neighbour, frozen_at).await? {
         AbsorbAnswer::Absorbed => Ok(()),
         AbsorbAnswer::Refused { reason } => {
             unfreeze_after_refusal(member, replica, frozen_at).await?;
@@ -101,7 +101,7 @@ async fn unfreeze_after_refusal(
 ///
 /// `Undetermined` if the shard may have been absorbed. `Unavailable` if its leader has changed.
 async fn ask_to_absorb(
-    member: &Member,
+    multiraft: &MultiRaft,
     group: &Group,
     neighbour: &Group,
     at: Timestamp,
@@ -126,7 +126,7 @@ async fn ask_to_absorb(
         .other_leader()
         .unwrap_or(group.node());
     let reply = calls::ABSORB
-        .send(member.multiraft(), leader, &request, ABSORB_TIMEOUT)
+        .send(multiraft, leader, &request, ABSORB_TIMEOUT)
         .await;
     match reply {
         Ok(None) => Ok(AbsorbAnswer::Absorbed),
@@ -143,9 +143,9 @@ fn is_frozen_at(state: &ShardState, at: Timestamp) -> bool {
 
 /// Checks whether the shard of `group` can be merged into the shard `into`. Returns this node's replica of
 /// `into`.
-fn check_mergeable(member: &Member, group: &Group, into: ShardId) -> Result<Arc<Group>> {
+fn check_mergeable(multiraft: &MultiRaft, group: &Group, into: ShardId) -> Result<Arc<Group>> {
     let refuse = |reason| Err(convert::refusal_to_error(&Refusal::CannotAbsorb(reason)));
-    let Some(neighbour) = member.multiraft().group(into) else {
+    let Some(neighbour) = multiraft.group(into) else {
         return refuse(MergeRefusalReason::DifferentReplicas);
     };
     let ours = group.state();
@@ -163,7 +163,7 @@ fn check_mergeable(member: &Member, group: &Group, into: ShardId) -> Result<Arc<
     }
 
     for &node in &members.voters {
-        if node != group.node() && !member.multiraft().is_connected(node) {
+        if node != group.node() && !multiraft.is_connected(node) {
             return Err(Error::unavailable(format!(
                 "node {node} has a replica of shard {}, but is not connected. All replicas must be available for a merge",
                 group.id()
@@ -190,14 +190,13 @@ fn unexpected(outcome: &Outcome) -> Error {
 
 /// Does most of the work of [`confirm_freeze`] while the shard still serves requests. Under load, a sync has to
 /// flush all write buffers of the store.
-async fn prepare_freeze(member: &Member, group: &Group) -> Result<()> {
+async fn prepare_freeze(multiraft: &MultiRaft, group: &Group) -> Result<()> {
     let state = group.state();
     let request = FreezePoint {
         shard: group.id(),
         at: state.closed,
     };
-    let prepare =
-        |node| calls::PREPARE_FREEZE.send(member.multiraft(), node, &request, PREPARE_TIMEOUT);
+    let prepare = |node| calls::PREPARE_FREEZE.send(multiraft, node, &request, PREPARE_TIMEOUT);
     try_join_all(state.descriptor.replicas.iter().copied().map(prepare))
         .await
         .map(drop)
@@ -228,14 +227,13 @@ async fn applies_in_time(group: &Group, at: Timestamp) -> bool {
 
 /// Waits until all replicas of the shard have applied the freeze, and have synced their rows. After that, none
 /// of them serves a request, even after a crash.
-async fn confirm_freeze(member: &Member, group: &Group, at: Timestamp) -> Result<()> {
+async fn confirm_freeze(multiraft: &MultiRaft, group: &Group, at: Timestamp) -> Result<()> {
     let state = group.state();
     let request = FreezePoint {
         shard: group.id(),
         at,
     };
-    let confirm =
-        |node| calls::CONFIRM_FREEZE.send(member.multiraft(), node, &request, CONFIRM_TIMEOUT);
+    let confirm = |node| calls::CONFIRM_FREEZE.send(multiraft, node, &request, CONFIRM_TIMEOUT);
     try_join_all(state.descriptor.replicas.iter().copied().map(confirm))
         .await
         .map(drop)

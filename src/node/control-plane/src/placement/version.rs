@@ -20,6 +20,7 @@ use super::record::PlacementRecord;
 use kvorum_member::cluster_map;
 use kvorum_member::member::Member;
 use kvorum_member::system_records::SystemRecords;
+use kvorum_multiraft::MultiRaft;
 use kvorum_platform::task::run_blocking;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{ClusterVersion, Error, Result};
@@ -30,7 +31,7 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 /// node has not replied. If a step fails, some nodes may already have stored the new version, and the next
 /// round retries.
 pub async fn raise(
-    member: &Member,
+    multiraft: &MultiRaft,
     records: &SystemRecords<'_>,
     record: &PlacementRecord,
     cluster_report: &mut ClusterReport,
@@ -42,7 +43,7 @@ pub async fn raise(
         return;
     }
 
-    match store_everywhere(member, records, record, cluster_report, version).await {
+    match store_everywhere(multiraft, records, record, cluster_report, version).await {
         Ok(()) => {
             tracing::info!(%version, "raised the cluster version");
             cluster_report.view.version = version;
@@ -64,13 +65,13 @@ fn common_version(cluster_report: &ClusterReport) -> Option<ClusterVersion> {
 
 /// Stores a version on all nodes, and then in the system keyspace.
 async fn store_everywhere(
-    member: &Member,
+    multiraft: &MultiRaft,
     records: &SystemRecords<'_>,
     record: &PlacementRecord,
     cluster_report: &ClusterReport,
     version: ClusterVersion,
 ) -> Result<()> {
-    let store = |node| calls::STORE_VERSION.send(member.multiraft(), node, &version, STORE_TIMEOUT);
+    let store = |node| calls::STORE_VERSION.send(multiraft, node, &version, STORE_TIMEOUT);
     try_join_all(cluster_report.nodes.iter().map(|node| store(node.id))).await?;
 
     // A node that has joined since the cluster report may not support the version.

@@ -13,6 +13,7 @@ use super::COMMAND_TIMEOUT;
 use crate::placement::calls::{self, NewReplica};
 use crate::placement::cluster_report::ClusterReport;
 use kvorum_member::member::Member;
+use kvorum_multiraft::MultiRaft;
 use kvorum_platform::task;
 use kvorum_types::{NodeId, Result, ShardId};
 
@@ -73,13 +74,12 @@ pub(super) fn send(member: &Arc<Member>, corrections: Vec<Correction>) {
         let member = member.clone();
         task::spawn(async move {
             // If this fails, the next round tries again.
-            let _ = send_one(&member, correction).await;
+            let _ = send_one(member.multiraft(), correction).await;
         });
     }
 }
 
-async fn send_one(member: &Member, correction: Correction) -> Result<()> {
-    let multiraft = member.multiraft();
+async fn send_one(multiraft: &MultiRaft, correction: Correction) -> Result<()> {
     match correction {
         Correction::Create { node, replica } => {
             calls::CREATE_REPLICA
