@@ -27,7 +27,7 @@ pub fn problems(member: &Member) -> Vec<Problem> {
     }
     let mut problems = problems_of_replicas(member);
     problems.extend(kvorum_member::requests::backup::unfinished_restore(member));
-    problems.extend(protected_history::problems(member));
+    problems.extend(protected_history::problems(&member.protections));
 
     problems.extend(member.disk.problems(member.record.id, member.multiraft()));
     problems.extend(crate::placement::comparison::problem(member.replicas()));

@@ -14,7 +14,7 @@ use kvorum_health::disk_space::DiskUsage;
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_member::config::ChangelogRetention;
 use kvorum_member::disk_space::DiskSpace;
-use kvorum_member::member::Member;
+use kvorum_member::member::{KnownProtections, Member};
 use kvorum_member::requests::protections::{CALL, ProtectionsCall};
 use kvorum_multiraft::MultiRaft;
 use kvorum_platform::reached;
@@ -194,8 +194,8 @@ pub async fn update_gaps(member: &Member, known: &ProtectionsView) -> Result<()>
 }
 
 /// Returns a problem for each gap.
-pub fn problems(member: &Member) -> Vec<Problem> {
-    member.protections.gaps.lock().iter().map(problem).collect()
+pub fn problems(protections: &KnownProtections) -> Vec<Problem> {
+    protections.gaps.lock().iter().map(problem).collect()
 }
 
 fn problem(gap: &ScheduleGap) -> Problem {
