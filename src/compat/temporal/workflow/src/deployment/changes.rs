@@ -8,6 +8,15 @@
 //!   move their waiting tasks to the right versions. The *propagated* revision is the last one that all have applied.
 //! - The *conflict token* is a counter for optimistic concurrency: a request with an outdated token fails.
 //! - If a deployment has a *manager*, only the client with this identity may change the routing or delete versions.
+//!
+//! The engine counts the pinned runs of a draining version every three minutes. A count can't see a run that is pinned
+//! but not committed yet, so the engine announces such a run first. Both arrive here as `RecordRuns`:
+//!
+//! ```text
+//! 3:00  a count is due, and begins
+//! 3:01  a run is about to be pinned   RecordRuns { has_runs: true }                the next count is now due at 6:01
+//! 3:02  the count has found no run    RecordRuns { has_runs: false, at_ms: 3:00 }  ignored: it began before 6:01
+//! ```
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -389,8 +398,7 @@ impl Deployment {
             return;
         };
 
-        // A count sees only the runs that were committed when it began. A run that was being pinned at the last check has
-        // until `due_ms` to commit. So a count that has begun earlier may have missed it, and can't drain the version.
+        // A count that began before `due_ms` may have missed an announced run, so it can't drain the version.
         let was_due = version
             .drainage
             .is_some_and(|drainage| drainage.due_ms() <= at_ms);

@@ -4,8 +4,20 @@
 //! for a percentage that goes to its *ramping* version. A version that has lost both roles is *draining* until no open run
 //! is pinned to it. It is then *drained*.
 //!
-//! A *pinned* run stays on one version. A periodic *count* of these runs decides when a version is drained. A version
-//! has its own *internal queue* for each task queue that its workers poll.
+//! A version has its own *internal queue* for each task queue that its workers poll.
+//!
+//! A *pinned* run stays on one version. A periodic *count* of these runs decides when a version is drained. A count
+//! sees only committed runs, so it races with pinning:
+//!
+//! ```text
+//!   0 s   version V loses its role, and its first count is due at 180 s
+//! 179 s   a shard decides to pin a run to V
+//! 180 s   the count finds no run, so V is drained
+//! 181 s   the run is committed, and is pinned to a drained version
+//! ```
+//!
+//! To prevent this, the shard first *announces* the run if the count is due within `PIN_GRACE_MS`: it records in the
+//! deployment that V has runs, as a count would. This restarts the interval, here moving the count to 359 s.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -152,6 +164,9 @@ impl VersionState {
 
     /// Restarts the interval before the first count since the version has lost its role, if that count could miss a run
     /// which is pinned now.
+    ///
+    /// Later counts need no such delay. No count begins until all shards follow the routing, so after the first one,
+    /// all shards know that the version has lost its role, and announce their runs.
     fn postpone_first_count(&mut self, now_ms: u64) {
         if !self.may_miss_pin(now_ms) {
             return;
@@ -160,7 +175,8 @@ impl VersionState {
             return;
         };
 
-        // The first interval runs from the moment at which the version has lost its role.
+        // The first interval runs from the moment at which the version has lost its role. A count, an announcement or
+        // a postponement ends it, because each of them changes `checked_ms`.
         let is_first_interval = self.deactivated_ms == Some(drainage.checked_ms);
         if is_first_interval {
             drainage.checked_ms = now_ms;
@@ -223,6 +239,7 @@ impl Deployment {
             return None;
         }
 
+        // `ramping_changed_ms` isn't needed: a change of the ramping version also sets `percent_changed_ms`.
         let changed_ms = self.current_changed_ms.max(self.percent_changed_ms);
         Some(QueueRouting {
             current,
