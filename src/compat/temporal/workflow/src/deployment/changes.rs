@@ -208,6 +208,17 @@ impl Deployments {
                 _ => return Err(not_found),
             },
         };
+
+        // An announcement must not end the first interval before `confirm_propagation` has had the chance to restart it.
+        // That protects the announced run too, and until then no count can drain the version.
+        if matches!(request.change, Change::RecordRuns { has_runs: true, .. })
+            && deployment.revision > self.propagated_revision
+            && self
+                .version(&request.version())
+                .is_some_and(VersionState::is_in_first_interval)
+        {
+            return Ok(self);
+        }
         deployment.apply(request, now_ms)?;
 
         if matches!(request.change, Change::Delete) {

@@ -168,19 +168,20 @@ impl VersionState {
     /// Later counts need no such delay. No count begins until all shards follow the routing, so after the first one,
     /// all shards know that the version has lost its role, and announce their runs.
     fn postpone_first_count(&mut self, now_ms: u64) {
-        if !self.may_miss_pin(now_ms) {
-            return;
-        }
-        let Some(drainage) = &mut self.drainage else {
-            return;
-        };
-
-        // The first interval runs from the moment at which the version has lost its role. A count, an announcement or
-        // a postponement ends it, because each of them changes `checked_ms`.
-        let is_first_interval = self.deactivated_ms == Some(drainage.checked_ms);
-        if is_first_interval {
+        if self.is_in_first_interval()
+            && self.may_miss_pin(now_ms)
+            && let Some(drainage) = &mut self.drainage
+        {
             drainage.checked_ms = now_ms;
         }
+    }
+
+    /// The first interval runs from the moment at which the version has lost its role. A count, an announcement or a
+    /// postponement ends it by changing `checked_ms`. None of them may do so until all shards follow the routing.
+    pub(super) fn is_in_first_interval(&self) -> bool {
+        self.drainage.is_some_and(|drainage| {
+            !drainage.is_drained && self.deactivated_ms == Some(drainage.checked_ms)
+        })
     }
 
     /// Whether the version is current, ramping or draining.
@@ -354,10 +355,11 @@ impl Deployments {
     pub fn confirm_propagation(&mut self, revision: u64, now_ms: u64) {
         // A run is pinned to a current version without an announcement. Until now, a shard may have treated a replaced
         // version as current, and the commits of such runs may still be in flight.
+        let confirmed = self.propagated_revision + 1..=revision;
         let changed = self
             .by_name
             .values_mut()
-            .filter(|deployment| deployment.revision > self.propagated_revision);
+            .filter(|deployment| confirmed.contains(&deployment.revision));
         for state in changed.flat_map(|deployment| deployment.versions.values_mut()) {
             state.postpone_first_count(now_ms);
         }

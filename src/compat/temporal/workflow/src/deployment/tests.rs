@@ -166,6 +166,34 @@ fn a_shard_that_learns_late_of_a_new_routing_postpones_the_first_count() {
     assert!(!all.may_miss_pin(&old, due_ms));
 }
 
+#[test]
+fn an_announcement_during_the_propagation_does_not_prevent_the_postponement() {
+    let mut all = Deployments::default();
+    route(&mut all, "d:A", None);
+    route(&mut all, "d:B", None);
+    let (due_ms, old) = all.next_drainage_check().unwrap();
+    let announcement = DeploymentChange::RecordRuns {
+        has_runs: true,
+        at_ms: due_ms,
+    };
+    let request = DeploymentRequest::for_version(&old, "", announcement);
+    all = all.changed(&request, due_ms).unwrap();
+    all.confirm_propagation(all.revision, 2 * due_ms);
+    assert!(!all.may_miss_pin(&old, 2 * due_ms));
+}
+
+#[test]
+fn the_confirmation_of_an_older_routing_does_not_prevent_the_postponement() {
+    let mut all = Deployments::default();
+    route(&mut all, "d:A", None);
+    let older = all.revision;
+    route(&mut all, "d:B", None);
+    let (due_ms, old) = all.next_drainage_check().unwrap();
+    all.confirm_propagation(older, due_ms);
+    all.confirm_propagation(all.revision, 2 * due_ms);
+    assert!(!all.may_miss_pin(&old, 2 * due_ms));
+}
+
 fn import(source: &Deployments, target: &mut Deployments) -> ApiResult<()> {
     let info = source.describe("d")?.worker_deployment_info.unwrap();
     let mut copy = Deployment::import(&info)?;
