@@ -3,8 +3,8 @@
 //! Each event is a request of its own. Batches can be divided differently after a failure, so they have no stable ids.
 //!
 //! The sink can't read a webhook, so the target is *untracked*: the source cluster stores the checkpoint. With it, it
-//! stores a *receipt*, which here is a hash of the URL. `open` fails if this hash has changed, because a new
-//! destination would lack the events before the checkpoint.
+//! stores a *receipt*, which here is a hash of the URL without its user and query. Except in a rebuild or a first run,
+//! `open` fails if this hash has changed, because a new destination would lack the events before the checkpoint.
 
 use std::time::{Duration, SystemTime};
 

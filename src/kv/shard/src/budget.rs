@@ -10,8 +10,8 @@
 //! largest        the limits of `BudgetKind`; a command that needs more is refused
 //! ```
 //!
-//! The *driver* is the code that submits commands to the shard. Commands that complete transactions or maintain the
-//! shard are never refused for their work: with the largest budget, they may read and write any amount.
+//! The *driver* is the code that submits commands to the shard. Only compare-and-swaps, batches, prepares and commits
+//! can be refused for their work. With the largest budget, all other commands may read and write any amount.
 
 use std::cell::{Cell, RefCell};
 

@@ -4,7 +4,8 @@
 //! written a version, the retry finds its request id there. An attempt without a version *records* its outcome instead.
 //!
 //! The work of a command is limited by a *budget*. A command that exceeds it is evaluated again with a larger one. If
-//! it exceeds the largest, it is evaluated a last time with `context.excess` set, only to record its refusal.
+//! a compare-and-swap exceeds the largest, it is evaluated a last time with `context.excess` set, only to record its
+//! refusal. Puts and deletes are never refused for their work.
 
 use bytes::Bytes;
 

@@ -12,7 +12,7 @@
 //!
 //! A call's *principal* is who the caller is, and its `user` has the rights. Each call begins as `Anonymous` with the
 //! rights of root. Without TLS, it stays so, because there are no users. With TLS, `authenticate` replaces both, with
-//! two exceptions: a login is not authenticated, and a route for nodes checks only the principal.
+//! two exceptions: logins and public routes are not authenticated, and a route for nodes checks only the principal.
 
 use std::sync::Arc;
 
@@ -168,7 +168,8 @@ pub async fn admit(
     }
 
     // Count the connection and the request towards the user's quotas. A `Routing` call is not counted as a request. It
-    // opens a session, whose requests are counted one by one, or fetches the shard map, which clients need to retry.
+    // opens a session, whose requests are counted one by one, or fetches what a client needs to send requests, such as
+    // the shard map.
     if call.is_restricted() {
         let count = || node.count_connection(&call.user);
         call.head.connection.count_once(&call.user.name, count)?;

@@ -120,7 +120,7 @@ impl GatewayNode for GatewayHost {
                     admission.rules.rights(principal, freshness).await
                 }
                 // Without TLS, every caller is anonymous and has full access. With TLS, the gateway rejects a caller
-                // without credentials before it asks for its rights, and only lets it log in.
+                // without credentials before it asks for its rights. It may only log in, or use a public route.
                 Principal::Anonymous | Principal::Node | Principal::Root => {
                     Ok(UserPermissions::root())
                 }

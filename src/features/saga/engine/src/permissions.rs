@@ -5,7 +5,7 @@
 //! - `named`: a grant for this definition or queue.
 //! - `any_in`: a grant for at least one definition, or for at least one queue. If the name must first be read or
 //!   parsed, this check comes before that work.
-//! - `unrestricted`: full access to the cluster. It applies to malformed requests, and to those that only nodes send.
+//! - `unrestricted`: full access to the cluster. It applies to empty requests, and to those that only nodes send.
 
 use crate::definition_cache::worker_tasks;
 use kvorum_access::AccessLevel::{self, Admin, Read, Write};

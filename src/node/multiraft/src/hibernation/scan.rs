@@ -16,7 +16,9 @@ const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(10);
 const STAYS_ACTIVE: Duration = Duration::from_secs(2);
 
 /// Selects the replicas that a periodic task checks. Usually, these are the active replicas: those that are awake,
-/// serve reads, lack a leader or are frozen. The first scan and one scan every ten seconds return all replicas,
+/// serve reads, lack a leader, have diverged or are frozen.
+///
+/// The first scan and one scan every ten seconds return all replicas,
 /// because a slow task can miss the whole time in which a replica is active.
 #[derive(Default)]
 pub struct GroupScan {

@@ -12,7 +12,7 @@
 //! ```
 //!
 //! The table also lists the *active* replicas, which periodic tasks must check: those that are awake, serve reads, lack
-//! a leader or are frozen. A replica also stays active for a short time after it has begun to hibernate.
+//! a leader, have diverged or are frozen. A replica also stays active for a short time after it has begun to hibernate.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 

@@ -30,6 +30,7 @@
 //!     if a lock has refused the command: await wait_for_holder(holder)
 //!     while wait_for_predecessor() returns a token: await it
 //!     if these waits were cut short because they may be part of a deadlock: reset_rank()
+//!     else if they have timed out, and a lock has refused the command: return that refusal
 //!     execute the command, and leave the loop unless a lock refuses it
 //! if the command has acquired locks and has_successors(): ask its coordinator to release the locks without delay
 //! drop the waiter, which wakes its successors

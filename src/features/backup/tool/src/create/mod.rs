@@ -179,7 +179,7 @@ async fn new_manifest(
 
     // Protect the history before the timestamp is chosen, so that it can't be discarded in between. This covers
     // only timestamps from now on, so it can't help a backup with an explicit `at`, or an incremental one, which needs
-    // the changes since its base. Every backup protects what it needs when its copy begins.
+    // the changes since its base. Every backup of a running cluster protects what it needs when its copy begins.
     if options.kind == BackupKind::Full
         && options.at.is_none()
         && let Some(mut protection) = source.protection(series, options.kind)

@@ -58,7 +58,7 @@ impl Projector {
             self.request_progress(&mut stream);
 
             let mut batch = self.new_batch(&current);
-            // A batch that takes too long is rolled back, so each recent rollback halves the size of this one.
+            // A batch that takes too long is rolled back. Each recent rollback halves the limits, down to a minimum.
             batch.halve_limits(self.count_recent_rollbacks());
             // The *helpers* are the leaders of the index's other shards. They compute a part of the index rows.
             extraction.find_helpers().await?;
