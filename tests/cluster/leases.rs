@@ -212,17 +212,30 @@ async fn restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not
         .put_with_lease("a/full", "", lease)
         .await
         .expect("written");
+    let ended = client.leases().grant(LONG).await.expect("granted").id;
+    client
+        .put_with_lease("a/ended", "", ended)
+        .await
+        .expect("written");
     backups.run(on(&cluster), "create");
     client
         .put_with_lease("a/incremental", "", lease)
         .await
         .expect("written");
+    let before_revoke = client.timestamp().await.expect("a timestamp");
+    client.leases().revoke(ended).await.expect("revoked");
     backups.run(on(&cluster), "create --incremental");
     drop(cluster);
 
     let cluster = Cluster::start(1, 2).await;
     let client = cluster.client().await;
-    backups.run(on(&cluster), "restore");
+    let report = backups.run(on(&cluster), "restore");
+    assert_eq!(report["orphaned_keys"], 0);
+
+    // There is no warning for a prefix if the cluster has the lease.
+    client.delete("a/full").await.expect("deleted");
+    let report = backups.run(on(&cluster), "restore --prefix a/full");
+    assert_eq!(report["orphaned_keys"], 0);
     assert_eq!(
         client
             .leases()
@@ -236,8 +249,19 @@ async fn restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not
     client.leases().revoke(lease).await.expect("revoked");
     assert_eq!(keys(&client).await, ["a/plain"]);
     client.delete("a/plain").await.expect("deleted");
-    backups.run(on(&cluster), "restore --prefix a/");
+
+    // `a/ended` doesn't count, because the incremental backup deletes it.
+    let report = backups.run(on(&cluster), "restore --prefix a/");
+    assert_eq!(report["orphaned_keys"], 2);
     wait_for_keys(&client, &["a/plain"]).await;
+    drop(cluster);
+
+    // At this timestamp, `a/ended` exists. But the next backup has only the other lease.
+    let cluster = Cluster::start_single().await;
+    let client = cluster.client().await;
+    let report = backups.run(on(&cluster), &format!("restore --at {before_revoke}"));
+    assert_eq!(report["orphaned_keys"], 1);
+    wait_for_keys(&client, &["a/full", "a/incremental", "a/plain"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,7 +3,7 @@
 //! 1. Choose the backups, and check that the target is empty (`plan`). Store a progress record in the cluster.
 //! 2. Verify all files that are needed (`files`), and move the cluster's time past the backups (`time`).
 //! 3. Write the keys and the sagas, in *steps*. A step writes one file of each of several key ranges, or one file of
-//!    changes. Between steps, update the progress record.
+//!    changes. Between steps, update the progress record. Count the keys whose leases are missing (`orphans`).
 //! 4. Discard the cluster's history, and write the leases and the definitions (`system`).
 //! 5. Add the users, and delete the progress record. Sagas and the timers of leases start to run now.
 //!
@@ -13,6 +13,7 @@
 //! The restore of a prefix keeps the history, unless the backup is of another cluster and the target has no other keys.
 
 mod files;
+mod orphans;
 mod plan;
 mod system;
 mod time;
@@ -30,6 +31,7 @@ use kvorum_backup_format::manifest::{DataFile, Section};
 use kvorum_client::Client;
 use kvorum_protocol::v1::BackupRow;
 use kvorum_types::{ErrorKind, Result, Timestamp};
+use orphans::OrphanedKeys;
 use plan::RestorePlan;
 
 /// How many times at most the progress is stored while the files of a snapshot are written.
@@ -52,6 +54,9 @@ pub struct RestoreReport {
     pub was_resumed: bool,
     /// Whether the restored state may be from the middle of an import, or of the restore of a prefix.
     pub may_lack_keys: bool,
+    /// The number of restored keys that the cluster deletes, because it doesn't have their leases. It can be too high if
+    /// there were more than a million such keys at some point of the restore.
+    pub orphaned_keys: u64,
     /// The names of the indexes that the cluster builds in the background.
     pub indexes: Vec<String>,
     /// A message for each unique index that could not be built.
@@ -97,11 +102,14 @@ pub async fn restore(
         writer.begin(&plan.state, checked_ts).await?;
     }
 
+    // The keys and the leases in one backup match, so a full restore at its timestamp has all the leases that it needs.
+    let may_lack_leases = plan.state.options.prefix.is_some() || plan.at != plan.last.ts;
     let mut running = RunningRestore {
         writer,
         location,
         report: plan.first_report(),
         state: plan.state,
+        orphans: None,
         parallelism: parallelism.max(1),
         progress,
     };
@@ -117,6 +125,10 @@ pub async fn restore(
         }
         return Err(error);
     }
+    if may_lack_leases {
+        let orphans = running.orphans_so_far(&files).await?;
+        running.orphans = Some(orphans);
+    }
     running.write_all(&files).await
 }
 
@@ -125,6 +137,8 @@ struct RunningRestore<'a> {
     location: &'a BackupLocation,
     state: RestoreProgress,
     report: RestoreReport,
+    /// `None` if no lease can be missing.
+    orphans: Option<OrphanedKeys>,
     parallelism: usize,
     progress: ReportProgress<'a>,
 }
@@ -185,6 +199,7 @@ impl RunningRestore<'_> {
         self.writer.discard_history(&self.state).await?;
         self.write_data(data_files, &mut report_file).await?;
         self.report.may_lack_keys |= self.state.may_end_within_import;
+        self.report.orphaned_keys = self.orphans.as_ref().map_or(0, OrphanedKeys::count);
 
         // Discard the history again, because it now contains the partly restored states. This must precede the system
         // files, because these create the indexes, which read the changelog.
@@ -250,6 +265,9 @@ impl RunningRestore<'_> {
         self.state.may_end_within_import |= may_end_within_import(needed, rows, self.report.at);
         if needed.file.section != Section::Sagas {
             self.report.writes += rows.len() as u64;
+            if let Some(orphans) = &mut self.orphans {
+                orphans.track(rows);
+            }
         }
     }
 
