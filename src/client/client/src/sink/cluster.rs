@@ -21,6 +21,7 @@ use kvorum_types::{Error, ErrorKind, Expiry, KeyRange, RequestId, Result, Timest
 pub struct ClusterTarget {
     builder: ClientBuilder,
     client: Option<Client>,
+    has_warned_about_leases: bool,
 }
 
 impl ClusterTarget {
@@ -29,7 +30,28 @@ impl ClusterTarget {
         Self {
             builder,
             client: None,
+            has_warned_about_leases: false,
         }
+    }
+
+    /// Logs a warning for the first key that is copied without its lease.
+    fn warn_about_leases(&mut self, sink: &SinkInfo, events: &BTreeMap<Bytes, SinkEvent>) {
+        if self.has_warned_about_leases {
+            return;
+        }
+        let mut changes = events.values().map(|event| &event.change);
+        let Some(leased) = changes.find(|change| change.value.is_some() && change.lease != 0)
+        else {
+            return;
+        };
+        self.has_warned_about_leases = true;
+        let key = convert::printable(&leased.key);
+        tracing::warn!(
+            sink = %sink.name,
+            %key,
+            "keys are copied without their leases, so they never expire in the target after the sink has stopped: \
+             delete them when you switch over to the target"
+        );
     }
 
     /// Connects if necessary, and begins a transaction in the target by reading the checkpoint at a new timestamp.
@@ -101,6 +123,7 @@ impl Target for ClusterTarget {
         let txn = self.begin(batch.sink()).await?;
         batch.check(txn.checkpoint.as_deref())?;
         let (mut events, ranges) = txn.collect(batch).await?;
+        self.warn_about_leases(batch.sink(), &events);
         let error = match txn.commit(writes(&events), &ranges, batch).await {
             // The batch may exceed a limit of transactions. The driver retries with half of it.
             Err(error) if error.kind == ErrorKind::Invalid && batch.deliveries.len() > 1 => {
