@@ -111,6 +111,10 @@ struct BenchRun {
     at: ReadAt,
 }
 
+/// The version that one client has seen in its last compare-and-swap of each key, by the key's number. The version 0
+/// means that the key was absent.
+type SeenVersions = BTreeMap<u64, u64>;
+
 /// The measurements of one client, or the merged measurements of all clients.
 struct BenchStats {
     latencies: Histogram<u64>,
@@ -198,13 +202,13 @@ impl BenchRun {
     async fn run_client(self: Arc<Self>, seed: u64, end: Instant) -> BenchStats {
         let mut random = SmallRng::seed_from_u64(seed);
         let mut stats = BenchStats::new();
-        let mut version = 0;
+        let mut versions = SeenVersions::new();
         loop {
             let started = Instant::now();
             if started >= end {
                 return stats;
             }
-            match self.run_operation(&mut random, &mut version).await {
+            match self.run_operation(&mut random, &mut versions).await {
                 Ok(served) => {
                     let us = u64::try_from(started.elapsed().as_micros()).unwrap_or(MAX_LATENCY_US);
                     stats.latencies.saturating_record(us);
@@ -224,13 +228,13 @@ impl BenchRun {
     }
 
     /// Runs one operation. Returns the [`ReadInfo`] of a read, and `None` for all other operations.
-    /// `version` is the version number that this client has seen in its last compare-and-swap.
     async fn run_operation(
         &self,
         random: &mut SmallRng,
-        version: &mut u64,
+        versions: &mut SeenVersions,
     ) -> Result<Option<ReadInfo>> {
-        let key = self.key(random.random_range(0..self.args.keys));
+        let number = random.random_range(0..self.args.keys);
+        let key = self.key(number);
         match self.args.load {
             BenchLoad::Empty => self
                 .client
@@ -239,10 +243,11 @@ impl BenchRun {
                 .await
                 .map(|()| None),
             BenchLoad::Add => self.client.add(key, 1).await.map(|_| None),
-            BenchLoad::Cas => self
-                .swap(key, self.value(random), version)
-                .await
-                .map(|()| None),
+            BenchLoad::Cas => {
+                let version = versions.entry(number).or_default();
+                self.swap(key, self.value(random), version).await?;
+                Ok(None)
+            }
             BenchLoad::Txn | BenchLoad::Rmw => self.transact(random).await.map(|()| None),
             BenchLoad::Scan => self.scan(key).await,
             BenchLoad::Mixed if random.random() => {
