@@ -147,13 +147,13 @@ async fn compare(
         .map_err(|status| convert::error_from_status(&status))?
     {
         for row in &reply.rows {
-            compare_row(&mut diff, row, expected);
+            compare_row(&mut diff, row, expected, context.hex);
         }
     }
     Ok(diff)
 }
 
-fn compare_row(diff: &mut ReplicaDiff, row: &Row, expected: &ExpectedRecords) {
+fn compare_row(diff: &mut ReplicaDiff, row: &Row, expected: &ExpectedRecords, hex: bool) {
     let Some(checksum) = expected.get(&row.key) else {
         return;
     };
@@ -168,7 +168,25 @@ fn compare_row(diff: &mut ReplicaDiff, row: &Row, expected: &ExpectedRecords) {
         diff.wrong += 1;
         if diff.examples.len() < MAX_EXAMPLES {
             diff.examples
-                .push(format!("different value: {}", output::key(&row.key, false)));
+                .push(format!("different value: {}", output::key(&row.key, hex)));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn example_keys_can_be_hexadecimal() {
+        let row = Row {
+            key: "k".into(),
+            ..Row::default()
+        };
+        let expected = ExpectedRecords::from([(row.key.clone(), xxh3_128(b"other"))]);
+        let mut diff = ReplicaDiff::default();
+        compare_row(&mut diff, &row, &expected, false);
+        compare_row(&mut diff, &row, &expected, true);
+        assert_eq!(diff.examples, ["different value: k", "different value: 6b"]);
     }
 }
