@@ -222,7 +222,10 @@ fn command(words: Vec<OsString>, hex: bool) -> Result<Command> {
             Command::Put(key, value)
         }
         ScriptLine::PutWithTtl { key, value, ttl } => {
-            Command::PutWithTtl(parse_key(&key)?, literal(value)?, ttl)
+            let key = parse_key(&key)?;
+            let value = literal(value)?;
+            validate::value(&key, &value)?;
+            Command::PutWithTtl(key, value, ttl)
         }
         ScriptLine::Delete { key } => Command::Delete(parse_key(&key)?),
         ScriptLine::Add { key, delta } => Command::Add(parse_key(&key)?, delta),
@@ -320,6 +323,14 @@ mod tests {
         let add = Command::AddWithTtl("k".into(), -1, Duration::from_secs(60));
         assert!(add.writes());
         assert_eq!(commands("add-with-ttl k -1 1m"), [(1, add)]);
+    }
+
+    #[test]
+    fn values_that_are_too_large_are_rejected() {
+        let value = "v".repeat(kvorum_types::limits::MAX_VALUE_BYTES + 1);
+        let parts = ["line 1", "the limit is"];
+        assert_invalid(&format!("put k {value}"), &parts);
+        assert_invalid(&format!("put-with-ttl k {value} 1m"), &parts);
     }
 
     #[test]
