@@ -31,7 +31,7 @@ pub(super) async fn run(
     let definition = IndexDefinition::new(stored.id, stored.version, spec)?.with_dead_letters();
     stored.rows = normalise_dump(&definition, &stored.rows)?;
     let computed = compute(client, &definition, &stored).await?;
-    let differences = differences(&stored.rows, &computed);
+    let differences = differences(&stored.rows, &computed, context.hex);
 
     let watermark = stored.watermark;
     let rows = stored.rows.len();
@@ -73,16 +73,46 @@ async fn compute(
         .collect())
 }
 
-fn differences(stored: &BTreeMap<Bytes, Bytes>, computed: &BTreeMap<Bytes, Bytes>) -> Vec<String> {
+/// Returns a line for each entry that differs. With `hex`, the keys of the entries are hexadecimal.
+fn differences(
+    stored: &BTreeMap<Bytes, Bytes>,
+    computed: &BTreeMap<Bytes, Bytes>,
+    hex: bool,
+) -> Vec<String> {
     let mut differences = Vec::new();
     for (key, value) in stored {
         match computed.get(key) {
             Some(expected) if expected == value => {}
-            Some(_) => differences.push(format!("different value: {}", line_bytes(key, false))),
-            None => differences.push(format!("unexpected: {}", line_bytes(key, false))),
+            Some(_) => differences.push(format!("different value: {}", line_bytes(key, hex))),
+            None => differences.push(format!("unexpected: {}", line_bytes(key, hex))),
         }
     }
     let missing = computed.keys().filter(|key| !stored.contains_key(*key));
-    differences.extend(missing.map(|key| format!("missing: {}", line_bytes(key, false))));
+    differences.extend(missing.map(|key| format!("missing: {}", line_bytes(key, hex))));
     differences
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entries(pairs: [(&'static str, &'static str); 3]) -> BTreeMap<Bytes, Bytes> {
+        let entries = pairs.map(|(key, value)| (key.into(), value.into()));
+        entries.into()
+    }
+
+    #[test]
+    fn each_kind_of_difference_is_listed_as_text_or_hexadecimal() {
+        let stored = entries([("a", "equal"), ("b", "old"), ("c", "only stored")]);
+        let computed = entries([("a", "equal"), ("b", "new"), ("d", "only computed")]);
+
+        let text = differences(&stored, &computed, false);
+        assert_eq!(text, ["different value: b", "unexpected: c", "missing: d"]);
+
+        let hex = differences(&stored, &computed, true);
+        assert_eq!(
+            hex,
+            ["different value: 62", "unexpected: 63", "missing: 64"]
+        );
+    }
 }
