@@ -11,7 +11,9 @@ use super::connection::{NAMESPACE, QUEUE, TemporalNodes, decode, encode};
 use super::workflows::ReplayedWorkflow;
 
 const POLL_TIME: Duration = Duration::from_secs(5);
-const POLLERS: usize = 4;
+/// Each poller executes one task at a time, and a task needs two commits. With few pollers and slow disks, the worker
+/// would fall behind a heavy load, and the final reads would blame the cluster.
+const POLLERS: usize = 32;
 
 /// Executes tasks until the worker is killed.
 pub async fn work(addresses: Vec<String>) {
