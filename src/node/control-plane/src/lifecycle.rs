@@ -19,7 +19,7 @@ use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::identity::{Identity, Membership};
-use crate::local_dialer::{LocalNode, NodeDialer};
+use crate::local_dialer::{self, LocalNode, NodeDialer};
 use crate::membership::{addresses, foreign_cluster, rebuild};
 use crate::running_member::{NodeResources, RunningMember};
 use crate::status;
@@ -35,7 +35,6 @@ use kvorum_memory::MemoryLimit;
 use kvorum_multiraft::{self as raft};
 use kvorum_platform::task;
 use kvorum_protocol::{convert, internal::v1 as internal, v1};
-use kvorum_routing::GrpcDialer;
 use kvorum_types::{Error, ErrorKind, NodeRecord, Result};
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -247,7 +246,7 @@ impl NodeLifecycle {
 
         // The node's internal clients call this node directly, and the others through gRPC.
         let node: Weak<dyn LocalNode> = Arc::<Self>::downgrade(self);
-        let others = GrpcDialer::with_connector(self.security.connector.clone(), None);
+        let others = local_dialer::to_other_nodes(node.clone(), self.security.connector.clone());
         let own_addr = self.own.grpc_addr.clone();
         let dialer = Arc::new(NodeDialer {
             node,

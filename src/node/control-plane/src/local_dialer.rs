@@ -16,6 +16,7 @@ use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1};
 use kvorum_routing::{AttemptDeadline, Dialer, GrpcDialer, Link, LinkError, NodeAddress};
+use kvorum_tls::Connector;
 use kvorum_types::{Error, Result};
 
 /// The node that a [`NodeDialer`] calls directly.
@@ -35,6 +36,14 @@ pub struct NodeDialer {
     pub own_id: kvorum_types::NodeId,
     pub others: GrpcDialer,
     pub memory: Arc<MemoryLimit>,
+}
+
+/// Returns the dialer for the other nodes. If a link is cut, it uses the relays that the node knows from heartbeats.
+pub fn to_other_nodes(node: Weak<dyn LocalNode>, connector: Connector) -> GrpcDialer {
+    GrpcDialer::with_relays(connector, move |to| match running(&node) {
+        Ok(running) => running.member.multiraft().relay_addresses(to),
+        Err(_) => Vec::new(),
+    })
 }
 
 fn running(node: &Weak<dyn LocalNode>) -> Result<Arc<RunningMember>> {

@@ -23,7 +23,7 @@ use super::session::SessionLink;
 use super::wrong_port;
 use kvorum_protocol::v1::{self, cluster_client::ClusterClient};
 use kvorum_tls::{Connector, TlsFiles};
-use kvorum_types::{Error, Result, limits};
+use kvorum_types::{Error, NodeId, Result, limits};
 
 /// The default [`Dialer`], which connects over gRPC. Clones share their connections and their token.
 #[derive(Clone, Default)]
@@ -47,15 +47,27 @@ impl GrpcDialer {
                  KVORUM_TLS_CA",
             ));
         }
-        Ok(Self::with_connector(Connector::new(tls)?, credentials))
+        Ok(Self::with_routes(NodeRoutes {
+            connector: Connector::new(tls)?,
+            tokens: TokenSource::new(credentials),
+            ..NodeRoutes::default()
+        }))
     }
 
-    pub fn with_connector(connector: Connector, credentials: Option<Credentials>) -> Self {
-        let routes = NodeRoutes {
+    /// Creates the dialer of a node's internal client. `find_relays` returns the addresses of a few nodes that can
+    /// probably reach a given node. They are tried in turn if that node doesn't reply at its own address.
+    pub fn with_relays(
+        connector: Connector,
+        find_relays: impl Fn(NodeId) -> Vec<String> + Send + Sync + 'static,
+    ) -> Self {
+        Self::with_routes(NodeRoutes {
             connector,
-            tokens: TokenSource::new(credentials),
-            relays: Mutex::default(),
-        };
+            relay_finder: Some(Box::new(find_relays)),
+            ..NodeRoutes::default()
+        })
+    }
+
+    fn with_routes(routes: NodeRoutes) -> Self {
         Self {
             routes: Arc::new(routes),
             ..Self::default()

@@ -4,6 +4,8 @@
 //! client ─────────── advertised address ───────────▶ node 2      tried first
 //! client ──▶ last source of the map ──▶ node 1 ──▶ node 2      after a failure, or 300 ms
 //! ```
+//!
+//! A node's internal client knows better relays, because heartbeats tell it which links work.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -15,7 +17,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::credentials::{BearerToken, TokenSource};
 use super::link::NodeAddress;
 use kvorum_tls::{Connector, first_success};
-use kvorum_types::{Error, ErrorCause, ErrorKind, Result};
+use kvorum_types::{Error, ErrorCause, ErrorKind, NodeId, Result};
 
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this time without received data, a ping checks whether the node's machine has lost power. With
@@ -32,15 +34,20 @@ const MAX_FRAME_BYTES: u32 = 256 * 1024;
 pub type NodeCall<'c, 'a, T> =
     &'c (dyn Fn(Channel, BearerToken) -> BoxFuture<'a, Result<T>> + Sync);
 
+/// Returns the addresses of a few nodes that can probably reach this node, in the order in which to try them.
+pub type RelayFinder = Box<dyn Fn(NodeId) -> Vec<String> + Send + Sync>;
+
 #[derive(Default)]
 pub struct NodeRoutes {
     pub connector: Connector,
     pub tokens: TokenSource,
     /// For each cluster, the address from which its map was last received.
     pub relays: Mutex<HashMap<String, String>>,
+    /// If this is set, its relays are tried first.
+    pub relay_finder: Option<RelayFinder>,
 }
 
-/// An outcome of the direct or the relayed attempt that makes the other one unnecessary.
+/// An outcome of the direct or a relayed attempt that makes the others unnecessary.
 enum FinalOutcome<T> {
     /// The call has succeeded on a connection to `addr`.
     Reached { addr: String, value: T },
@@ -71,7 +78,7 @@ impl NodeRoutes {
         to: &NodeAddress,
         call: NodeCall<'_, 'a, T>,
     ) -> Result<(String, T)> {
-        // `first_success` returns the first `Ok`, which ends the other attempt. After an `Err`, it waits for that attempt.
+        // `first_success` returns the first `Ok`, which ends the other attempts. After an `Err`, it waits for them.
         let mut attempts: Vec<BoxFuture<'_, Result<FinalOutcome<T>>>> = vec![Box::pin(async {
             match self.call_at(&to.addr, to, call).await {
                 Ok(value) => Ok(FinalOutcome::Reached {
@@ -83,13 +90,7 @@ impl NodeRoutes {
             }
         })];
 
-        let relay = self
-            .relays
-            .lock()
-            .get(&to.cluster_id)
-            .filter(|relay| **relay != *to.addr)
-            .cloned();
-        if let Some(relay) = relay {
+        for relay in self.relays_to(to) {
             attempts.push(Box::pin(async move {
                 let result = self.call_at(&relay, to, call).await;
                 let value = result.map_err(|error| {
@@ -107,6 +108,21 @@ impl NodeRoutes {
             FinalOutcome::Reached { addr, value } => Ok((addr, value)),
             FinalOutcome::Overloaded(error) => Err(error),
         }
+    }
+
+    /// Returns the addresses through which to try to reach a node.
+    fn relays_to(&self, to: &NodeAddress) -> Vec<String> {
+        let mut relays = match &self.relay_finder {
+            Some(find_relays) => find_relays(to.node),
+            None => Vec::new(),
+        };
+        if let Some(map_source) = self.relays.lock().get(&to.cluster_id)
+            && !relays.contains(map_source)
+        {
+            relays.push(map_source.clone());
+        }
+        relays.retain(|relay| **relay != *to.addr);
+        relays
     }
 
     /// Makes a call to a node on a new connection to `addr`.

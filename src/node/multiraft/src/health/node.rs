@@ -37,6 +37,11 @@ impl MultiRaft {
         self.env.transport.is_connected_directly(to)
     }
 
+    /// Returns the addresses of a few nodes that can relay calls to a node, according to their last heartbeats.
+    pub fn relay_addresses(&self, to: NodeId) -> Vec<String> {
+        self.env.transport.relay_addresses(to)
+    }
+
     /// Returns the nodes that have recently said that they can store log entries. This may include this node.
     pub fn storing_nodes(&self) -> BTreeSet<NodeId> {
         let mut nodes = BTreeSet::new();

@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use rand::seq::IndexedRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
@@ -23,6 +23,9 @@ use kvorum_protocol::relay::NODE_HEADER;
 use kvorum_tls::Connector;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result};
+
+/// One relay is not enough, because it may have lost its own link since its last heartbeat.
+const MAX_SUGGESTED_RELAYS: usize = 3;
 
 /// A connection whose calls arrive at one node.
 pub type PeerChannel = InterceptedService<Channel, RelayHeader>;
@@ -124,10 +127,23 @@ impl Transport {
             .collect()
     }
 
-    /// Chooses one of the nodes that have a working direct connection to `to`, and to which this node has one.
+    /// Chooses a random one of the possible relays to a node.
     pub(super) fn choose_relay(&self, to: NodeId) -> Option<NodeId> {
+        self.possible_relays(to).choose(&mut rand::rng()).copied()
+    }
+
+    /// Returns the addresses of up to [`MAX_SUGGESTED_RELAYS`] random ones of the possible relays to a node.
+    pub fn relay_addresses(&self, to: NodeId) -> Vec<String> {
+        let mut relays = self.possible_relays(to);
+        relays.shuffle(&mut rand::rng());
+        relays.truncate(MAX_SUGGESTED_RELAYS);
+        relays.iter().map(|relay| self.address_of(*relay)).collect()
+    }
+
+    /// Returns the nodes that have a working direct connection to `to`, and to which this node has one.
+    fn possible_relays(&self, to: NodeId) -> Vec<NodeId> {
         if bugs::on(Bug::NoRelay) {
-            return None;
+            return Vec::new();
         }
         let can_relay = |relay: NodeId| {
             let link = self.existing_link(relay);
@@ -135,6 +151,6 @@ impl Transport {
         };
         let mut relays = self.peers.ids();
         relays.retain(|relay| *relay != to && can_relay(*relay));
-        relays.choose(&mut rand::rng()).copied()
+        relays
     }
 }
