@@ -265,6 +265,25 @@ impl WorkflowTransition<'_> {
 
     /// Replaces the pending workflow task, because no worker has taken or completed it in time.
     pub(super) fn time_out_task(&mut self) {
+        self.abort_timed_out_task();
+        self.schedule_task();
+    }
+
+    /// Replaces a started workflow task that has never reached its worker.
+    ///
+    /// A dead worker can leave many polls behind, and each of them takes the task once. If these counted as failures, they
+    /// would cause a backoff of minutes, and queries and updates would be refused. Only a first failure counts, because
+    /// it makes the following tasks transient, so that they don't fill the history.
+    pub(super) fn replace_undelivered_task(&mut self) {
+        let max_failed_tasks = self.run().failed_tasks.max(1);
+        self.abort_timed_out_task();
+
+        let run = self.run_mut();
+        run.failed_tasks = run.failed_tasks.min(max_failed_tasks);
+        self.schedule_task();
+    }
+
+    fn abort_timed_out_task(&mut self) {
         let was_started = self.run().is_task_running();
         if was_started {
             self.observe(WorkflowTaskId::Workflow, MetricEvent::TaskFailed);
@@ -282,7 +301,6 @@ impl WorkflowTransition<'_> {
             }
             .into()
         });
-        self.schedule_task();
     }
 
     /// Counts a failure of the running workflow task. After several in a row, a search attribute shows their cause.

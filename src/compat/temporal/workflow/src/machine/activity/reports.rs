@@ -240,7 +240,7 @@ impl WorkflowTransition<'_> {
         match token.task {
             TokenTask::Workflow(_) => {
                 self.task_of(token)?;
-                self.time_out_task();
+                self.replace_undelivered_task();
                 Ok(())
             }
             TokenTask::Nexus { .. } => self.return_nexus_task(token),

@@ -1,7 +1,7 @@
 //! Races and retries that tests with real workers can't produce on purpose.
 
 use super::world::{
-    WorkflowWorld, activity, answer, child, continue_as_new, finish, start_request, timer,
+    WorkflowWorld, activity, answer, child, continue_as_new, finish, start_request, timer, token,
 };
 use crate::api::common::{Payload, Payloads};
 use crate::api::failure::Failure;
@@ -71,6 +71,33 @@ fn only_the_first_of_several_failed_tasks_leaves_events() {
         world.events_from(5),
         "TaskScheduled TaskStarted TaskCompleted Completed"
     );
+}
+
+#[test]
+fn tasks_that_never_reach_a_worker_cause_no_backoff() {
+    for (failures, expected_attempt, expected_timeout_ms) in [(0, 2, 10_000), (3, 4, 15_000)] {
+        let mut world = WorkflowWorld::started("w");
+        for _ in 0..failures {
+            world.take_task().expect("ready");
+            world.pass(10_000);
+        }
+
+        for _ in 0..20 {
+            let task = token(&world.take_task().expect("ready").task_token);
+            let returned = world.apply(|it| it.return_task(&task));
+            returned.expect("a valid token");
+        }
+
+        assert_eq!(world.take_task().expect("ready").attempt, expected_attempt);
+        assert_eq!(
+            world.workflow.due_ms(),
+            Some(world.now_ms + expected_timeout_ms)
+        );
+        assert_eq!(
+            world.events_from(2),
+            "TaskScheduled TaskStarted TaskTimedOut"
+        );
+    }
 }
 
 #[test]
