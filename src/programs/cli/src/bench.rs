@@ -115,6 +115,9 @@ struct BenchRun {
 /// means that the key was absent.
 type SeenVersions = BTreeMap<u64, u64>;
 
+/// Limits the memory of one client. It treats a key that it has forgotten like one that it has never used.
+const MAX_SEEN_VERSIONS: usize = 100_000;
+
 /// The measurements of one client, or the merged measurements of all clients.
 struct BenchStats {
     latencies: Histogram<u64>,
@@ -244,6 +247,9 @@ impl BenchRun {
                 .map(|()| None),
             BenchLoad::Add => self.client.add(key, 1).await.map(|_| None),
             BenchLoad::Cas => {
+                if versions.len() >= MAX_SEEN_VERSIONS && !versions.contains_key(&number) {
+                    versions.pop_first();
+                }
                 let version = versions.entry(number).or_default();
                 self.swap(key, self.value(random), version).await?;
                 Ok(None)

@@ -5,7 +5,7 @@
 //! client ──▶ last source of the map ──▶ node 1 ──▶ node 2      after a failure, or 300 ms
 //! ```
 //!
-//! A node's internal client knows better relays, because heartbeats tell it which links work.
+//! Between these two, a node's internal client tries the nodes whose heartbeats report a working link to node 2.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -34,7 +34,7 @@ const MAX_FRAME_BYTES: u32 = 256 * 1024;
 pub type NodeCall<'c, 'a, T> =
     &'c (dyn Fn(Channel, BearerToken) -> BoxFuture<'a, Result<T>> + Sync);
 
-/// Returns the addresses of a few nodes that can probably reach this node, in the order in which to try them.
+/// Returns the addresses of a few nodes that can probably reach the given node, in the order in which to try them.
 pub type RelayFinder = Box<dyn Fn(NodeId) -> Vec<String> + Send + Sync>;
 
 #[derive(Default)]
@@ -43,7 +43,7 @@ pub struct NodeRoutes {
     pub tokens: TokenSource,
     /// For each cluster, the address from which its map was last received.
     pub relays: Mutex<HashMap<String, String>>,
-    /// If this is set, its relays are tried first.
+    /// If this is set, its relays are tried before the source of the map.
     pub relay_finder: Option<RelayFinder>,
 }
 

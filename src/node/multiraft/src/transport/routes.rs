@@ -127,12 +127,12 @@ impl Transport {
             .collect()
     }
 
-    /// Chooses a random one of the possible relays to a node.
+    /// Chooses a relay to a node at random.
     pub(super) fn choose_relay(&self, to: NodeId) -> Option<NodeId> {
         self.possible_relays(to).choose(&mut rand::rng()).copied()
     }
 
-    /// Returns the addresses of up to [`MAX_SUGGESTED_RELAYS`] random ones of the possible relays to a node.
+    /// Returns the addresses of up to [`MAX_SUGGESTED_RELAYS`] relays to a node, chosen at random.
     pub fn relay_addresses(&self, to: NodeId) -> Vec<String> {
         let mut relays = self.possible_relays(to);
         relays.shuffle(&mut rand::rng());

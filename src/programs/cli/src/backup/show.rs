@@ -202,8 +202,7 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
     }
 
     let object =
-        fields!(report => backups, writes, indexes, index_warnings, advanced_ms, may_lack_keys)
-            .and(fields!(report => orphaned_keys))
+        fields!(report => backups, writes, indexes, index_warnings, advanced_ms, may_lack_keys, orphaned_keys)
             .and(fields!(collisions => kept_users, renamed_roles))
             .and(json!({ "ts": report.at.0, "resumed": report.was_resumed }));
     context.print(text, object)

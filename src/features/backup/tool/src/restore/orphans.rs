@@ -22,7 +22,7 @@ use kvorum_protocol::v1::BackupRow;
 use kvorum_types::Result;
 use kvorum_types::codec::keyspace;
 
-/// Limits the memory for orphaned keys to about 20 MiB.
+/// Limits the memory for orphaned keys. Each one is stored as a hash of 8 bytes.
 const MAX_TRACKED_KEYS: usize = 1_000_000;
 
 #[derive(Default)]
