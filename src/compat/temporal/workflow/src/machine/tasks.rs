@@ -265,6 +265,9 @@ impl WorkflowTransition<'_> {
 
     /// Replaces the pending workflow task, because no worker has taken or completed it in time.
     pub(super) fn time_out_task(&mut self) {
+        if self.run().is_task_running() {
+            self.observe(WorkflowTaskId::Workflow, MetricEvent::TaskFailed);
+        }
         self.abort_timed_out_task();
         self.schedule_task();
     }
@@ -284,11 +287,7 @@ impl WorkflowTransition<'_> {
     }
 
     fn abort_timed_out_task(&mut self) {
-        let was_started = self.run().is_task_running();
-        if was_started {
-            self.observe(WorkflowTaskId::Workflow, MetricEvent::TaskFailed);
-        }
-        let timeout_type = if was_started {
+        let timeout_type = if self.run().is_task_running() {
             TimeoutType::StartToClose
         } else {
             TimeoutType::ScheduleToStart

@@ -9,6 +9,7 @@ use crate::api::{command, update};
 use crate::machine::{
     ActivityAction, ActivityControl, ActivityReport, MessageKey, MessageReceipt, OutboxMessage,
 };
+use crate::observation::MetricEvent;
 use crate::time::duration;
 use crate::{ApiCode, ApiError, Proto};
 
@@ -88,6 +89,9 @@ fn tasks_that_never_reach_a_worker_cause_no_backoff() {
             returned.expect("a valid token");
         }
 
+        let events = world.metric_events.iter();
+        let counted = events.filter(|event| **event == MetricEvent::TaskFailed);
+        assert_eq!(counted.count(), failures);
         assert_eq!(world.take_task().expect("ready").attempt, expected_attempt);
         assert_eq!(
             world.workflow.due_ms(),

@@ -11,6 +11,7 @@ use crate::api::history::{History, HistoryEvent};
 use crate::api::service::{self as rpc, PollWorkflowTaskQueueResponse};
 use crate::api::{normal_queue, pack, protocol, update};
 use crate::machine::{TaskCompletion, Workflow, WorkflowHead, WorkflowTransition, head_keys};
+use crate::observation::MetricEvent;
 use crate::time::duration;
 use crate::token::WorkerToken;
 use crate::{ApiResult, ObjectName};
@@ -21,6 +22,8 @@ pub struct WorkflowWorld {
     pub workflow: Workflow,
     pub rows: BTreeMap<Bytes, Bytes>,
     pub now_ms: u64,
+    /// What the successful transitions have reported for the metrics.
+    pub metric_events: Vec<MetricEvent>,
     seed: u128,
 }
 
@@ -34,6 +37,7 @@ impl WorkflowWorld {
             workflow: Workflow::new(ObjectName::new("default", id)),
             rows: BTreeMap::new(),
             now_ms: 1_000_000,
+            metric_events: Vec::new(),
             seed,
         }
     }
@@ -56,7 +60,10 @@ impl WorkflowWorld {
         let result = operation(&mut transition);
         let writes = if result.is_ok() {
             transition.enforce_limits();
-            transition.finish().writes
+            let change = transition.finish();
+            let events = change.observations.iter().map(|(_, event)| *event);
+            self.metric_events.extend(events);
+            change.writes
         } else {
             drop(transition);
             Vec::new()
