@@ -17,6 +17,8 @@ pub(crate) const WAIT_FIX: &str =
     "stop no other node until `kvorum status --watch` shows that this one is ready";
 const RESTART_FIX: &str =
     "check the disk and the log of the node, and then run `systemctl restart kvorum`";
+const COMPACTION_FIX: &str = "check the disk. If it is busy with compactions, reduce the writes or wait: a restart would \
+                              only repeat this work";
 
 /// Returns one problem for each node that is silent, or reachable only through another one. Of each other kind, returns at
 /// most one. Omits [`MultiRaftHealth::damage`].
@@ -130,7 +132,12 @@ fn slow_disk(operation: OverdueOperation) -> Problem {
         operation.kind.name(),
         operation.delay.as_secs_f64()
     );
-    Problem::new(kind, message, RESTART_FIX)
+    let fix = if may_be_compacting {
+        COMPACTION_FIX
+    } else {
+        RESTART_FIX
+    };
+    Problem::new(kind, message, fix)
 }
 
 fn of_outage(shard: ShardId, outage: ReplicaOutage) -> Option<Problem> {
@@ -237,5 +244,15 @@ mod tests {
         };
         assert_eq!(describe(&health(59))[0].kind, ProblemKind::SlowDisk);
         assert_eq!(describe(&health(60))[0].kind, ProblemKind::Stalled);
+    }
+
+    #[test]
+    fn a_store_that_may_be_compacting_needs_no_restart() {
+        for kind in [DiskOperation::StoreWrite, DiskOperation::StoreSync] {
+            let delay = STALLED_AFTER;
+            let problem = slow_disk(OverdueOperation { kind, delay });
+            assert_eq!(problem.kind, ProblemKind::SlowDisk);
+            assert_eq!(problem.fix, COMPACTION_FIX);
+        }
     }
 }
