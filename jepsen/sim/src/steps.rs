@@ -34,13 +34,14 @@ pub const COMMIT_STEPS: &[&str] = &[
     "recovery_from_record",
 ];
 
-/// The steps of the commit protocol that need an earlier crash, a conflict or an unusual transaction. Each
+/// The steps of the commit protocol that need an earlier crash, a conflict, an unusual transaction or a heavy load. Each
 /// `crash-in-commit` waits for some of them.
-pub const RARE_COMMIT_STEPS: [&str; 6] = [
+pub const RARE_COMMIT_STEPS: [&str; 7] = [
     "commit-primary",
     "decide",
     "abort",
     "write-marker",
+    "cleanup_deferred",
     "recovery_from_lock",
     "recovery_from_record",
 ];
