@@ -1,7 +1,7 @@
 //! Tasks that write to all shards and record their transactions. Tests compare this record with the changes
 //! that a consumer receives.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -116,10 +116,11 @@ async fn commit(client: &Client, writes: &Writes) -> kvorum::Result<Timestamp> {
 
 impl TxnLog {
     /// Checks that a consumer received all acknowledged transactions, each once, completely and in order. The
-    /// consumer may also have received transactions with an unknown outcome.
+    /// consumer may also have received transactions with an unknown outcome. It must have started before the first write.
     pub fn check(&self, received: &[Changes]) {
         let mut committed = self.committed.lock().clone();
         let mut undetermined = self.undetermined.lock().clone();
+        let mut existing_keys = BTreeSet::new();
         let mut last = Timestamp::ZERO;
         for changes in received {
             let commit_ts = changes.commit_ts;
@@ -130,21 +131,17 @@ impl TxnLog {
                 .iter()
                 .map(|change| (change.key.clone(), change.value.clone()))
                 .collect();
-            match committed.remove(&commit_ts) {
-                Some(written) => assert_eq!(
-                    writes, written,
-                    "the writes of the transaction at {commit_ts}"
-                ),
-                // The transaction was not acknowledged, so it must be one of those with an unknown outcome.
-                None => {
-                    let number = number(&writes);
-                    assert_eq!(
-                        undetermined.remove(&number).as_ref(),
-                        Some(&writes),
-                        "the writes of transaction {number} at {commit_ts}"
-                    );
-                }
-            }
+
+            // If the transaction was not acknowledged, it must be one of those with an unknown outcome.
+            let written = committed
+                .remove(&commit_ts)
+                .or_else(|| undetermined.remove(&number(&writes)))
+                .unwrap_or_else(|| panic!("no writer has committed {writes:?} at {commit_ts}"));
+            let expected = apply(written, &mut existing_keys);
+            assert_eq!(
+                writes, expected,
+                "the writes of the transaction at {commit_ts}"
+            );
         }
         assert!(
             committed.is_empty(),
@@ -152,6 +149,18 @@ impl TxnLog {
             committed.first_key_value()
         );
     }
+}
+
+/// Applies the writes to the set of keys, and returns those that are changes. Deleting a missing key is not a change.
+fn apply(mut writes: Writes, existing_keys: &mut BTreeSet<Bytes>) -> Writes {
+    writes.retain(|key, value| {
+        if value.is_none() {
+            return existing_keys.remove(key);
+        }
+        existing_keys.insert(key.clone());
+        true
+    });
+    writes
 }
 
 /// Returns the number of a transaction, which is in all of its values.
